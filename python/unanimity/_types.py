@@ -198,7 +198,8 @@ class CoordinationResult(Viewed):
                 message
             ):
                 # In the excluded cases, the message already says what to do.
-                hint = _SAME_ID if self.code in LEAVES_ID_FREE else _ANOTHER_ID
+                is_free = self.code in LEAVES_ID_FREE or self.__dict__.get("_is_id_free")
+                hint = _SAME_ID if is_free else _ANOTHER_ID
         # Chain the exception from an in-process store, if any, to preserve its traceback.
         raise error(message, result=self, retryable=retryable, hint=hint) from self.__dict__.get(
             "_cause"

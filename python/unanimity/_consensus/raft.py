@@ -183,7 +183,8 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         self._engine_metrics.close()
         loop = asyncio.get_running_loop()
         if needed := [it for it in self._needed_until if it.get_loop() is loop and not it.done()]:
-            return run_later(self._stop_after(needed))
+            run_later(self._stop_after(needed))
+            return
         await run_to_completion(call_engine(self._native.close))
 
     async def _stop_after(self, futures: list[asyncio.Future[None]]) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from hashlib import sha256
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +39,7 @@ ANSWER_KEY = RESULT_KEY
 # A store remembers a commit that a restored journal lacks. A new id would repeat the work.
 COMMITTED_BEFORE = "transaction.aborted.committed_before"
 _BACKOFF_SECONDS = (0.01, 1.0)
+_ID_MAX = 128
 _LOCK_ATTEMPTS = 10
 _LOCK_SECONDS = (0.2, 0.5)
 _RETRIED_ERRORS = (TransactionAborted, TransactionInDoubt, LockError)
@@ -45,7 +47,10 @@ _RETRIED_ERRORS = (TransactionAborted, TransactionInDoubt, LockError)
 
 def attempt_id(coordination_id: str, number: int) -> str:
     """Return the id of the nth attempt, counting from 1."""
-    return coordination_id if number == 1 else f"{coordination_id}~{number}"
+    id = coordination_id if number == 1 else f"{coordination_id}~{number}"
+    if len(id) <= _ID_MAX or number == 1:
+        return id
+    return f"{id[: _ID_MAX // 2]}-{sha256(id.encode()).hexdigest()[:32]}~{number}"
 
 
 def is_misuse(error: BaseException) -> bool:
@@ -139,6 +144,12 @@ class Attempts:
             request = transaction._request
             request.metadata = {**request.metadata, ANSWER_KEY: answer}
 
+    async def recover_unless_aborted(self, error: Exception) -> None:
+        """Like `recover`, but do not override somebody's request to abort the attempt."""
+        if isinstance(error, TransactionAborted) and error.code == "transaction.aborted.requested":
+            raise error
+        await self.recover(error)
+
     async def recover(self, error: Exception) -> None:
         """Find the attempt that has committed despite `error`, wait for the next, or re-raise."""
         is_conflict = isinstance(error, UnanimityError) and error.code == "request.conflict"
@@ -167,11 +178,15 @@ class IdLock:
         self._name = f"retry/{checked_text(coordination_id, 'coordination_id')}"
         self._lock: ServiceLock | None = None
 
+    def new_lock(self) -> ServiceLock:
+        """Return a new object for the lock."""
+        return self._service.lock(self._name, timeout_seconds=None)
+
     async def __aenter__(self) -> IdLock:
         failures, backoff = count(1), Backoff(*_LOCK_SECONDS)
 
         async def acquire() -> ServiceLock:
-            lock = self._service.lock(self._name, timeout_seconds=None)
+            lock = self.new_lock()
             await lock.__aenter__()
             return lock
 

@@ -19,7 +19,7 @@ from .attempts import attempt_id
 if TYPE_CHECKING:
     from .service import ServiceCore
 
-__all__ = ["add_recorded_cause", "end_for_caller", "status_for_caller"]
+__all__ = ["add_recorded_cause", "end_for_caller", "note_free_id", "status_for_caller"]
 
 _POLL_SECONDS = (0.02, 1.0)
 _OF_FAILED_STEPS = frozenset(
@@ -35,6 +35,14 @@ async def add_recorded_cause(service: ServiceCore, result: CoordinationResult) -
             record = await service._describe(result.coordination_id)
             if record is not None and (text := record._traceback):
                 vars(result)["_cause"] = RemoteTraceback(text)
+
+
+async def note_free_id(service: ServiceCore, result: CoordinationResult) -> None:
+    """Note if an abort has come before the first record, so that the id can still commit."""
+    if result.code == "transaction.aborted.requested":
+        with suppress(UnanimityError):
+            known = await service._status_of(result.coordination_id)
+            vars(result)["_is_id_free"] = known is None or known.outcome is not Outcome.ABORTED
 
 
 async def end_for_caller(service: ServiceCore, coordination_id: str) -> CoordinationResult:

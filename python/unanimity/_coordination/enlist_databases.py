@@ -22,7 +22,8 @@ __all__ = ["Database", "database_of"]
 
 _ENDED = (
     "the enlisted transaction has already been committed or rolled back; remove the commit(), "
-    "rollback() or `with connection:` from your code, because the service ends the transaction"
+    "rollback() or `with connection:` from your code, because the service ends the transaction; "
+    "a session must also stay open until then"
 )
 
 

@@ -30,10 +30,10 @@ from .._config import CoordinationConfig, as_config, settings_of
 from .._consensus import IConsensusService
 from .._engine import HELD_LOCKS_KEY
 from .._events import IEventBus
-from .._exceptions import InvalidRequest, InvalidUse, ServiceClosed
+from .._exceptions import InvalidRequest, InvalidUse, ServiceClosed, UnanimityError
 from .._locks import IDistributedLockManager
 from .._locks.journal import locks_of_journal, usable, warn_of_custom
-from .._locks.lent import is_any_lent, lent_to
+from .._locks.lent import is_any_lent, keep_until, lent_to
 from .._locks.managers import LocalLockManager
 from .._observe.alert_watch import Watched, alert_watch_of
 from .._observe.alerting import LogAlerting
@@ -54,6 +54,7 @@ from .._types import (
     CoordinationResult,
     CoordinationType,
     LockType,
+    Outcome,
     TransactionState,
 )
 from .._values.capture import snapshot
@@ -69,7 +70,7 @@ from .adapters import (
     store_for_engine,
 )
 from .attempts import Attempts, IdLock
-from .awaiting import add_recorded_cause, end_for_caller, status_for_caller
+from .awaiting import add_recorded_cause, end_for_caller, note_free_id, status_for_caller
 from .builders import (
     alerting_of,
     consensus_of,
@@ -103,7 +104,16 @@ _Decider = tuple[str, Callable[[str, str, str, str], Awaitable[Any]]]
 _Made = TypeVar("_Made")
 # The batch size for redriving parked steps. Each is a journal write, and a batch shares one fsync.
 _REDRIVE_BATCH_SIZE = 256
+_ENDING = (TransactionState.COMMITTING, TransactionState.ABORTING)
 _DRAIN_SECONDS_MAX = 365 * 86_400
+
+
+def _is_over(response: asyncio.Future[CoordinationResult]) -> bool:
+    """Whether no store will change any more because of a request that has been answered."""
+    if response.cancelled() or response.exception() is not None:
+        return True
+    result = response.result()
+    return result.outcome is not Outcome.UNKNOWN and result.final_state not in _ENDING
 
 
 class _Default(str):
@@ -521,20 +531,29 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         await self._ready()
         async with lent_to(request, self._manager()) as held:
             if held:
-                request = replace(request, metadata={**request.metadata, HELD_LOCKS_KEY: held})
+                names = [it.resource_id for it in held]
+                request = replace(request, metadata={**request.metadata, HELD_LOCKS_KEY: names})
             future, active_id = self._submit(await self._ready(), request, decider)
             try:
-                result = await future
+                result = await (asyncio.shield(future) if held else future)
             finally:
                 self._forget(active_id)
+                if held and not (future.done() and _is_over(future)):
+                    keep_until(held, self._until_end(future))
             if not result.success:
                 await self._note_failure(result)
             return result
+
+    async def _until_end(self, response: asyncio.Future[CoordinationResult]) -> None:
+        # After an error, the service is closed or the request was never recorded.
+        with suppress(UnanimityError):
+            await self._end_of((await response).coordination_id)
 
     async def _note_failure(self, result: CoordinationResult) -> None:
         self._refusals.note(result)
         self._rejections.publish(self.event_bus, result)
         await add_recorded_cause(self, result)
+        await note_free_id(self, result)
 
     def _submit(
         self,
@@ -654,7 +673,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
 
         async with IdLock(self, coordination_id):
             await tries.read_earlier()
-            await tries.run(attempt)
+            await tries.run(attempt, tries.recover_unless_aborted)
         answer: _Answer = tries.answer_of(work)
         return answer
 

@@ -59,8 +59,7 @@ class ServiceLock:
         return lent
 
     async def __aenter__(self) -> ActiveLock:
-        self._was_entered = True
-        self._check_not_reentered()
+        self.check_not_held_by(asyncio.current_task())
         if self._is_in_use:
             # Both blocks would have the same requester id, and so would not exclude each other.
             raise InvalidUse(
@@ -85,13 +84,18 @@ class ServiceLock:
         except LockTimeout as error:
             self._service._refusals.note_lock(self._names[2], error, self._timeout)
             raise
-        _held.set((*_held.get(), (self, asyncio.current_task())))
+        self.note_held_by(asyncio.current_task())
         return held
 
-    def _check_not_reentered(self) -> None:
-        """Raise if this task already holds the lock, since it would wait forever."""
+    def note_held_by(self, holder: object) -> None:
+        """Note in the caller's context which task or thread holds the lock, or that none does."""
+        others = tuple(it for it in _held.get() if it[0] is not self)
+        _held.set(others if holder is None else (*others, (self, holder)))
+
+    def check_not_held_by(self, task: object) -> None:
+        """Raise if this task or thread already holds the lock, since it would wait forever."""
+        self._was_entered = True
         name, mode, _ = self._names
-        task = asyncio.current_task()
         for other, holder in _held.get():
             if holder is not task or other._names[0] != name or other._service is not self._service:
                 continue
@@ -107,7 +111,7 @@ class ServiceLock:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        _held.set(tuple(held for held in _held.get() if held[0] is not self))
+        self.note_held_by(None)
         try:
             await self._holding.__aexit__(kind, error, trace)
         finally:

@@ -8,14 +8,16 @@ until that transaction finishes; another task can borrow it only if the holder s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import AsyncExitStack
 from contextvars import ContextVar
+from typing import Any
 
 from .._base.contexts import asynccontextmanager
+from .._runtime.cleanup import run_later
 from .._types import CoordinationRequest, LockType
 
-__all__ = ["LentLock", "is_any_lent", "is_lendable", "lent_to"]
+__all__ = ["LentLock", "is_any_lent", "is_lendable", "keep_until", "lent_to"]
 
 _lent: ContextVar[tuple[LentLock, ...]] = ContextVar("unanimity_lent_locks", default=())
 
@@ -23,7 +25,7 @@ _lent: ContextVar[tuple[LentLock, ...]] = ContextVar("unanimity_lent_locks", def
 class LentLock:
     """An exclusive lock that the task that created this object holds until `end`."""
 
-    __slots__ = ("_is_over", "_use", "manager", "resource_id")
+    __slots__ = ("_is_over", "_use", "endings", "manager", "resource_id")
 
     def __init__(self, manager: object, resource_id: str) -> None:
         """Store the lock's manager and resource."""
@@ -31,6 +33,8 @@ class LentLock:
         self.resource_id = resource_id
         self._use = asyncio.Lock()
         self._is_over = False
+        self.endings: set[asyncio.Future[None]] = set()
+        """The ends of transactions that still rely on the lock, but whose callers have returned."""
 
     def offer(self) -> None:
         """Lend the lock to transactions that the current task or thread starts from now on."""
@@ -65,8 +69,8 @@ def is_any_lent() -> bool:
 
 
 @asynccontextmanager
-async def lent_to(request: CoordinationRequest, manager: object) -> AsyncIterator[list[str]]:
-    """Lend the locks that a request needs. Yields their resource ids."""
+async def lent_to(request: CoordinationRequest, manager: object) -> AsyncIterator[list[LentLock]]:
+    """Lend the locks that a request needs."""
     needed = _resources_of(request)
     async with AsyncExitStack() as stack:
         held = []
@@ -74,8 +78,16 @@ async def lent_to(request: CoordinationRequest, manager: object) -> AsyncIterato
         for lock in sorted(_lent.get(), key=lambda one: one.resource_id):
             is_needed = lock.manager is manager and lock.resource_id in needed
             if is_needed and await stack.enter_async_context(lock.used()):
-                held.append(lock.resource_id)
+                held.append(lock)
         yield held
+
+
+def keep_until(locks: list[LentLock], end: Coroutine[Any, Any, None]) -> None:
+    """Delay the release of locks until a transaction has finished."""
+    ending = run_later(end)
+    for lock in locks:
+        lock.endings.add(ending)
+        ending.add_done_callback(lock.endings.discard)
 
 
 def _resources_of(request: CoordinationRequest) -> set[str]:

@@ -26,7 +26,7 @@ from .._base.log import logger
 from .._exceptions import ConfigError, InvalidRequest, LockError, LockLost
 from .._runtime.affinity import LoopBound
 from .._runtime.bridge import bridge_for_running_loop
-from .._runtime.cleanup import run_to_completion
+from .._runtime.cleanup import run_later, run_to_completion
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
 from .._types import LockType
@@ -389,6 +389,10 @@ class Holding:
         """Release the lock and wait for the acknowledgement, even if the task is cancelled."""
         if self.lent is not None and self.lent.end():
             return await run_to_completion(self._release_when_unused(held, self.lent))
+        if self.lent is not None and self.lent.endings and not self._manager._closed:
+            # The block may be leaving because of a timeout, so it must not wait.
+            run_later(self._release_after(held, [*self.lent.endings]))
+            return True
         if self._manager._closed:
             # Closing the manager released all its locks, while the block was still running.
             return False
@@ -397,6 +401,14 @@ class Holding:
             return answer
         was_held: bool = await run_to_completion(answer)
         return was_held
+
+    async def _release_after(self, held: ActiveLock, endings: list[asyncio.Future[None]]) -> None:
+        await asyncio.wait(endings)
+        try:
+            if not self._manager._closed:
+                await self._manager.release_lock(held.lock_id, held.requester_id)
+        except LockError as error:
+            _LOG.warning("failed to release lock %s: %s", held.lock_id, error)
 
     async def _release_when_unused(self, held: ActiveLock, lent: LentLock) -> bool:
         await lent.unused()

@@ -73,7 +73,7 @@ def _anyio_shield() -> AbstractContextManager[Any]:
     return nullcontext() if scope is None else scope(shield=True)
 
 
-def run_later(rest: Coroutine[Any, Any, None]) -> None:
+def run_later(rest: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
     """Finish a cleanup in the background."""
     task = asyncio.ensure_future(rest)
     _in_flight.add(task)
@@ -81,3 +81,4 @@ def run_later(rest: Coroutine[Any, Any, None]) -> None:
     # The task is still pending if the loop is discarded, which is not an error.
     with suppress(AttributeError):
         task._log_destroy_pending = False  # type: ignore[attr-defined]
+    return task

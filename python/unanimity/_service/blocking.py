@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from functools import partial, wraps
 from inspect import isawaitable
+from threading import current_thread
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
 from .. import stores as _stores
+from .._base.contexts import contextmanager
 from .._config import CoordinationConfig
 from .._consensus import IConsensusService
 from .._consensus.raft import LogEntry
@@ -432,12 +434,22 @@ class Transaction(BlockingContext, async_class=_Transaction):
 
 
 class _IdLock(BlockingContext, async_class=IdLock):
-    pass
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Hold the lock, unless this thread does already and would wait for itself."""
+        marker = self._async.new_lock()
+        marker.check_not_held_by(current_thread())
+        with self:
+            marker.note_held_by(current_thread())
+            try:
+                yield
+            finally:
+                marker.note_held_by(None)
 
 
 class _Attempts(Blocking, async_class=Attempts):
     read_earlier = blocking(Attempts.read_earlier)
-    recover = blocking(Attempts.recover)
+    recover_unless_aborted = blocking(Attempts.recover_unless_aborted)
     transaction = plain(Attempts.transaction, Transaction)
 
 
@@ -483,6 +495,22 @@ class _LendingLock(BlockingContext):
 
 class ServiceLock(_LendingLock, async_class=_ServiceLock):
     """A named lock for a `with` block. Created by `CoordinationService.lock`."""
+
+    def __enter__(self) -> ActiveLock:  # type: ignore[override]
+        # Each call has its own task, so only the thread shows that blocks are nested.
+        self._async.check_not_held_by(current_thread())
+        held = super().__enter__()
+        self._async.note_held_by(current_thread())
+        return held
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._async.note_held_by(None)
+        super().__exit__(kind, error, trace)
 
 
 class WorkflowRun(Blocking, async_class=_WorkflowRun):
@@ -629,7 +657,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         tries = _Attempts.wrap(
             Attempts(self._async, coordination_id, attempts, options), self._loop_source
         )
-        with _IdLock.wrap(IdLock(self._async, coordination_id), self._loop_source):
+        with _IdLock.wrap(IdLock(self._async, coordination_id), self._loop_source).held():
             tries.read_earlier()
             # `Attempts.run` would call `work` in the thread of the service's event loop.
             while not tries._async.is_committed:
@@ -645,7 +673,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
                         tries._async.record_answer(tx._async, work, answer)
                     break
                 except UnanimityError as error:
-                    tries.recover(error)
+                    tries.recover_unless_aborted(error)
         found: _Answer = tries._async.answer_of(work)
         return found
 

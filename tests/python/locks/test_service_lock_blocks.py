@@ -1,10 +1,22 @@
 """A block of `service.lock` never ends normally if another may have run at the same time."""
 
 import asyncio
+from contextlib import suppress
+from contextvars import copy_context
 
 import pytest
 
-from unanimity import CoordinationService, InvalidUse, LockLost
+from unanimity import (
+    CoordinationService,
+    InvalidRequest,
+    InvalidUse,
+    LockLost,
+    LockTimeout,
+    TransactionAborted,
+    sync,
+)
+from unanimity.testing import faults, memory_service
+from waiting import until
 
 
 async def test_a_block_that_outlasts_its_service_has_lost_its_lock(tmp_path):
@@ -26,3 +38,53 @@ async def test_one_lock_object_serves_one_block_at_a_time(tmp_path):
             with pytest.raises(InvalidUse, match="again for each block"):
                 await asyncio.create_task(enter())
         assert await enter() == "entered"
+
+
+async def test_a_lock_outlasts_its_block_until_a_cancelled_transaction_has_finished():
+    async def deposit():
+        async with service.lock("bank/ann"), service.transaction("first") as tx:
+            tx.on("bank").put("ann", 1)
+            tx.on("log").put("ann", 1)
+
+    service = memory_service(["bank", "log"])
+    with faults(service) as injected:
+        held = injected.hold("commit:bank")
+        async with service:
+            first = asyncio.create_task(deposit())
+            await held.reached()
+            first.cancel()
+            await asyncio.wait([first])
+            with pytest.raises(LockTimeout):
+                async with service.lock("bank/ann", timeout_seconds=0):
+                    pass
+            held.release()
+            async with service.lock("bank/ann"):
+                assert await service.stores["bank"].get("ann") == 1
+
+
+def test_a_thread_does_not_wait_for_its_own_lock():
+    with sync.CoordinationService({"bank": sync.MemoryStore()}, journal="memory:") as service:
+        with service.lock("job"), pytest.raises(InvalidUse, match="already holds"):
+            service.lock("job", timeout_seconds=0).__enter__()
+        with pytest.raises(InvalidUse, match="already holds"):
+            service.retry("pay", lambda _: service.retry("pay", lambda _: None))
+        with service.lock("job", timeout_seconds=0):
+            assert service.retry("pay", lambda _: 1) == 1
+
+
+async def test_an_abort_during_the_wait_for_a_lock_advises_the_same_id():
+    async def deposit():
+        async with service.transaction("first") as tx:
+            tx.on("bank").put("ann", 1)
+
+    async def is_aborted():
+        with suppress(InvalidRequest):
+            return await service.abort_coordination("first", "by an operator")
+
+    async with memory_service(["bank"]) as service:
+        outside = copy_context()
+        async with service.lock("bank/ann"):
+            waiting = outside.run(asyncio.create_task, deposit())
+            await until(is_aborted)
+            with pytest.raises(TransactionAborted, match=r"with the same id$"):
+                await waiting

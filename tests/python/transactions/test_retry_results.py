@@ -1,5 +1,6 @@
 """What `retry` and transaction functions tell a caller also holds for one that repeats them."""
 
+import asyncio
 from contextlib import closing
 
 import pytest
@@ -8,7 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column
 
 from unanimity import CoordinationService, SqliteStore, TransactionAborted, durable, sync
-from unanimity.testing import memory_service
+from unanimity.testing import faults, memory_service
 
 
 class Base(MappedAsDataclass, DeclarativeBase):
@@ -79,3 +80,25 @@ async def test_the_last_error_of_retry_advises_the_same_id():
     async with memory_service(["stock"]) as service:
         with pytest.raises(TransactionAborted, match=r"call retry\(\) with the same id$"):
             await service.retry("order", buy, attempts=1)
+
+
+async def test_retry_accepts_the_longest_id_and_stops_at_a_requested_abort():
+    attempts = []
+
+    async def buy(tx):
+        attempts.append(tx.coordination_id)
+        tx.on("stock").check("lamp", exists=len(attempts) == 1)
+        tx.on("bank").put("ann", 1)
+
+    service = memory_service(["stock", "bank"])
+    with faults(service) as injected:
+        async with service:
+            await service.retry("x" * 128, buy)
+            held = injected.hold("prepare:bank")
+            running = asyncio.create_task(service.retry("order", buy))
+            await held.reached()
+            assert await service.abort_coordination("order", "by an operator")
+            held.release()
+            with pytest.raises(TransactionAborted, match="by an operator"):
+                await running
+    assert len(attempts) == 3
