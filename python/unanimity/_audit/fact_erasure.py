@@ -59,6 +59,7 @@ class FactErasure:
         logged = await self._with_descendants(pending) if has_links else set(pending)
         self.were_stale |= pending
         reused: set[str] = set()
+        linked_in_log: set[str] = set()
         if has_log := await self._log.exists():
             seeds = deleted | await self._forgotten(self._journal.mentioning_facts)
             for subject in self._person.spellings:
@@ -66,13 +67,12 @@ class FactErasure:
             lifetimes = await Lifetimes.read(self._log, logged)
             lifetimes.find_own(self._person.spellings, deleted, seeds - deleted)
             operations += self._log.erase(*lifetimes.rows_to_delete())
+            linked_in_log = logged
             logged, reused = logged - lifetimes.unrelated(), lifetimes.reused()
         if has_links:
             recorded = await self._journal.derived_from(deleted | logged, self._links.name)
             if has_log:
-                # Only the journal knows a deleted fact whose changes were pruned from the log.
-                known = await self._log.last_states(sorted(recorded))
-                recorded = await self._forgotten(recorded - known.keys())
+                recorded = await self._unknown_to_log(recorded - linked_in_log)
             logged |= recorded
         remaining = sorted(logged - deleted - reused)
         if remaining and has_links:
@@ -84,6 +84,16 @@ class FactErasure:
         if has_log:
             operations += await self._old_versions(remaining, pending - self.stale - reused)
         return derived, operations + await self._replace_pending(pending)
+
+    async def _unknown_to_log(self, derived: set[str]) -> set[str]:
+        """Return the facts that only the journal shows as derived, unless their ids are reused.
+
+        Their changes were pruned, or they lost their source in the transaction that created them.
+        """
+        known = await self._log.last_states(sorted(derived))
+        links = await self._links.read(sorted(derived))
+        stale = {id for id, (_, it) in links.items() if it.is_stale}
+        return stale | await self._forgotten(derived - known.keys())
 
     async def _forgotten(self, ids: set[str]) -> set[str]:
         table = self._table

@@ -111,4 +111,4 @@ def _restores_own(lifetime: _Lifetime, lifetimes: list[_Lifetime]) -> bool:
 
 def _content(state: str | None) -> list[Any] | None:
     fact = json.loads(state or "null")
-    return fact and [fact["text"], fact["metadata"]]
+    return fact and [fact["text"], fact["metadata"], fact.get("subject")]

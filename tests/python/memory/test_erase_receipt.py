@@ -876,10 +876,21 @@ async def test_another_owner_of_a_documents_name_keeps_their_history(tmp_path, o
     async with Memory(store, journal="memory:", graph=True, history=True) as memory:
         await memory.remember("other", "A fact")
         for owner in owners:
-            await memory.put_document("cv.md", [f"About {owner}"], subject=owner)
+            await memory.put_document("cv.md", ["A heading", f"About {owner}"], subject=owner)
             await memory.remember(owner[::-1], "first", derived_from=["cv.md", "other"])
             await memory.put_document("cv.md", [])
             await memory.revise(owner[::-1], "second", derived_from=["other"])
         assert (await memory.erase("ann")).is_complete
         assert [it.text for it in await memory.history("bob")] == ["first", "second"]
         assert [it.text for it in await memory.history("nna")] == ["second"]
+
+
+async def test_a_fact_that_loses_its_source_in_its_own_transaction_is_listed(tmp_path):
+    store = SqliteStore(tmp_path / "m.db")
+    async with Memory(store, journal="memory:", graph=True, history=True) as memory:
+        await memory.remember("a", "Saw a doctor", subject="ann")
+        await memory.remember("b", "Is a vegan", subject="bob")
+        async with memory.service.transaction() as tx:
+            await memory.remember("menu", "Has diabetes", derived_from=["a", "b"], tx=tx)
+            await memory.forget("a", tx=tx)
+        assert (await memory.erase("ann")).locations == ["store/rows/menu"]
