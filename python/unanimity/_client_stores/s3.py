@@ -207,7 +207,7 @@ class S3Store(StagedStore):
             if not markers and any(one["IsLatest"] for one in versions):
                 # The object has been written again.
                 continue
-            refused = [self._delete_version(one) for one in versions]
+            refused = [self._delete_version(one) for one in versions if not one["IsLatest"]]
             kept += len(refused) - refused.count(None)
             reasons |= {reason for reason in refused if reason}
             if not any(refused):
