@@ -96,12 +96,17 @@ def task_request(signature: Any, store: str = "tasks") -> CoordinationRequest:
         )
     # Freezing gives a signature its id, and the caller may send this one again.
     signature = signature.clone()
+    if signature.options.get("task_id") is None:
+        signature.options.pop("task_id", None)
     task_id = signature.freeze().id
     name, args, kwargs, options = _message_of(signature)
     options["task_id"] = task_id
     if isinstance(seconds := options.get("expires"), (int, float)):
         # Count from now, rather than from when the broker receives the task.
         options["expires"] = datetime.now(timezone.utc) + timedelta(seconds=seconds)
+    if options.get("expires") and (seconds := options.pop("countdown", None)):
+        # Otherwise a late send could make the task expire before it is due.
+        options["eta"] = datetime.now(timezone.utc) + timedelta(seconds=seconds)
     serializer = options.get("serializer") or signature.app.conf.task_serializer
     args, kwargs = _as_received(name, [list(args or ()), dict(kwargs or {})], serializer)
     operation = {
