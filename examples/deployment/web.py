@@ -41,4 +41,5 @@ async def ready(service: Service) -> Response:
 @app.exception_handler(UnanimityError)
 async def not_accepted(request: Request, error: UnanimityError) -> JSONResponse:
     """Tell the client whether repeating the request can help (503) or not (409)."""
-    return JSONResponse({"detail": str(error)}, 409 if isinstance(error, InvalidRequest) else 503)
+    is_final = isinstance(error, InvalidRequest) and not error.retryable
+    return JSONResponse({"detail": str(error)}, 409 if is_final else 503)
