@@ -86,19 +86,31 @@ def check_not_emptied(
     """Reject an object if an omitted attribute has plain data that would not be created again."""
     own, hint = _with_private(value), hint_of(type(value))
     for name in [name for names in omitted.values() for name in names]:
-        if not (data := _data_in(own[name])):
+        data = _data_in(own[name])
+        if not _can_write(write, data):
+            # Private state, such as that of a client or an ORM, is not the caller's data.
+            if name.startswith("_"):
+                continue
+            public = (it for it in data if not (isinstance(it, str) and it.startswith("_")))
+            data = {key: data[key] for key in public if _can_write(write, data[key])}
+        if not data:
             continue
-        try:
-            write(data)
-        except Problem:
-            continue
-        one, other = (_data_in(_with_private(Reader().read(record, hint)).get(name)) for _ in "12")
+        copies = (_data_in(_with_private(Reader().read(record, hint)).get(name)) for _ in "12")
+        one, other = ({key: it.get(key) for key in data} for it in copies)
         # What differs for each object, such as a time, is not expected to be the same again.
         if _is_alike(one, other, {}) and not _is_alike(data, one, {}):
             raise Problem(
                 f"is a {type(own[name]).__name__} that cannot be recorded, so it would lose its "
                 "contents; use a dataclass or a plain dict, or call unanimity.register_type()"
             ).inside(f".{name}")
+
+
+def _can_write(write: Callable[[Any], object], value: Any) -> bool:
+    try:
+        write(value)
+    except Problem:
+        return False
+    return True
 
 
 def _data_in(item: Any) -> dict[Any, Any]:

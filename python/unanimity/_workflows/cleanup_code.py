@@ -33,12 +33,16 @@ _RUNNERS: dict[str, int | None] = {
 
 def has_cleanup(workflow: WorkflowFunction[..., Any]) -> bool:
     """Whether the workflow may have code that runs when it is cancelled."""
-    pending: list[Any] = [workflow.function]
-    for function in pending:
+    # Each function, and whether the run can wait in it.
+    pending: list[tuple[Any, bool]] = [(workflow.function, True)]
+    for function, can_wait in pending:
         code = _Code(function.__func__ if type(function) is MethodType else function)
-        if code.tree is None or code.cleans_up() or len(pending) > _FUNCTIONS_MAX:
+        if can_wait and (code.tree is None or code.cleans_up()):
             return True
-        pending += [it for it in code.callees(workflow.is_async) if it not in pending]
+        if code.tree is not None:
+            found = [(it, True) for it in code.callees(workflow.is_async)]
+            found += [(it, False) for it in code.helpers() if len(pending) < _FUNCTIONS_MAX]
+            pending += [it for it in dict.fromkeys(found) if it not in pending]
     return False
 
 
@@ -72,13 +76,20 @@ class _Code:
         for node in self._nodes:
             if isinstance(node, ast.Await):
                 yield from self._unless_known(_callee_in(node.value))
-            elif isinstance(node, ast.AsyncFor):
+            elif isinstance(node, ast.AsyncFor) or (
+                isinstance(node, ast.comprehension) and node.is_async
+            ):
                 yield from self._unless_known(_callee_in(node.iter))
             elif isinstance(node, ast.Call):
                 if not is_async:
                     yield from self._unless_known(node.func)
                 for argument in node.args[: _RUNNERS.get(_name_of(node), 0)]:
                     yield from self._unless_known(_callee_in(argument))
+
+    def helpers(self) -> Iterator[Any]:
+        """Yield the known functions that it calls, which may start tasks."""
+        calls = (it.func for it in self._nodes if isinstance(it, ast.Call))
+        return filter(None, (found for it in calls for found in self._unless_known(it)))
 
     def _unless_known(self, node: ast.AST) -> Iterator[Any]:
         if isinstance(node, ast.Name) and node.id in self._nested:

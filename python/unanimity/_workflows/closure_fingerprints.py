@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping
+from datetime import date
 from dis import get_instructions
+from enum import Enum
 from functools import lru_cache, partial
 from hashlib import sha256
 from inspect import getattr_static
@@ -60,7 +62,9 @@ def _identity(value: Any) -> object:
     kind = type(value)
     if issubclass(kind, (str, bytes, int, UUID, tuple)):
         return value
-    if issubclass(kind, PurePath):
+    if issubclass(kind, Enum):
+        return str(value._name_)
+    if kind is date or issubclass(kind, PurePath):
         return str(value)
     if kind is dict or fields_of(kind) is not None:
         fields = value if kind is dict else attributes_of(value)

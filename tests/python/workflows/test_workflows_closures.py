@@ -1,6 +1,7 @@
 """Reruns and replays tell closures apart by their fingerprints."""
 
 import asyncio
+from datetime import date
 from functools import partial
 from itertools import groupby, islice
 from uuid import UUID
@@ -49,6 +50,7 @@ async def rerun_with(before, after):
     [
         (in_cell, "ann", "bob"),
         (in_cell, "1", 1),
+        (in_cell, date(2030, 1, 1), date(2030, 1, 2)),
         (in_cell, b"a", b"b"),
         (in_cell, UUID(int=1), UUID(int=2)),
         (in_cell, (("a",), "b"), (("a", "b"),)),

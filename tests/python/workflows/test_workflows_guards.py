@@ -290,7 +290,7 @@ def test_a_generator_is_no_compensation():
 
 class Notes:
     def __init__(self):
-        self.lines = []
+        self.lines, self.lock = [], threading.Lock()
 
 
 @dataclass

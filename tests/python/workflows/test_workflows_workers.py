@@ -620,6 +620,16 @@ def test_only_code_that_is_known_not_to_clean_up_is_skipped():
     async def by_map():
         await durable.map(partial(Lease.hold), [Lease()])
 
+    def spawn():
+        return asyncio.create_task(with_block())
+
+    async def by_task():
+        spawn()
+        await note(1)
+
+    async def by_comprehension():
+        return [it async for it in HOLDERS["a"]()]
+
     def synchronous():
         with Lease():
             note(1)
@@ -634,7 +644,16 @@ def test_only_code_that_is_known_not_to_clean_up_is_skipped():
     async def calls_plain():
         await plain("a")
 
-    needed = [with_block, by_constant, by_object, by_table, by_map, synchronous]
+    needed = [
+        with_block,
+        by_constant,
+        by_object,
+        by_table,
+        by_map,
+        by_task,
+        by_comprehension,
+        synchronous,
+    ]
     found = [it for it in (*needed, plain, calls_plain) if has_cleanup(durable.workflow(it))]
     assert found == needed
 
