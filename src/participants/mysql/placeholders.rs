@@ -223,6 +223,13 @@ struct Frame {
     named: Vec<Target>,
 }
 
+/// Whether a BETWEEN still lacks its AND, and an INTERVAL its unit.
+#[derive(Default)]
+struct Lacks {
+    and: bool,
+    unit: bool,
+}
+
 /// Scans a statement from start to end.
 struct Reader<'c> {
     columns: &'c Columns,
@@ -239,9 +246,7 @@ struct Reader<'c> {
     targets: Vec<Target>,
     /// Placeholders that are compared with the next column to be mentioned.
     ahead: Vec<usize>,
-    /// Whether a BETWEEN still lacks its AND, and an INTERVAL its unit.
-    is_in_between: bool,
-    is_in_interval: bool,
+    lacks: Lacks,
     /// The names that the statement gives to columns and expressions.
     aliases: HashMap<String, Target>,
     /// The columns that an INSERT writes, and the targets of all columns that are used.
@@ -266,8 +271,7 @@ impl<'c> Reader<'c> {
             cases: Vec::new(),
             targets: Vec::new(),
             ahead: Vec::new(),
-            is_in_between: false,
-            is_in_interval: false,
+            lacks: Lacks::default(),
             aliases: HashMap::new(),
             inserted: Vec::new(),
             used: Vec::new(),
@@ -349,7 +353,7 @@ impl<'c> Reader<'c> {
     fn is_unit(&self, previous: &str, word: &str) -> bool {
         let function = self.frames.last().map_or("", |it| it.function.as_str());
         let takes_unit = matches!(function, "extract" | "timestampadd" | "timestampdiff");
-        UNITS.contains(&word) && (self.is_in_interval || takes_unit && previous == "(")
+        UNITS.contains(&word) && (self.lacks.unit || takes_unit && previous == "(")
     }
 
     fn word(&mut self, previous: &str, word: &str) {
@@ -357,15 +361,15 @@ impl<'c> Reader<'c> {
         let is_operand = BEFORE_OPERAND.contains(&previous)
             || matches!(previous, "<" | ">" | "=" | "else" | "then");
         match word {
-            _ if self.is_unit(previous, word) => self.is_in_interval = false,
-            "interval" => self.is_in_interval = true,
-            "between" => self.is_in_between = true,
-            "and" if self.is_in_between => self.is_in_between = false,
+            _ if self.is_unit(previous, word) => self.lacks.unit = false,
+            "interval" => self.lacks.unit = true,
+            "between" => self.lacks.and = true,
+            "and" if self.lacks.and => self.lacks.and = false,
             "as" => self.ahead.clear(),
             "case" => self.cases.push(self.last),
             "then" | "else" => self.last = self.cases.last().copied().unwrap_or(self.last),
             "end" if !self.cases.is_empty() && !is_operand => {
-                self.last = self.cases.pop().flatten()
+                self.last = self.cases.pop().flatten();
             }
             "and" | "or" | "having" => {
                 self.row.clear();
