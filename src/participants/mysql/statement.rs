@@ -10,8 +10,6 @@ use crate::model::sql::{Kind, Syntax, tokens};
 use crate::participants::sql::generated_ids::contains;
 use crate::participants::sql::statement::reject_statement;
 
-use super::text::literal;
-
 /// Returns the reason why a statement cannot be part of a coordination, if any.
 pub(super) fn refusal(statement: &str) -> Option<String> {
     let mut words = Words(statement);
@@ -90,18 +88,15 @@ impl Quoting {
         for token in tokens(plain.as_deref().unwrap_or(statement), Syntax::Mysql) {
             let start = token.end() - token.text.len();
             let written = &statement[start..token.end()];
-            let content = |quote: &str| {
-                let inner = written.strip_prefix(quote)?.strip_suffix(quote)?;
-                Some(inner.replace(&quote.repeat(2), quote))
-            };
-            let is_misread =
-                plain.is_some() && ["\\'", "\\\""].iter().any(|it| written.contains(it));
-            let replacement = match content("\"").filter(|_| self.has_ansi_quotes) {
-                Some(name) => format!("`{}`", name.replace('`', "``")),
-                None => match content("'").or_else(|| content("\"")).filter(|_| is_misread) {
-                    Some(string) => format!(" _utf8mb4 {}", literal(&string)),
-                    None => continue,
-                },
+            let name = written.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+            let has_escaped_quote = ["\\'", "\\\""].iter().any(|it| written.contains(it));
+            let replacement = if let Some(name) = name.filter(|_| self.has_ansi_quotes) {
+                format!("`{}`", name.replace("\"\"", "\"").replace('`', "``"))
+            } else if plain.is_some() && token.kind == Kind::String && has_escaped_quote {
+                // Pairs of backslashes escape no quote in any mode.
+                format!(r" REPLACE({}, '\\', LEFT('\\', 1))", written.replace('\\', r"\\"))
+            } else {
+                continue;
             };
             text.extend([&statement[end..start], &replacement]);
             end = token.end();
@@ -251,7 +246,7 @@ mod tests {
         let text = Quoting::of("ANSI_QUOTES").normalized(statement);
         assert_eq!(text, r#"UPDATE `a"b` SET `c``` = '"d"' -- "e""#);
         let text = Quoting::of("ANSI_QUOTES,NO_BACKSLASH_ESCAPES").normalized(r#"'\', '"a"\b'"#);
-        assert_eq!(text.to_lowercase(), r#" _utf8mb4 x'5c', '"a"\b'"#);
+        assert_eq!(text, r#" REPLACE('\\', '\\', LEFT('\\', 1)), '"a"\b'"#);
     }
 
     #[test]

@@ -56,9 +56,10 @@ class Entry:
 
 def mysql(version: str) -> Entry:
     kit = f"{DUTIES}[mysql]"
+    own = (f"stores/test_mysql{it}.py" for it in ("", "_values", "_settings"))
     return Entry(
         (f"mysql-server={version}",),
-        (kit, *SQL, EXPRESSIONS, "stores/test_mysql.py", "stores/test_mysql_values.py", OUTBOX),
+        (kit, *SQL, EXPRESSIONS, *own, OUTBOX),
         {"UNANIMITY_TEST_MYSQL": "bin/mysqld"},
         "mysql or maria",
     )
