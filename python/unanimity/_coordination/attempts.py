@@ -145,10 +145,16 @@ class Attempts:
             request.metadata = {**request.metadata, ANSWER_KEY: answer}
 
     async def recover_unless_aborted(self, error: Exception) -> None:
-        """Like `recover`, but do not override somebody's request to abort the attempt."""
+        """Like `recover`, for `service.retry`: an attempt that was aborted on request is final."""
         if isinstance(error, TransactionAborted) and error.code == "transaction.aborted.requested":
             raise error
-        await self.recover(error)
+        try:
+            await self.recover(error)
+        except TransactionAborted as last:
+            if last is error and last.retryable:
+                # Another caller of this id may still commit, so a new id would repeat the work.
+                last.hint = "to try again, call retry() with the same id"
+            raise
 
     async def recover(self, error: Exception) -> None:
         """Find the attempt that has committed despite `error`, wait for the next, or re-raise."""
@@ -162,9 +168,6 @@ class Attempts:
             raise error
         if not self.is_committed:
             if self._remaining <= 0:
-                if isinstance(error, TransactionAborted) and error.retryable:
-                    # Another caller of this id may still commit, so a new id would repeat the work.
-                    error.hint = "to try again, call retry() with the same id"
                 raise error
             await self._backoff.sleep()
 

@@ -40,6 +40,8 @@ async def add_recorded_cause(service: ServiceCore, result: CoordinationResult) -
 async def note_free_id(service: ServiceCore, result: CoordinationResult) -> None:
     """Note if an abort has come before the first record, so that the id can still commit."""
     if result.code == "transaction.aborted.requested":
+        # If the journal cannot be read, advise the same id: that can never repeat the work.
+        vars(result)["_is_id_free"] = True
         with suppress(UnanimityError):
             known = await service._status_of(result.coordination_id)
             vars(result)["_is_id_free"] = known is None or known.outcome is not Outcome.ABORTED

@@ -43,12 +43,8 @@ class Internals:
 
     @property
     def journal(self) -> str:
-        """The journal's path or address, or "memory:". Can be set before the service starts."""
+        """The journal's path or address, or "memory:"."""
         return self._service._journal
-
-    @journal.setter
-    def journal(self, location: str) -> None:
-        self._service._journal = location
 
     def keep_in_memory(self) -> None:
         """Replace the journal and the configuration's servers, before the start."""

@@ -390,9 +390,12 @@ class Holding:
         if self.lent is not None and self.lent.end():
             return await run_to_completion(self._release_when_unused(held, self.lent))
         if self.lent is not None and self.lent.endings and not self._manager._closed:
-            # The block may be leaving because of a timeout, so it must not wait.
-            run_later(self._release_after(held, [*self.lent.endings]))
-            return True
+            endings = [*self.lent.endings]
+            try:
+                return await self._manager._held(held.lock_id) is not None
+            finally:
+                # The block may be leaving because of a timeout, so it must not wait for them.
+                run_later(self._release_after(held, endings))
         if self._manager._closed:
             # Closing the manager released all its locks, while the block was still running.
             return False

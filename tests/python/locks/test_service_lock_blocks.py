@@ -1,7 +1,7 @@
 """A block of `service.lock` never ends normally if another may have run at the same time."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import copy_context
 
 import pytest
@@ -10,6 +10,8 @@ from unanimity import (
     CoordinationService,
     InvalidRequest,
     InvalidUse,
+    JournalError,
+    LocalLockManager,
     LockLost,
     LockTimeout,
     TransactionAborted,
@@ -82,6 +84,53 @@ async def test_an_abort_during_the_wait_for_a_lock_advises_the_same_id():
             return await service.abort_coordination("first", "by an operator")
 
     async with memory_service(["bank"]) as service:
+        outside = copy_context()
+        async with service.lock("bank/ann"):
+            waiting = outside.run(asyncio.create_task, deposit())
+            await until(is_aborted)
+            with pytest.raises(TransactionAborted, match=r"with the same id$"):
+                await waiting
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_block_that_leaves_a_transaction_running_reports_a_lost_lock(is_lost):
+    async def deposit():
+        async with service.transaction("first") as tx:
+            tx.on("bank").put("ann", 1)
+            tx.on("log").put("ann", 1)
+
+    locks = LocalLockManager()
+    service = memory_service(["bank", "log"], lock_manager=locks)
+    with faults(service) as injected:
+        held = injected.hold("commit:bank")
+        async with service:
+            with pytest.raises(LockLost) if is_lost else nullcontext():
+                async with service.lock("bank/ann") as lock:
+                    first = asyncio.create_task(deposit())
+                    await held.reached()
+                    first.cancel()
+                    await asyncio.wait([first])
+                    if is_lost:
+                        await locks.release_lock(lock.lock_id, lock.requester_id)
+            held.release()
+            async with service.lock("bank/ann"):
+                pass
+
+
+async def test_an_abort_does_not_advise_a_new_id_if_the_journal_cannot_be_read(monkeypatch):
+    async def deposit():
+        async with service.transaction("first") as tx:
+            tx.on("bank").put("ann", 1)
+
+    async def is_aborted():
+        with suppress(InvalidRequest):
+            return await service.abort_coordination("first", "by an operator")
+
+    async def unavailable(*_):
+        raise JournalError("the journal is unavailable")
+
+    async with memory_service(["bank"]) as service:
+        monkeypatch.setattr(type(service), "_status_of", unavailable)
         outside = copy_context()
         async with service.lock("bank/ann"):
             waiting = outside.run(asyncio.create_task, deposit())
