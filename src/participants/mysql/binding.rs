@@ -27,7 +27,8 @@ pub(super) enum Cast {
     /// Like `Json`, for MariaDB too.
     Parsed,
     Double,
-    Binary,
+    /// With the length, without which MariaDB does not match its `uuid` and `inet` columns.
+    Binary(usize),
     Decimal {
         precision: i64,
         scale: i64,
@@ -71,6 +72,15 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
     }
 }
 
+/// Keeps MariaDB from taking bytes for text in the connection's character set.
+pub(super) fn keep_bytes_binary(rows: &[&[Value]], bound: &mut [Bound]) {
+    for (value, it) in rows.iter().copied().flatten().zip(bound) {
+        if let Value::Bytes(bytes) = value {
+            it.cast.get_or_insert(Cast::Binary(bytes.len()));
+        }
+    }
+}
+
 /// Keeps MariaDB from changing values whose column it does not know. It takes bytes for UTF-8, and
 /// gives the columns of a `VALUES` table their types before it has the parameters.
 pub(super) fn protect_values(statement: &str, bound: &mut [Bound]) -> Result<(), String> {
@@ -83,8 +93,10 @@ pub(super) fn protect_values(statement: &str, bound: &mut [Bound]) -> Result<(),
         ));
     }
     for it in bound.iter_mut().filter(|it| it.cast.is_none()) {
-        if matches!(&it.value, MySqlValue::Bytes(bytes) if std::str::from_utf8(bytes).is_err()) {
-            it.cast = Some(Cast::Binary);
+        if let MySqlValue::Bytes(bytes) = &it.value
+            && std::str::from_utf8(bytes).is_err()
+        {
+            it.cast = Some(Cast::Binary(bytes.len()));
         }
     }
     Ok(())
@@ -108,10 +120,12 @@ pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<
             Cast::Json => text.push_str(" CAST(? AS JSON)"),
             Cast::Parsed => text.push_str(" JSON_EXTRACT(?, '$')"),
             Cast::Double => text.push_str(" CAST(? AS DOUBLE)"),
-            Cast::Binary => text.push_str(" CAST(? AS BINARY)"),
             Cast::Zone => text.push_str(" CONVERT_TZ(?, '+00:00', @@time_zone)"),
+            // Writing to a String cannot fail.
+            Cast::Binary(length) => {
+                let _ = write!(text, " CAST(? AS BINARY({length}))");
+            }
             Cast::Decimal { precision, scale } => {
-                // Writing to a String cannot fail.
                 let _ = write!(text, " CAST(? AS DECIMAL({precision},{scale}))");
             }
         }

@@ -170,3 +170,42 @@ async def test_an_int_removes_an_element_of_jsonb(route: str, request: pytest.Fi
         for value, left in ((1, ["a", "0", "1"]), ("1", ["a", "0"]), (0, ["0"])):
             await served.execute(route, "UPDATE t SET doc = doc - ?", [value])
             assert database.sql("SELECT doc FROM t") == [{"doc": left}]
+
+
+@pytest.mark.parametrize("kind", [it for it in KINDS if it != "postgres"])
+def test_bytes_stay_bytes_in_an_expression(kind: str, request: pytest.FixtureRequest) -> None:
+    database = Database(kind, request)
+    database.sql("CREATE TABLE t (id integer PRIMARY KEY, a blob)")
+
+    async def scenario() -> None:
+        async with database.served() as served:
+            for number, value in enumerate([b"\xff\xfe", "\N{EURO SIGN}a".encode(), b"Ab"]):
+                assert await served.fetch("SELECT ? AS a", [value]) == [{"a": value}]
+                query = "SELECT CASE WHEN ? = ? THEN 1 ELSE 0 END AS a"
+                equal = await served.fetch(query, [value, value.lower()])
+                assert equal == [{"a": value == value.lower()}]
+                insert = "INSERT INTO t VALUES (?, substr(?, 1, 1))"
+                await served.execute("transaction", insert, [number, value])
+                assert database.sql(f"SELECT a FROM t WHERE id = {number}") == [{"a": value[:1]}]
+
+    asyncio.run(scenario())
+
+
+def test_mariadb_matches_bytes_like_pymysql(request: pytest.FixtureRequest) -> None:
+    database = Database("mysql", request)
+    columns = ["binary(4)", "varchar(9) CHARACTER SET latin1"]
+    if "MariaDB" in database.sql("SELECT version() AS v")[0]["v"]:
+        columns += ["inet4", "inet6", "uuid"]
+
+    async def scenario() -> None:
+        async with database.served() as served:
+            for column, byte in itertools.product(columns, [b"\x11", b"\x81"]):
+                value = byte * (16 if column in ("inet6", "uuid") else 4)
+                database.sql("DROP TABLE IF EXISTS t")
+                database.sql(f"CREATE TABLE t (a {column})")
+                await served.execute("transaction", "INSERT INTO t VALUES (?)", [value])
+                query = "SELECT count(*) AS n FROM t WHERE a = "
+                assert database.sql(f"{query} X'{value.hex()}'") == [{"n": 1}], (column, value)
+                assert await served.fetch(f"{query} ?", [value]) == [{"n": 1}], (column, value)
+
+    asyncio.run(scenario())
