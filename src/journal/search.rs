@@ -18,6 +18,7 @@ use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::run::RunLog;
 use crate::model::stream::{Snapshot, StreamEvent};
+use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::footprint::{
     Change, EarlierGenerations, Footprint, Ids, Mention, Progress, Subject, Syntaxes, texts_in,
@@ -37,6 +38,8 @@ const CONTINUED: &str = "continued";
 pub struct Traced {
     /// The request.
     pub request: Arc<CoordinationRequest>,
+    /// When it began.
+    pub began_at: Timestamp,
     /// The run or the choreographed saga that it is a part of.
     pub whole: Option<CoordinationId>,
     /// Whether it has finished.
@@ -299,6 +302,7 @@ impl Search {
         let messages = log.messages.iter().map(|message| message.id.to_string()).collect();
         let earlier = EarlierGenerations::of(log.batches.iter().flat_map(|it| it.iter()));
         let (is_sealed, joined) = (log.summary.is_sealed, stored.joined().cloned());
+        let began_at = stored.created_at;
         for record in records_of(stored, log) {
             let found = self.findings(&record.footprint(&history));
             (mention, has_id) = (mention.max(found.0), has_id || found.1);
@@ -306,6 +310,7 @@ impl Search {
         let whole = whole_of(&request);
         Traced {
             request,
+            began_at,
             whole,
             is_finished,
             is_sealed,

@@ -35,7 +35,7 @@ class DraftErasure:
         self.ids: set[str] = set()
         """The erased drafts, whose titles and reasons the journal may still contain."""
         self.of_runs: set[str] = set()
-        """The drafts that the person's runs have created."""
+        """The drafts that the person's runs have created, or that name an id that was theirs."""
         self.uncertain: set[str] = set()
         """The drafts that may be about the person, and have not been reviewed."""
 
@@ -54,18 +54,28 @@ class DraftErasure:
                 )
         return left
 
-    async def operations(self, names: set[Name]) -> list[Operation]:
-        """Return the operations that void the drafts with the subject or one of these names."""
+    @property
+    def has_tables(self) -> bool:
+        """Whether any store keeps drafts."""
+        return bool(self._tables)
+
+    async def operations(self, names: set[Name], shared: set[Name]) -> list[Operation]:
+        """Return the operations that void the drafts with the subject or one of these names.
+
+        Others have used the `shared` names too, so a draft that has only those must be reviewed.
+        """
         # Two stores may be the same database, and would then wait for each other's row locks.
         owners: dict[str, str] = {}
         return [
             {**operation, "store": tables.store}
             for tables in self._tables
-            for operation in await self._erase(tables, names)
+            for operation in await self._erase(tables, names, shared)
             if owners.setdefault(operation["listed_as"], tables.store) == tables.store
         ]
 
-    async def _erase(self, tables: DraftTables, ids: set[Name]) -> list[Operation]:
+    async def _erase(
+        self, tables: DraftTables, ids: set[Name], shared: set[Name]
+    ) -> list[Operation]:
         person, operations = self._person, []
         subjects = {(SUBJECT, it) for it in person.spellings}
         # A number may also be a key or an id, so only its position in the content can tell.
@@ -75,6 +85,9 @@ class DraftErasure:
             mention = await self._mention_of(names & certain, content)
             mention = mention if mention == CERTAIN else max(mention, self._mention_in(content))
             mention = max(mention, POSSIBLE * bool(names & subjects))
+            if mention != CERTAIN and await self._mention_of(names & shared, content):
+                # The next erasure may no longer know that the person has had these names.
+                self.of_runs.add(id)
             mentions[id] = max(mention, mentions.get(id, 0))
         for row in await tables.select("1 = 1"):
             self._stored.add(id := row["id"])
@@ -96,7 +109,7 @@ class DraftErasure:
                 self.uncertain.add(id)
             if row["state"] == "collecting":
                 # Its next addition may contain data that was read before the erasure.
-                operations += tables.mark(row, certain)
+                operations += tables.mark(row, certain | shared)
         return operations
 
     async def _mention_of(self, names: set[Name], content: str) -> int:

@@ -27,7 +27,7 @@ from .._coordination.internals import Internals
 from .._engine import changes_in
 from .._events.buses import InProcessEventBus, JournalEventBus
 from .._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
-from .._facts.marks import ERASURE_KEY, NOTED_IDS, lock_of_subject
+from .._facts.marks import ERASING, ERASURE_KEY, NOTED_IDS, lock_of_subject
 from .._facts.provenance import document_of
 from .._locks.held import acquire_locks
 from .._runtime.bridge import in_thread
@@ -43,7 +43,7 @@ from .draft_erasure import DraftErasure
 from .fact_erasure import FactErasure
 from .free_space import overwrite_free_space
 from .id_mentions import IdMentions, singulars_of
-from .journal_erasure import ERASING, ERASING_IDS, JournalErasure
+from .journal_erasure import ERASING_IDS, JournalErasure
 from .keys import KeyValueKeys, StoreKeys, TableKeys, keys_of, syntaxes_of
 from .leftovers import REVIEW, Leftovers, Location, listed
 from .note import Note
@@ -277,6 +277,7 @@ class Eraser:
         for some in batches(sorted(self._deleted_ids - present), _IDS_PER_BATCH):
             reused = await self._read(self._table, some)
             self._deleted_ids.difference_update(reused)
+            self._journal.former_ids.update(reused)
             gone = [id for id in some if id not in reused]
             for store in self._stores:
                 found.update(await self._read(store, gone))
@@ -288,10 +289,10 @@ class Eraser:
         derived, operations = await self._facts.plan(ids)
         self._deleted_ids.update(derived)
         affected = self._deleted_ids | self._facts.logged | self._facts.stale
-        names = {(self._table.name, it) for it in map(document_of, affected) if it}
-        for store in self._stores:
-            keys = map(store.key_of, affected) if isinstance(store, KeyValueKeys) else affected
-            names.update((store.name, key) for key in keys)
+        shared = self._facts.shared | self._journal.former_ids
+        if self._drafts.has_tables:
+            shared |= await self._journal.shared_among(affected)
+        names, doubtful = self._names_of(affected - shared), self._names_of(shared)
         # If this erasure is interrupted, the next one finds the ids by these entries.
         noted = {
             ERASING: self._person.text,
@@ -301,7 +302,7 @@ class Eraser:
         async with self._service.transaction(metadata=noted) as transaction:
             for operation in operations:
                 transaction.add(self._table.name, **operation)
-            for operation in await self._drafts.operations(names):
+            for operation in await self._drafts.operations(names, doubtful):
                 transaction.add(**operation)
             for some in batches(ids + derived, _IDS_PER_BATCH):
                 for store in self._stores:
@@ -310,6 +311,14 @@ class Eraser:
                     for operation in store.delete_all(some):
                         transaction.add(store.name, **operation)
         self._deleted = deleted
+
+    def _names_of(self, ids: set[str]) -> set[tuple[str, str]]:
+        """Return the names under which a draft lists these ids."""
+        names = {(self._table.name, it) for it in map(document_of, ids) if it}
+        for store in self._stores:
+            keys = map(store.key_of, ids) if isinstance(store, KeyValueKeys) else ids
+            names.update((store.name, key) for key in keys)
+        return names
 
     async def _read(self, store: StoreKeys, ids: list[str]) -> Collection[str]:
         is_deleted = any(self._deleted.values())

@@ -41,6 +41,8 @@ class FactErasure:
         """The facts that remain, but were partly derived from deleted ones."""
         self.were_stale: set[str] = set()
         """The facts that earlier erasures have reported as stale."""
+        self.shared: set[str] = set()
+        """The ids that have had both the person's data and someone else's."""
         self.logged: set[str] = set()
         """The facts whose changes are removed from the log and the journal."""
 
@@ -62,17 +64,24 @@ class FactErasure:
         linked_in_log: set[str] = set()
         if has_log := await self._log.exists():
             seeds = deleted | await self._forgotten(self._journal.mentioning_facts)
+            # The log may have lost the changes that had the subject, but not the saved versions.
+            once_stale, forgotten = set(logged), await self._forgotten(self._journal.deleted_ids)
             for subject in self._person.spellings:
-                logged |= await self._log.ids_about(subject, seeds | logged)
+                logged |= await self._log.ids_about(subject, seeds | logged | forgotten)
             lifetimes = await Lifetimes.read(self._log, logged)
-            lifetimes.find_own(self._person.spellings, deleted, seeds - deleted)
+            lifetimes.find_own(self._person.spellings, deleted, seeds - deleted, once_stale)
+            self.shared |= lifetimes.shared()
             operations += self._log.erase(*lifetimes.rows_to_delete())
             linked_in_log = logged
             logged, reused = logged - lifetimes.unrelated(), lifetimes.reused()
         if has_links:
             recorded = await self._journal.derived_from(deleted | logged, self._links.name)
             if has_log:
-                recorded = await self._unknown_to_log(recorded - linked_in_log)
+                in_journal = recorded - linked_in_log
+                recorded = await self._unknown_to_log(in_journal)
+                # The others have a new owner or new sources, but their old records have the text.
+                self.logged |= in_journal
+                self.shared |= in_journal - recorded
             logged |= recorded
         remaining = sorted(logged - deleted - reused)
         if remaining and has_links:

@@ -20,7 +20,7 @@ from .._coordination.internals import Internals
 from .._engine import ERASURE_NOTE_KEY, OPTIONS_KEY, RunHistory, is_short_number
 from .._exceptions import UnanimityError
 from .._facts.links import DOCUMENT, FACT
-from .._facts.marks import NOTED_IDS
+from .._facts.marks import ERASING, NOTED_IDS
 from .._facts.provenance import document_of
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
@@ -29,6 +29,7 @@ from .generations import EarlierGenerations
 from .keys import KeyValueKeys, StoreKeys, TableKeys
 from .leftovers import REVIEW, Location, listed
 from .note import Note
+from .owners import Owners
 from .person import CERTAIN, POSSIBLE, Person
 from .reruns import linked_to, linked_to_parents
 from .stream_erasure import StreamErasure
@@ -41,10 +42,8 @@ if TYPE_CHECKING:
     from .erasure import Erasure
     from .id_mentions import IdMentions
 
-__all__ = ["ERASING", "ERASING_IDS", "JournalErasure"]
+__all__ = ["ERASING_IDS", "JournalErasure"]
 
-ERASING = "unanimity_erasing"
-"""The metadata key of the subject in an erasure's own transactions."""
 ERASING_IDS = "unanimity_erasing_ids"
 """The metadata key of the ids that such a transaction keeps, but whose history must be removed."""
 
@@ -78,6 +77,9 @@ class JournalErasure:
         """The finished coordinations that certainly mention the person, and write to tables."""
         self.mentioning_facts: set[str] = set()
         """The facts without a subject that mentioned the person, or replaced their chunks."""
+        self.former_ids: set[str] = set()
+        """The ids that the person has had, and that now have a row of someone else."""
+        self._deriving: set[str] = set()
         self._uncertain: list[Trace] = []
         self._found_by_id: set[str] = set()
         self._linked: set[str] = set()
@@ -125,22 +127,41 @@ class JournalErasure:
             if it.kind == "row" and not self._person.is_checked("store", it.store, it.name)
         )
 
+    @property
+    def deleted_ids(self) -> set[str]:
+        """The ids that the person has had, unless they now have a row of someone else."""
+        return self._note.deleted_ids
+
     async def derived_from(self, ids: set[str], links: str) -> set[str]:
-        """Return the facts that records have derived from these, or from the deleted ids."""
-        known = level = ids | self._note.deleted_ids
-        derived: set[str] = set()
+        """Return the facts that records have derived from these, or from the person's old ids.
+
+        `find` includes these records, even if they were rejected and so created no fact.
+        """
+        known = ids | self._note.deleted_ids
+        former, derived = self.former_ids - known, set[str]()
+        level = known | former
         while level:
             sources = {(FACT, id) for id in level}
             sources |= {(DOCUMENT, it) for it in map(document_of, level) if it}
-            level = {
-                it.listed_as
-                for trace in await self._person.find(name for _, name in sources)
-                for it in trace.changes
-                if it.listed_as and it.is_applied and it.table[-1:] == [links]
-                if not sources.isdisjoint(pairwise(it.values))
-            } - known
-            known, derived = known | level, derived | level
-        return derived
+            traces = await self._person.find(name for _, name in sources)
+            owners, found = Owners(traces, self._person.spellings), set[str]()
+            for trace, change, (kind, name) in _links_to(sources, traces, links):
+                if kind == FACT and name not in derived:
+                    at = trace.began_at
+                    is_unproven = name in former and not owners.was_own(name, at)
+                    if is_unproven or owners.was_foreign(name, at):
+                        continue
+                self._deriving.add(trace.id)
+                if change.listed_as and change.is_applied:
+                    found.add(change.listed_as)
+            level = {id for id in found - derived if id not in known or owners.is_shared(id)}
+            derived |= found
+        return derived - known
+
+    async def shared_among(self, ids: set[str]) -> set[str]:
+        """Return the ids that both the person and someone else have had."""
+        owners = Owners(await self._person.find(ids), self._person.spellings)
+        return set(filter(owners.is_shared, ids))
 
     async def drafts_of(self, traces: Collection[Trace]) -> set[str]:
         """Return the drafts that these runs have created, which need not name the person."""
@@ -177,7 +198,7 @@ class JournalErasure:
                 self._uncertain.append(trace)
                 self._found_by_id.update([trace.id] * by_id)
         ids |= {it.id for it in self._uncertain if person.is_confirmed("journal", it.id)}
-        ids |= await self._generations.find()
+        ids |= self._deriving | await self._generations.find()
         self.traces, deadline = await person.read(ids), monotonic() + timeout_seconds
         self._linked = await linked_to(person, self.traces) - ids
         if self._linked:
@@ -396,6 +417,17 @@ def _ids_in(trace: Trace, changes: Iterable[Change], stores: list[StoreKeys]) ->
     keys = {store.name: store for store in stores}
     ids = {id for it in changes if it.store in keys for id in keys[it.store].ids_in(it)}
     return ids.union(id for id, _ in trace.metadata.get(NOTED_IDS, ()))
+
+
+def _links_to(
+    sources: set[tuple[str, str]], traces: Iterable[Trace], links: str
+) -> Iterator[tuple[Trace, Change, tuple[str, str]]]:
+    """Yield the changes of the table `links` that name one of the sources, and that source."""
+    for trace in traces:
+        for change in trace.changes:
+            if change.listed_as and change.table[-1:] == [links]:
+                for source in sources.intersection(pairwise(change.values)):
+                    yield trace, change, source
 
 
 def _can_be_joined(trace: Trace) -> bool:

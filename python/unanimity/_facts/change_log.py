@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from .._engine import values_from_json
 from .._tables import Operation, Table, marks
 from .links import DOCUMENT, FACT
 from .provenance import SourceKey, document_of
@@ -162,14 +163,27 @@ class ChangeLog:
         return {row["id"]: json.loads(row["new_fact"]) for row in rows}
 
     async def outline(self, ids: Sequence[str]) -> list[dict[str, Any]]:
-        """Read these facts' rows, with their states only where they are created or deleted."""
+        """Read these facts' rows, with their states only where they are created or deleted.
+
+        A row that replaces one subject's fact with another's becomes a deletion and a creation.
+        """
+        moved = "CASE WHEN old_subject <> new_subject THEN"
         select = (
             "SELECT position, id, old_subject, new_subject, sources, "
             "CASE old_fact WHEN 'null' THEN new_fact END AS created, "
-            f"CASE new_fact WHEN 'null' THEN old_fact END AS deleted FROM {self._name} "
-            "WHERE id IN (...) ORDER BY position"
+            "CASE new_fact WHEN 'null' THEN old_fact END AS deleted, "
+            f"{moved} old_fact END AS old_fact, {moved} new_fact END AS new_fact, "
+            f"{moved} saved END AS saved FROM {self._name} WHERE id IN (...) ORDER BY position"
         )
-        return await self._table.fetch_among(select, ids)
+        rows = []
+        for row in await self._table.fetch_among(select, ids):
+            # Only a deletion saves the versions. Otherwise, the same fact has a new subject.
+            if row["saved"] is not None and "versions" in values_from_json(row["saved"]):
+                rows.append(row | {"new_subject": None, "deleted": row["old_fact"]})
+                rows.append(row | {"old_subject": None, "created": row["new_fact"]})
+            else:
+                rows.append(row)
+        return rows
 
     def erase(self, ids: Sequence[str], positions: Sequence[int]) -> list[Operation]:
         """Return the operations that delete these facts' and these rows, and mark their changes."""

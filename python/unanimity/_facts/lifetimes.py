@@ -24,10 +24,15 @@ class _Lifetime:
     rows: list[dict[str, Any]] = field(default_factory=list)
     is_own: bool = False
 
+    @property
+    def is_pruned(self) -> bool:
+        """Whether its start has been pruned or erased."""
+        return self.rows[0]["created"] is None
+
     def spans(self, position: int) -> bool:
         """Whether the id may have existed at this position of the log."""
         first, last = self.rows[0], self.rows[-1]
-        has_begun = first["created"] is None or first["position"] < position
+        has_begun = self.is_pruned or first["position"] < position
         return has_begun and (last["deleted"] is None or last["position"] > position)
 
 
@@ -44,8 +49,7 @@ class Lifetimes:
         for row in rows:
             lifetimes = self._by_id[row["id"]]
             if row["created"] is not None or not lifetimes:
-                # If the start has been pruned, it may have been the person's.
-                lifetimes.append(_Lifetime(is_own=row["created"] is None))
+                lifetimes.append(_Lifetime())
             lifetimes[-1].rows.append(row)
 
     @classmethod
@@ -53,13 +57,21 @@ class Lifetimes:
         """Read the lifetimes of these ids."""
         return cls(ids, await log.outline(sorted(ids)))
 
-    def find_own(self, subjects: list[str], current: set[str], always: set[str]) -> None:
-        """Mark the person's lifetimes. `current` ids are theirs now; `always` had no subject."""
+    def find_own(
+        self, subjects: list[str], current: set[str], always: set[str], once_stale: set[str]
+    ) -> None:
+        """Mark the person's lifetimes.
+
+        `current` ids are theirs now, and `always` had no subject. `once_stale` ones were derived
+        from their data, and an earlier erasure has deleted their starts.
+        """
         for id, lifetimes in self._by_id.items():
             lifetimes[-1].is_own |= id in current and lifetimes[-1].rows[-1]["deleted"] is None
             for it in lifetimes:
                 named = {row[name] for row in it.rows for name in ("old_subject", "new_subject")}
-                it.is_own |= (id in always and named == {None}) or not named.isdisjoint(subjects)
+                is_unnamed = named == {None} and (id in always or it.is_pruned)
+                it.is_own |= is_unnamed or not named.isdisjoint(subjects)
+                it.is_own |= it.is_pruned and id in once_stale
         while found := [
             it
             for lifetimes in self._by_id.values()
@@ -77,7 +89,11 @@ class Lifetimes:
         )
 
     def _was_own(self, id: str, position: int) -> bool:
-        begun = [it for it in self._by_id.get(id, ()) if it.rows[0]["position"] < position]
+        begun = [
+            it
+            for it in self._by_id.get(id, ())
+            if it.is_pruned or it.rows[0]["position"] < position
+        ]
         return begun[-1].is_own if begun else id in self._ids
 
     def _had_own_chunk(self, document: str, position: int) -> bool:
@@ -96,6 +112,10 @@ class Lifetimes:
     def unrelated(self) -> set[str]:
         """Return the ids that were never the person's."""
         return {id for id, all in self._by_id.items() if not any(it.is_own for it in all)}
+
+    def shared(self) -> set[str]:
+        """Return the ids that were both the person's and someone else's."""
+        return {id for id, all in self._by_id.items() if len({it.is_own for it in all}) == 2}
 
     def reused(self) -> set[str]:
         """Return the ids whose last lifetime is someone else's."""

@@ -4,10 +4,19 @@ from __future__ import annotations
 
 from hashlib import sha256
 
-__all__ = ["ERASURE_KEY", "NOTED_IDS", "OWN_PREFIX", "lock_of_subject", "mark_of_replacements"]
+__all__ = [
+    "ERASING",
+    "ERASURE_KEY",
+    "NOTED_IDS",
+    "OWN_PREFIX",
+    "lock_of_subject",
+    "mark_of_replacements",
+]
 
 NOTED_IDS = "unanimity_ids"
 """The metadata key under which `Memory` records the ids that it changed, each with its subject."""
+ERASING = "unanimity_erasing"
+"""The metadata key of the subject in an erasure's own transactions."""
 OWN_PREFIX = ".unanimity/"
 """Begins the names that are not those of facts. They sort first, and so are locked first."""
 ERASURE_KEY = f"{OWN_PREFIX}erasure"
