@@ -718,3 +718,64 @@ def test_a_synchronous_workflow_cannot_make_a_change_without_an_id(what):
         with pytest.raises(InvalidUse, match=f"{what}.* without an id"):
             service.start_workflow(flow).result(PATIENCE)
         assert [stores["cache"].get(it) for it in ("once", "again")] == [1, None]
+
+
+async def test_a_cancellation_waits_for_the_version_that_can_clean_up(tmp_path):
+    @durable.workflow(name="order")
+    async def old():
+        try:
+            await note("begun")
+            await durable.receive("never")
+        finally:
+            await note("released")
+
+    @durable.workflow(name="order")
+    async def new():
+        await durable.call("other", lambda: None)
+
+    async def is_parked():
+        return (await run.describe()).state == "parked"
+
+    journal = tmp_path / "journal.db"
+    async with CoordinationService({}, journal=journal, workflows=[old]) as worker:
+        await shows(await worker.start_workflow(old, id="order"), "never")
+    async with CoordinationService({}, journal=journal, workflows=[new]) as mismatched:
+        run = mismatched.get_workflow("order")
+        await mismatched.send("order", "other", 1)
+        await until(is_parked)
+    # A run that is found parked gets no time to change its process.
+    async with CoordinationService({}, journal=journal, workflows=[new]) as mismatched:
+        run = mismatched.get_workflow("order")
+        async with CoordinationService({}, journal=journal, workflows=[old]):
+            await run.cancel()
+            with pytest.raises(durable.WorkflowCancelled):
+                await run.result()
+    assert log == ["begun", "released"]
+
+
+@pytest.mark.long
+async def test_a_cancellation_ends_a_run_that_no_live_version_can_clean_up(tmp_path):
+    @durable.workflow(name="order")
+    async def old():
+        try:
+            await note("begun")
+            await durable.receive("never")
+        finally:
+            await note("released")
+
+    @durable.workflow(name="order")
+    async def new():
+        await durable.call("other", lambda: None)
+
+    @durable.workflow(name="order")
+    async def newer():
+        await durable.call("another", lambda: None)
+
+    service = partial(CoordinationService, {}, journal=tmp_path / "journal.db")
+    async with service(workflows=[old]) as worker:
+        await shows(await worker.start_workflow(old, id="order"), "never")
+    async with service(workflows=[new]) as worker, service(workflows=[newer]):
+        await worker.get_workflow("order").cancel()
+        with pytest.raises(durable.WorkflowCancelled):
+            await worker.get_workflow("order").result()
+    assert log == ["begun"]

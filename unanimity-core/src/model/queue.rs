@@ -94,6 +94,9 @@ pub struct Signature {
     /// The parameters that have no default, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub required: Vec<Text>,
+    /// A fingerprint of its code.
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    pub code: Text,
 }
 
 /// What an instance tells a queue (its limits, or controls), or the registry of workers.

@@ -11,12 +11,13 @@ use std::time::Duration;
 use super::boundary::{
     Activation, ActivationReply, Command, Delivery, Job, NewCall, RunEffect, Wait,
 };
+use super::dispatch::Roster;
 use super::open::Group;
 use super::rules::function::{Rule, State};
 use super::{Effects, PAUSE, Phase, Workflow};
 use crate::model::history::{CallNumber, Cause, Completion, Entry, Event};
 use crate::model::queue::Holder;
-use crate::model::run::{Message, RunState};
+use crate::model::run::{CLEANUP_PATCH, Message, RunState};
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
@@ -24,6 +25,9 @@ use crate::protocol::Effect;
 
 /// How long a cancelled run whose code does not match waits for an owner that can run its cleanup.
 pub(super) const HANDOVER_WAIT: Duration = Duration::from_secs(5);
+
+/// Begins the patch that records a version of the code which has not delivered a cancellation.
+const UNFIT_PATCH: &str = "unanimity.cannot clean up with ";
 
 /// The state of the workflow function in the worker.
 #[derive(Clone, Debug)]
@@ -186,13 +190,17 @@ impl Workflow {
             Function::Parked { retry_at, abort_from, .. } => {
                 let is_due = *retry_at <= now;
                 *abort_from = abort_from.filter(|at| *at > now);
-                let may_abort = abort_from.is_none() && !self.history.may_be_past_pivot();
-                if let Some(reason) = self.history.undelivered_cancellation().filter(|_| may_abort)
-                {
-                    let message = format!("aborted on request: {reason}");
-                    self.abort(message, Some(Cause::CancelledWhileParked), effects);
-                } else if is_due {
-                    self.replay(now, effects);
+                if self.parked_cancellation().is_none() {
+                    if is_due {
+                        self.replay(now, effects);
+                    }
+                } else if !self.history.patches.contains(CLEANUP_PATCH) {
+                    self.abort_parked(effects);
+                } else if let Function::Parked { abort_from, retry_at, .. } = &mut self.function {
+                    // Another version of the code may be able to run the cleanup.
+                    *abort_from = Some(now + HANDOVER_WAIT);
+                    *retry_at = (*retry_at).max(now + PAUSE);
+                    effects.early.push(Effect::Run(RunEffect::FindWorkers));
                 }
             }
             Function::Evicted(wait)
@@ -203,6 +211,41 @@ impl Workflow {
             Function::Waiting { .. } => self.deliver(now, effects),
             Function::Finished { .. } | Function::Continuing(_) => self.execution.jobs.clear(),
             _ => {}
+        }
+    }
+
+    /// The reason of a cancellation that this code cannot deliver, if it may abort the run.
+    fn parked_cancellation(&self) -> Option<&str> {
+        let has_waited = matches!(self.function, Function::Parked { abort_from: None, .. });
+        let may_abort = has_waited && !self.history.may_be_past_pivot();
+        self.history.undelivered_cancellation().filter(|_| may_abort)
+    }
+
+    fn abort_parked(&mut self, effects: &mut Effects) {
+        if let Some(reason) = self.history.undelivered_cancellation() {
+            let message = format!("aborted on request: {reason}");
+            self.abort(message, Some(Cause::CancelledWhileParked), effects);
+        }
+    }
+
+    /// Aborts a cancelled run that is parked, unless a live version of its code has not tried it.
+    pub(super) fn found_workers(&mut self, roster: &Roster, effects: &mut Effects) {
+        let is_parked = self.phase == Phase::Active
+            && matches!(self.function, Function::Parked { .. })
+            && self.history.abort_reason.is_none()
+            && !self.history.may_be_past_pivot();
+        let workflow = &self.assignment.request.operations[0].kind;
+        if !is_parked || self.is_closing {
+            return;
+        }
+        let mark = |code: &Text| Text::from(format!("{UNFIT_PATCH}{code}"));
+        let own = roster.code_of(&self.assignment.owner, workflow).map(mark);
+        let is_unfit =
+            |name: Text| own.as_ref() == Some(&name) || self.history.patches.contains(&name);
+        if roster.versions_of(workflow).map(mark).all(is_unfit) {
+            self.abort_parked(effects);
+        } else if let Some(name) = own.filter(|name| !self.history.patches.contains(name)) {
+            self.note(Entry::Patched { name });
         }
     }
 

@@ -463,7 +463,8 @@ impl Workflow {
             RunInput::Replied(number, reply) if number == self.activations => {
                 self.replied(now, reply, effects);
             }
-            RunInput::Replied(..) | RunInput::IdChecked(_) | RunInput::FoundWorkers(_) => {}
+            RunInput::FoundWorkers(Some(roster)) => self.found_workers(&roster, effects),
+            RunInput::Replied(..) | RunInput::IdChecked(_) | RunInput::FoundWorkers(None) => {}
             RunInput::Reserved(number, is_granted) => {
                 if let Some(Holder::Call(call)) =
                     self.slots.reservations.responded(number, is_granted)

@@ -75,7 +75,7 @@ fn instance() -> InstanceId {
 }
 
 fn roster_with(workflow: &str) -> Arc<Roster> {
-    let workflows = vec![Signature { name: workflow.into(), required: Vec::new() }];
+    let workflows = vec![Signature { name: workflow.into(), ..Signature::default() }];
     let workers = [(instance(), Declaration { workflows, ..Declaration::default() })].into();
     Arc::new(Roster { alive: [instance()].into(), workers, ..Roster::default() })
 }

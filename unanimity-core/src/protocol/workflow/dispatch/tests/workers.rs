@@ -10,7 +10,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 fn declaration(workflow: &str, required: &[&str]) -> Declaration {
     let required = required.iter().map(|it| (*it).into()).collect();
-    let workflows = vec![Signature { name: workflow.into(), required }];
+    let workflows = vec![Signature { name: workflow.into(), required, ..Signature::default() }];
     Declaration { workflows, ..Declaration::default() }
 }
 
