@@ -17,6 +17,8 @@
 //!    must not block either.
 //! 6. While the process is running, the adapter keeps its session alive, and opens a new one if the
 //!    process was disconnected for too long.
+//! 7. When the last journal of the process is closed, the adapter gets [`Command::Retire`] applied
+//!    before any later proposal.
 
 #[cfg(test)]
 pub(crate) mod memory;
@@ -147,6 +149,12 @@ pub trait ReplicatedLog: Send + Sync {
     fn keeps_orphaned_locks(&self) -> bool {
         self.rules() >= Rules::LEFT_LOCKS
     }
+
+    /// Notes that this process has opened a journal.
+    fn journal_opened(&self) {}
+
+    /// Notes that this process has closed a journal with this identity (duty 7).
+    fn journal_closed(&self, _journal: &ClusterId) {}
 
     /// Adds a listener.
     fn listen(&self, listener: Arc<dyn ReplicaListener>);

@@ -11,12 +11,12 @@ use std::time::Duration;
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
-use crate::journal::JournalError;
 use crate::journal::runs::RunQuery;
+use crate::journal::{Append, Durability, JournalError};
 use crate::model::dispatcher::{OTHER_WORKFLOWS, REGISTRY, queue_id, workflow_of};
 use crate::model::ids::InstanceId;
 use crate::model::queue::{Declaration, Signature};
-use crate::model::run::{MessageBody, RunLog};
+use crate::model::run::{Message as RunMessage, MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 use crate::protocol::workflow::dispatch::Roster;
@@ -24,6 +24,7 @@ use crate::protocol::workflow::dispatch::Roster;
 use super::Coordinator;
 use super::core::Core;
 use super::error::EngineError;
+use super::messages::append_of;
 
 /// How often a workflow without a process is logged.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -68,6 +69,7 @@ impl Core {
             let workflows = self.own_workers().map(|(store, worker)| Signature {
                 name: workflow_of(store).unwrap_or(store.as_str()).into(),
                 required: worker.required().to_vec(),
+                code: worker.code(),
             });
             let declared = Declaration { workflows: workflows.collect(), ..Declaration::default() };
             let workers =
@@ -93,6 +95,18 @@ impl Core {
             let is_closing = self.is_closing.load(Ordering::SeqCst);
             self.rosters.is_registering.store(true, Ordering::SeqCst);
             self.tell_registry(instance.clone(), Declaration { is_closing, ..declaration.clone() });
+        }
+    }
+
+    /// Removes this process from the registry, if closing the journal would not show that it is
+    /// gone. The engine has stopped, so the message goes directly to the journal.
+    pub(super) fn deregister(&self) {
+        let journal = &self.ports.journal;
+        if journal.instance_outlives_close() && self.shares_runs() && self.has_workflows() {
+            let body = MessageBody::Declare(journal.instance().clone(), Declaration::default());
+            let message = RunMessage { id: Text::default(), sent_at: self.run_time(), body };
+            let append = append_of(queue_id(REGISTRY), self.clock.now(), Arc::new(message));
+            journal.append(&mut vec![Append { durability: Durability::Lazy, ..append }]);
         }
     }
 
@@ -191,7 +205,7 @@ impl Core {
              service that has it in workflows=[...], or cancel the runs"
         );
         if !roster.known.contains(workflow) {
-            let workflows = vec![Signature { name: workflow.into(), required: Vec::new() }];
+            let workflows = vec![Signature { name: workflow.into(), ..Signature::default() }];
             let declaration = Declaration { workflows, ..Declaration::default() };
             self.tell_registry(InstanceId::nobody(), declaration);
         }

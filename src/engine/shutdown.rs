@@ -5,11 +5,13 @@
 //! process adopts it. While steps are being drained, all other runs are handed over. Stores are
 //! closed after the last call to them.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::base::reply::Reply;
 use crate::model::request::CoordinationType;
+use crate::participants::Participant;
 use crate::protocol::workflow::RunInput;
 
 use super::Coordinator;
@@ -98,9 +100,9 @@ impl Coordinator {
         self.core.attempts_running()
     }
 
-    /// Stops the engine: the journal flushes its queue, waiting callers receive
-    /// [`EngineError::Closed`], and the stores are closed. This call blocks.
-    pub fn shut_down(&self) {
+    /// Stops the engine's timers and tasks. The journal stays open, so that no other process takes
+    /// over its coordinations.
+    pub fn halt(&self) {
         self.core.closed.store(true, Ordering::SeqCst);
         // `notify_waiters` would miss a timer task that is just about to wait, which would keep the
         // engine and its stores alive for up to an hour.
@@ -109,6 +111,18 @@ impl Coordinator {
         // A task that registers later sees that the engine is closed.
         self.core.signals.appended.notify_waiters();
         self.core.unsubscribe_from_sagas();
+    }
+
+    /// Stops the engine: the journal flushes its queue, waiting callers receive
+    /// [`EngineError::Closed`], and the stores are closed. This call blocks.
+    pub fn shut_down(&self) {
+        self.shut_down_beside(&[]);
+    }
+
+    /// Like [`Self::shut_down`], but leaves the stores open that one of these engines still uses.
+    pub fn shut_down_beside(&self, others: &[&Self]) {
+        self.halt();
+        self.core.deregister();
         self.core.ports.journal.close();
         self.core.post_work(|state, core| {
             state.release_at_shutdown(core);
@@ -116,8 +130,15 @@ impl Coordinator {
         });
         self.core.close_own_bus();
         for (_, store, _) in &self.core.ports.stores {
-            store.close();
+            if !others.iter().any(|other| other.uses(store)) {
+                store.close();
+            }
         }
+    }
+
+    fn uses(&self, store: &Arc<dyn Participant>) -> bool {
+        !self.core.closed.load(Ordering::SeqCst)
+            && self.core.ports.stores.iter().any(|(_, own, _)| Arc::ptr_eq(own, store))
     }
 
     /// The default timeout for closing. It is shorter than the 10 seconds after which `docker stop`

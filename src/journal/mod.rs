@@ -667,6 +667,11 @@ pub trait Journal: Send + Sync {
         reply.send(Ok(0));
     }
 
+    /// Whether other processes may still see this instance as alive after [`Journal::close`].
+    fn instance_outlives_close(&self) -> bool {
+        false
+    }
+
     /// Writes all queued records, then closes the journal. Blocks. Later appends get
     /// [`Answer::Failed`].
     fn close(&self);

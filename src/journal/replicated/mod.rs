@@ -86,6 +86,7 @@ impl ReplicatedJournal {
         identity::wait_while_behind(&*inner.log, is_cancelled);
         let cluster = wait_for_identity(&inner, is_cancelled)?;
         let thread = Mutex::new(Some(inner.start()?));
+        inner.log.journal_opened();
         Ok(Self { inner, cluster, returned, thread })
     }
 
@@ -331,6 +332,10 @@ impl Journal for ReplicatedJournal {
         false
     }
 
+    fn instance_outlives_close(&self) -> bool {
+        true
+    }
+
     fn has_ended(&self) -> bool {
         self.inner.is_shut()
     }
@@ -421,8 +426,9 @@ impl Journal for ReplicatedJournal {
 
     fn close(&self) {
         self.inner.close();
-        let thread = lock(&self.thread).take();
-        if let Some(thread) = thread.filter(|it| it.thread().id() != std::thread::current().id()) {
+        let Some(thread) = lock(&self.thread).take() else { return };
+        self.inner.log.journal_closed(&self.cluster);
+        if thread.thread().id() != std::thread::current().id() {
             // Any panic has already been reported.
             drop(thread.join());
         }

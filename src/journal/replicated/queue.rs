@@ -346,8 +346,10 @@ impl ReplicaListener for ClusterListener {
                 inner.listener.published(run);
             }
         }
-        let is_end =
-            |it: &Effect| matches!(it, Effect::SessionEnded { instance } if instance != own);
+        let is_end = |it: &Effect| match it {
+            Effect::SessionEnded { instance } => instance != own,
+            other => *other == Effect::Retired,
+        };
         if effects.iter().any(is_end) {
             inner.listener.owner_died();
         }

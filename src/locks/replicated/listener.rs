@@ -58,7 +58,7 @@ impl Shared {
                         Some(Effect::Refused { instance, .. }) if instance == own);
                     state.client.record_deadlock(deadlock.clone(), is_ours);
                 }
-                Effect::SessionEnded { .. } => self.session_ended.notify_one(),
+                Effect::SessionEnded { .. } | Effect::Retired => self.session_ended.notify_one(),
                 _ => {}
             }
         }

@@ -2,14 +2,16 @@
 //!
 //! `shared` proposes requests, and retries releases until they are applied. `listener` receives the
 //! cluster's events, `state` holds the pending commands, and `session_clock` keeps the
-//! session alive. Each request is a single proposal, regardless of how many locks it covers.
-//! `crate::cluster` is the interface to the cluster.
+//! session alive. `farewell` releases the locks of a closed manager. Each request is a single
+//! proposal, regardless of how many locks it covers. `crate::cluster` is the interface to the
+//! cluster.
 //!
 //! Invariants: a grant is reported only while this process can prove, from a cluster response and
 //! the local clock, that its session is valid. The release of a lock that may still be held is
 //! retried until it is confirmed. No proposal is made and no notification is delivered while the
 //! mutex is held.
 
+mod farewell;
 mod listener;
 mod session_clock;
 mod shared;
@@ -22,6 +24,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
+use self::farewell::Farewell;
 use self::shared::Shared;
 use self::state::PendingCommand;
 use super::client::{Wire, run_timer};
@@ -38,8 +41,7 @@ use crate::model::lock::LockMode;
 use crate::protocol::lock_client::Standing;
 use crate::protocol::replica::{Answer, Command, Replica};
 
-/// How long closing waits for the cluster. After that, the locks are released when the session
-/// expires.
+/// How long closing waits for the cluster. After that, the releases continue in the background.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the engines are reminded of orphaned locks.
 const REMIND_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,8 +72,9 @@ impl ReplicatedLockManager {
         let Some(guard) = self.shutdown.begin() else { return };
         let pending = self.shared.close();
         if !pending.is_empty() {
-            let releases = pending.iter().map(PendingCommand::command).collect();
-            self.shared.propose(releases, move |_| drop(guard));
+            let log = Arc::downgrade(&self.shared.log);
+            Farewell::new(log, self.shared.handle.clone(), &pending)
+                .propose(Box::new(move || drop(guard)));
         }
     }
 

@@ -24,6 +24,7 @@ from unanimity import (
 )
 from unanimity._stores import errors
 from unanimity.staged import StagedStore
+from unanimity.stores import FileStore, SqliteStore
 
 Make = Callable[..., CoordinationService]
 PUT = {"store": "left", "type": "put", "key": "a", "value": 1}
@@ -341,3 +342,18 @@ def test_coordinations_work_with_eager_tasks(make_service: Make) -> None:
             await asyncio.gather(*map(one, range(400)))
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("closed", [0, 1])
+async def test_a_built_in_store_stays_open_for_the_service_that_shares_it(tmp_path, closed):
+    rows, files = SqliteStore(tmp_path / "rows.db"), FileStore(tmp_path / "files")
+    stores, journal = {"rows": rows, "files": files}, tmp_path / "journal.db"
+    services = [CoordinationService(stores, journal=journal) for _ in range(2)]
+    for service in services:
+        await service.start()
+    await services.pop(closed).close()
+    async with services[0] as service:
+        async with service.transaction() as tx:
+            tx.on(rows).execute("CREATE TABLE t AS SELECT 1 AS a")
+            tx.on(files).put("a", "1")
+        assert (await rows.fetch("SELECT a FROM t"), await files.get("a")) == ([{"a": 1}], b"1")

@@ -19,6 +19,7 @@ mod proposer;
 mod queue;
 mod reader;
 mod recover;
+mod retirement;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -133,6 +134,7 @@ pub(super) struct Inner {
     pub(super) is_transferring: AtomicBool,
     /// Set once the process is leaving, so that its session is not renewed.
     pub(super) is_leaving: AtomicBool,
+    retirement: retirement::Retirement,
 }
 
 impl Inner {
@@ -279,6 +281,7 @@ impl RaftNode {
             leader_heard: AtomicU64::new(0),
             is_transferring: AtomicBool::new(false),
             is_leaving: AtomicBool::new(false),
+            retirement: retirement::Retirement::default(),
         });
         let tasks = vec![
             spawn_boxed(health::run(Arc::clone(&inner))),

@@ -78,6 +78,14 @@ impl ReplicatedLog for RaftNode {
         self.inner.rules()
     }
 
+    fn journal_opened(&self) {
+        self.inner.journal_opened();
+    }
+
+    fn journal_closed(&self, journal: &ClusterId) {
+        self.inner.journal_closed(journal);
+    }
+
     fn listen(&self, listener: Arc<dyn ReplicaListener>) {
         self.inner.applied.listen(Arc::clone(&listener));
         let lost = || self.inner.state.borrow().quorum_lost(&self.inner.options.node_id);

@@ -73,6 +73,7 @@ impl Proposer {
             self.renew(&mut calls);
         }
         if !calls.is_empty() {
+            calls.splice(..0, self.inner.retirement.repeat());
             self.propose(calls).await;
         }
         true

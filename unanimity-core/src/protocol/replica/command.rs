@@ -73,6 +73,13 @@ pub enum Command {
     /// The process is shutting down. Its locks are released, and its coordinations may be taken
     /// over.
     Leave,
+    /// The process has closed its journal, but keeps its session and its other locks. Its
+    /// coordinations and projections may be taken over, and the locks of those coordinations are
+    /// left behind. Requires [`Rules::RETIREMENT`].
+    Retire {
+        /// The journal's identity.
+        journal: ClusterId,
+    },
     /// Appends a record to the process's journal. As the journal port defines, returns `Recorded`,
     /// `Appended`, `VersionMismatch`, `Exists`, `Decided`, `Deposed` or `NoBegin`.
     Append {
@@ -390,6 +397,8 @@ pub enum Effect {
         /// Its owner.
         owner: InstanceId,
     },
+    /// A process has closed its journal. Its coordinations may be taken over.
+    Retired,
     /// A process is considered dead or has shut down. Its coordinations may be taken over.
     SessionEnded {
         /// The process.

@@ -361,6 +361,13 @@ impl Events {
         Some(projection.clone())
     }
 
+    /// Leaves the projections of a process without an owner.
+    pub(super) fn disown(&mut self, owner: &InstanceId) {
+        for projection in self.projections.values_mut() {
+            projection.owner.take_if(|it| it == owner);
+        }
+    }
+
     /// Saves a projection's progress if its owner and generation match.
     pub(super) fn advance(&mut self, moved: &Projection) -> bool {
         let is_same =

@@ -418,6 +418,15 @@ impl Ledger {
         adopted
     }
 
+    /// Leaves the open coordinations of a process without an owner.
+    pub(super) fn disown(&mut self, point: LogPoint, owner: &InstanceId) {
+        let owned: Vec<_> = self.open().filter(|it| it.owner == *owner).cloned().collect();
+        for standing in owned {
+            let record = Record::Adopted { owner: InstanceId::nobody(), epoch: standing.epoch + 1 };
+            self.add(point, standing, point.now, &record);
+        }
+    }
+
     /// Deletes the oldest finished coordinations and returns their count.
     pub(super) fn forget(&mut self, point: LogPoint, before: Timestamp, at_most: u32) -> u64 {
         let at_most = usize::try_from(at_most).unwrap_or(usize::MAX);

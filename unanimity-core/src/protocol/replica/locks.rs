@@ -378,6 +378,18 @@ impl Locks {
         is_held
     }
 
+    /// Leaves behind the locks that a process holds for a journal's coordinations. The first locks
+    /// of a request that is still waiting stay with that request.
+    pub(super) fn leave_behind(&mut self, instance: &InstanceId, journal: &ClusterId) {
+        let is_left = |(_, held): &(&LockId, &HeldLock)| {
+            held.instance == *instance
+                && held.journal.as_ref() == Some(journal)
+                && !self.is_waiting(instance, held.wait)
+        };
+        let left: Vec<_> = self.held.iter().filter(is_left).map(|(id, _)| id.clone()).collect();
+        self.left.extend(left);
+    }
+
     /// Ends a process's session: cancels its requests and releases its locks, except those held for
     /// a journal's coordinations. The process is notified if `reason` is set.
     pub(super) fn end_session(

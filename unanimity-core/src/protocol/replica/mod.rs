@@ -165,6 +165,14 @@ impl Replica {
                 self.end_session(instance.clone(), None, effects);
                 Answer::Done
             }
+            Command::Retire { .. } if self.rules < Rules::RETIREMENT => Answer::No,
+            Command::Retire { journal } => {
+                self.ledger.disown(point, instance);
+                self.events.disown(instance);
+                self.locks.leave_behind(instance, journal);
+                effects.push(Effect::Retired);
+                Answer::Done
+            }
             Command::Append { id, record, .. }
                 if self.rules >= Rules::SLEEP && self.ledger.is_deposed_from_run(id, record) =>
             {

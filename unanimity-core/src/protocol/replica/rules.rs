@@ -28,8 +28,10 @@ impl Rules {
     pub const RUNS: Self = Self(5);
     /// A wait for a lock goes directly behind an equal wait of its requester.
     pub const REPEATED_WAITS: Self = Self(6);
+    /// A process can give up its journal's work and keep its session.
+    pub const RETIREMENT: Self = Self(7);
     /// The latest version that this release supports.
-    pub const LATEST: Self = Self::REPEATED_WAITS;
+    pub const LATEST: Self = Self::RETIREMENT;
 
     /// The latest rules supported by both this release and a member that supports up to `number`.
     pub fn of_member(number: u32) -> Self {

@@ -252,6 +252,9 @@ impl Random {
             }
             (7, Some(held)) => Command::Renew { lock_id: held.lock_id.unwrap(), lease: LEASE },
             (8, _) if self.below(4) == 0 => Command::Leave,
+            (8, _) if self.below(4) == 0 => {
+                Command::Retire { journal: ClusterId::new("journal").unwrap() }
+            }
             (9, _) => Command::KeepAlive { lease: LEASE },
             (10, _) => Command::GiveUp { wait: WaitId(self.below(at.unsigned_abs() + 1)) },
             (11, _) if self.below(4) == 0 => {

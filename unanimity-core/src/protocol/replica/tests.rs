@@ -181,6 +181,30 @@ fn a_lock_of_a_journals_coordination_outlives_its_session_until_it_is_taken_over
 }
 
 #[test]
+fn a_retired_process_gives_up_its_journals_work_and_keeps_its_other_locks() {
+    let journal = ClusterId::new("j").unwrap();
+    for (rules, is_retired) in [(Rules::REPEATED_WAITS, false), (Rules::RETIREMENT, true)] {
+        for adopter in ["a", "b"] {
+            let mut feed = Feed::of(&["a", "b"]);
+            feed.put("a", Command::Upgrade { rules });
+            let (store, at) = (stores().remove(0), Timestamp(1));
+            let claim = Command::Events { change: EventsChange::Claim { store, at } };
+            feed.put("a", claim.clone());
+            feed.put("a", append("x", 1, 1, begin("a", "x")));
+            feed.put("a", acquire_lasting(1, "x"));
+            feed.put("a", acquire(2, "user", &[("own", Exclusive)], None));
+            feed.put("a", Command::Retire { journal: journal.clone() });
+            feed.replica = Replica::restore(&feed.replica.snapshot()).unwrap();
+            let adopted = feed.put(adopter, Command::Adopt { stores: stores(), at: None });
+            assert_eq!(adopted != Answer::Adopted(Vec::new()), is_retired);
+            assert_eq!(feed.put("b", claim) != Answer::Projection(None), is_retired);
+            assert_eq!(feed.replica.left_locks(&journal).len(), usize::from(is_retired));
+            assert_eq!(feed.replica.grants_of(&name("a"), WaitId(2)).len(), 1);
+        }
+    }
+}
+
+#[test]
 fn a_left_lock_can_be_released_by_any_process() {
     let mut feed = Feed::of(&["dead", "one"]);
     feed.put("dead", acquire_lasting(1, "c1"));
