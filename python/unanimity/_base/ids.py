@@ -9,6 +9,9 @@ from __future__ import annotations
 import os
 import time
 
+ID_CHARACTERS_MAX = 128
+"""The engine's limit on the length of an id. Stored names depend on it."""
+
 _last = 0
 
 

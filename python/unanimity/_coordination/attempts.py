@@ -8,6 +8,7 @@ attempt.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from hashlib import sha256
@@ -15,6 +16,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import checked_text
+from .._base.ids import ID_CHARACTERS_MAX
 from .._engine import RESULT_KEY
 from .._exceptions import (
     InvalidRequest,
@@ -24,6 +26,7 @@ from .._exceptions import (
     TransactionInDoubt,
     UnanimityError,
 )
+from .._stores import own_method
 from .._types import CoordinationResult, Outcome
 from .._values.capture import snapshot
 from .retries import Backoff, Recover, retry
@@ -33,13 +36,24 @@ if TYPE_CHECKING:
     from .service_locks import ServiceLock
     from .transaction import Transaction
 
-__all__ = ["ANSWER_KEY", "COMMITTED_BEFORE", "Attempts", "IdLock", "attempt_id", "is_misuse"]
+__all__ = [
+    "ANSWER_KEY",
+    "COMMITTED_BEFORE",
+    "Attempts",
+    "IdLock",
+    "Retry",
+    "attempt_id",
+    "is_misuse",
+    "is_later_attempt",
+]
 
 ANSWER_KEY = RESULT_KEY
 # A store remembers a commit that a restored journal lacks. A new id would repeat the work.
 COMMITTED_BEFORE = "transaction.aborted.committed_before"
+# The `metadata` key that says whether an id such as `x~2` is that of a later attempt of `retry`.
+_LATER_KEY = "unanimity.later_attempt"
+_LATER_ID = re.compile(r"~\d+$")
 _BACKOFF_SECONDS = (0.01, 1.0)
-_ID_MAX = 128
 _LOCK_ATTEMPTS = 10
 _LOCK_SECONDS = (0.2, 0.5)
 _RETRIED_ERRORS = (TransactionAborted, TransactionInDoubt, LockError)
@@ -48,9 +62,19 @@ _RETRIED_ERRORS = (TransactionAborted, TransactionInDoubt, LockError)
 def attempt_id(coordination_id: str, number: int) -> str:
     """Return the id of the nth attempt, counting from 1."""
     id = coordination_id if number == 1 else f"{coordination_id}~{number}"
-    if len(id) <= _ID_MAX or number == 1:
+    if len(id) <= ID_CHARACTERS_MAX or number == 1:
         return id
-    return f"{id[: _ID_MAX // 2]}-{sha256(id.encode()).hexdigest()[:32]}~{number}"
+    return f"{id[: ID_CHARACTERS_MAX // 2]}-{sha256(id.encode()).hexdigest()[:32]}~{number}"
+
+
+async def is_later_attempt(service: ServiceCore, coordination_id: str, number: int) -> bool:
+    """Whether the coordination with the id of the nth attempt is one, and not another caller's."""
+    later = await service._describe(attempt_id(coordination_id, number))
+    if later is None or _LATER_KEY in later.metadata:
+        return later is None or bool(later.metadata[_LATER_KEY])
+    # Earlier releases did not mark their attempts.
+    first = await service._describe(coordination_id)
+    return first is None or first.created_at <= later.created_at
 
 
 def is_misuse(error: BaseException) -> bool:
@@ -117,21 +141,6 @@ class Attempts:
         self.answer = None if record is None else record.metadata.get(ANSWER_KEY)
         self.is_committed = True
 
-    def answer_of(self, work: Callable[..., Any]) -> Any:
-        """Return the result of the committed attempt, decoded by the annotation of `work`."""
-        if not self.is_committed:
-            return self.answer
-        from .._values.calls import read_result
-
-        return read_result(work, self.answer)
-
-    def record_answer(self, transaction: Transaction, work: Any, answer: Any) -> None:
-        """Record the return value of `work` along with its type, for `answer_of`."""
-        from .._values.calls import record_result
-
-        self.record(transaction, record_result(work, answer))
-        self.answer = answer
-
     def transaction(self) -> Transaction:
         """Return the transaction for the next attempt."""
         self._remaining -= 1
@@ -143,18 +152,6 @@ class Attempts:
         if answer is not None:
             request = transaction._request
             request.metadata = {**request.metadata, ANSWER_KEY: answer}
-
-    async def recover_unless_aborted(self, error: Exception) -> None:
-        """Like `recover`, for `service.retry`: an attempt that was aborted on request is final."""
-        if isinstance(error, TransactionAborted) and error.code == "transaction.aborted.requested":
-            raise error
-        try:
-            await self.recover(error)
-        except TransactionAborted as last:
-            if last is error and last.retryable:
-                # Another caller of this id may still commit, so a new id would repeat the work.
-                last.hint = "to try again, call retry() with the same id"
-            raise
 
     async def recover(self, error: Exception) -> None:
         """Find the attempt that has committed despite `error`, wait for the next, or re-raise."""
@@ -170,6 +167,90 @@ class Attempts:
             if self._remaining <= 0:
                 raise error
             await self._backoff.sleep()
+
+
+class Retry(Attempts):
+    """The attempts of `service.retry`, whose id and function are the user's."""
+
+    _latest: Transaction | None = None
+    # Whether an attempt has rolled back changes that its connection had when it was enlisted.
+    _has_rolled_back = False
+
+    async def _follow(self, result: CoordinationResult) -> None:
+        if self._number > 1:
+            is_own = await is_later_attempt(self._service, self._id, self._number)
+        elif _LATER_ID.search(self._id):
+            first = await self._service._describe(self._id)
+            is_own = first is None or not first.metadata.get(_LATER_KEY)
+        else:
+            is_own = True
+        if not is_own:
+            raise InvalidRequest(
+                f"retry() cannot use the id {self._next_id()!r}, because another request has it; "
+                "no changes were made",
+                coordination_id=self._id,
+                hint="the attempts of 'x' are named 'x~2', 'x~3' and so on; use other ids",
+            )
+        await super()._follow(result)
+
+    def transaction(self) -> Transaction:
+        """Return the transaction for the next attempt."""
+        self._has_rolled_back |= _had_changes(self._latest)
+        self._latest = transaction = super().transaction()
+        if _LATER_ID.search(transaction.coordination_id):
+            request = transaction._request
+            request.metadata = {**request.metadata, _LATER_KEY: self._number > 1}
+        return transaction
+
+    def answer_of(self, work: Callable[..., Any]) -> Any:
+        """Return the result of the committed attempt, decoded by the annotation of `work`."""
+        if not self.is_committed:
+            return self.answer
+        from .._values.calls import read_result
+
+        return read_result(work, self.answer)
+
+    def record_answer(self, transaction: Transaction, work: Any, answer: Any) -> None:
+        """Record the return value of `work` along with its type, for `answer_of`."""
+        from .._values.calls import record_result
+
+        if self._has_rolled_back and not _had_changes(transaction):
+            raise InvalidUse(
+                "the enlisted connection had changes from before retry() was called, which an "
+                "aborted attempt has rolled back; no changes were made",
+                coordination_id=self._id,
+                hint="make all changes inside the function, or commit them before calling retry()",
+            )
+        request = transaction._request
+        request.metadata = {**request.metadata, ANSWER_KEY: record_result(work, answer)}
+        if not request.operations and transaction._enlisted is None:
+            # A request needs a store, which votes read-only.
+            request.participating_stores = _store_for_result(self._service.stores)
+            request.consistency_level = "session"
+        self.answer = answer
+
+    async def recover_unless_aborted(self, error: Exception) -> None:
+        """Like `recover`, but an attempt that was aborted on request is final."""
+        if isinstance(error, TransactionAborted) and error.code == "transaction.aborted.requested":
+            raise error
+        try:
+            await self.recover(error)
+        except TransactionAborted as last:
+            if last is error and last.retryable:
+                # Another caller of this id may still commit, so a new id would repeat the work.
+                last.hint = "to try again, call retry() with the same id"
+            raise
+
+
+def _had_changes(transaction: Transaction | None) -> bool:
+    enlisted = None if transaction is None else transaction._enlisted
+    return enlisted is not None and enlisted.had_changes
+
+
+def _store_for_result(stores: dict[str, Any]) -> list[str]:
+    """Choose a store that can vote, preferably one that has no code of the user."""
+    able = [name for name, it in stores.items() if own_method(it, "prepare_transaction")]
+    return sorted(able, key=lambda name: not hasattr(stores[name], "_native"))[:1]
 
 
 class IdLock:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from .._exceptions import InvalidRequest, UnanimityError
 from .._types import CoordinationResult, Outcome
 from .._values.tracebacks import RemoteTraceback
-from .attempts import attempt_id
+from .attempts import attempt_id, is_later_attempt
 
 if TYPE_CHECKING:
     from .service import ServiceCore
@@ -53,7 +53,7 @@ async def end_for_caller(service: ServiceCore, coordination_id: str) -> Coordina
     number = 2
     while result.outcome is Outcome.ABORTED:
         known = await service._status_of(attempt_id(coordination_id, number))
-        if known is None:
+        if known is None or not await is_later_attempt(service, coordination_id, number):
             break
         result = await service._end_of(known.coordination_id)
         number += 1
@@ -70,7 +70,7 @@ async def status_for_caller(
     number = 2
     while found is not None and found.outcome is Outcome.ABORTED:
         later = await service._status_of(attempt_id(coordination_id, number))
-        if later is None:
+        if later is None or not await is_later_attempt(service, coordination_id, number):
             break
         found = later
         number += 1

@@ -60,6 +60,8 @@ class EnlistedTransaction:
         self.commit_requested = False
         self.had_written = False
         """Whether the transaction had already written something when it was enlisted."""
+        self.had_changes = False
+        """Like `had_written`, but the changes that a session has not flushed count too."""
         self.error: BaseException | None = None
         """The exception that prevented the commit."""
         self._connection = connection_of(connection)
@@ -99,6 +101,7 @@ class EnlistedTransaction:
         transaction, self.had_written = await self.database.begin(
             self._connection, store, may_repeat=may_repeat
         )
+        self.had_changes = self.had_written or self._connection.has_pending_changes()
         if transaction in _enlisted:
             # The first block to exit would commit the other block's work without its stores.
             raise InvalidUse(

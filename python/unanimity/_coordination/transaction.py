@@ -273,7 +273,7 @@ class Transaction:
             return await self._coordinate(self._enlisted)
         if kind is not None:
             return
-        if not self._request.operations:
+        if not self._request.operations and not self._request.participating_stores:
             # An empty transaction, such as a loop over no rows, succeeds without being journaled.
             committed = TransactionState.COMMITTED
             self.result = CoordinationResult(

@@ -119,6 +119,10 @@ class OpenConnection:
         """
         return None
 
+    def has_pending_changes(self) -> bool:
+        """Whether a session has changes that it has not flushed."""
+        return False
+
     async def flush(self) -> None:
         """Flush a session's pending changes."""
 
@@ -484,6 +488,12 @@ class _SqlAlchemy(OpenConnection):
         driver = self._core.connection.dbapi_connection
         has_transactions = getattr(driver, "autocommit", None) is False
         return cast("object", self._core.get_transaction()) if has_transactions else None
+
+    def has_pending_changes(self) -> bool:
+        session = self._sync_connection()
+        return self._is_session and bool(
+            session.new or session.deleted or any(map(session.is_modified, session.dirty))
+        )
 
     async def flush(self) -> None:
         if self._is_session:

@@ -16,7 +16,7 @@ from .._config import CoordinationConfig
 from .._consensus import IConsensusService
 from .._consensus.raft import LogEntry
 from .._consensus.raft import RaftConsensusService as _RaftConsensusService
-from .._coordination.attempts import Attempts, IdLock
+from .._coordination.attempts import IdLock, Retry
 from .._coordination.internals import TransactionInternals
 from .._coordination.pending_rows import flush
 from .._coordination.saga import Saga as _Saga
@@ -447,10 +447,10 @@ class _IdLock(BlockingContext, async_class=IdLock):
                 marker.note_held_by(None)
 
 
-class _Attempts(Blocking, async_class=Attempts):
-    read_earlier = blocking(Attempts.read_earlier)
-    recover_unless_aborted = blocking(Attempts.recover_unless_aborted)
-    transaction = plain(Attempts.transaction, Transaction)
+class _Retry(Blocking, async_class=Retry):
+    read_earlier = blocking(Retry.read_earlier)
+    recover_unless_aborted = blocking(Retry.recover_unless_aborted)
+    transaction = plain(Retry.transaction, Transaction)
 
 
 class _Reading(Blocking, async_class=Reading):
@@ -654,8 +654,8 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         `work` runs in the calling thread. See `unanimity.CoordinationService.retry` for details.
         """
         options = {"timeout_seconds": timeout_seconds, "metadata": metadata}
-        tries = _Attempts.wrap(
-            Attempts(self._async, coordination_id, attempts, options), self._loop_source
+        tries = _Retry.wrap(
+            Retry(self._async, coordination_id, attempts, options), self._loop_source
         )
         with _IdLock.wrap(IdLock(self._async, coordination_id), self._loop_source).held():
             tries.read_earlier()

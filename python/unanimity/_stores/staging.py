@@ -20,6 +20,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from .._base.batches import batches
 from .._base.contexts import contextmanager
+from .._base.ids import ID_CHARACTERS_MAX
 from .._engine import values_from_json, values_to_json
 
 _DAYS_KEPT = 30
@@ -27,7 +28,6 @@ _DAYS_KEPT = 30
 _STEP_DAYS_KEPT = 3650
 _PURGE_EVERY = 256
 _PURGED_MAX = 256
-_ID_CHARACTERS_MAX = 128
 # Every SQLite version accepts 999 parameters, and locking a key takes two.
 _KEYS_PER_STATEMENT = 400
 _STRIPES = 64
@@ -390,14 +390,14 @@ def holder_of_step(step: tuple[str, str], work: str) -> Holder:
     plain = f"{work}:{transaction_id}/{operation_id}"
     # Padded to be longer than any transaction id, so that the two cannot collide.
     unique = f"{work}:{len(transaction_id)}:{transaction_id}/{operation_id}"
-    unique = "." + unique.rjust(_ID_CHARACTERS_MAX, ".")
+    unique = "." + unique.rjust(ID_CHARACTERS_MAX, ".")
     return (unique, plain) if "/" in transaction_id else (plain, unique)
 
 
 def _holder_of_transaction(transaction_id: str) -> Holder:
     """Return a transaction's holder name: its id, unless that looks like the name of a step."""
     if transaction_id.startswith(("execute:", "compensate:")):
-        return (".." + transaction_id.rjust(_ID_CHARACTERS_MAX, "."),)
+        return (".." + transaction_id.rjust(ID_CHARACTERS_MAX, "."),)
     return (transaction_id,)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
+from .._base.ids import ID_CHARACTERS_MAX
 from ._duties import TWO_PHASE, Broken, Duties, DutyFixture, Unsupported, expect
 
 CONCURRENCY = 12
@@ -16,7 +17,6 @@ _SEEN_COMMITS = 20
 _READERS = 3
 # Characters that are special in paths, SQL, URLs and format strings, plus non-ASCII ones.
 _SPECIAL_CHARACTERS = " /../a\\b'\"%s;--?#:&=\u00e9\u4e2d\U0001f600"
-_ID_CHARACTERS_MAX = 128
 DUTIES = Duties(*TWO_PHASE)
 
 
@@ -247,7 +247,7 @@ async def any_id(bench: DutyFixture) -> None:
     """An id can contain up to 128 arbitrary characters."""
     for end in ("commit", "abort"):
         # Subtract one, because the counter in the next id may have an extra digit.
-        length = _ID_CHARACTERS_MAX - 1 - len(bench.transaction())
+        length = ID_CHARACTERS_MAX - 1 - len(bench.transaction())
         transaction, key = bench.transaction(_SPECIAL_CHARACTERS.ljust(length, "x")), bench.key()
         await bench.prepare(transaction, key, "one")
         await bench.end(end, transaction)

@@ -1,6 +1,7 @@
 """What `retry` and transaction functions tell a caller also holds for one that repeats them."""
 
 import asyncio
+import sys
 from contextlib import closing
 
 import pytest
@@ -8,7 +9,15 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column
 
-from unanimity import CoordinationService, SqliteStore, TransactionAborted, durable, sync
+from unanimity import (
+    CoordinationService,
+    InvalidRequest,
+    InvalidUse,
+    SqliteStore,
+    TransactionAborted,
+    durable,
+    sync,
+)
 from unanimity.testing import faults, memory_service
 
 
@@ -102,3 +111,101 @@ async def test_retry_accepts_the_longest_id_and_stops_at_a_requested_abort():
             with pytest.raises(TransactionAborted, match="by an operator"):
                 await running
     assert len(attempts) == 3
+
+
+@pytest.mark.parametrize("first", ["declined", None])
+@pytest.mark.parametrize("reads", ["nothing", "lock", "check"])
+async def test_the_result_of_a_function_that_changes_nothing_is_recorded(first, reads):
+    answers = iter([first, "paid"])
+
+    async def pay(tx):
+        if reads == "lock":
+            await tx.lock("stock", "lamp")
+        elif reads == "check":
+            tx.on("stock").check("lamp", 0)
+        return next(answers)
+
+    async with memory_service(["stock"]) as service:
+        async with service.transaction() as tx:
+            tx.on("stock").put("lamp", 0)
+        assert [await service.retry("pay", pay) for _ in range(2)] == [first, first]
+
+
+@pytest.mark.parametrize("check", ["pass", "tx.on('rows').execute('SELECT 1')"])
+async def test_a_result_without_changes_survives_a_kill(tmp_path, check):
+    program = f"""
+import os
+from unanimity import sync
+def work(tx):
+    {check}
+    return "declined"
+service = sync.CoordinationService({{"rows": sync.SqliteStore("rows.db")}})
+service.retry("pay", work)
+os._exit(0)
+"""
+    child = await asyncio.create_subprocess_exec(sys.executable, "-c", program, cwd=tmp_path)
+    assert await child.wait() == 0
+
+    async def work(tx):
+        return "paid"
+
+    stores = {"rows": SqliteStore(tmp_path / "rows.db")}
+    async with CoordinationService(stores, journal=tmp_path / "unanimity.db") as service:
+        assert await service.retry("pay", work) == "declined"
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize("is_inside", [False, True])
+def test_an_attempt_does_not_commit_without_the_changes_from_before(engine, is_flushed, is_inside):
+    expected = iter(["other", 0])
+
+    def add():
+        session.add(Order())
+        if is_flushed:
+            session.flush()
+
+    def place(tx):
+        if is_inside:
+            add()
+        tx.enlist(session)
+        tx.on("stock").check("lamp", next(expected))
+        tx.on("stock").put("lamp", 1)
+
+    stock = sync.MemoryStore("stock")
+    stores = {"rows": sync.SqliteStore(engine.url.database, last_resource=True), "stock": stock}
+    with (
+        closing(Session(engine)) as session,
+        sync.CoordinationService(stores, journal="memory:") as service,
+    ):
+        with service.transaction() as tx:
+            tx.on("stock").put("lamp", 0)
+        if is_inside:
+            service.retry("order", place)
+        else:
+            add()
+            with pytest.raises(InvalidUse, match="changes from before retry"):
+                service.retry("order", place)
+        assert (session.query(Order).count(), stock.get("lamp")) == (is_inside, is_inside)
+
+
+@pytest.mark.parametrize(("first", "second"), [("x", "x~2"), ("x~2", "x")])
+async def test_an_id_is_not_mistaken_for_the_attempt_of_another(first, second):
+    async def retried(id):
+        expected = iter(["other", 0] if id == "x" else [0])
+
+        async def work(tx):
+            tx.on("stock").check("free", next(expected))
+            tx.on("stock").put(id, 1)
+            return id
+
+        return await service.retry(id, work)
+
+    async with memory_service(["stock"]) as service:
+        async with service.transaction() as tx:
+            tx.on("stock").put("free", 0)
+        assert await retried(first) == first
+        with pytest.raises(InvalidRequest, match="'x~2', because another request has it"):
+            await retried(second)
+        assert await retried(first) == first
+        assert (await service.wait_for("x")).success == (first == "x")
+        assert (await service.get_coordination_status("x")).success == (first == "x")

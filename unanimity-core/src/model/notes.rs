@@ -105,6 +105,12 @@ impl CoordinationRequest {
         CoordinationId::new(run).ok().filter(|_| !is_message)
     }
 
+    /// Whether the request is the only record of a function's result, which a repeated call must
+    /// get. A workflow's history has the results of its own transactions.
+    pub fn has_own_result(&self) -> bool {
+        self.metadata.get(RESULT_KEY).is_some() && self.metadata.get(RUN_KEY).is_none()
+    }
+
     /// The start time of a workflow run, which tells it from other runs that have had its id.
     pub fn incarnation(&self) -> Option<i64> {
         self.metadata.get(WORKFLOW_KEY)?.as_int()

@@ -311,7 +311,9 @@ impl TwoPhase {
         {
             self.lifecycle.apply(Rule::AllReadOnly);
             self.lifecycle.decision = Some(Decision::Commit);
-            self.lifecycle.end(now, self.view(), Durability::Lazy, &mut effects);
+            let has_result = self.lifecycle.request().has_own_result();
+            let durability = if has_result { Durability::Forced } else { Durability::Lazy };
+            self.lifecycle.end(now, self.view(), durability, &mut effects);
         } else if self.plan.consensus {
             self.lifecycle.apply(Rule::AllVotedCommitPropose);
             self.propose(Decision::Commit, &mut effects);

@@ -60,7 +60,7 @@ transitions! {
     AllVotedCommitPropose: [Preparing] "Voted", "the last vote, none against, consensus service or last resource" => Proposing,
         "propose COMMIT";
     AllReadOnly: [Preparing] "Voted", "the last vote, all are read-only, no last resource" => Ended,
-        "record END (lazy); finish as committed: no decision is needed";
+        "record END (lazy; forced if the request has the result of `retry`); finish as committed: no decision is needed";
     VoteAgainst: [Preparing] "Voted", "ABORT or unknown, no consensus service" => Aborting,
         "record DECISION abort (accepted); call abort on all stores that responded";
     VoteAgainstPropose: [Preparing] "Voted", "ABORT or unknown, consensus service" => Proposing,
