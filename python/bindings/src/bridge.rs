@@ -20,7 +20,7 @@ use unanimity::base::sync::lock;
 use crate::call::{Call, PendingCall, PendingCalls};
 use crate::events::Subscribed;
 use crate::once::intern;
-use crate::runtime::Engine;
+use crate::runtime::{self, Engine};
 use crate::wake::WakeSignal;
 use crate::{errors, logging};
 
@@ -262,13 +262,27 @@ impl Bridge {
         };
         let abandoned = std::mem::take(&mut *lock(&self.pending));
         let engines = std::mem::take(&mut *lock(&self.shared.engines));
+        let unanswered = (items, abandoned);
+        let (working, idle): (Vec<_>, Vec<_>) =
+            engines.iter().filter_map(Weak::upgrade).partition(|it| it.waits_for_thread());
         py.detach(|| {
             self.shared.end_subscriptions();
-            for engine in engines.iter().filter_map(Weak::upgrade) {
+            for engine in idle {
                 engine.shut_down();
             }
+            for engine in &working {
+                engine.halt();
+            }
         });
-        drop((items, abandoned));
+        if working.is_empty() {
+            return drop(unanswered);
+        }
+        // A dropped call would be recorded as a failed attempt.
+        std::mem::forget(unanswered);
+        for engine in working {
+            // Without the thread, the journal is closed at exit.
+            drop(runtime::spawn("unanimity-close", move || engine.shut_down_after_threads()));
+        }
     }
 }
 

@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
-use std::thread;
 use std::time::Duration;
 
 use pyo3::exceptions::PyValueError;
@@ -40,6 +39,7 @@ use crate::reader::removable;
 use crate::request::{Unreadable, request_parts};
 use crate::rows::Rows;
 use crate::start::{self, StartArguments};
+use crate::step_threads::StepThreads;
 use crate::streams::Streams;
 use crate::traces::Tracer;
 use crate::workflows::Runs;
@@ -118,7 +118,7 @@ impl Coordinator {
     #[new]
     #[pyo3(signature = (
         bridge, *, journal, stores, config, consensus, lock_manager, event_bus, durable_bus,
-        metrics, alerting, is_measured, tracer
+        metrics, alerting, is_measured, tracer, step_threads
     ))]
     #[expect(clippy::too_many_arguments, reason = "mirrors the Python constructor's keywords")]
     fn new(
@@ -134,6 +134,7 @@ impl Coordinator {
         alerting: Option<Bound<'_, PyAny>>,
         is_measured: bool,
         tracer: Option<PyRef<'_, Tracer>>,
+        step_threads: &StepThreads,
     ) -> PyResult<Self> {
         let shared = Arc::clone(&bridge.get().shared);
         let traces = tracer.map(|tracer| Arc::clone(&tracer.0));
@@ -163,6 +164,7 @@ impl Coordinator {
             listeners,
             alerting: alerting.clone(),
             observers: counts.chain(traces.map(|traces| traces as _)).collect(),
+            step_threads: step_threads.clone(),
         };
         Ok(Self {
             start_arguments: Mutex::new(Some(arguments)),
@@ -521,11 +523,7 @@ impl Coordinator {
         runtime::spawn("unanimity-close", move || {
             // Shut down even after a timeout. The next process finishes the remaining work.
             let _ = idle.recv_timeout(wait.unwrap_or(engine::Coordinator::CLOSE_WAIT));
-            if engine.attempts_running() > 0 {
-                // Closing the journal would let another process repeat them concurrently.
-                while engine.attempts_running() > 0 && !engine.has_shut_down() {
-                    thread::sleep(Duration::from_millis(10));
-                }
+            if engine.wait_for_steps() {
                 // Let the journal record their outcomes.
                 let _ = idle.recv_timeout(Duration::from_millis(200));
             }

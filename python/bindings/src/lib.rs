@@ -41,6 +41,7 @@ mod sagas;
 mod settings;
 mod snapshots;
 mod start;
+mod step_threads;
 mod store_kinds;
 mod stores;
 mod streams;
@@ -97,6 +98,7 @@ mod _engine {
         runtime::{leave_all_to_parent, shutdown},
         sagas::check_saga_order,
         snapshots::RowSnapshot,
+        step_threads::StepThreads,
         stores::{ManyRows, NativeStore, files_prepared},
         streams::Streams,
         traces::Tracer,

@@ -22,6 +22,7 @@ use unanimity::events::EventBus;
 use unanimity::locks::{LockManager, ShutdownSignal};
 
 use crate::consensus::Node;
+use crate::step_threads::StepThreads;
 use crate::workflows::has_step_threads;
 use crate::{errors, logging};
 
@@ -62,15 +63,19 @@ const WORKERS: usize = 1;
 /// A running engine, which is shut down once.
 pub(crate) struct Engine {
     coordinator: engine::Coordinator,
+    step_threads: StepThreads,
     ended: Mutex<bool>,
     pid: u32,
 }
 
 impl Engine {
     /// Registers a new engine, so that it is flushed at exit.
-    pub(crate) fn started(coordinator: engine::Coordinator) -> Arc<Self> {
+    pub(crate) fn started(
+        coordinator: engine::Coordinator,
+        step_threads: StepThreads,
+    ) -> Arc<Self> {
         let pid = std::process::id();
-        let engine = Arc::new(Self { coordinator, ended: Mutex::new(false), pid });
+        let engine = Arc::new(Self { coordinator, step_threads, ended: Mutex::new(false), pid });
         lock(&OPEN).push(Arc::clone(&engine));
         engine
     }
@@ -80,8 +85,29 @@ impl Engine {
         self.pid == std::process::id()
     }
 
-    pub(crate) fn has_shut_down(&self) -> bool {
-        *lock(&self.ended)
+    /// Whether a thread is working for a step. If not, none starts for a saga from now on.
+    pub(crate) fn waits_for_thread(&self) -> bool {
+        has_step_threads() && self.attempts_running() > 0 || !self.step_threads.seal()
+    }
+
+    /// Blocks while steps are running. Closing the journal would let another process repeat or
+    /// compensate them concurrently. Returns whether there were any.
+    pub(crate) fn wait_for_steps(&self) -> bool {
+        self.wait_while(|| self.attempts_running() > 0 || !self.step_threads.seal())
+    }
+
+    /// Shuts down once no thread is working for a step. Its loop has closed, so it only waits.
+    pub(crate) fn shut_down_after_threads(&self) {
+        self.wait_while(|| self.waits_for_thread());
+        self.shut_down();
+    }
+
+    fn wait_while(&self, is_busy: impl Fn() -> bool) -> bool {
+        let was_busy = is_busy();
+        while is_busy() && !*lock(&self.ended) {
+            thread::sleep(Duration::from_millis(10));
+        }
+        was_busy
     }
 
     /// Shuts down the engine, or waits for a concurrent shutdown. Blocks.
@@ -89,7 +115,9 @@ impl Engine {
         let mut ended = lock(&self.ended);
         // In a forked child, this would wait for threads that do not exist.
         if !std::mem::replace(&mut *ended, true) && self.is_of_this_process() {
-            self.coordinator.shut_down();
+            let open = lock(&OPEN).clone();
+            let here = open.iter().filter(|it| it.is_of_this_process());
+            self.coordinator.shut_down_beside(&here.map(|it| &it.coordinator).collect::<Vec<_>>());
         }
         drop(ended);
         let own = std::ptr::from_ref(self);
@@ -193,8 +221,8 @@ pub(crate) fn shutdown(py: Python<'_>) -> PyResult<()> {
     py.detach(|| {
         close_buses(buses);
         let open = std::mem::take(&mut *lock(&OPEN));
-        let is_working = |engine: &Arc<Engine>| has_step_threads() && engine.attempts_running() > 0;
-        let (working, idle): (Vec<_>, Vec<_>) = open.into_iter().partition(is_working);
+        let (working, idle): (Vec<_>, Vec<_>) =
+            open.into_iter().partition(|engine| engine.waits_for_thread());
         for engine in idle {
             engine.shut_down();
         }

@@ -27,6 +27,7 @@ use crate::consensus::Decider;
 use crate::ports::{PythonAlerting, PythonListeners};
 use crate::python_store::PythonStore;
 use crate::runtime::Engine;
+use crate::step_threads::StepThreads;
 use crate::traces::Traces;
 use crate::{errors, stores};
 
@@ -47,6 +48,7 @@ pub(crate) struct StartArguments {
     pub(crate) alerting: Option<Arc<PythonAlerting>>,
     /// The observers for metrics and traces.
     pub(crate) observers: Vec<Arc<dyn Observer>>,
+    pub(crate) step_threads: StepThreads,
 }
 
 pub(crate) fn start_engine(
@@ -100,7 +102,7 @@ pub(crate) fn start_engine(
             if let Some(cluster) = cluster {
                 coordinator.publish_partitions_of(&*cluster);
             }
-            Engine::started(coordinator)
+            Engine::started(coordinator, arguments.step_threads)
         }
         Err(error) => {
             closing.close();

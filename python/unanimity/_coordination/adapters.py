@@ -21,6 +21,7 @@ from .._types import CoordinationRequest, CoordinationType
 if TYPE_CHECKING:
     from .. import _engine
     from .._events import IEventBus
+    from .._runtime.step_drain import StepDrain
 
 _STORE_METHODS = (
     "prepare_transaction",
@@ -73,14 +74,14 @@ def _is_unchanged(given: object, base: type, methods: Iterable[str]) -> bool:
     return all(getattr(own, name) is getattr(base, name) for name in methods)
 
 
-def store_for_engine(name: str, store: object) -> object:
+def store_for_engine(name: str, store: object, drain: StepDrain | None = None) -> object:
     """Return the native object of a built-in store, or an adapter for any other object."""
     if isinstance(store, IStorageStore) and hasattr(store, "_native"):
         from ..stores import NativeStore
 
         if _is_unchanged(store, NativeStore, _STORE_METHODS):
             return store._native
-    return PythonStore.adapt(name, store)
+    return PythonStore.adapt(name, store, drain)
 
 
 def _check_methods(given: object, what: str, methods: Iterable[str]) -> None:

@@ -91,6 +91,6 @@ def finish_later(rest: Coroutine[Any, Any, None]) -> None:
     """Finish closing a service in the background, once its last step has finished."""
     _LOG.warning(
         "the service has a step that is still running and cannot be cancelled; no other process "
-        "takes over its run until it ends or this process exits"
+        "takes over its saga or run until it ends or this process exits"
     )
     run_later(rest)

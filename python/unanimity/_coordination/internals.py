@@ -59,6 +59,11 @@ class Internals:
                 setattr(service, name, replacement)
 
     @property
+    def was_cut_short(self) -> bool:
+        """Whether steps were still running when the drain time ended."""
+        return self._service._was_cut_short
+
+    @property
     def is_journal_in_cluster(self) -> bool:
         """Whether a Raft cluster stores the journal."""
         return self._service._is_journal_in_cluster

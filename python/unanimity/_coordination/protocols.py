@@ -6,7 +6,6 @@ uses.
 
 from __future__ import annotations
 
-from asyncio import Future
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -59,8 +58,6 @@ class WorkflowHost(Protocol):
     """Runs the workflows of a service."""
 
     settings: dict[str, float]
-    was_cut_short: bool
-    """Whether steps were still running when the drain time ended."""
 
     @property
     def stores(self) -> Mapping[str, Any]:
@@ -99,8 +96,8 @@ class WorkflowHost(Protocol):
     def has_running_steps(self) -> bool:
         """Whether an attempt of a step can still have effects."""
 
-    async def drain(self, until: Iterable[Future[None]], seconds: float, /) -> None:
-        """Wait for one of the futures, for at most this long. Then cancel the remaining steps."""
+    def cancel_steps(self) -> None:
+        """Cancel the steps that remain at the end of the drain time."""
 
     async def close(self) -> None:
         """Release all resources. Called after the engine has closed."""

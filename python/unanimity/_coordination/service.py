@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from datetime import datetime, timezone
+from functools import partial
 from inspect import isawaitable
 from threading import get_ident
 from time import time
@@ -30,7 +31,14 @@ from .._config import CoordinationConfig, as_config, settings_of
 from .._consensus import IConsensusService
 from .._engine import HELD_LOCKS_KEY
 from .._events import IEventBus
-from .._exceptions import InvalidRequest, InvalidUse, ServiceClosed, UnanimityError
+from .._exceptions import (
+    ConsensusError,
+    InvalidRequest,
+    InvalidUse,
+    JournalError,
+    ServiceClosed,
+    UnanimityError,
+)
 from .._locks import IDistributedLockManager
 from .._locks.journal import locks_of_journal, usable, warn_of_custom
 from .._locks.lent import is_any_lent, keep_until, lent_to
@@ -41,9 +49,10 @@ from .._observe.prometheus import EngineMetrics, metrics_for_service, reads_engi
 from .._runtime.affinity import LoopBound
 from .._runtime.blocking import async_of
 from .._runtime.bridge import bridge_for_running_loop
-from .._runtime.cleanup import run_to_completion
+from .._runtime.cleanup import run_later, run_to_completion
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
+from .._runtime.step_drain import StepDrain
 from .._runtime.steps import is_awaited_by_close, is_in_attempt
 from .._stores import IStorageStore
 from .._stores.in_use import register
@@ -69,7 +78,7 @@ from .adapters import (
     start_node_of,
     store_for_engine,
 )
-from .attempts import Attempts, IdLock
+from .attempts import IdLock, Retry
 from .awaiting import add_recorded_cause, end_for_caller, note_free_id, status_for_caller
 from .builders import (
     alerting_of,
@@ -86,6 +95,7 @@ from .pending_rows import flush_async
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
 from .refusals import Refusals
 from .rejections import RejectionEvents
+from .retries import Backoff, retry
 from .service_locks import ServiceLock
 from .streams import EventStreams
 from .transaction import Transaction
@@ -106,6 +116,11 @@ _Made = TypeVar("_Made")
 _REDRIVE_BATCH_SIZE = 256
 _ENDING = (TransactionState.COMMITTING, TransactionState.ABORTING)
 _DRAIN_SECONDS_MAX = 365 * 86_400
+# How long `close` waits for cancelled steps to clean up.
+_CLEANUP_SECONDS = 1.0
+_RECORDING_SECONDS = 0.2
+_POLL_SECONDS = 0.01
+_OUTAGE_SECONDS = (0.1, 2.0)
 
 
 def _is_over(response: asyncio.Future[CoordinationResult]) -> bool:
@@ -167,6 +182,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         self._drain_seconds = self._settings.pop("drain_seconds", 8)
         # While the service is draining: a future that ends the wait when it is completed.
         self._hurried: asyncio.Future[None] | None = None
+        self._steps = StepDrain()
+        self._is_hurried = self._was_cut_short = False
         if node_id is not None:
             self._settings["node_id"] = checked_text(node_id, "node_id")
         self._coordinator: _engine.Coordinator | None = None
@@ -220,7 +237,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         """Take no new work, wait up to `timeout` seconds for running work, and close the service.
 
         The default is `timeouts.drain_seconds`. After that time, async steps are cancelled. A
-        workflow's step that is still running keeps its run and its slot until it ends or the
+        step that is still running keeps its saga, or its run and its slot, until it ends or the
         process exits, and the service finishes closing in the background.
 
         Unfinished work stays in the journal, and is resumed by another process or the next start.
@@ -273,7 +290,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         coordinator: _engine.Coordinator | None,
         timeout: float | None,
     ) -> None:
-        closed, workflows = None, self._workflows
+        closed = None
         try:
             if started is not None and coordinator is not None:
                 coordinator.cancel_start()
@@ -281,7 +298,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
                 if started.exception() is None:
                     closed = await self._drain(coordinator, timeout)
         finally:
-            if closed is not None and workflows is not None and workflows.has_running_steps:
+            if closed is not None and self._has_running_steps():
                 keep_node_open(self.consensus, closed)
                 finish_later(self._close_parts(closed))
             else:
@@ -293,15 +310,47 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         """Begin to close the engine, and wait for the steps. The future completes once it has."""
         loop, workflows = asyncio.get_running_loop(), self._workflows
         seconds = self._drain_seconds if timeout is None or not timeout >= 0 else timeout
-        seconds = min(seconds, _DRAIN_SECONDS_MAX)
+        seconds = 0 if self._is_hurried else min(seconds, _DRAIN_SECONDS_MAX)
         closed: asyncio.Future[None] = loop.create_future()
         if workflows is not None:
             workflows.stop()
-        coordinator.close(closed, seconds)
+        # The engine closes once it is idle, or when `_close_after_steps` tells it to.
+        coordinator.close(closed, _DRAIN_SECONDS_MAX)
+        self._hurried = loop.create_future()
+        await asyncio.wait(
+            [closed, self._hurried], timeout=seconds, return_when=asyncio.FIRST_COMPLETED
+        )
+        self._was_cut_short = self._has_running_steps()
         if workflows is not None:
-            self._hurried = loop.create_future()
-            await workflows.drain([closed, self._hurried], seconds)
+            workflows.cancel_steps()
+        await asyncio.wait(
+            [run_later(self._close_after_steps(coordinator, closed))], timeout=_CLEANUP_SECONDS
+        )
         return closed
+
+    def _has_running_steps(self) -> bool:
+        return self._steps.is_running or self._has_running_attempts()
+
+    def _has_running_attempts(self) -> bool:
+        return self._workflows is not None and self._workflows.has_running_steps
+
+    async def _close_after_steps(
+        self, coordinator: _engine.Coordinator, closed: asyncio.Future[None]
+    ) -> None:
+        """Close the engine as soon as no step can have an effect afterwards."""
+        # Sagas continue in the meantime, because a step that is being drained may wait for one.
+        while not closed.done() and (self._steps.hold_threads() or self._has_running_attempts()):
+            await asyncio.sleep(_POLL_SECONDS)
+            if not self._steps.hold_threads():
+                # A step may be about to return the result of its thread.
+                await asyncio.sleep(_POLL_SECONDS)
+        self._steps.cancel(closed)
+        while not closed.done() and self._steps.is_running:
+            await asyncio.sleep(_POLL_SECONDS)
+        if not closed.done():
+            # The last steps to end still need their outcomes recorded.
+            seconds = _RECORDING_SECONDS if self._was_cut_short else 0
+            coordinator.close(_unobserved_future(asyncio.get_running_loop()), seconds)
 
     async def _close_parts(self, closed: asyncio.Future[None] | None) -> None:
         try:
@@ -321,10 +370,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
 
     def _stop_waiting(self) -> None:
         """Make a running close() stop waiting for coordinations."""
-        started, coordinator = self._started, self._coordinator
-        is_started = started is not None and started.done() and not self._has_failed_start()
-        if is_started and coordinator is not None:
-            coordinator.close(_unobserved_future(asyncio.get_running_loop()), 0)
+        self._is_hurried = True
         if self._hurried is not None and not self._hurried.done():
             self._hurried.set_result(None)
 
@@ -385,7 +431,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         loop = asyncio.get_running_loop()
         self._pid = os.getpid()
         self._loop = loop
-        native = {name: store_for_engine(name, it) for name, it in self.stores.items()}
+        self._steps = steps = StepDrain()
+        native = {name: store_for_engine(name, it, steps) for name, it in self.stores.items()}
         if self._workflows is not None:
             native |= self._workflows.for_engine()
         register(self)
@@ -411,6 +458,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             alerting=self.alerting,
             is_measured=is_measured,
             tracer=None if self._tracing is None else self._tracing.native,
+            step_threads=steps.threads,
         )
         self._engine_metrics.source = self._coordinator
         if self._workflows is not None:
@@ -545,9 +593,17 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             return result
 
     async def _until_end(self, response: asyncio.Future[CoordinationResult]) -> None:
-        # After an error, the service is closed or the request was never recorded.
+        """Wait until a request has finished, was never recorded, or its service has closed."""
+        backoff = Backoff(*_OUTAGE_SECONDS)
+
+        async def recover(error: Exception) -> None:
+            # During an outage, the stores may still get the decision.
+            if self._closed or not isinstance(error, (JournalError, ConsensusError)):
+                raise error
+            await backoff.sleep()
+
         with suppress(UnanimityError):
-            await self._end_of((await response).coordination_id)
+            await retry(partial(self._end_of, (await response).coordination_id), recover)
 
     async def _note_failure(self, result: CoordinationResult) -> None:
         self._refusals.note(result)
@@ -659,7 +715,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             (4, 4)
         """
         options = {"timeout_seconds": timeout_seconds, "metadata": metadata}
-        tries = Attempts(self, coordination_id, attempts, options)
+        tries = Retry(self, coordination_id, attempts, options)
 
         async def attempt() -> None:
             async with tries.transaction() as tx:

@@ -408,8 +408,11 @@ class Holding:
     async def _release_after(self, held: ActiveLock, endings: list[asyncio.Future[None]]) -> None:
         await asyncio.wait(endings)
         try:
-            if not self._manager._closed:
-                await self._manager.release_lock(held.lock_id, held.requester_id)
+            manager = self._manager
+            if not (manager._closed or await manager.release_lock(held.lock_id, held.requester_id)):
+                _LOG.warning(
+                    "lock %s was lost before a transaction of its block had finished", held.lock_id
+                )
         except LockError as error:
             _LOG.warning("failed to release lock %s: %s", held.lock_id, error)
 

@@ -19,6 +19,7 @@ import types
 import weakref
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
+from functools import partial
 from time import monotonic
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -28,7 +29,7 @@ from .._base.weak import live_members
 from .django_connections import call_like_request, uses_django
 from .exits import is_for_program
 from .portions import PORTION_SECONDS
-from .steps import CURRENT, RunningStep, may_cancel, waiting_for_thread
+from .steps import CURRENT, Attempt, RunningStep, may_cancel, waiting_for_thread
 from .system import watch
 from .threads import Threads
 
@@ -112,17 +113,22 @@ async def in_step_thread(function: Callable[..., Any], *arguments: Any) -> Any:
     if isinstance(step, RunningStep) and step.attempt is not None and not step.is_over:
         function, arguments = _call_in_attempt, (step, function, *arguments)
         pool = step.queue or pool
+    elif isinstance(step, RunningStep) and step.service_threads is not None:
+        function, arguments = _call_counted, (step.service_threads, function, *arguments)
     return await _own_runners().in_thread(function, arguments, {}, copy_context(), pool)
 
 
 def _call_in_attempt(step: RunningStep, function: Callable[..., Any], *arguments: Any) -> Any:
-    attempt = step.attempt
-    if attempt is None or not (step.may_use_thread() and attempt.thread_starts()):
+    return _call_counted(step.attempt if step.may_use_thread() else None, function, *arguments)
+
+
+def _call_counted(threads: Attempt | None, function: Callable[..., Any], *arguments: Any) -> Any:
+    if threads is None or not threads.thread_starts():
         raise InterruptedError("the step was cancelled before it got a thread")
     try:
         return function(*arguments)
     finally:
-        attempt.thread_ends()
+        threads.thread_ends()
 
 
 def _own_runners() -> Runners:
@@ -145,10 +151,12 @@ class Runners:
         self._threads_max: int | None = None
         # The context for callbacks that do not belong to any call.
         self._context = Context()
-        self.close = weakref.finalize(self, _close, self.bridge, os.getpid())
+        # Only the loop refers to this callback, whereas a pending task may keep the runners alive.
+        on_wakeup = partial(self._on_wakeup)
+        self.close = weakref.finalize(on_wakeup, _close, self.bridge, os.getpid())
         # At exit, the engine flushes whatever is open on its own.
         self.close.atexit = False
-        watch(loop, self.bridge.fileno(), self._on_wakeup)
+        watch(loop, self.bridge.fileno(), on_wakeup)
 
     def _on_wakeup(self) -> None:
         try:
@@ -199,7 +207,7 @@ class Runners:
             while True:
                 call = next_call()
                 if call is None:
-                    if len(self._idle) >= _IDLE_RUNNERS_MAX:
+                    if len(self._idle) >= _IDLE_RUNNERS_MAX or _was_cancelled():
                         return
                     wakeup = self._loop.create_future()
                     self._idle.append(wakeup)
@@ -311,6 +319,12 @@ class Runners:
         task = asyncio.current_task(self._loop)
         assert task is not None, "a runner is a task"
         return _CallTimeout(self._loop, task, timeout, (self._context, called_in))
+
+
+def _was_cancelled() -> bool:
+    """Whether a call has consumed a cancellation that was meant for its runner."""
+    cancelling = getattr(asyncio.current_task(), "cancelling", None)
+    return cancelling is not None and cancelling() > 0
 
 
 def _close(bridge: _engine.Bridge, pid: int) -> None:

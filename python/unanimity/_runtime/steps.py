@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Hashable, Iterator
+from concurrent.futures import Future
 from contextvars import Context, ContextVar
 from typing import Any, Protocol
 
@@ -18,6 +19,7 @@ from .._base.contexts import contextmanager
 
 __all__ = [
     "AbandonedStep",
+    "Attempt",
     "CancellableSteps",
     "as_step",
     "awaited_by_close",
@@ -27,9 +29,11 @@ __all__ = [
     "waiting_for_thread",
 ]
 
+_POLL_SECONDS = 0.02
+
 
 class AbandonedStep(Exception):
-    """A step was cancelled because its saga was aborted."""
+    """A step was cancelled because its saga was aborted or its service was closed."""
 
 
 class Attempt(Protocol):
@@ -47,12 +51,14 @@ class RunningStep:
 
     __slots__ = (
         *("_has_cancelled", "_is_cancelled", "_is_unwanted", "_task", "_threads"),
-        *("_start", "attempt", "is_over", "queue"),
+        *("_start", "_submitted", "attempt", "is_over", "queue", "service_threads"),
     )
 
     def __init__(self, attempt: Attempt | None = None) -> None:
         """Create the object in the task that runs the step."""
         self.attempt = attempt
+        self.service_threads: Attempt | None = None
+        """For a saga's step: keeps the journal of its service open while its threads work."""
         self.queue: tuple[str, int] | None = None
         """The name and the limit of a queue that decides how many threads such steps need."""
         self._task = asyncio.current_task()
@@ -61,6 +67,8 @@ class RunningStep:
         self._is_cancelled = self._has_cancelled = False
         # The number of synchronous functions that the step is waiting for.
         self._threads = 0
+        # The step's unfinished functions in thread pools, and whether each one is counted.
+        self._submitted: dict[Future[Any], bool] = {}
         # Has one item until the step gets its first thread or is withdrawn. `pop` is atomic.
         self._start = None if attempt is None else [True]
 
@@ -85,13 +93,33 @@ class RunningStep:
         self._start = None
         return True
 
+    def note_thread(self, future: Future[Any]) -> None:
+        """Note a function that the step has given to a thread pool."""
+        self._submitted[future] = False
+        future.add_done_callback(lambda done: self._submitted.pop(done, None))
+
+    def hold_threads(self) -> bool:
+        """Keep the journal open until the step's threads end. Returns whether it has any."""
+        threads, is_working = self.attempt or self.service_threads, False
+        for future, is_counted in self._submitted.copy().items():
+            is_working |= not future.done()
+            if not is_counted and threads is not None and threads.thread_starts():
+                self._submitted[future] = True
+                future.add_done_callback(lambda _: threads.thread_ends())
+        return is_working or bool(self._threads) or _awaits_executor(self._task)
+
     def cancel_after_executor(self) -> None:
-        """Like `cancel`, but also wait for a function that the step has given to an executor."""
-        future = _executor_future_of(self._task)
-        if future is None or self.is_over:
+        """Like `cancel`, but also wait for the functions that the step has given to executors."""
+        if self.is_over or not self.hold_threads():
             self.cancel()
         else:
-            future.add_done_callback(lambda _: self.cancel_after_executor())
+            asyncio.get_running_loop().call_later(_POLL_SECONDS, self._cancel_after_result)
+
+    def _cancel_after_result(self) -> None:
+        """The step may be about to return the result of a thread that has just ended."""
+        check = self._cancel_after_result if self.hold_threads() else self.cancel_after_executor
+        if not self.is_over:
+            asyncio.get_running_loop().call_later(_POLL_SECONDS, check)
 
     def cancel(self) -> None:
         """Cancel the step as soon as it is not waiting for a synchronous function."""
@@ -134,18 +162,18 @@ class RunningStep:
         return self._has_cancelled
 
 
-def _executor_future_of(waiter: object) -> asyncio.Future[Any] | None:
-    """Find a future of `to_thread` or `run_in_executor` that a task is waiting for.
+def _awaits_executor(waiter: object) -> bool:
+    """Whether a task directly awaits `run_in_executor`, with any kind of executor.
 
-    Cancelling it would not stop its thread. Asyncio has no public way to tell.
+    Asyncio has no public way to tell.
     """
     if not isinstance(waiter, asyncio.Future) or waiter.done():
-        return None
+        return False
     callbacks = (callback for callback, _ in getattr(waiter, "_callbacks", None) or ())
     if any("_chain_future" in getattr(it, "__qualname__", "") for it in callbacks):
-        return waiter
+        return True
     inner = [getattr(waiter, "_fut_waiter", None), *getattr(waiter, "_children", ())]
-    return next(filter(None, map(_executor_future_of, inner)), None)
+    return any(map(_awaits_executor, inner))
 
 
 # The engine reads this variable from the context of each request.

@@ -16,6 +16,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from .._engine import EarlierResults, NativeStore
 from .._types import Event as Event
 
+if TYPE_CHECKING:
+    from .._runtime.step_drain import StepDrain
+
 _MISSING = "__unanimity_missing__"
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
@@ -357,8 +360,8 @@ class PythonStore:
     """If the store stands for a workflow: the object that runs its code."""
 
     @classmethod
-    def adapt(cls, name: str, store: object) -> PythonStore:
-        """Discover the methods that the object implements."""
+    def adapt(cls, name: str, store: object, drain: StepDrain | None = None) -> PythonStore:
+        """Discover the methods that the object implements. `drain` tracks its steps."""
         from .._runtime.one_at_a_time import OneAtATime
         from .._runtime.steps import CancellableSteps, as_step
         from .projection_check import with_position_check
@@ -376,7 +379,9 @@ class PythonStore:
             method = found[own]
             if method is not None:
                 method = method if is_async(method) else calls.wrap(method, identify)
-                if own == "apply_event" and (read := own_method(store, "projected_position")):
+                if own != "apply_event":
+                    method = method if drain is None else drain.wrap(method)
+                elif read := own_method(store, "projected_position"):
                     method = with_position_check(name, method, read)
                 found[own] = wrap(method)
         return cls(

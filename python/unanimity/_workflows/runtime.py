@@ -62,8 +62,6 @@ _logger = logger("unanimity.workflows")
 # How often a process that starts a workflow checks that some process executes it, and how long the
 # start waits for that.
 _CHECK_SECONDS, _CHECK_WAIT_SECONDS = 5.0, 1.0
-# How long cancelled steps may take to clean up before `close()` stops waiting for them.
-_CLEANUP_SECONDS = 1.0
 # A request with at most this many values, and bytes in a string, fits into every journal.
 _SMALL = (4_096, 1_024)
 SETTINGS: dict[str, float] = {}
@@ -134,7 +132,7 @@ class Workflows:
         self.internals = internals = Internals(service)
         self.mistakes = Mistakes(lambda: internals.journal_location() is None, self._parent_of)
         self.settings = dict(SETTINGS)
-        self.is_closing = self.has_skipped_time = self.was_cut_short = False
+        self.is_closing = self.has_skipped_time = False
         self._background: set[asyncio.Task[None]] = set()
         self._loop_watch: asyncio.Task[None] | None = None
 
@@ -544,15 +542,10 @@ class Workflows:
         """Whether an attempt of a step can still have effects."""
         return hasattr(self, "runs") and self.runs.attempts_running() > 0
 
-    async def drain(self, until: Iterable[asyncio.Future[None]], seconds: float) -> None:
-        """Wait for one of the futures, for at most this long. Then cancel the remaining steps."""
-        await asyncio.wait(until, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        self.was_cut_short = self.has_running_steps
+    def cancel_steps(self) -> None:
+        """Cancel the steps that remain at the end of the drain time."""
         for worker in self._workers():
             worker.cancel_calls()
-        end = monotonic() + _CLEANUP_SECONDS
-        while self.has_running_steps and monotonic() < end:
-            await asyncio.sleep(0.01)
 
     async def close(self) -> None:
         """Release all resources after the engine has closed."""

@@ -14,6 +14,7 @@ from .._base.error_groups import members_of
 from .._base.outages import is_outage, may_have_succeeded
 from .._exceptions import InvalidRequest, Permanent
 from .._runtime.bridge import in_step_thread
+from .._runtime.executors import is_loop_ending
 from .._runtime.exits import is_for_program
 from .._runtime.steps import CURRENT, waiting_for_thread
 from .causes import is_mistake
@@ -139,6 +140,8 @@ async def _limited(step: StepFunction[..., Any], args: list[Any], kwargs: dict[s
 
 
 def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exception) -> None:
+    if is_loop_ending(error):
+        return None
     workflows, is_compensation = worker.workflows, task.is_compensation
     failure = CallFailure(worker, task, error)
     if is_mistake(error) and not (is_compensation and workflows.is_closing):

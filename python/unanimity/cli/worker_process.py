@@ -127,7 +127,7 @@ class _Process:
                 self._stop()
             _logger.info("draining for up to %g s", self._drain_seconds)
         code = int(reason is not None)
-        if Internals(service).required_workflows().was_cut_short:
+        if Internals(service).was_cut_short:
             # Only the end of the process stops the threads that a step may have left.
             for stream in (sys.stdout, sys.stderr):
                 stream.flush()

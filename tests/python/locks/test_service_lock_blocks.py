@@ -137,3 +137,30 @@ async def test_an_abort_does_not_advise_a_new_id_if_the_journal_cannot_be_read(m
             await until(is_aborted)
             with pytest.raises(TransactionAborted, match=r"with the same id$"):
                 await waiting
+
+
+async def test_a_lock_is_kept_for_its_transaction_while_the_journal_is_unavailable(monkeypatch):
+    async def deposit():
+        async with service.lock("bank/ann"), service.transaction("first") as tx:
+            tx.on("bank").put("ann", 1)
+            tx.on("log").put("ann", 1)
+
+    async def end_of(self, coordination_id):
+        waits.append(coordination_id)
+        if len(waits) == 1:
+            raise JournalError("the journal is unavailable")
+        return await original(self, coordination_id)
+
+    service, waits = memory_service(["bank", "log"]), []
+    original = type(service)._end_of
+    monkeypatch.setattr(type(service), "_end_of", end_of)
+    with faults(service) as injected:
+        held = injected.hold("commit:bank")
+        async with service:
+            first = asyncio.create_task(deposit())
+            await held.reached()
+            first.cancel()
+            held.release()
+            await asyncio.wait([first])
+            async with service.lock("bank/ann"):
+                assert waits == ["first", "first"]
