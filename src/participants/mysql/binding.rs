@@ -19,6 +19,8 @@ use super::values;
 /// The maximum precision and scale of a DECIMAL.
 const PRECISION_MAX: i64 = 65;
 const SCALE_MAX: i64 = 30;
+/// Any string up to this size fits a `VARCHAR`, at four bytes per character.
+const SHORT_BYTES_MAX: usize = 16_000;
 
 /// A conversion that the server applies to a parameter.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -27,8 +29,13 @@ pub(super) enum Cast {
     /// Like `Json`, for MariaDB too.
     Parsed,
     Double,
-    /// With the length, without which MariaDB does not match its `uuid` and `inet` columns.
-    Binary(usize),
+    /// Like a hexadecimal literal, which takes the collation of the column that it is compared
+    /// with. A plain cast does not match `uuid` and `inet` columns.
+    Literal,
+    /// For bytes whose hexadecimal form could exceed the server's limit on a result.
+    Binary,
+    /// Keeps a `UNION` from cutting a string at 64 KiB.
+    Long,
     Decimal {
         precision: i64,
         scale: i64,
@@ -72,18 +79,13 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
     }
 }
 
-/// Keeps MariaDB from taking bytes for text in the connection's character set.
-pub(super) fn keep_bytes_binary(rows: &[&[Value]], bound: &mut [Bound]) {
-    for (value, it) in rows.iter().copied().flatten().zip(bound) {
-        if let Value::Bytes(bytes) = value {
-            it.cast.get_or_insert(Cast::Binary(bytes.len()));
-        }
-    }
-}
-
 /// Keeps MariaDB from changing values whose column it does not know. It takes bytes for UTF-8, and
 /// gives the columns of a `VALUES` table their types before it has the parameters.
-pub(super) fn protect_values(statement: &str, bound: &mut [Bound]) -> Result<(), String> {
+pub(super) fn protect_values(
+    statement: &str,
+    rows: &[&[Value]],
+    bound: &mut [Bound],
+) -> Result<(), String> {
     let is_untyped = |index: &usize| bound.get(*index).is_some_and(|it| it.cast.is_none());
     if let Some(index) = placeholders_in_value_tables(statement).into_iter().find(is_untyped) {
         return Err(format!(
@@ -92,12 +94,15 @@ pub(super) fn protect_values(statement: &str, bound: &mut [Bound]) -> Result<(),
             index + 1
         ));
     }
-    for it in bound.iter_mut().filter(|it| it.cast.is_none()) {
-        if let MySqlValue::Bytes(bytes) = &it.value
-            && std::str::from_utf8(bytes).is_err()
-        {
-            it.cast = Some(Cast::Binary(bytes.len()));
-        }
+    let values = rows.iter().copied().flatten();
+    for (value, it) in values.zip(bound).filter(|(_, it)| it.cast.is_none()) {
+        let MySqlValue::Bytes(bytes) = &it.value else { continue };
+        let is_binary = matches!(value, Value::Bytes(_)) || std::str::from_utf8(bytes).is_err();
+        it.cast = match (is_binary, bytes.len() > SHORT_BYTES_MAX) {
+            (true, false) => Some(Cast::Literal),
+            (true, true) => Some(Cast::Binary),
+            (false, is_long) => is_long.then_some(Cast::Long),
+        };
     }
     Ok(())
 }
@@ -121,11 +126,11 @@ pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<
             Cast::Parsed => text.push_str(" JSON_EXTRACT(?, '$')"),
             Cast::Double => text.push_str(" CAST(? AS DOUBLE)"),
             Cast::Zone => text.push_str(" CONVERT_TZ(?, '+00:00', @@time_zone)"),
-            // Writing to a String cannot fail.
-            Cast::Binary(length) => {
-                let _ = write!(text, " CAST(? AS BINARY({length}))");
-            }
+            Cast::Literal => text.push_str(" UNHEX(HEX(CAST(? AS BINARY)))"),
+            Cast::Binary => text.push_str(" CONCAT(CAST(? AS BINARY))"),
+            Cast::Long => text.push_str(" CONCAT(?)"),
             Cast::Decimal { precision, scale } => {
+                // Writing to a String cannot fail.
                 let _ = write!(text, " CAST(? AS DECIMAL({precision},{scale}))");
             }
         }

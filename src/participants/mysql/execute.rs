@@ -195,8 +195,7 @@ async fn execute_each(
             let mut bound =
                 bind(now, &kinds, &expected, &zones).map_err(StatementError::Refused)?;
             if is_mariadb {
-                binding::keep_bytes_binary(now, &mut bound);
-                binding::protect_values(&text, &mut bound).map_err(StatementError::Refused)?;
+                binding::protect_values(&text, now, &mut bound).map_err(StatementError::Refused)?;
             }
             let text = with_casts(&text, &bound).map_err(StatementError::Refused)?;
             let prepared = match unused.take_if(|_| text == statement) {

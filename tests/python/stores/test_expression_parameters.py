@@ -207,5 +207,27 @@ def test_mariadb_matches_bytes_like_pymysql(request: pytest.FixtureRequest) -> N
                 query = "SELECT count(*) AS n FROM t WHERE a = "
                 assert database.sql(f"{query} X'{value.hex()}'") == [{"n": 1}], (column, value)
                 assert await served.fetch(f"{query} ?", [value]) == [{"n": 1}], (column, value)
+            database.sql("CREATE TABLE names AS SELECT 'Ann' AS a")
+            query = "SELECT a FROM names WHERE a = ?"
+            assert await served.fetch(query, [b"ann"]) == database.sql(query, [b"ann"])
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(("unit", "column"), [("\N{EURO SIGN}", "longtext"), (b"a", "longblob")])
+def test_a_union_keeps_long_values(unit, column, request: pytest.FixtureRequest) -> None:
+    database = Database("mysql", request)
+    database.sql(f"CREATE TABLE t (a {column})")
+    rows = "SELECT ? AS a UNION ALL SELECT ?"
+
+    async def scenario() -> None:
+        async with database.served() as served:
+            for length in (0, 5_000, 15_000, 30_000, 70_000, 300_000):
+                values = [unit, unit * length]
+                for source in (rows, f"SELECT a FROM ({rows}) AS derived"):
+                    database.sql("DELETE FROM t")
+                    await served.execute("transaction", f"INSERT INTO t {source}", values)
+                    found = database.sql("SELECT char_length(a) AS n FROM t ORDER BY n")
+                    assert [it["n"] for it in found] == sorted([1, length])
 
     asyncio.run(scenario())
