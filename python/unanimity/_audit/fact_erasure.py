@@ -69,7 +69,9 @@ class FactErasure:
             for subject in self._person.spellings:
                 logged |= await self._log.ids_about(subject, seeds | logged | forgotten)
             lifetimes = await Lifetimes.read(self._log, logged)
-            lifetimes.find_own(self._person.spellings, deleted, seeds - deleted, once_stale)
+            lifetimes.find_own(
+                self._person.spellings, deleted, seeds - deleted, forgotten, once_stale
+            )
             self.shared |= lifetimes.shared()
             operations += self._log.erase(*lifetimes.rows_to_delete())
             linked_in_log = logged
@@ -82,6 +84,7 @@ class FactErasure:
                 # The others have a new owner or new sources, but their old records have the text.
                 self.logged |= in_journal
                 self.shared |= in_journal - recorded
+                operations += await self._saved_versions(in_journal - recorded)
             logged |= recorded
         remaining = sorted(logged - deleted - reused)
         if remaining and has_links:
@@ -103,6 +106,13 @@ class FactErasure:
         links = await self._links.read(sorted(derived))
         stale = {id for id, (_, it) in links.items() if it.is_stale}
         return stale | await self._forgotten(derived - known.keys())
+
+    async def _saved_versions(self, derived: set[str]) -> list[Operation]:
+        """Erase the deletions of facts whose derivation is pruned. They have saved all versions."""
+        forgotten = await self._forgotten(derived)
+        lifetimes = await Lifetimes.read(self._log, forgotten)
+        lifetimes.find_own(self._person.spellings, set(), set(), forgotten, set())
+        return self._log.erase(*lifetimes.rows_to_delete())
 
     async def _forgotten(self, ids: set[str]) -> set[str]:
         table = self._table

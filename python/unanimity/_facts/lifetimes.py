@@ -29,6 +29,11 @@ class _Lifetime:
         """Whether its start has been pruned or erased."""
         return self.rows[0]["created"] is None
 
+    @property
+    def subjects(self) -> set[str | None]:
+        """The subjects before and after its changes."""
+        return {row[name] for row in self.rows for name in ("old_subject", "new_subject")}
+
     def spans(self, position: int) -> bool:
         """Whether the id may have existed at this position of the log."""
         first, last = self.rows[0], self.rows[-1]
@@ -58,20 +63,28 @@ class Lifetimes:
         return cls(ids, await log.outline(sorted(ids)))
 
     def find_own(
-        self, subjects: list[str], current: set[str], always: set[str], once_stale: set[str]
+        self,
+        subjects: list[str],
+        current: set[str],
+        always: set[str],
+        forgotten: set[str],
+        once_stale: set[str],
     ) -> None:
         """Mark the person's lifetimes.
 
-        `current` ids are theirs now, and `always` had no subject. `once_stale` ones were derived
-        from their data, and an earlier erasure has deleted their starts.
+        `current` ids are theirs now, and `forgotten` ones were. `always` ids were theirs without a
+        subject. `once_stale` ones were derived from their data, and have lost their starts to an
+        earlier erasure.
         """
         for id, lifetimes in self._by_id.items():
             lifetimes[-1].is_own |= id in current and lifetimes[-1].rows[-1]["deleted"] is None
             for it in lifetimes:
-                named = {row[name] for row in it.rows for name in ("old_subject", "new_subject")}
-                is_unnamed = named == {None} and (id in always or it.is_pruned)
-                it.is_own |= is_unnamed or not named.isdisjoint(subjects)
+                it.is_own |= not it.subjects.isdisjoint(subjects)
                 it.is_own |= it.is_pruned and id in once_stale
+            # A pruned start may have had the person's subject.
+            has_had = id in forgotten or any(it.is_own for it in lifetimes)
+            for it in lifetimes:
+                it.is_own |= it.subjects == {None} and (id in always or (it.is_pruned and has_had))
         while found := [
             it
             for lifetimes in self._by_id.values()

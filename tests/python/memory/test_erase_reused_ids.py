@@ -92,6 +92,17 @@ async def derived_from_the_first_owner(world):
     await world.ann("x")
 
 
+async def derived_without_a_subject_from_the_first_owner(world):
+    await world.bob("x")
+    await world.bob("z")
+    await world.memory.remember("p", "sails", derived_from=["x"])
+    await world.memory.remember("q", "oars", derived_from=["x", "z"])
+    await world.revise_twice("q")
+    await world.prune()
+    await world.memory.forget("x")
+    await world.ann("x")
+
+
 async def source_used_again(world):
     await world.ann("x")
     await world.memory.remember("d", f"{MARK} d", derived_from=["x"])
@@ -117,6 +128,14 @@ async def forgotten_without_its_subject(world):
     await world.memory.forget("x")
 
 
+async def forgotten_without_its_source(world):
+    await world.ann("x")
+    await world.memory.remember("d", f"{MARK} d", derived_from=["x"])
+    await world.memory.put("d", f"{MARK} again")
+    await world.prune()
+    await world.memory.forget("d")
+
+
 async def drafts_of_both_owners(world):
     memory = world.memory
     await world.ann("x")
@@ -129,7 +148,9 @@ async def drafts_of_both_owners(world):
     return [f"drafts/{own.id}"]
 
 
-@pytest.mark.parametrize("log", ["complete", "pruned", "none"])
+@pytest.mark.parametrize(
+    "log", ["pruned", *(pytest.param(it, marks=pytest.mark.long) for it in ("complete", "none"))]
+)
 @pytest.mark.parametrize(
     "history",
     [
@@ -138,9 +159,11 @@ async def drafts_of_both_owners(world):
         taken_over_in_one_transaction,
         restored_for_its_first_owner,
         derived_from_the_first_owner,
+        derived_without_a_subject_from_the_first_owner,
         source_used_again,
         derived_id_used_again,
         forgotten_without_its_subject,
+        forgotten_without_its_source,
         drafts_of_both_owners,
     ],
 )
