@@ -123,6 +123,12 @@ RARE_HISTORIES = {
         forget("fact0"),
         Erase("ann"),
     ],
+    "an erasure takes the chunks that have replaced the person's for theirs": [
+        Call("put_document", "doc0", {"chunks": ["text-1-end"], "subject": "ann"}),
+        Call("put_document", "doc0", {"chunks": ["text-2-end"], "subject": None}),
+        Call("put_document", "doc0", {"chunks": [], "subject": None}),
+        Erase("ann"),
+    ],
     "a draft cannot change a fact again after its source has deleted it": [
         put("fact0"),
         Propose([[put("fact1", derived_from=("fact0",))], [forget("fact0")], [put("fact1")]]),

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from copy import copy
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
+from itertools import pairwise
 from typing import Any
 
 from memory_model_operations import (
@@ -374,6 +375,11 @@ class Model:
     def _ever_related(self, subject: str) -> set[str]:
         """Return the names that ever were the person's, or were derived from such a name."""
         related: set[str] = set()
+        for before, after in pairwise(self.past):
+            # A chunk without a subject that replaces the person's is a new version of their text.
+            own = {document_of(id) for id, it in before.items() if it.subject == subject}
+            new = (id for id in after.keys() - before.keys() if after[id].subject is None)
+            related |= {id for id in new if "#" in id and document_of(id) in own}
         while True:
             count = len(related)
             for facts in self.past:

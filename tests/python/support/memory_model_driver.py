@@ -129,7 +129,8 @@ class Driver:
             case Review(method, id):
                 return await getattr(await service.get_draft(id), method)(by="editor")
             case Erase(subject):
-                await self.memory.erase(subject)
+                # The receipt would list the drafts that name an id which others have had too.
+                await self.memory.erase(subject, confirmed=["drafts"])
         return None
 
     async def calls(self, tx: Any, calls: list[Call]) -> list[Any]:
