@@ -14,10 +14,12 @@ class ClusterService(CoordinationService):
     The node takes a snapshot every few entries, so most finished coordinations are in its archive.
     """
 
-    def __init__(self, stores: dict[str, Any], folder: Path, port: int, **more: Any) -> None:
+    def __init__(
+        self, stores: dict[str, Any], folder: Path, port: int, timeout_ms: int = 1_500, **more: Any
+    ) -> None:
         nodes, place = [f"a=127.0.0.1:{port}"], folder / "node"
         self._node = RaftConsensusService(
-            "a", nodes, 1_500, 60, data_dir=place, log_compaction_threshold=7
+            "a", nodes, timeout_ms, 60, data_dir=place, log_compaction_threshold=7
         )
         super().__init__(stores, self._node, **more)
 

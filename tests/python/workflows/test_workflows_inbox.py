@@ -88,10 +88,11 @@ async def test_a_run_that_exceeds_the_limit_by_a_few_bytes_aborts_its_transactio
         async with service.transaction("own") as tx:
             tx.start_workflow(large, "x" * size, id="a")
 
-    async with ClusterService({}, tmp_path, free_ports(1)[0], workflows=[large]) as service:
+    # The session must outlast the time that a development build takes to encode the request.
+    async with ClusterService({}, tmp_path, free_ports(1)[0], 60_000, workflows=[large]) as service:
         # The request of the run has the name twice, and that of the transaction only once.
         with pytest.raises(TransactionAborted, match="limit of 32 MiB"):
-            await asyncio.wait_for(commit((32 << 20) - 210), 30)
+            await commit((32 << 20) - 210)
 
 
 async def test_a_message_for_a_run_that_was_removed_after_the_vote_is_dropped(
