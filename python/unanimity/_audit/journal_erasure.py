@@ -141,16 +141,21 @@ class JournalErasure:
         former, derived = self.former_ids - known, set[str]()
         level = known | former
         while level:
-            sources = {(FACT, id) for id in level}
-            sources |= {(DOCUMENT, it) for it in map(document_of, level) if it}
+            # Each source, with the ids that can make it the person's.
+            sources = {(FACT, id): [id] for id in level}
+            for id in level:
+                if document := document_of(id):
+                    sources.setdefault((DOCUMENT, document), []).append(id)
             traces = await self._person.find(name for _, name in sources)
             owners, found = Owners(traces, self._person.spellings), set[str]()
-            for trace, change, (kind, name) in _links_to(sources, traces, links):
-                if kind == FACT and name not in derived:
-                    at = trace.began_at
-                    is_unproven = name in former and not owners.was_own(name, at)
-                    if is_unproven or owners.was_foreign(name, at):
-                        continue
+            for trace, change, source in _links_to(sources, traces, links):
+                at = trace.began_at
+                if not any(
+                    id in derived
+                    or (owners.was_own(id, at) if id in former else not owners.was_foreign(id, at))
+                    for id in sources[source]
+                ):
+                    continue
                 self._deriving.add(trace.id)
                 if change.listed_as and change.is_applied:
                     found.add(change.listed_as)
@@ -420,14 +425,13 @@ def _ids_in(trace: Trace, changes: Iterable[Change], stores: list[StoreKeys]) ->
 
 
 def _links_to(
-    sources: set[tuple[str, str]], traces: Iterable[Trace], links: str
+    sources: Collection[tuple[str, str]], traces: Iterable[Trace], links: str
 ) -> Iterator[tuple[Trace, Change, tuple[str, str]]]:
     """Yield the changes of the table `links` that name one of the sources, and that source."""
     for trace in traces:
         for change in trace.changes:
             if change.listed_as and change.table[-1:] == [links]:
-                for source in sources.intersection(pairwise(change.values)):
-                    yield trace, change, source
+                yield from ((trace, change, it) for it in pairwise(change.values) if it in sources)
 
 
 def _can_be_joined(trace: Trace) -> bool:

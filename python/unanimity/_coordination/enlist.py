@@ -101,7 +101,9 @@ class EnlistedTransaction:
         transaction, self.had_written = await self.database.begin(
             self._connection, store, may_repeat=may_repeat
         )
-        self.had_changes = self.had_written or self._connection.has_pending_changes()
+        self.had_changes = self.had_written or (
+            may_repeat and self._connection.has_pending_changes()
+        )
         if transaction in _enlisted:
             # The first block to exit would commit the other block's work without its stores.
             raise InvalidUse(

@@ -13,6 +13,7 @@ from .._base.error_groups import members_of
 from .._base.outages import is_outage
 from .._coordination.attempts import COMMITTED_BEFORE, is_misuse
 from .._exceptions import ConfigError, InvalidUse, ServiceClosed, UnanimityError
+from .._runtime.executors import is_loop_ending
 
 __all__ = [
     "ABANDONED",
@@ -84,7 +85,9 @@ def stops_run(error: BaseException) -> bool:
 def is_interruption(error: BaseException) -> bool:
     """Whether this process cannot work on a call right now, for no fault of the call."""
     is_closed = any(isinstance(it, ServiceClosed) for it in members_of(error))
-    return is_closed or _has_code(error, (_PAUSED, _TAKEN_OVER)) or is_journal_outage(error)
+    if is_closed or is_loop_ending(error):
+        return True
+    return _has_code(error, (_PAUSED, _TAKEN_OVER)) or is_journal_outage(error)
 
 
 def id_is_taken(call_id: str) -> InvalidUse:

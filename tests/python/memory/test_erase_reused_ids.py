@@ -183,3 +183,20 @@ async def test_only_the_persons_text_is_erased(tmp_path, history, log):
         assert await world.readable(has_history) == others
     files = (it for it in tmp_path.rglob("*") if it.is_file())
     assert [it.name for it in files if MARK.encode() in it.read_bytes()] == []
+
+
+async def test_a_document_that_is_used_again_keeps_what_its_new_owner_derived(tmp_path):
+    rows, vectors = SqliteStore(tmp_path / "rows.db"), SqliteStore(tmp_path / "vectors.db")
+    options = {"embed": lambda texts: [[1.0, len(it)] for it in texts], "graph": True}
+    async with Memory(rows, vectors, journal=tmp_path / "j.db", **options) as memory:
+        world = World(memory, rows, prunes=False)
+        await memory.put_document("terms", ["the same text"], subject="ann")
+        await memory.remember("d", f"{MARK} d", derived_from=["terms"])
+        await memory.put_document("terms", [], subject="ann")
+        await memory.put_document("terms", ["the same text"], subject="bob")
+        await world.bob("y", derived_from=["terms"])
+        draft = await world.propose(lambda tx: memory.revise("y", "sails", tx=tx))
+        await memory.erase("ann", checked=["drafts"])
+        assert [it.id for it in await memory.service.drafts()] == [draft.id]
+    files = (it for it in tmp_path.rglob("*") if it.is_file())
+    assert [it.name for it in files if MARK.encode() in it.read_bytes()] == []

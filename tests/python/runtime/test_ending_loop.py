@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from itertools import product
 
 import pytest
 
@@ -32,9 +33,13 @@ pay = Participant("pay")
 pay.operation("charge")(charge).compensation(undo)
 step = durable.step(compensation=undo, max_retries=2)(charge)
 
+@durable.transaction
+async def book(tx):
+    await charge()
+
 @durable.workflow
 async def order():
-    await step()
+    await (book() if kind == "transaction" else step())
 
 def make():
     return CoordinationService({"pay": pay}, journal=journal, workflows=[order])
@@ -69,8 +74,13 @@ os._exit(0)
 
 
 @pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("ending", ["return", "close", "close the loop"])
-@pytest.mark.parametrize("kind", ["saga", "workflow"])
+@pytest.mark.parametrize(
+    ("kind", "ending"),
+    [
+        *product(["saga", "workflow"], ["return", "close", "close the loop"]),
+        ("transaction", "return"),
+    ],
+)
 def test_the_next_service_finishes_a_step_that_was_in_a_thread(tmp_path, kind, ending):
     (program := tmp_path / "program.py").write_text(_PROGRAM)
     command = [sys.executable, program, kind, ending, tmp_path / "journal.db"]
