@@ -34,14 +34,23 @@ pub(super) enum Cast {
     Literal,
     /// For bytes whose hexadecimal form could exceed the server's limit on a result.
     Binary,
-    /// Keeps a `UNION` from cutting a string at 64 KiB.
+    /// Keeps MariaDB's `UNION` from cutting a string at 64 KiB.
     Long,
+    /// The same for MySQL's derived tables. The unused branch makes the type `LONGTEXT`.
+    LongText,
     Decimal {
         precision: i64,
         scale: i64,
     },
     /// Converts from UTC to the session's time zone.
     Zone,
+}
+
+impl Cast {
+    /// Returns the cast that makes a parameter a binary string.
+    fn of_bytes(bytes: &[u8]) -> Self {
+        if bytes.len() > SHORT_BYTES_MAX { Self::Binary } else { Self::Literal }
+    }
 }
 
 /// A value that is ready to send.
@@ -60,6 +69,13 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
         (Value::Bytes(bytes), Kind::Text) if std::str::from_utf8(bytes).is_err() => {
             Err("is for a text column, but its bytes are not valid UTF-8; pass a str".to_owned())
         }
+        // Where no column gives a parameter its type, the server takes bytes for UTF-8.
+        (Value::Bytes(bytes), Kind::Unknown) => {
+            Ok(Bound { value: values::parameter(value)?, cast: Some(Cast::of_bytes(bytes)) })
+        }
+        (Value::Text(text), Kind::Unknown) if text.len() > SHORT_BYTES_MAX => {
+            Ok(Bound { value: values::parameter(value)?, cast: Some(Cast::LongText) })
+        }
         (Value::Null | Value::Bytes(_), _) => plain(values::parameter(value)?),
         (_, Kind::Vector) => plain(MySqlValue::Bytes(vector(value)?)),
         // For a JSON column, a str is already JSON text. On MariaDB, a number alone does not cause
@@ -72,7 +88,7 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
         (Value::Float(_), Kind::Date) => {
             Ok(Bound { value: values::parameter(value)?, cast: Some(Cast::Double) })
         }
-        (_, Kind::Date | Kind::Other) => {
+        (_, Kind::Date | Kind::Unknown | Kind::Other) => {
             let cast = values::decimal_text(value).and_then(decimal_type);
             Ok(Bound { value: values::parameter(value)?, cast })
         }
@@ -98,10 +114,10 @@ pub(super) fn protect_values(
     for (value, it) in values.zip(bound).filter(|(_, it)| it.cast.is_none()) {
         let MySqlValue::Bytes(bytes) = &it.value else { continue };
         let is_binary = matches!(value, Value::Bytes(_)) || std::str::from_utf8(bytes).is_err();
-        it.cast = match (is_binary, bytes.len() > SHORT_BYTES_MAX) {
-            (true, false) => Some(Cast::Literal),
-            (true, true) => Some(Cast::Binary),
-            (false, is_long) => is_long.then_some(Cast::Long),
+        it.cast = if is_binary {
+            Some(Cast::of_bytes(bytes))
+        } else {
+            (bytes.len() > SHORT_BYTES_MAX).then_some(Cast::Long)
         };
     }
     Ok(())
@@ -129,6 +145,7 @@ pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<
             Cast::Literal => text.push_str(" UNHEX(HEX(CAST(? AS BINARY)))"),
             Cast::Binary => text.push_str(" CONCAT(CAST(? AS BINARY))"),
             Cast::Long => text.push_str(" CONCAT(?)"),
+            Cast::LongText => text.push_str(" IF(TRUE, ?, REPEAT('a', 20000000))"),
             Cast::Decimal { precision, scale } => {
                 // Writing to a String cannot fail.
                 let _ = write!(text, " CAST(? AS DECIMAL({precision},{scale}))");

@@ -46,6 +46,12 @@ pub(super) fn read(statement: &str, rows: &[&[Value]]) -> Vec<Expected> {
     slots::read(statement).iter().map(expected_by).collect()
 }
 
+/// Whether a placeholder is JSON text, a path, a key or a member, none of which can be binary.
+pub(super) fn is_part_of_json(slot: &Slot) -> bool {
+    matches!(&slot.role, Role::Argument(function, _) if function.starts_with("json_"))
+        || matches!(expected_by(slot), Expected::Document | Expected::Member)
+}
+
 fn takes_json(kind: Kind) -> bool {
     matches!(kind, Kind::Json | Kind::JsonText | Kind::Vector)
 }

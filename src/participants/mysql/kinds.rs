@@ -11,6 +11,7 @@ use mysql_async::{Column, Conn, Error};
 use crate::model::value::Value;
 
 use super::containers::is_container;
+use super::containers::is_part_of_json;
 use super::placeholders::{self, Target, is_not_readable};
 use super::slots::{self, ColumnName, Slot};
 use super::text;
@@ -30,6 +31,8 @@ pub(super) enum Kind {
     Binary,
     /// A date, with or without a time. MySQL converts a float to it without the usual checks.
     Date,
+    /// MySQL expects a string, but neither for a column nor for JSON, so it may have guessed.
+    Unknown,
     #[default]
     Other,
 }
@@ -71,7 +74,13 @@ pub(super) fn of_parameters(statement: &str, parameters: &[Column]) -> Vec<Kind>
             _ if slot.is_limit => Kind::Text,
             Kind::Json if slot.is_ranged => Kind::Other,
             // MySQL also falls back to text when it cannot infer a type.
-            Kind::Text | Kind::Binary if slot.column.is_none() => Kind::Other,
+            Kind::Text | Kind::Binary if slot.column.is_none() => {
+                if is_part_of_json(&slot) {
+                    Kind::Other
+                } else {
+                    Kind::Unknown
+                }
+            }
             _ if has_date(parameter) => Kind::Date,
             kind => kind,
         }

@@ -191,10 +191,10 @@ def test_bytes_stay_bytes_in_an_expression(kind: str, request: pytest.FixtureReq
     asyncio.run(scenario())
 
 
-def test_mariadb_matches_bytes_like_pymysql(request: pytest.FixtureRequest) -> None:
+def test_mysql_matches_bytes_like_pymysql(request: pytest.FixtureRequest) -> None:
     database = Database("mysql", request)
     columns = ["binary(4)", "varchar(9) CHARACTER SET latin1"]
-    if "MariaDB" in database.sql("SELECT version() AS v")[0]["v"]:
+    if is_mariadb := "MariaDB" in database.sql("SELECT version() AS v")[0]["v"]:
         columns += ["inet4", "inet6", "uuid"]
 
     async def scenario() -> None:
@@ -203,7 +203,13 @@ def test_mariadb_matches_bytes_like_pymysql(request: pytest.FixtureRequest) -> N
                 value = byte * (16 if column in ("inet6", "uuid") else 4)
                 database.sql("DROP TABLE IF EXISTS t")
                 database.sql(f"CREATE TABLE t (a {column})")
-                await served.execute("transaction", "INSERT INTO t VALUES (?)", [value])
+                insert = served.execute("transaction", "INSERT INTO t VALUES (?)", [value])
+                if not is_mariadb and "latin1" in column and not value.isascii():
+                    # MySQL takes the parameter of a text column for UTF-8.
+                    with pytest.raises(TransactionAborted, match="not valid UTF-8; pass a str"):
+                        await insert
+                    continue
+                await insert
                 query = "SELECT count(*) AS n FROM t WHERE a = "
                 assert database.sql(f"{query} X'{value.hex()}'") == [{"n": 1}], (column, value)
                 assert await served.fetch(f"{query} ?", [value]) == [{"n": 1}], (column, value)
@@ -215,7 +221,7 @@ def test_mariadb_matches_bytes_like_pymysql(request: pytest.FixtureRequest) -> N
 
 
 @pytest.mark.parametrize(("unit", "column"), [("\N{EURO SIGN}", "longtext"), (b"a", "longblob")])
-def test_a_union_keeps_long_values(unit, column, request: pytest.FixtureRequest) -> None:
+def test_a_mysql_union_keeps_long_values(unit, column, request: pytest.FixtureRequest) -> None:
     database = Database("mysql", request)
     database.sql(f"CREATE TABLE t (a {column})")
     rows = "SELECT ? AS a UNION ALL SELECT ?"
@@ -231,3 +237,16 @@ def test_a_union_keeps_long_values(unit, column, request: pytest.FixtureRequest)
                     assert [it["n"] for it in found] == sorted([1, length])
 
     asyncio.run(scenario())
+
+
+async def test_mysql_takes_bytes_as_text_in_json(request: pytest.FixtureRequest) -> None:
+    database = Database("mysql", request)
+    cases = {
+        """JSON_CONTAINS('{"a": 1}', ?)""": b'{"a": 1}',
+        "JSON_VALID(?)": b"[1]",
+        """JSON_CONTAINS(JSON_ARRAY(?), '"xy"')""": b"xy",
+        """JSON_CONTAINS(JSON_OBJECT('a', ?), '{"a": "xy"}')""": b"xy",
+    }
+    async with database.served() as served:
+        for expression, value in cases.items():
+            assert await served.fetch(f"SELECT {expression} AS a", [value]) == [{"a": 1}]
