@@ -16,6 +16,7 @@ from unanimity import CoordinationService
 
 TOKEN = "a token of 32 characters, or more"
 _SECONDS_MAX = 60
+_HOUR_MILLISECONDS = 3_600_000
 
 Answer = TypeVar("Answer")
 
@@ -62,6 +63,10 @@ def running_service(
             workflows=workflows,
         )
         await service.start()
+        if workflows is not None:
+            # Otherwise, the state of a waiting run would depend on the speed of the test.
+            assert service._coordinator is not None
+            service._coordinator.runs().suspend_after(_HOUR_MILLISECONDS)
         return service
 
     try:
