@@ -13,7 +13,7 @@ jobs:
       matrix:
         part: [rust, python, faults, torture, browsers, clients, newest, upgrade, servers, windows, free-threaded]
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 300
     env:
       PARTS: ${{ matrix.part }}
     steps:

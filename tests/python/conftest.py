@@ -26,7 +26,8 @@ pytest_plugins = ["suite_rules"]
 
 # The slowest files start first, so that no worker is still busy with one when the others are done.
 _LONGEST = (
-    *sized(gate=(), long=("test_workflows_random", "test_memory_model", "test_langgraph_random")),
+    *sized(gate=(), long=("test_erase_canary", "test_workflows_random")),
+    *sized(gate=(), long=("test_memory_model", "test_langgraph_random")),
     *("test_crash_matrix", "test_workflows_processes", "test_move", "test_every_journal"),
     *("test_crash_steps", "test_refusals", "test_config_keys", "test_testing_kit"),
 )
