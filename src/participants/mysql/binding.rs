@@ -5,6 +5,7 @@
 //! statement text.
 
 use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::fmt::Write as _;
 
 use mysql_async::Value as MySqlValue;
@@ -13,6 +14,7 @@ use crate::model::value::Value;
 
 use super::kinds::Kind;
 use super::placeholders;
+use super::slots;
 use super::statement::placeholders_in_value_tables;
 use super::values;
 
@@ -60,22 +62,29 @@ pub(super) struct Bound {
     pub(super) cast: Option<Cast>,
 }
 
+/// Whether a value is bytes that are not valid UTF-8.
+pub(super) fn is_binary(value: &Value) -> bool {
+    matches!(value, Value::Bytes(bytes) if std::str::from_utf8(bytes).is_err())
+}
+
 /// Converts a value to a parameter of that kind, or explains why it is invalid.
 pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
     let plain = |value| Ok(Bound { value, cast: None });
+    let cast = |cast| Ok(Bound { value: values::parameter(value)?, cast });
+    let long_text = |length| (length > SHORT_BYTES_MAX).then_some(Cast::LongText);
     let json = || value.to_plain_json().map(|text| MySqlValue::Bytes(text.into_bytes()));
     match (value, kind) {
         // MySQL would compare the column only with the part before the first invalid byte.
-        (Value::Bytes(bytes), Kind::Text) if std::str::from_utf8(bytes).is_err() => {
+        (_, Kind::Text) if is_binary(value) => {
             Err("is for a text column, but its bytes are not valid UTF-8; pass a str".to_owned())
         }
-        // Where no column gives a parameter its type, the server takes bytes for UTF-8.
-        (Value::Bytes(bytes), Kind::Unknown) => {
-            Ok(Bound { value: values::parameter(value)?, cast: Some(Cast::of_bytes(bytes)) })
+        // Where no column gives a parameter its type, the server assumes a short UTF-8 string.
+        (Value::Bytes(bytes), Kind::Unknown) => cast(Some(Cast::of_bytes(bytes))),
+        (Value::Bytes(bytes), Kind::UnknownText) if is_binary(value) => {
+            cast(Some(Cast::of_bytes(bytes)))
         }
-        (Value::Text(text), Kind::Unknown) if text.len() > SHORT_BYTES_MAX => {
-            Ok(Bound { value: values::parameter(value)?, cast: Some(Cast::LongText) })
-        }
+        (Value::Bytes(bytes), Kind::UnknownText) => cast(long_text(bytes.len())),
+        (Value::Text(text), Kind::Unknown | Kind::UnknownText) => cast(long_text(text.len())),
         (Value::Null | Value::Bytes(_), _) => plain(values::parameter(value)?),
         (_, Kind::Vector) => plain(MySqlValue::Bytes(vector(value)?)),
         // For a JSON column, a str is already JSON text. On MariaDB, a number alone does not cause
@@ -85,12 +94,9 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
         | (_, Kind::Text | Kind::Binary) => plain(values::parameter(value)?),
         (_, Kind::Json) => Ok(Bound { value: json()?, cast: Some(Cast::Json) }),
         (_, Kind::JsonText) => plain(json()?),
-        (Value::Float(_), Kind::Date) => {
-            Ok(Bound { value: values::parameter(value)?, cast: Some(Cast::Double) })
-        }
-        (_, Kind::Date | Kind::Unknown | Kind::Other) => {
-            let cast = values::decimal_text(value).and_then(decimal_type);
-            Ok(Bound { value: values::parameter(value)?, cast })
+        (Value::Float(_), Kind::Date) => cast(Some(Cast::Double)),
+        (_, Kind::Date | Kind::Unknown | Kind::UnknownText | Kind::Other) => {
+            cast(values::decimal_text(value).and_then(decimal_type))
         }
     }
 }
@@ -110,14 +116,19 @@ pub(super) fn protect_values(
             index + 1
         ));
     }
-    let values = rows.iter().copied().flatten();
-    for (value, it) in values.zip(bound).filter(|(_, it)| it.cast.is_none()) {
+    let slots = LazyCell::new(|| slots::read(statement));
+    // Some JSON functions would read a binary string as Latin-1.
+    let is_json =
+        |index: usize| (*slots).get(index).is_some_and(|it| it.is_in_json && it.column.is_none());
+    let values = rows.iter().copied().flatten().enumerate();
+    for ((index, value), it) in values.zip(bound).filter(|(_, it)| it.cast.is_none()) {
         let MySqlValue::Bytes(bytes) = &it.value else { continue };
-        let is_binary = matches!(value, Value::Bytes(_)) || std::str::from_utf8(bytes).is_err();
-        it.cast = if is_binary {
-            Some(Cast::of_bytes(bytes))
-        } else {
+        let is_text = std::str::from_utf8(bytes).is_ok()
+            && (!matches!(value, Value::Bytes(_)) || is_json(index));
+        it.cast = if is_text {
             (bytes.len() > SHORT_BYTES_MAX).then_some(Cast::Long)
+        } else {
+            Some(Cast::of_bytes(bytes))
         };
     }
     Ok(())

@@ -38,18 +38,19 @@ pub(super) fn is_container(value: &Value) -> bool {
     matches!(value.plain(), Value::List(_) | Value::Map(_))
 }
 
-/// Returns what each placeholder expects, or nothing if there is no container among the values.
+/// Returns what each placeholder expects, or nothing if every value is valid in any position.
 pub(super) fn read(statement: &str, rows: &[&[Value]]) -> Vec<Expected> {
-    if !rows.iter().copied().flatten().any(is_container) {
+    if !rows.iter().copied().flatten().any(|it| is_container(it) || binding::is_binary(it)) {
         return Vec::new();
     }
     slots::read(statement).iter().map(expected_by).collect()
 }
 
-/// Whether a placeholder is JSON text, a path, a key or a member, none of which can be binary.
-pub(super) fn is_part_of_json(slot: &Slot) -> bool {
-    matches!(&slot.role, Role::Argument(function, _) if function.starts_with("json_"))
-        || matches!(expected_by(slot), Expected::Document | Expected::Member)
+/// Whether a placeholder's value may reach a JSON function or column. MySQL rejects a binary string
+/// there, or encodes it as base64.
+pub(super) fn may_become_json(slot: &Slot) -> bool {
+    slot.is_in_json
+        || matches!(expected_by(slot), Expected::Document | Expected::Member | Expected::Assigned)
 }
 
 fn takes_json(kind: Kind) -> bool {

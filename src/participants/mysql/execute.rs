@@ -225,9 +225,13 @@ fn bind(
     let bound = rows.iter().flat_map(|row| row.iter().enumerate()).map(|(index, value)| {
         let kind = kinds.get(index).copied().unwrap_or_default();
         // A surplus value is reported with the number of placeholders.
-        let mut bound = match expected.get(index).filter(|_| is_container(value)) {
-            Some(expected) => containers::bind(value, kind, *expected),
-            None => binding::bind(value, kind),
+        let mut bound = match expected.get(index) {
+            Some(expected) if is_container(value) => containers::bind(value, kind, *expected),
+            // The document would be invalid, or NULL.
+            Some(Expected::Member) if binding::is_binary(value) => Err("is for a JSON document, \
+                but its bytes are not valid UTF-8; pass a str, such as value.hex()"
+                .to_owned()),
+            _ => binding::bind(value, kind),
         }
         .map_err(|reason| format!("has an invalid parameter {}, which {reason}", index + 1))?;
         if zones.converts(index, value) {

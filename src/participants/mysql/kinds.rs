@@ -10,8 +10,7 @@ use mysql_async::{Column, Conn, Error};
 
 use crate::model::value::Value;
 
-use super::containers::is_container;
-use super::containers::is_part_of_json;
+use super::containers::{is_container, may_become_json};
 use super::placeholders::{self, Target, is_not_readable};
 use super::slots::{self, ColumnName, Slot};
 use super::text;
@@ -31,8 +30,10 @@ pub(super) enum Kind {
     Binary,
     /// A date, with or without a time. MySQL converts a float to it without the usual checks.
     Date,
-    /// MySQL expects a string, but neither for a column nor for JSON, so it may have guessed.
+    /// MySQL expects a string, but not for a column, so it may have guessed.
     Unknown,
+    /// Like `Unknown`, where the string may become JSON, which needs text.
+    UnknownText,
     #[default]
     Other,
 }
@@ -75,8 +76,8 @@ pub(super) fn of_parameters(statement: &str, parameters: &[Column]) -> Vec<Kind>
             Kind::Json if slot.is_ranged => Kind::Other,
             // MySQL also falls back to text when it cannot infer a type.
             Kind::Text | Kind::Binary if slot.column.is_none() => {
-                if is_part_of_json(&slot) {
-                    Kind::Other
+                if may_become_json(&slot) {
+                    Kind::UnknownText
                 } else {
                     Kind::Unknown
                 }

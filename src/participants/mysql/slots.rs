@@ -9,9 +9,12 @@ use super::statement::{Token, Words};
 const COMPARISONS: [&str; 8] = ["=", "<", ">", "<=", ">=", "<>", "!=", "<=>"];
 /// The functions that return one of their arguments.
 const CHOICES: [&str; 5] = ["coalesce", "if", "ifnull", "nullif", "nvl"];
+/// The functions that encode bytes as text.
+const ENCODERS: [&str; 2] = ["hex", "to_base64"];
 
 /// The context of a placeholder.
 #[derive(Clone, Debug, Default, PartialEq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(super) struct Slot {
     pub(super) column: Option<ColumnName>,
     /// Whether it is in IN, BETWEEN, GREATEST or LEAST, where MySQL does not compare JSON as JSON.
@@ -20,6 +23,8 @@ pub(super) struct Slot {
     pub(super) is_limit: bool,
     /// Whether its value may be written to a column unchanged, as in `SET a = COALESCE(?, a)`.
     pub(super) is_assigned: bool,
+    /// Whether it is inside a JSON function or a cast to JSON, at any depth.
+    pub(super) is_in_json: bool,
     pub(super) role: Role,
 }
 
@@ -94,11 +99,15 @@ pub(super) fn read(statement: &str) -> Vec<Slot> {
                     let name = names.get(frame.item).cloned();
                     name.map_or(ColumnName::Position(frame.item), ColumnName::Named)
                 });
-                let column = inserted.or_else(|| tokens.compared(at, &frame));
-                let is_ranged = tokens.is_ranged(at, &frame);
-                let role = tokens.role(at, &frame);
-                let is_assigned = tokens.is_assigned(at, outer.iter().chain([&frame]).rev());
-                slots.push(Slot { column, is_ranged, is_limit: frame.is_limit, is_assigned, role });
+                let frames = || outer.iter().chain([&frame]).rev();
+                slots.push(Slot {
+                    column: inserted.or_else(|| tokens.compared(at, &frame)),
+                    is_ranged: tokens.is_ranged(at, &frame),
+                    is_limit: frame.is_limit,
+                    is_assigned: tokens.is_assigned(at, frames()),
+                    is_in_json: tokens.is_in_json(frames()),
+                    role: tokens.role(at, &frame),
+                });
             }
             Token::Word(_) if tokens.is(at, &["limit"]) => frame.is_limit = true,
             Token::Word(word) if !outer.is_empty() => {
@@ -224,6 +233,31 @@ impl Tokens<'_> {
             first = frame.start - usize::from(self.is_before(frame.start, 1, &CHOICES));
         }
         false
+    }
+
+    /// Searches the frames outwards, up to a function that encodes its argument.
+    fn is_in_json<'f>(&self, frames: impl Iterator<Item = &'f Frame>) -> bool {
+        let mut starts =
+            frames.map(|it| it.start).take_while(|at| !self.is_before(*at, 1, &ENCODERS));
+        starts.any(|start| {
+            let Some(Token::Word(word)) = self.0[..start].last() else { return false };
+            let is_cast = self.is_before(start, 1, &["cast", "convert"]);
+            word.get(..5).is_some_and(|prefix| prefix.eq_ignore_ascii_case("json_"))
+                || is_cast && self.closing(start).is_some_and(|end| self.is(end - 1, &["json"]))
+        })
+    }
+
+    /// Returns the index of the parenthesis that closes the one at `start`.
+    fn closing(&self, start: usize) -> Option<usize> {
+        let mut depth = 0;
+        (start..self.0.len()).find(|at| {
+            match self.0[*at] {
+                Token::Symbol('(') => depth += 1,
+                Token::Symbol(')') => depth -= 1,
+                _ => {}
+            }
+            depth == 0
+        })
     }
 
     fn is_ranged(&self, at: usize, frame: &Frame) -> bool {

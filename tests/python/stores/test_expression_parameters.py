@@ -241,12 +241,51 @@ def test_a_mysql_union_keeps_long_values(unit, column, request: pytest.FixtureRe
 
 async def test_mysql_takes_bytes_as_text_in_json(request: pytest.FixtureRequest) -> None:
     database = Database("mysql", request)
-    cases = {
-        """JSON_CONTAINS('{"a": 1}', ?)""": b'{"a": 1}',
-        "JSON_VALID(?)": b"[1]",
-        """JSON_CONTAINS(JSON_ARRAY(?), '"xy"')""": b"xy",
-        """JSON_CONTAINS(JSON_OBJECT('a', ?), '{"a": "xy"}')""": b"xy",
-    }
+    database.sql("CREATE TABLE t (j json)")
+    uses = [
+        """JSON_CONTAINS('{"a": "é"}', %s)""",
+        "JSON_VALID(%s)",
+        "JSON_ARRAY(%s)",
+        "JSON_OBJECT('a', %s)",
+        "JSON_SET('{}', '$.a', %s)",
+    ]
+    if "MariaDB" not in database.sql("SELECT version() AS v")[0]["v"]:
+        uses.append("CAST(%s AS JSON)")
+    choices = [
+        "?",
+        "(?)",
+        "COALESCE(?, '1')",
+        "CASE WHEN 1 THEN ? END",
+        "IFNULL(NULLIF(?, ''), '1')",
+    ]
+    text = '{"a": "é"}'
     async with database.served() as served:
-        for expression, value in cases.items():
-            assert await served.fetch(f"SELECT {expression} AS a", [value]) == [{"a": 1}]
+        for use, argument in itertools.product(uses, [*choices, "(SELECT ?)", "TRIM(?)"]):
+            query = f"SELECT CAST({use % argument} AS CHAR) AS a"
+            expected = await served.fetch(query, [text])
+            assert await served.fetch(query, [text.encode()]) == expected, query
+        for choice in choices:
+            await served.execute("transaction", f"INSERT INTO t VALUES ({choice})", [text.encode()])
+            await served.execute("transaction", f"UPDATE t SET j = {choice}", [text.encode()])
+        stored = database.sql("SELECT JSON_UNQUOTE(JSON_EXTRACT(j, '$.a')) AS a FROM t")
+        assert stored == [{"a": "é"}] * len(choices)
+
+
+async def test_mysql_keeps_binary_data_out_of_json(request: pytest.FixtureRequest) -> None:
+    database = Database("mysql", request)
+    database.sql("CREATE TABLE t (j json)")
+    async with database.served() as served:
+        for use in ["JSON_ARRAY(?)", "JSON_OBJECT('a', ?)", "JSON_SET('{}', '$.a', ?)"]:
+            with pytest.raises(TransactionAborted, match="not valid UTF-8; pass a str"):
+                await served.execute("transaction", f"INSERT INTO t VALUES ({use})", [b"\xff"])
+        query = "SELECT CAST(JSON_ARRAY(HEX(SUBSTR(?, 1, 1))) AS CHAR) AS a"
+        for value in [b"\xc3", "é".encode()]:
+            assert await served.fetch(query, [value]) == [{"a": '["C3"]'}]
+
+
+async def test_a_mysql_union_keeps_long_json_arguments(request: pytest.FixtureRequest) -> None:
+    database = Database("mysql", request)
+    query = "SELECT max(char_length(a)) AS n FROM (SELECT JSON_UNQUOTE(?) AS a UNION SELECT 'x') u"
+    async with database.served() as served:
+        for value in ["a" * 70_000, b"a" * 70_000]:
+            assert await served.fetch(query, [value]) == [{"n": 70_000}]
