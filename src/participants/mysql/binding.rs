@@ -12,9 +12,9 @@ use mysql_async::Value as MySqlValue;
 
 use crate::model::value::Value;
 
-use super::kinds::Kind;
+use super::kinds::{Kind, may_be_packed};
 use super::placeholders;
-use super::slots;
+use super::slots::{self, Slot};
 use super::statement::placeholders_in_value_tables;
 use super::values;
 
@@ -23,6 +23,8 @@ const PRECISION_MAX: i64 = 65;
 const SCALE_MAX: i64 = 30;
 /// Any string up to this size fits a `VARCHAR`, at four bytes per character.
 const SHORT_BYTES_MAX: usize = 16_000;
+pub(super) const BINARY_IN_JSON: &str =
+    "is for a JSON document, but its bytes are not valid UTF-8; pass a str";
 
 /// A conversion that the server applies to a parameter.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -40,6 +42,8 @@ pub(super) enum Cast {
     Long,
     /// The same for MySQL's derived tables. The unused branch makes the type `LONGTEXT`.
     LongText,
+    /// Like `LongText`, for a binary string.
+    LongBinary,
     Decimal {
         precision: i64,
         scale: i64,
@@ -49,9 +53,17 @@ pub(super) enum Cast {
 }
 
 impl Cast {
-    /// Returns the cast that makes a parameter a binary string.
-    fn of_bytes(bytes: &[u8]) -> Self {
-        if bytes.len() > SHORT_BYTES_MAX { Self::Binary } else { Self::Literal }
+    /// Returns the cast that keeps a string whole where no column gives the parameter its type.
+    fn of_string(length: usize, is_text: bool, is_mariadb: bool) -> Option<Self> {
+        if length <= SHORT_BYTES_MAX {
+            return (!is_text).then_some(Self::Literal);
+        }
+        Some(match (is_text, is_mariadb) {
+            (true, true) => Self::Long,
+            (true, false) => Self::LongText,
+            (false, true) => Self::Binary,
+            (false, false) => Self::LongBinary,
+        })
     }
 }
 
@@ -71,20 +83,22 @@ pub(super) fn is_binary(value: &Value) -> bool {
 pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
     let plain = |value| Ok(Bound { value, cast: None });
     let cast = |cast| Ok(Bound { value: values::parameter(value)?, cast });
-    let long_text = |length| (length > SHORT_BYTES_MAX).then_some(Cast::LongText);
     let json = || value.to_plain_json().map(|text| MySqlValue::Bytes(text.into_bytes()));
     match (value, kind) {
         // MySQL would compare the column only with the part before the first invalid byte.
         (_, Kind::Text) if is_binary(value) => {
             Err("is for a text column, but its bytes are not valid UTF-8; pass a str".to_owned())
         }
+        // MySQL would store the invalid bytes.
+        (_, Kind::Json) if is_binary(value) => Err(BINARY_IN_JSON.to_owned()),
         // Where no column gives a parameter its type, the server assumes a short UTF-8 string.
-        (Value::Bytes(bytes), Kind::Unknown) => cast(Some(Cast::of_bytes(bytes))),
-        (Value::Bytes(bytes), Kind::UnknownText) if is_binary(value) => {
-            cast(Some(Cast::of_bytes(bytes)))
+        (Value::Bytes(bytes), Kind::Unknown | Kind::UnknownText) => {
+            let is_text = kind == Kind::UnknownText && !is_binary(value);
+            cast(Cast::of_string(bytes.len(), is_text, false))
         }
-        (Value::Bytes(bytes), Kind::UnknownText) => cast(long_text(bytes.len())),
-        (Value::Text(text), Kind::Unknown | Kind::UnknownText) => cast(long_text(text.len())),
+        (Value::Text(text), Kind::Unknown | Kind::UnknownText) => {
+            cast(Cast::of_string(text.len(), true, false))
+        }
         (Value::Null | Value::Bytes(_), _) => plain(values::parameter(value)?),
         (_, Kind::Vector) => plain(MySqlValue::Bytes(vector(value)?)),
         // For a JSON column, a str is already JSON text. On MariaDB, a number alone does not cause
@@ -106,6 +120,7 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
 pub(super) fn protect_values(
     statement: &str,
     rows: &[&[Value]],
+    kinds: &[Kind],
     bound: &mut [Bound],
 ) -> Result<(), String> {
     let is_untyped = |index: &usize| bound.get(*index).is_some_and(|it| it.cast.is_none());
@@ -117,19 +132,21 @@ pub(super) fn protect_values(
         ));
     }
     let slots = LazyCell::new(|| slots::read(statement));
-    // Some JSON functions would read a binary string as Latin-1.
-    let is_json =
-        |index: usize| (*slots).get(index).is_some_and(|it| it.is_in_json && it.column.is_none());
-    let values = rows.iter().copied().flatten().enumerate();
-    for ((index, value), it) in values.zip(bound).filter(|(_, it)| it.cast.is_none()) {
-        let MySqlValue::Bytes(bytes) = &it.value else { continue };
-        let is_text = std::str::from_utf8(bytes).is_ok()
-            && (!matches!(value, Value::Bytes(_)) || is_json(index));
-        it.cast = if is_text {
-            (bytes.len() > SHORT_BYTES_MAX).then_some(Cast::Long)
-        } else {
-            Some(Cast::of_bytes(bytes))
+    let values = rows.iter().flat_map(|row| row.iter().enumerate());
+    for (at, ((index, value), it)) in values.zip(bound).enumerate() {
+        let (MySqlValue::Bytes(bytes), None) = (&it.value, it.cast) else { continue };
+        // A binary string is not converted to a column's character set, and some JSON functions
+        // read it as Latin-1.
+        let needs_text = |slot: &Slot| {
+            let is_packed = may_be_packed(bytes) && kinds.get(index) != Some(&Kind::Text);
+            match slot.column {
+                Some(_) => !is_packed,
+                None => slot.is_in_json || slot.is_assigned && !is_packed,
+            }
         };
+        let is_text = std::str::from_utf8(bytes).is_ok()
+            && (!matches!(value, Value::Bytes(_)) || (*slots).get(at).is_some_and(needs_text));
+        it.cast = Cast::of_string(bytes.len(), is_text, true);
     }
     Ok(())
 }
@@ -156,7 +173,11 @@ pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<
             Cast::Literal => text.push_str(" UNHEX(HEX(CAST(? AS BINARY)))"),
             Cast::Binary => text.push_str(" CONCAT(CAST(? AS BINARY))"),
             Cast::Long => text.push_str(" CONCAT(?)"),
-            Cast::LongText => text.push_str(" IF(TRUE, ?, REPEAT('a', 20000000))"),
+            // Without CONCAT, an enclosing CONVERT would change how the parameter is decoded.
+            Cast::LongText => text.push_str(" IF(TRUE, CONCAT(?, ''), REPEAT('a', 20000000))"),
+            Cast::LongBinary => {
+                text.push_str(" IF(TRUE, CAST(? AS BINARY), REPEAT(x'61', 20000000))");
+            }
             Cast::Decimal { precision, scale } => {
                 // Writing to a String cannot fail.
                 let _ = write!(text, " CAST(? AS DECIMAL({precision},{scale}))");

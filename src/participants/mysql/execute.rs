@@ -195,7 +195,8 @@ async fn execute_each(
             let mut bound =
                 bind(now, &kinds, &expected, &zones).map_err(StatementError::Refused)?;
             if is_mariadb {
-                binding::protect_values(&text, now, &mut bound).map_err(StatementError::Refused)?;
+                binding::protect_values(&text, now, &kinds, &mut bound)
+                    .map_err(StatementError::Refused)?;
             }
             let text = with_casts(&text, &bound).map_err(StatementError::Refused)?;
             let prepared = match unused.take_if(|_| text == statement) {
@@ -228,9 +229,9 @@ fn bind(
         let mut bound = match expected.get(index) {
             Some(expected) if is_container(value) => containers::bind(value, kind, *expected),
             // The document would be invalid, or NULL.
-            Some(Expected::Member) if binding::is_binary(value) => Err("is for a JSON document, \
-                but its bytes are not valid UTF-8; pass a str, such as value.hex()"
-                .to_owned()),
+            Some(Expected::Member) if binding::is_binary(value) => {
+                Err(binding::BINARY_IN_JSON.to_owned())
+            }
             _ => binding::bind(value, kind),
         }
         .map_err(|reason| format!("has an invalid parameter {}, which {reason}", index + 1))?;

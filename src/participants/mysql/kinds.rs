@@ -10,6 +10,7 @@ use mysql_async::{Column, Conn, Error};
 
 use crate::model::value::Value;
 
+use super::binding::is_binary;
 use super::containers::{is_container, may_become_json};
 use super::placeholders::{self, Target, is_not_readable};
 use super::slots::{self, ColumnName, Slot};
@@ -94,6 +95,11 @@ fn has_date(column: &Column) -> bool {
     matches!(column.column_type(), MYSQL_TYPE_DATE | MYSQL_TYPE_DATETIME | MYSQL_TYPE_TIMESTAMP)
 }
 
+/// Whether bytes have the length of a value of MariaDB's `inet4`, `inet6` or `uuid` type.
+pub(super) fn may_be_packed(bytes: &[u8]) -> bool {
+    matches!(bytes.len(), 4 | 16)
+}
+
 /// Derives the kinds on MariaDB. The server is only queried if the encoding of some value depends
 /// on its column.
 pub(super) async fn of_columns(
@@ -101,7 +107,10 @@ pub(super) async fn of_columns(
     statement: &str,
     rows: &[&[Value]],
 ) -> Result<Vec<Kind>, Error> {
-    let depends = |value: &Value| matches!(value, Value::Bool(_) | Value::Typed(_));
+    let depends = |value: &Value| match value {
+        Value::Bytes(bytes) => may_be_packed(bytes) && !bytes.is_ascii() && !is_binary(value),
+        _ => matches!(value, Value::Bool(_) | Value::Typed(_)),
+    };
     if !rows.iter().copied().flatten().any(|value| depends(value) || is_container(value)) {
         return Ok(Vec::new());
     }
@@ -138,9 +147,13 @@ async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Kind)>, Er
         Err(error) if is_not_readable(&error) => return Ok(Vec::new()),
         found => found?,
     };
-    // Plain text with a binary collation looks the same as JSON, so check the definition.
+    // Plain text with a binary collation looks the same as JSON, and CHAR the same as a packed
+    // type, so check the definition.
+    let is_char = |column: &Column| {
+        column.column_type() == ColumnType::MYSQL_TYPE_STRING && Kind::of(column) == Kind::Text
+    };
     let mut definition = String::new();
-    if found.iter().any(|column| Target::of(column) == Target::Json) {
+    if found.iter().any(|column| Target::of(column) == Target::Json || is_char(column)) {
         match text::run(conn, &format!("SHOW CREATE TABLE {table}")).await {
             Ok(answers) => {
                 let row = answers.first().and_then(|answer| answer.rows.first());
@@ -152,10 +165,19 @@ async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Kind)>, Er
     }
     let columns = found.iter().map(|column| {
         let name = column.name_str();
-        let is_json = ["`", "\"", ""]
-            .iter()
-            .any(|quote| definition.contains(&format!("CHECK (json_valid({quote}{name}{quote}))")));
-        (name.to_lowercase(), if is_json { Kind::JsonText } else { Kind::of(column) })
+        let is_defined = |before: &str, after: &str| {
+            ["`", "\"", ""]
+                .iter()
+                .any(|q| definition.contains(&format!("{before}{q}{name}{q}{after}")))
+        };
+        let kind = if is_defined("CHECK (json_valid(", "))") {
+            Kind::JsonText
+        } else if is_char(column) && (is_defined("\n  ", " uuid") || is_defined("\n  ", " inet")) {
+            Kind::Binary
+        } else {
+            Kind::of(column)
+        };
+        (name.to_lowercase(), kind)
     });
     Ok(columns.collect())
 }

@@ -23,7 +23,8 @@ pub(super) struct Slot {
     pub(super) is_limit: bool,
     /// Whether its value may be written to a column unchanged, as in `SET a = COALESCE(?, a)`.
     pub(super) is_assigned: bool,
-    /// Whether it is inside a JSON function or a cast to JSON, at any depth.
+    /// Whether it is inside a JSON function or a cast to JSON, at any depth, or in a subquery whose
+    /// columns such a function may read.
     pub(super) is_in_json: bool,
     pub(super) role: Role,
 }
@@ -75,6 +76,7 @@ pub(super) fn read(statement: &str) -> Vec<Slot> {
     let tokens = Tokens(std::iter::from_fn(|| words.token()).collect());
     // For an INSERT: whether we are still before its rows, and whether VALUES has started them.
     let (mut is_head, mut is_values) = (tokens.is(0, &["insert", "replace"]), false);
+    let has_json = (0..tokens.0.len()).any(|at| tokens.opens_json(at));
     let (mut names, mut slots) = (Vec::new(), Vec::new());
     let (mut frame, mut outer) = (Frame::default(), Vec::new());
     for (at, token) in tokens.0.iter().enumerate() {
@@ -105,7 +107,7 @@ pub(super) fn read(statement: &str) -> Vec<Slot> {
                     is_ranged: tokens.is_ranged(at, &frame),
                     is_limit: frame.is_limit,
                     is_assigned: tokens.is_assigned(at, frames()),
-                    is_in_json: tokens.is_in_json(frames()),
+                    is_in_json: has_json && tokens.is_in_json(frames()),
                     role: tokens.role(at, &frame),
                 });
             }
@@ -225,7 +227,9 @@ impl Tokens<'_> {
             if frame.is_set {
                 return is_branch || frame.assigned == Some(first);
             }
-            let is_item = matches!(self.0[..first].last(), Some(Token::Symbol('(' | ',')));
+            let is_selected = first == frame.start + 2 && self.is_before(first, 1, &["select"]);
+            let is_item =
+                is_selected || matches!(self.0[..first].last(), Some(Token::Symbol('(' | ',')));
             if frame.is_row || !(is_item || is_branch) {
                 return frame.is_row
                     && (is_item || is_branch || self.is_before(first, 1, &["select"]));
@@ -240,11 +244,17 @@ impl Tokens<'_> {
         let mut starts =
             frames.map(|it| it.start).take_while(|at| !self.is_before(*at, 1, &ENCODERS));
         starts.any(|start| {
-            let Some(Token::Word(word)) = self.0[..start].last() else { return false };
-            let is_cast = self.is_before(start, 1, &["cast", "convert"]);
-            word.get(..5).is_some_and(|prefix| prefix.eq_ignore_ascii_case("json_"))
-                || is_cast && self.closing(start).is_some_and(|end| self.is(end - 1, &["json"]))
+            let is_subquery = self.is(start + 1, &["select", "values", "with"]);
+            self.opens_json(start) || is_subquery && self.0[start] == Token::Symbol('(')
         })
+    }
+
+    /// Whether this is the opening parenthesis of a JSON function or of a cast to JSON.
+    fn opens_json(&self, at: usize) -> bool {
+        let [.., Token::Word(word), Token::Symbol('(')] = &self.0[..=at] else { return false };
+        let is_cast = self.is_before(at, 1, &["cast", "convert"]);
+        word.get(..5).is_some_and(|prefix| prefix.eq_ignore_ascii_case("json_"))
+            || is_cast && self.closing(at).is_some_and(|end| self.is(end - 1, &["json"]))
     }
 
     /// Returns the index of the parenthesis that closes the one at `start`.

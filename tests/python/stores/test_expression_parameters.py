@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import operator
 from datetime import date, datetime, timedelta, timezone
@@ -199,8 +200,10 @@ def test_mysql_matches_bytes_like_pymysql(request: pytest.FixtureRequest) -> Non
 
     async def scenario() -> None:
         async with database.served() as served:
-            for column, byte in itertools.product(columns, [b"\x11", b"\x81"]):
-                value = byte * (16 if column in ("inet6", "uuid") else 4)
+            for column, pair in itertools.product(columns, [b"\x11\x11", b"\x81\x81", b"\xc3\xa9"]):
+                if "latin1" in column and pair == "é".encode():
+                    continue  # Text, which has a test of its own.
+                value = pair * (8 if column in ("inet6", "uuid") else 2)
                 database.sql("DROP TABLE IF EXISTS t")
                 database.sql(f"CREATE TABLE t (a {column})")
                 insert = served.execute("transaction", "INSERT INTO t VALUES (?)", [value])
@@ -220,7 +223,9 @@ def test_mysql_matches_bytes_like_pymysql(request: pytest.FixtureRequest) -> Non
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize(("unit", "column"), [("\N{EURO SIGN}", "longtext"), (b"a", "longblob")])
+@pytest.mark.parametrize(
+    ("unit", "column"), [("\N{EURO SIGN}", "longtext"), (b"a", "longblob"), (b"\xff", "longblob")]
+)
 def test_a_mysql_union_keeps_long_values(unit, column, request: pytest.FixtureRequest) -> None:
     database = Database("mysql", request)
     database.sql(f"CREATE TABLE t (a {column})")
@@ -235,6 +240,8 @@ def test_a_mysql_union_keeps_long_values(unit, column, request: pytest.FixtureRe
                     await served.execute("transaction", f"INSERT INTO t {source}", values)
                     found = database.sql("SELECT char_length(a) AS n FROM t ORDER BY n")
                     assert [it["n"] for it in found] == sorted([1, length])
+                query = "WITH c AS (SELECT ? AS a) SELECT a FROM c"
+                assert await served.fetch(query, [unit * length]) == [{"a": unit * length}]
 
     asyncio.run(scenario())
 
@@ -254,16 +261,19 @@ async def test_mysql_takes_bytes_as_text_in_json(request: pytest.FixtureRequest)
     choices = [
         "?",
         "(?)",
+        "(SELECT ?)",
         "COALESCE(?, '1')",
         "CASE WHEN 1 THEN ? END",
         "IFNULL(NULLIF(?, ''), '1')",
     ]
     text = '{"a": "é"}'
     async with database.served() as served:
-        for use, argument in itertools.product(uses, [*choices, "(SELECT ?)", "TRIM(?)"]):
+        for use, argument in itertools.product(uses, [*choices, "TRIM(?)"]):
             query = f"SELECT CAST({use % argument} AS CHAR) AS a"
             expected = await served.fetch(query, [text])
             assert await served.fetch(query, [text.encode()]) == expected, query
+        query = "WITH c AS (SELECT ? AS v) SELECT JSON_VALUE(v, '$.a') AS a FROM c"
+        assert await served.fetch(query, [text.encode()]) == [{"a": "é"}]
         for choice in choices:
             await served.execute("transaction", f"INSERT INTO t VALUES ({choice})", [text.encode()])
             await served.execute("transaction", f"UPDATE t SET j = {choice}", [text.encode()])
@@ -278,6 +288,12 @@ async def test_mysql_keeps_binary_data_out_of_json(request: pytest.FixtureReques
         for use in ["JSON_ARRAY(?)", "JSON_OBJECT('a', ?)", "JSON_SET('{}', '$.a', ?)"]:
             with pytest.raises(TransactionAborted, match="not valid UTF-8; pass a str"):
                 await served.execute("transaction", f"INSERT INTO t VALUES ({use})", [b"\xff"])
+        for use in ["?", "COALESCE(?, '1')", "JSON_MERGE_PATCH('{}', ?)"]:
+            insert = f"INSERT INTO t VALUES ({use})"
+            # MariaDB's functions return NULL for any invalid document.
+            with contextlib.suppress(TransactionAborted):
+                await served.execute("transaction", insert, [b'{"a": "\xff"}'])
+            assert database.sql("SELECT count(j) AS n FROM t") == [{"n": 0}], use
         query = "SELECT CAST(JSON_ARRAY(HEX(SUBSTR(?, 1, 1))) AS CHAR) AS a"
         for value in [b"\xc3", "é".encode()]:
             assert await served.fetch(query, [value]) == [{"a": '["C3"]'}]
@@ -289,3 +305,24 @@ async def test_a_mysql_union_keeps_long_json_arguments(request: pytest.FixtureRe
     async with database.served() as served:
         for value in ["a" * 70_000, b"a" * 70_000]:
             assert await served.fetch(query, [value]) == [{"n": 70_000}]
+
+
+@pytest.mark.parametrize("column", ["longtext", "char(20)"])
+async def test_mysql_converts_text_for_a_latin1_column(
+    column, request: pytest.FixtureRequest
+) -> None:
+    database = Database("mysql", request)
+    database.sql(f"CREATE TABLE t (a {column} CHARACTER SET latin1)")
+    cases = [("?", "é" * n) for n in (1, 2, 8)]  # Two have the lengths of packed types.
+    cases += [(use, "Café") for use in ("COALESCE(?, a)", "(SELECT ?)")]
+    cases = [(use, text, text.encode()) for use, text in cases]
+    if column == "longtext":
+        long = "Café" * 14_000
+        cases += [("?", long, long.encode()), ("CONVERT(? USING latin1)", long, long)]
+    database.sql("INSERT INTO t VALUES ('')")
+    async with database.served() as served:
+        for use, text, value in cases:
+            await served.execute("transaction", f"UPDATE t SET a = {use}", [value])
+            assert database.sql("SELECT a FROM t") == [{"a": text}], use
+            query = "SELECT count(*) AS n FROM t WHERE a = ?"
+            assert await served.fetch(query, [value]) == [{"n": 1}], use
