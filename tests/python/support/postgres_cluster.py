@@ -106,6 +106,8 @@ class PostgresCluster:
             server += ["-c", f"{key}={value}"]
         deadline = time.monotonic() + _START_SECONDS
         while time.monotonic() < deadline:
+            # Measured first, because the server may fail before this thread runs again.
+            logged = len(self.log())
             self._watch = subprocess.Popen(
                 ["sh", "-c", _WATCH, "watch", str(self.folder), *server],
                 stdin=subprocess.PIPE,
@@ -113,7 +115,7 @@ class PostgresCluster:
                 cwd="/",
                 start_new_session=True,  # keep Ctrl-C from reaching the server
             )
-            if self._wait_until_ready(self._watch, deadline):
+            if self._wait_until_ready(self._watch, logged, deadline):
                 return
             # After a kill, a new server cannot start until the old one's children have exited.
             self._end("QUIT")
@@ -176,9 +178,10 @@ class PostgresCluster:
         path = self.folder / "log"
         return path.read_text(errors="replace") if path.exists() else ""
 
-    def _wait_until_ready(self, watch: subprocess.Popen[bytes], deadline: float) -> bool:
+    def _wait_until_ready(
+        self, watch: subprocess.Popen[bytes], logged: int, deadline: float
+    ) -> bool:
         status = self.folder / "data" / "postmaster.pid"
-        refused, in_use = self.log().count("FATAL:"), self.log().count(_IN_USE)
         while time.monotonic() < deadline and watch.poll() is None:
             try:
                 lines = status.read_text().splitlines()
@@ -187,11 +190,10 @@ class PostgresCluster:
             is_ready = len(lines) > 7 and lines[7].strip() in ("ready", "standby")
             if is_ready and self._answers():
                 return True
-            log = self.log()
+            log = self.log()[logged:]
             # The start failed, because of the old server's children (its file then stays) or
             # otherwise.
-            is_refused = log.count("FATAL:") > refused and not status.exists()
-            if is_refused or log.count(_IN_USE) > in_use:
+            if _IN_USE in log or ("FATAL:" in log and not status.exists()):
                 return False
             time.sleep(0.01)
         return False

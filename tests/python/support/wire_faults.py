@@ -42,6 +42,8 @@ class WireFaults:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._restart is not None:
+            await self._restart  # Otherwise a failed restart would look like a hang of the product.
 
     def dsn(self, database: str) -> str:
         port = self._listener.sockets[0].getsockname()[1]
