@@ -5,17 +5,16 @@
 //! statement text.
 
 use std::borrow::Cow;
-use std::cell::LazyCell;
 use std::fmt::Write as _;
 
 use mysql_async::Value as MySqlValue;
 
 use crate::model::value::Value;
 
-use super::kinds::{Kind, may_be_packed};
+use super::kinds::Kind;
 use super::placeholders;
-use super::slots::{self, Slot};
 use super::statement::placeholders_in_value_tables;
+use super::strings::Strings;
 use super::values;
 
 /// The maximum precision and scale of a DECIMAL.
@@ -38,6 +37,9 @@ pub(super) enum Cast {
     Literal,
     /// For bytes whose hexadecimal form could exceed the server's limit on a result.
     Binary,
+    /// Keeps MySQL from taking text for a binary string, which it would not convert to a column's
+    /// character set.
+    Text,
     /// Keeps MariaDB's `UNION` from cutting a string at 64 KiB.
     Long,
     /// The same for MySQL's derived tables. The unused branch makes the type `LONGTEXT`.
@@ -91,38 +93,49 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
         }
         // MySQL would store the invalid bytes.
         (_, Kind::Json) if is_binary(value) => Err(BINARY_IN_JSON.to_owned()),
-        // Where no column gives a parameter its type, the server assumes a short UTF-8 string.
-        (Value::Bytes(bytes), Kind::Unknown | Kind::UnknownText) => {
-            let is_text = kind == Kind::UnknownText && !is_binary(value);
-            cast(Cast::of_string(bytes.len(), is_text, false))
-        }
-        (Value::Text(text), Kind::Unknown | Kind::UnknownText) => {
-            cast(Cast::of_string(text.len(), true, false))
-        }
         (Value::Null | Value::Bytes(_), _) => plain(values::parameter(value)?),
         (_, Kind::Vector) => plain(MySqlValue::Bytes(vector(value)?)),
         // For a JSON column, a str is already JSON text. On MariaDB, a number alone does not cause
         // its column to be looked up, so it must be sent the same way when another value does.
         (Value::Text(_), _)
         | (Value::Int(_) | Value::Float(_), Kind::JsonText)
-        | (_, Kind::Text | Kind::Binary) => plain(values::parameter(value)?),
+        | (_, Kind::Text | Kind::Binary | Kind::Packed) => plain(values::parameter(value)?),
         (_, Kind::Json) => Ok(Bound { value: json()?, cast: Some(Cast::Json) }),
         (_, Kind::JsonText) => plain(json()?),
         (Value::Float(_), Kind::Date) => cast(Some(Cast::Double)),
-        (_, Kind::Date | Kind::Unknown | Kind::UnknownText | Kind::Other) => {
+        (_, Kind::Date | Kind::Unknown | Kind::UnknownBinary | Kind::Other) => {
             cast(values::decimal_text(value).and_then(decimal_type))
         }
     }
 }
 
-/// Keeps MariaDB from changing values whose column it does not know. It takes bytes for UTF-8, and
-/// gives the columns of a `VALUES` table their types before it has the parameters.
-pub(super) fn protect_values(
-    statement: &str,
-    rows: &[&[Value]],
-    kinds: &[Kind],
-    bound: &mut [Bound],
-) -> Result<(), String> {
+/// Keeps the server from changing a string whose parameter has no column to give it a type. The
+/// server would assume a short string, and guess whether it is text.
+pub(super) fn protect_string(
+    value: &Value,
+    bound: &mut Bound,
+    kind: Kind,
+    strings: Strings,
+    is_mariadb: bool,
+) {
+    let (MySqlValue::Bytes(bytes), None) = (&bound.value, bound.cast) else { return };
+    let is_guessed = matches!(kind, Kind::Unknown | Kind::UnknownBinary)
+        && matches!(value, Value::Text(_) | Value::Bytes(_));
+    if !(is_mariadb || is_guessed) {
+        return;
+    }
+    let is_text = match value {
+        Value::Bytes(_) => strings.take_as_text(bytes),
+        _ => std::str::from_utf8(bytes).is_ok(),
+    };
+    let is_mistaken = is_text && kind == Kind::UnknownBinary;
+    bound.cast =
+        Cast::of_string(bytes.len(), is_text, is_mariadb).or(is_mistaken.then_some(Cast::Text));
+}
+
+/// Rejects parameters without a cast in a `VALUES` table. MariaDB gives its columns their types
+/// before it has the parameters.
+pub(super) fn check_value_tables(statement: &str, bound: &[Bound]) -> Result<(), String> {
     let is_untyped = |index: &usize| bound.get(*index).is_some_and(|it| it.cast.is_none());
     if let Some(index) = placeholders_in_value_tables(statement).into_iter().find(is_untyped) {
         return Err(format!(
@@ -130,23 +143,6 @@ pub(super) fn protect_values(
              its value; write the rows as SELECT ?, ? UNION ALL SELECT ?, ?",
             index + 1
         ));
-    }
-    let slots = LazyCell::new(|| slots::read(statement));
-    let values = rows.iter().flat_map(|row| row.iter().enumerate());
-    for (at, ((index, value), it)) in values.zip(bound).enumerate() {
-        let (MySqlValue::Bytes(bytes), None) = (&it.value, it.cast) else { continue };
-        // A binary string is not converted to a column's character set, and some JSON functions
-        // read it as Latin-1.
-        let needs_text = |slot: &Slot| {
-            let is_packed = may_be_packed(bytes) && kinds.get(index) != Some(&Kind::Text);
-            match slot.column {
-                Some(_) => !is_packed,
-                None => slot.is_in_json || slot.is_assigned && !is_packed,
-            }
-        };
-        let is_text = std::str::from_utf8(bytes).is_ok()
-            && (!matches!(value, Value::Bytes(_)) || (*slots).get(at).is_some_and(needs_text));
-        it.cast = Cast::of_string(bytes.len(), is_text, true);
     }
     Ok(())
 }
@@ -172,6 +168,7 @@ pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<
             Cast::Zone => text.push_str(" CONVERT_TZ(?, '+00:00', @@time_zone)"),
             Cast::Literal => text.push_str(" UNHEX(HEX(CAST(? AS BINARY)))"),
             Cast::Binary => text.push_str(" CONCAT(CAST(? AS BINARY))"),
+            Cast::Text => text.push_str(" CONCAT(?, '')"),
             Cast::Long => text.push_str(" CONCAT(?)"),
             // Without CONCAT, an enclosing CONVERT would change how the parameter is decoded.
             Cast::LongText => text.push_str(" IF(TRUE, CONCAT(?, ''), REPEAT('a', 20000000))"),

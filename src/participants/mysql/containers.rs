@@ -46,11 +46,10 @@ pub(super) fn read(statement: &str, rows: &[&[Value]]) -> Vec<Expected> {
     slots::read(statement).iter().map(expected_by).collect()
 }
 
-/// Whether a placeholder's value may reach a JSON function or column. MySQL rejects a binary string
-/// there, or encodes it as base64.
+/// Whether a placeholder's value may reach a JSON function. MySQL rejects a binary string there, or
+/// encodes it as base64, and MariaDB may read it as Latin-1.
 pub(super) fn may_become_json(slot: &Slot) -> bool {
-    slot.is_in_json
-        || matches!(expected_by(slot), Expected::Document | Expected::Member | Expected::Assigned)
+    slot.is_in_json || matches!(expected_by(slot), Expected::Document | Expected::Member)
 }
 
 fn takes_json(kind: Kind) -> bool {
@@ -120,7 +119,9 @@ pub(super) fn bind(value: &Value, kind: Kind, expected: Expected) -> Result<Boun
         Expected::Member => json(Some(Cast::Parsed)),
         Expected::Assigned if !is_array(value) => json(None),
         Expected::Assigned if kind != Kind::Text => binding::bind(value, kind),
-        Expected::Column if is_array(value) && kind == Kind::Binary => binding::bind(value, kind),
+        Expected::Column if is_array(value) && matches!(kind, Kind::Binary | Kind::Packed) => {
+            binding::bind(value, kind)
+        }
         Expected::Packed if is_array(value) => binding::bind(value, kind),
         _ if is_array(value) => Err("is an array, but the statement does not expect one there; \
              pass a single value, or pass value.tobytes() to use its bytes"

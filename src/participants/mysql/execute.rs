@@ -21,6 +21,7 @@ use super::kinds::{self, Kind};
 use super::placeholders::{self, Target};
 use super::session::Session;
 use super::step::named;
+use super::strings;
 use super::text::{
     DEADLOCK, INTERRUPTED, LOCK_TIMEOUT, ROW_CHANGED, WRITES_UNAVAILABLE, code, describe,
 };
@@ -186,6 +187,8 @@ async fn execute_each(
     let insert = Insert::read(statement).filter(|insert| rows.len() > 1 && insert.takes(rows));
     let all = async {
         let expected = containers::read(statement, rows);
+        let strings = strings::read(conn, statement, rows, is_mariadb).await;
+        let strings = strings.map_err(StatementError::Failed)?;
         let (mut executed, mut rest) = (Executed::default(), rows);
         while !rest.is_empty() {
             let (now, later) =
@@ -195,8 +198,13 @@ async fn execute_each(
             let mut bound =
                 bind(now, &kinds, &expected, &zones).map_err(StatementError::Refused)?;
             if is_mariadb {
-                binding::protect_values(&text, now, &kinds, &mut bound)
-                    .map_err(StatementError::Refused)?;
+                binding::check_value_tables(&text, &bound).map_err(StatementError::Refused)?;
+            }
+            let values = now.iter().flat_map(|row| row.iter().enumerate());
+            for ((index, value), bound) in values.zip(&mut bound) {
+                let kind = kinds.get(index).copied().unwrap_or_default();
+                let strings = strings.get(index).copied().unwrap_or_default();
+                binding::protect_string(value, bound, kind, strings, is_mariadb);
             }
             let text = with_casts(&text, &bound).map_err(StatementError::Refused)?;
             let prepared = match unused.take_if(|_| text == statement) {

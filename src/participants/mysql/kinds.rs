@@ -10,8 +10,7 @@ use mysql_async::{Column, Conn, Error};
 
 use crate::model::value::Value;
 
-use super::binding::is_binary;
-use super::containers::{is_container, may_become_json};
+use super::containers::is_container;
 use super::placeholders::{self, Target, is_not_readable};
 use super::slots::{self, ColumnName, Slot};
 use super::text;
@@ -29,12 +28,14 @@ pub(super) enum Kind {
     Text,
     /// Like `Text`, for a binary column.
     Binary,
+    /// Like `Binary`, for MariaDB's `uuid`, `inet4` and `inet6`, which also accept text.
+    Packed,
     /// A date, with or without a time. MySQL converts a float to it without the usual checks.
     Date,
     /// MySQL expects a string, but not for a column, so it may have guessed.
     Unknown,
-    /// Like `Unknown`, where the string may become JSON, which needs text.
-    UnknownText,
+    /// Like `Unknown`, where it expects a binary string, as it does beside `NULL`.
+    UnknownBinary,
     #[default]
     Other,
 }
@@ -76,13 +77,8 @@ pub(super) fn of_parameters(statement: &str, parameters: &[Column]) -> Vec<Kind>
             _ if slot.is_limit => Kind::Text,
             Kind::Json if slot.is_ranged => Kind::Other,
             // MySQL also falls back to text when it cannot infer a type.
-            Kind::Text | Kind::Binary if slot.column.is_none() => {
-                if may_become_json(&slot) {
-                    Kind::UnknownText
-                } else {
-                    Kind::Unknown
-                }
-            }
+            Kind::Text if slot.column.is_none() => Kind::Unknown,
+            Kind::Binary if slot.column.is_none() => Kind::UnknownBinary,
             _ if has_date(parameter) => Kind::Date,
             kind => kind,
         }
@@ -95,11 +91,6 @@ fn has_date(column: &Column) -> bool {
     matches!(column.column_type(), MYSQL_TYPE_DATE | MYSQL_TYPE_DATETIME | MYSQL_TYPE_TIMESTAMP)
 }
 
-/// Whether bytes have the length of a value of MariaDB's `inet4`, `inet6` or `uuid` type.
-pub(super) fn may_be_packed(bytes: &[u8]) -> bool {
-    matches!(bytes.len(), 4 | 16)
-}
-
 /// Derives the kinds on MariaDB. The server is only queried if the encoding of some value depends
 /// on its column.
 pub(super) async fn of_columns(
@@ -107,10 +98,7 @@ pub(super) async fn of_columns(
     statement: &str,
     rows: &[&[Value]],
 ) -> Result<Vec<Kind>, Error> {
-    let depends = |value: &Value| match value {
-        Value::Bytes(bytes) => may_be_packed(bytes) && !bytes.is_ascii() && !is_binary(value),
-        _ => matches!(value, Value::Bool(_) | Value::Typed(_)),
-    };
+    let depends = |value: &Value| matches!(value, Value::Bool(_) | Value::Typed(_));
     if !rows.iter().copied().flatten().any(|value| depends(value) || is_container(value)) {
         return Ok(Vec::new());
     }
@@ -120,25 +108,39 @@ pub(super) async fn of_columns(
         let needs_kind = |value: &Value| depends(value) || is_container(value) && !slot.is_assigned;
         slot.column.is_some() && rows.iter().filter_map(|row| row.get(index)).any(needs_kind)
     };
-    let mut tables = Vec::new();
-    if slots.iter().enumerate().any(is_asked) {
+    let tables = if slots.iter().enumerate().any(is_asked) {
+        Tables::read(conn, statement).await?
+    } else {
+        Tables::default()
+    };
+    let kinds = slots.iter().map(|slot| match &slot.column {
+        _ if slot.is_limit => Kind::Text,
+        name => name.as_ref().and_then(|name| tables.kind_of(name)).unwrap_or_default(),
+    });
+    Ok(kinds.collect())
+}
+
+/// The columns of each table in a statement, with lowercase names.
+#[derive(Default)]
+pub(super) struct Tables(pub(super) Vec<Vec<(String, Kind)>>);
+
+impl Tables {
+    pub(super) async fn read(conn: &mut Conn, statement: &str) -> Result<Self, Error> {
+        let mut tables = Vec::new();
         for table in placeholders::distinct_tables(statement) {
             tables.push(columns(conn, &placeholders::quoted(&table)).await?);
         }
+        Ok(Self(tables))
     }
-    let kinds = slots.iter().map(|slot| match &slot.column {
-        _ if slot.is_limit => Kind::Text,
-        Some(ColumnName::Position(index)) => {
-            tables.first().and_then(|first| first.get(*index)).map_or(Kind::Other, |it| it.1)
-        }
-        Some(ColumnName::Named(name)) => {
+
+    pub(super) fn kind_of(&self, column: &ColumnName) -> Option<Kind> {
+        let found = match column {
+            ColumnName::Position(index) => self.0.first()?.get(*index),
             // If several tables have this column, the first is the one being written.
-            let found = tables.iter().flatten().find(|(known, _)| known == name);
-            found.map_or(Kind::Other, |it| it.1)
-        }
-        None => Kind::Other,
-    });
-    Ok(kinds.collect())
+            ColumnName::Named(name) => self.0.iter().flatten().find(|(known, _)| known == name),
+        };
+        found.map(|it| it.1)
+    }
 }
 
 /// Returns the columns of a table, with lowercase names.
@@ -173,7 +175,7 @@ async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Kind)>, Er
         let kind = if is_defined("CHECK (json_valid(", "))") {
             Kind::JsonText
         } else if is_char(column) && (is_defined("\n  ", " uuid") || is_defined("\n  ", " inet")) {
-            Kind::Binary
+            Kind::Packed
         } else {
             Kind::of(column)
         };

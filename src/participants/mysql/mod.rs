@@ -32,6 +32,7 @@ mod set_up;
 mod slots;
 mod statement;
 mod step;
+mod strings;
 mod takeover;
 mod text;
 mod time_zone;

@@ -9,14 +9,16 @@ use super::statement::{Token, Words};
 const COMPARISONS: [&str; 8] = ["=", "<", ">", "<=", ">=", "<>", "!=", "<=>"];
 /// The functions that return one of their arguments.
 const CHOICES: [&str; 5] = ["coalesce", "if", "ifnull", "nullif", "nvl"];
-/// The functions that encode bytes as text.
-const ENCODERS: [&str; 2] = ["hex", "to_base64"];
+/// The functions that encode a binary string as text.
+pub(super) const ENCODERS: [&str; 4] = ["hex", "to_base64", "inet6_ntoa", "bin_to_uuid"];
 
 /// The context of a placeholder.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(super) struct Slot {
     pub(super) column: Option<ColumnName>,
+    /// The column that receives the value of its expression, in the row of an INSERT.
+    pub(super) inserted: Option<ColumnName>,
     /// Whether it is in IN, BETWEEN, GREATEST or LEAST, where MySQL does not compare JSON as JSON.
     pub(super) is_ranged: bool,
     /// Whether it is in a LIMIT clause, which does not accept expressions.
@@ -72,12 +74,11 @@ struct Frame {
 
 /// Returns the slot of each placeholder.
 pub(super) fn read(statement: &str) -> Vec<Slot> {
-    let mut words = Words(statement);
-    let tokens = Tokens(std::iter::from_fn(|| words.token()).collect());
+    let tokens = Tokens::of(statement);
     // For an INSERT: whether we are still before its rows, and whether VALUES has started them.
     let (mut is_head, mut is_values) = (tokens.is(0, &["insert", "replace"]), false);
     let has_json = (0..tokens.0.len()).any(|at| tokens.opens_json(at));
-    let (mut names, mut slots) = (Vec::new(), Vec::new());
+    let (mut names, mut slots, mut has_with) = (Vec::new(), Vec::new(), false);
     let (mut frame, mut outer) = (Frame::default(), Vec::new());
     for (at, token) in tokens.0.iter().enumerate() {
         if tokens.is(at, &["set", "update", "where", "order", "returning"]) && outer.is_empty() {
@@ -97,13 +98,15 @@ pub(super) fn read(statement: &str) -> Vec<Slot> {
             Token::Symbol(',') => (frame.item, frame.assigned) = (frame.item + 1, None),
             Token::Symbol('=') if frame.is_set => frame.assigned = frame.assigned.or(Some(at + 1)),
             Token::Symbol('?') => {
-                let inserted = (frame.is_row && tokens.is_item(at)).then(|| {
-                    let name = names.get(frame.item).cloned();
-                    name.map_or(ColumnName::Position(frame.item), ColumnName::Named)
-                });
                 let frames = || outer.iter().chain([&frame]).rev();
+                let inserted = frames().find(|it| it.is_row).map(|row| {
+                    let name = names.get(row.item).cloned();
+                    name.map_or(ColumnName::Position(row.item), ColumnName::Named)
+                });
+                let whole = inserted.clone().filter(|_| frame.is_row && tokens.is_item(at));
                 slots.push(Slot {
-                    column: inserted.or_else(|| tokens.compared(at, &frame)),
+                    column: whole.or_else(|| tokens.compared(at, &frame)),
+                    inserted,
                     is_ranged: tokens.is_ranged(at, &frame),
                     is_limit: frame.is_limit,
                     is_assigned: tokens.is_assigned(at, frames()),
@@ -113,7 +116,10 @@ pub(super) fn read(statement: &str) -> Vec<Slot> {
             }
             Token::Word(_) if tokens.is(at, &["limit"]) => frame.is_limit = true,
             Token::Word(word) if !outer.is_empty() => {
-                if is_head && !tokens.is_before(frame.start, 1, &["partition"]) {
+                let is_names = outer.len() == 1
+                    && !tokens.is_before(frame.start, 1, &["partition"])
+                    && !tokens.opens_subquery(frame.start);
+                if is_head && is_names && !has_with {
                     names.truncate(frame.item);
                     names.push(word.to_lowercase());
                 }
@@ -122,6 +128,9 @@ pub(super) fn read(statement: &str) -> Vec<Slot> {
                 (is_head, is_values) = (false, tokens.is(at, &["values", "value"]));
                 (frame.item, frame.is_row) = (0, tokens.is(at, &["select"]));
             }
+            Token::Word(_) if tokens.is(at, &["with"]) => has_with = true,
+            // The next row of a UNION.
+            Token::Word(_) if tokens.is(at, &["select"]) => frame.item = 0,
             Token::Word(_) if tokens.is(at, &["from", "where", "on", "returning"]) => {
                 (is_values, frame.is_row) = (false, false);
             }
@@ -132,15 +141,20 @@ pub(super) fn read(statement: &str) -> Vec<Slot> {
 }
 
 /// The tokens of a statement, excluding literals.
-struct Tokens<'a>(Vec<Token<'a>>);
+pub(super) struct Tokens<'a>(pub(super) Vec<Token<'a>>);
 
-impl Tokens<'_> {
-    fn is(&self, at: usize, words: &[&str]) -> bool {
+impl<'a> Tokens<'a> {
+    pub(super) fn of(statement: &'a str) -> Self {
+        let mut words = Words(statement);
+        Self(std::iter::from_fn(|| words.token()).collect())
+    }
+
+    pub(super) fn is(&self, at: usize, words: &[&str]) -> bool {
         let Some(Token::Word(word)) = self.0.get(at) else { return false };
         words.iter().any(|it| word.eq_ignore_ascii_case(it))
     }
 
-    fn is_before(&self, at: usize, distance: usize, words: &[&str]) -> bool {
+    pub(super) fn is_before(&self, at: usize, distance: usize, words: &[&str]) -> bool {
         at.checked_sub(distance).is_some_and(|at| self.is(at, words))
     }
 
@@ -243,10 +257,11 @@ impl Tokens<'_> {
     fn is_in_json<'f>(&self, frames: impl Iterator<Item = &'f Frame>) -> bool {
         let mut starts =
             frames.map(|it| it.start).take_while(|at| !self.is_before(*at, 1, &ENCODERS));
-        starts.any(|start| {
-            let is_subquery = self.is(start + 1, &["select", "values", "with"]);
-            self.opens_json(start) || is_subquery && self.0[start] == Token::Symbol('(')
-        })
+        starts.any(|start| self.opens_json(start) || self.opens_subquery(start))
+    }
+
+    pub(super) fn opens_subquery(&self, at: usize) -> bool {
+        self.0[at] == Token::Symbol('(') && self.is(at + 1, &["select", "values", "with"])
     }
 
     /// Whether this is the opening parenthesis of a JSON function or of a cast to JSON.
@@ -291,6 +306,8 @@ mod tests {
             ("insert into t (`B`, t.a) values (?, ?) on duplicate key update c = ?", "b a c"),
             ("INSERT INTO t PARTITION (p) (a, b) SELECT ?, ? FROM u WHERE c = ?", "a b c"),
             ("INSERT INTO t (a) VALUES ((SELECT ?))", "-"),
+            ("INSERT INTO t (a, b) SELECT ?, ? UNION ALL SELECT ?, ?", "a b a b"),
+            ("INSERT INTO t (a, b) WITH c (x) AS (SELECT y FROM u) SELECT ?, ? FROM c", "a b"),
             ("REPLACE t SET a = ?, b = GREATEST(?, ?)", "a - -"),
             ("UPDATE t SET j = JSON_SET(j, '$.a', ?), a = ? * 2 WHERE t.b <= ?", "- - b"),
             ("SELECT ? FROM t WHERE j->>'$.a' = ? OR JSON_VALUE(j, '$.a') = ?", "- - -"),

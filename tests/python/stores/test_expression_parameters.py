@@ -326,3 +326,71 @@ async def test_mysql_converts_text_for_a_latin1_column(
             assert database.sql("SELECT a FROM t") == [{"a": text}], use
             query = "SELECT count(*) AS n FROM t WHERE a = ?"
             assert await served.fetch(query, [value]) == [{"n": 1}], use
+
+
+@pytest.mark.parametrize("charset", ["latin1", "utf16"])
+async def test_mysql_treats_bytes_like_their_text_beside_a_text_column(
+    charset, request: pytest.FixtureRequest
+) -> None:
+    database = Database("mysql", request)
+    database.sql(f"CREATE TABLE t (id binary(2), a varchar(99) CHARACTER SET {charset}, j json)")
+    uses = [
+        "?",
+        "TRIM(?)",
+        "LEFT(?, 2)",
+        "CONCAT(?, 'é')",
+        "COALESCE(?, NULL)",
+        "IF(1 < 2, ?, NULL)",
+        "CASE WHEN 1 < 2 AND 2 < 3 THEN ? ELSE 'thé' END",
+        "CASE WHEN 1 > 2 THEN ? ELSE 'thé' END",
+        f"CONVERT(? USING {charset})",
+    ]
+    writes = [
+        "UPDATE t SET a = %s WHERE id = x'ffff'",
+        "UPDATE t JOIN (SELECT %s AS x) s SET a = x",
+        "INSERT INTO t (a) VALUES (%s)",
+        "INSERT INTO t (j, a) SELECT NULL, NULL UNION ALL SELECT NULL, %s",
+        "INSERT INTO t (a) WITH c AS (SELECT %s AS x) SELECT x FROM c",
+    ]
+    conditions = ["(a, id) = (?, x'ffff')", "a = COALESCE(?, a)", "a LIKE CONCAT(?, '%')"]
+    # Some have the lengths of packed types.
+    texts = ["milk", "thé", "crème", "é" * 8]
+    stored = "SELECT a FROM t WHERE a IS NOT NULL"
+    async with database.served() as served:
+        for (write, use), text in zip(itertools.product(writes, uses), itertools.cycle(texts)):
+            [expected] = database.sql(f"SELECT {use} AS a", [text])
+            for value in (text, text.encode()):
+                database.sql("DELETE FROM t")
+                database.sql("INSERT INTO t (id) VALUES (x'ffff')")
+                await served.execute("transaction", write % use, [value])
+                assert database.sql(stored) == [expected], (write % use, value)
+        for text in texts:
+            await served.execute("transaction", "UPDATE t SET id = x'ffff', a = ?", [text.encode()])
+            for condition in conditions:
+                query = f"SELECT DISTINCT a FROM t WHERE {condition}"
+                assert await served.fetch(query, [text.encode()]) == [{"a": text}], condition
+        statement = "UPDATE t JOIN (SELECT ? AS x) s SET j = x"
+        await served.execute("transaction", statement, ['"é"'.encode()])
+        assert database.sql("SELECT DISTINCT JSON_UNQUOTE(j) AS a FROM t") == [{"a": "é"}]
+
+
+async def test_mysql_keeps_bytes_binary_beside_a_binary_column(
+    request: pytest.FixtureRequest,
+) -> None:
+    database = Database("mysql", request)
+    database.sql("CREATE TABLE t (name text, b blob)")
+    async with database.served() as served:
+        for use, values in [
+            ("NULLIF(?, '')", [b" "]),
+            ("NULLIF(?, ?)", [b"abc", b"ABC"]),
+            ("LEFT(?, 1)", ["é".encode()]),
+        ]:
+            expected = database.sql(f"SELECT {use.replace('?', 'BINARY ?')} AS b", values)
+            database.sql("DELETE FROM t")
+            await served.execute("transaction", f"INSERT INTO t VALUES ('a', {use})", values)
+            assert database.sql("SELECT b FROM t") == expected, use
+            await served.execute("transaction", f"UPDATE t SET b = {use} WHERE name = 'a'", values)
+            assert database.sql("SELECT b FROM t") == expected, use
+        statement = "UPDATE t SET name = JSON_ARRAY(INET6_NTOA(?))"
+        await served.execute("transaction", statement, [bytes([10, 0, 0, 1])])
+        assert database.sql("SELECT name FROM t") == [{"name": '["10.0.0.1"]'}]
