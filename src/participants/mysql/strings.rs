@@ -2,10 +2,11 @@
 //!
 //! The server does not convert a binary string to a column's character set, and counts and compares
 //! text by characters. So bytes take the type of the nearest string column in their expression.
-//! Invariant: text wins if columns of both types are equally near, because the server converts text
-//! to a binary string without loss.
+//! Invariant: text wins in case of doubt, because the server converts text to a binary string
+//! without loss.
 
 use std::collections::HashMap;
+use std::net::Ipv6Addr;
 
 use mysql_async::{Conn, Error};
 
@@ -23,6 +24,9 @@ const CLAUSES: [&str; 12] = [
 ];
 /// The words that separate the terms of a condition or of `CASE`.
 const TERMS: [&str; 5] = ["and", "or", "when", "then", "else"];
+/// The functions that have no use for a binary string.
+const TEXT_FUNCTIONS: [&str; 6] =
+    ["lower", "upper", "lcase", "ucase", "char_length", "character_length"];
 
 /// The types of string that a parameter is combined with.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -61,9 +65,10 @@ impl Strings {
     }
 }
 
-/// Whether bytes have the length of a value of MariaDB's `inet4`, `inet6` or `uuid` type.
+/// Whether bytes may be a packed value of MariaDB's `inet4`, `inet6` or `uuid` type.
 fn may_be_packed(bytes: &[u8]) -> bool {
-    matches!(bytes.len(), 4 | 16)
+    let is_address = || std::str::from_utf8(bytes).is_ok_and(|it| it.parse::<Ipv6Addr>().is_ok());
+    bytes.len() == 4 || bytes.len() == 16 && !is_address()
 }
 
 fn utf8_bytes(value: &Value) -> Option<&[u8]> {
@@ -99,23 +104,44 @@ pub(super) async fn read(
 }
 
 fn decide(statement: &str, slots: &[Slot], tables: &Tables, is_mariadb: bool) -> Vec<Strings> {
-    let scopes = Scopes::read(&Tokens::of(statement), tables);
-    // A column that cannot be looked up may have any type.
-    let unknown = Strings { packed: is_mariadb, ..Strings::TEXT };
-    let of_column = |name: &ColumnName| tables.kind_of(name).map(Strings::of);
-    let decided = slots.iter().zip(&scopes.placeholders).map(|(slot, scope)| {
+    let tokens = Tokens::of(statement);
+    // Columns of different tables may share a name.
+    let mut columns = Columns::new();
+    for (name, kind) in tables.0.iter().flatten() {
+        let known = columns.entry(name).or_default();
+        *known = known.or(Strings::of(*kind));
+    }
+    let scopes = Scopes::read(&tokens, &columns, tables);
+    // An alias may stand for any column, and a table that cannot be looked up may have any.
+    let packed = is_mariadb && (columns.is_empty() || columns.values().any(|it| it.packed));
+    let unknown = Strings { packed, ..Strings::TEXT };
+    let only_computes =
+        columns.is_empty() && !tokens.is(0, &["insert", "replace", "update", "delete", "call"]);
+    let of_column = |name: &ColumnName| match name {
+        ColumnName::Named(name) => columns.get(name.as_str()).copied(),
+        ColumnName::Position(_) => tables.kind_of(name).map(Strings::of),
+    };
+    let decided = slots.iter().zip(&scopes.placeholders).map(|(slot, &at)| {
         if let Some(name) = &slot.column {
             return of_column(name).filter(|it| *it != Strings::NONE).unwrap_or(unknown);
         }
         if may_become_json(slot) {
             return Strings::TEXT;
         }
-        let found = scopes.nearest(*scope).or_else(|| of_column(slot.inserted.as_ref()?));
-        let found = found.or_else(|| scopes.of_statement(*scope));
-        found.unwrap_or(if slot.is_assigned { unknown } else { Strings::BINARY })
+        let scope = &scopes.all[at];
+        let inserted = slot.inserted.as_ref().and_then(|it| tables.kind_of(it)).map(Strings::of);
+        let is_returned = !slot.is_assigned && (scope.is_selected || only_computes);
+        (scope.required.or(inserted.filter(|_| slot.is_assigned)))
+            .or_else(|| scopes.nearest(scope))
+            .or(inserted)
+            .or(Some(scopes.named).filter(|it| scope.is_passed_on && *it != Strings::NONE))
+            .unwrap_or(if is_returned { Strings::BINARY } else { unknown })
     });
     decided.collect()
 }
+
+/// The strings of the columns with each lowercase name.
+type Columns<'a> = HashMap<&'a str, Strings>;
 
 /// A part of a statement: an item of a clause, or a term in it or in its parentheses.
 #[derive(Clone, Copy, Default)]
@@ -124,8 +150,10 @@ struct Scope {
     strings: Strings,
     /// Whether its values may reach columns that only other parts of the statement name.
     is_passed_on: bool,
-    /// Whether it is in the arguments of a function that needs a binary string.
-    is_encoded: bool,
+    /// Whether it is in the list of a `SELECT`.
+    is_selected: bool,
+    /// The type that the innermost function which depends on one needs for its arguments.
+    required: Option<Strings>,
 }
 
 #[derive(Default)]
@@ -138,39 +166,46 @@ struct Scopes {
 }
 
 impl Scopes {
-    fn read(tokens: &Tokens<'_>, tables: &Tables) -> Self {
-        let mut columns = HashMap::<&str, Strings>::new();
-        for (name, kind) in tables.0.iter().flatten() {
-            let known = columns.entry(name).or_default();
-            *known = known.or(Strings::of(*kind));
-        }
+    fn read(tokens: &Tokens<'_>, columns: &Columns<'_>, tables: &Tables) -> Self {
         let mut scopes = Self::default();
         let mut item =
             Scope { is_passed_on: tokens.is(0, &["insert", "replace"]), ..<_>::default() };
         let (mut term, mut open) = (scopes.add_item(item), Vec::new());
+        let mut is_upsert = false;
         for (at, token) in tokens.0.iter().enumerate() {
-            let ends_item = *token == Token::Symbol(',') || tokens.is(at, &CLAUSES);
-            let empty = Scope { strings: Strings::NONE, ..scopes.all[term] };
+            is_upsert |= tokens.is(at, &["update"]) && tokens.is_before(at, 1, &["key"]);
+            // In an upsert, `VALUES` is a function.
+            let is_clause = tokens.is(at, &CLAUSES) && !(is_upsert && tokens.is(at, &["values"]));
+            let ends_item = is_clause || *token == Token::Symbol(',');
+            let mut empty = Scope { strings: Strings::NONE, ..scopes.all[term] };
+            if is_clause {
+                empty.is_selected = tokens.is(at, &["select"]);
+            }
             match token {
                 Token::Symbol('?') => scopes.placeholders.push(term),
                 Token::Symbol('(') => {
                     open.push(term);
+                    let calls = |functions: &[&str]| tokens.is_before(at, 1, functions);
                     term = scopes.add(Scope {
                         outer: Some(term),
                         is_passed_on: empty.is_passed_on || tokens.opens_subquery(at),
-                        is_encoded: empty.is_encoded || tokens.is_before(at, 1, &ENCODERS),
+                        required: (calls(&ENCODERS).then_some(Strings::BINARY))
+                            .or(calls(&TEXT_FUNCTIONS).then_some(Strings::TEXT))
+                            .or(empty.required),
                         ..empty
                     });
                 }
                 Token::Symbol(')') => term = open.pop().unwrap_or(term),
                 _ if ends_item && open.is_empty() => {
-                    item.is_passed_on &= !tokens.is_before(at, 1, &["key"]);
+                    item.is_passed_on &= !is_upsert;
+                    item.is_selected = empty.is_selected;
                     term = scopes.add_item(item);
                 }
                 _ if ends_item || tokens.is(at, &TERMS) => term = scopes.add(empty),
                 Token::Word(word) if tokens.0.get(at + 1) != Some(&Token::Symbol('(')) => {
                     if let Some(strings) = columns.get(word.to_lowercase().as_str()) {
-                        scopes.note(term, *strings);
+                        // An encoded column is text.
+                        scopes.note(term, empty.required.map_or(*strings, |_| Strings::TEXT));
                     }
                 }
                 Token::Word(_) | Token::Symbol(_) => {}
@@ -205,17 +240,9 @@ impl Scopes {
     }
 
     /// Returns the strings of the smallest scope that has any.
-    fn nearest(&self, scope: usize) -> Option<Strings> {
-        let scope = &self.all[scope];
-        if scope.is_encoded {
-            return Some(Strings::BINARY);
-        }
+    fn nearest(&self, scope: &Scope) -> Option<Strings> {
         let outwards = std::iter::successors(Some(scope), |it| Some(&self.all[it.outer?]));
         outwards.map(|it| it.strings).find(|it| *it != Strings::NONE)
-    }
-
-    fn of_statement(&self, scope: usize) -> Option<Strings> {
-        Some(self.named).filter(|it| *it != Strings::NONE && self.all[scope].is_passed_on)
     }
 }
 
@@ -230,7 +257,9 @@ mod tests {
         let tables = Tables(vec![columns.map(|(name, kind)| (name.to_owned(), kind)).into()]);
         for (statement, expected) in [
             ("SELECT a, ?, ? = ? FROM t", "bbb"),
-            ("UPDATE t SET a = TRIM(?), b = NULLIF(?, ''), n = ORD(?) WHERE b = TRIM(?)", "tbbb"),
+            ("UPDATE t SET a = TRIM(?), b = NULLIF(?, '') WHERE b = TRIM(?)", "tbb"),
+            ("SELECT LOWER(?) FROM t WHERE b = UNHEX(SHA2(LOWER(?), 256)) OR HEX(b) = ?", "ttt"),
+            ("INSERT INTO t (a) SELECT IF(b IS NULL, 'none', ?) FROM t", "t"),
             ("UPDATE t SET a = CASE WHEN n = 1 AND b = TRIM(?) THEN ? END", "bt"),
             ("UPDATE t SET a = HEX(SUBSTR(?, 1, 1)), u = COALESCE(?, u)", "bb"),
             ("DELETE FROM t WHERE (a, b) IN ((?, ?)) AND (u, n) = (?, 1)", "ttb"),
@@ -244,5 +273,11 @@ mod tests {
             let letter = |it: &Strings| if it.take_as_text(b"milk") { 't' } else { 'b' };
             assert_eq!(found.iter().map(letter).collect::<String>(), expected, "{statement}");
         }
+    }
+
+    #[test]
+    fn an_address_with_the_length_of_a_packed_value_is_text() {
+        assert!(Strings::of(Kind::Packed).take_as_text(b"2001:db8::1:2:34"));
+        assert!(!Strings::of(Kind::Packed).take_as_text(b"0123456789abcdef"));
     }
 }

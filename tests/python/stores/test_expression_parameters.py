@@ -394,3 +394,36 @@ async def test_mysql_keeps_bytes_binary_beside_a_binary_column(
         statement = "UPDATE t SET name = JSON_ARRAY(INET6_NTOA(?))"
         await served.execute("transaction", statement, [bytes([10, 0, 0, 1])])
         assert database.sql("SELECT name FROM t") == [{"name": '["10.0.0.1"]'}]
+
+
+async def test_mysql_treats_bytes_like_their_text_where_no_binary_string_is_needed(
+    request: pytest.FixtureRequest,
+) -> None:
+    database = Database("mysql", request)
+    latin1 = "varchar(99) CHARACTER SET latin1"
+    database.sql("CREATE TABLE f (id int, a varbinary(99), b blob)")
+    database.sql(f"CREATE TABLE t (id int PRIMARY KEY, a {latin1}, `from` {latin1})")
+    database.sql(f"CREATE PROCEDURE assign(s {latin1}) UPDATE t SET a = s")
+    database.sql("INSERT INTO f VALUES (1, 'a', x'ff')")
+    aliased = "DELETE t FROM t JOIN (SELECT a AS x FROM t GROUP BY a) s"
+    statements = [
+        "CALL assign(?)",
+        "UPDATE f JOIN t USING (id) SET t.a = ?",
+        "UPDATE f STRAIGHT_JOIN t USING (id) SET `from` = CONCAT(`from`, ?)",
+        "UPDATE t, f SET t.a = 'found' WHERE HEX(b) = ?",
+        "UPDATE f SET b = UNHEX(SHA2(LOWER(?), 256))",
+        "UPDATE f SET b = CHAR_LENGTH(?)",
+        "INSERT INTO t (id, a) SELECT 2, IF(b IS NULL, 'none', ?) FROM f",
+        f"{aliased} WHERE x = ?",
+        f"{aliased} WHERE x LIKE CONCAT('%', ?, '%')",
+    ]
+    async with database.served() as served:
+        for statement, text in itertools.product(statements, ["Zoë", "René", "ff"]):
+            results = []
+            for value in (text, text.encode()):
+                database.sql("DELETE FROM t")
+                database.sql("INSERT INTO t VALUES (1, 'Zoë', 'a')")
+                database.sql("UPDATE f SET b = x'ff'")
+                await served.execute("transaction", statement, [value])
+                results.append(database.sql("SELECT b, t.* FROM f LEFT JOIN t ON 1 ORDER BY 2"))
+            assert results[0] == results[1], (statement, text)
