@@ -99,7 +99,7 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
         // its column to be looked up, so it must be sent the same way when another value does.
         (Value::Text(_), _)
         | (Value::Int(_) | Value::Float(_), Kind::JsonText)
-        | (_, Kind::Text | Kind::Binary | Kind::Packed) => plain(values::parameter(value)?),
+        | (_, Kind::Text | Kind::Binary | Kind::Packed(_)) => plain(values::parameter(value)?),
         (_, Kind::Json) => Ok(Bound { value: json()?, cast: Some(Cast::Json) }),
         (_, Kind::JsonText) => plain(json()?),
         (Value::Float(_), Kind::Date) => cast(Some(Cast::Double)),

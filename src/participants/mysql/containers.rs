@@ -119,7 +119,7 @@ pub(super) fn bind(value: &Value, kind: Kind, expected: Expected) -> Result<Boun
         Expected::Member => json(Some(Cast::Parsed)),
         Expected::Assigned if !is_array(value) => json(None),
         Expected::Assigned if kind != Kind::Text => binding::bind(value, kind),
-        Expected::Column if is_array(value) && matches!(kind, Kind::Binary | Kind::Packed) => {
+        Expected::Column if is_array(value) && matches!(kind, Kind::Binary | Kind::Packed(_)) => {
             binding::bind(value, kind)
         }
         Expected::Packed if is_array(value) => binding::bind(value, kind),

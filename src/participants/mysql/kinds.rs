@@ -28,8 +28,9 @@ pub(super) enum Kind {
     Text,
     /// Like `Text`, for a binary column.
     Binary,
-    /// Like `Binary`, for MariaDB's `uuid`, `inet4` and `inet6`, which also accept text.
-    Packed,
+    /// Like `Binary`, for MariaDB's `uuid`, `inet4` and `inet6`, which also accept text. Has the
+    /// length of a packed value.
+    Packed(u8),
     /// A date, with or without a time. MySQL converts a float to it without the usual checks.
     Date,
     /// MySQL expects a string, but not for a column, so it may have guessed.
@@ -174,8 +175,10 @@ async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Kind)>, Er
         };
         let kind = if is_defined("CHECK (json_valid(", "))") {
             Kind::JsonText
-        } else if is_char(column) && (is_defined("\n  ", " uuid") || is_defined("\n  ", " inet")) {
-            Kind::Packed
+        } else if is_char(column) && is_defined("\n  ", " inet4") {
+            Kind::Packed(4)
+        } else if is_char(column) && (is_defined("\n  ", " uuid") || is_defined("\n  ", " inet6")) {
+            Kind::Packed(16)
         } else {
             Kind::of(column)
         };

@@ -33,11 +33,12 @@ const TEXT_FUNCTIONS: [&str; 6] =
 pub(super) struct Strings {
     text: bool,
     binary: bool,
-    packed: bool,
+    /// The lengths of packed values, which are powers of two, as a bit set.
+    packed: u8,
 }
 
 impl Strings {
-    const NONE: Self = Self { text: false, binary: false, packed: false };
+    const NONE: Self = Self { text: false, binary: false, packed: 0 };
     const TEXT: Self = Self { text: true, ..Self::NONE };
     const BINARY: Self = Self { binary: true, ..Self::NONE };
 
@@ -45,7 +46,7 @@ impl Strings {
         match kind {
             Kind::Text | Kind::Json | Kind::JsonText => Self::TEXT,
             Kind::Binary | Kind::Vector => Self::BINARY,
-            Kind::Packed => Self { packed: true, ..Self::NONE },
+            Kind::Packed(length) => Self { packed: length, ..Self::TEXT },
             _ => Self::NONE,
         }
     }
@@ -54,14 +55,14 @@ impl Strings {
         Self {
             text: self.text || other.text,
             binary: self.binary || other.binary,
-            packed: self.packed || other.packed,
+            packed: self.packed | other.packed,
         }
     }
 
     /// Whether these bytes must be sent as text.
     pub(super) fn take_as_text(self, bytes: &[u8]) -> bool {
-        let is_text = if self.packed { !may_be_packed(bytes) } else { self.text };
-        is_text && std::str::from_utf8(bytes).is_ok()
+        let is_packed = may_be_packed(bytes) && usize::from(self.packed) & bytes.len() != 0;
+        self.text && !is_packed && std::str::from_utf8(bytes).is_ok()
     }
 }
 
@@ -100,10 +101,10 @@ pub(super) async fn read(
     } else {
         Tables::default()
     };
-    Ok(decide(statement, &slots, &tables, is_mariadb))
+    Ok(decide(statement, &slots, &tables))
 }
 
-fn decide(statement: &str, slots: &[Slot], tables: &Tables, is_mariadb: bool) -> Vec<Strings> {
+fn decide(statement: &str, slots: &[Slot], tables: &Tables) -> Vec<Strings> {
     let tokens = Tokens::of(statement);
     // Columns of different tables may share a name.
     let mut columns = Columns::new();
@@ -112,9 +113,8 @@ fn decide(statement: &str, slots: &[Slot], tables: &Tables, is_mariadb: bool) ->
         *known = known.or(Strings::of(*kind));
     }
     let scopes = Scopes::read(&tokens, &columns, tables);
-    // An alias may stand for any column, and a table that cannot be looked up may have any.
-    let packed = is_mariadb && (columns.is_empty() || columns.values().any(|it| it.packed));
-    let unknown = Strings { packed, ..Strings::TEXT };
+    // An alias may stand for any column.
+    let unknown = columns.values().fold(Strings::TEXT, |all, it| all.or(*it));
     let only_computes =
         columns.is_empty() && !tokens.is(0, &["insert", "replace", "update", "delete", "call"]);
     let of_column = |name: &ColumnName| match name {
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn bytes_take_the_type_of_the_nearest_string_column() {
         let columns =
-            [("a", Kind::Text), ("b", Kind::Binary), ("u", Kind::Packed), ("n", Kind::Other)];
+            [("a", Kind::Text), ("b", Kind::Binary), ("u", Kind::Packed(4)), ("n", Kind::Other)];
         let tables = Tables(vec![columns.map(|(name, kind)| (name.to_owned(), kind)).into()]);
         for (statement, expected) in [
             ("SELECT a, ?, ? = ? FROM t", "bbb"),
@@ -269,15 +269,16 @@ mod tests {
             ("WITH c AS (SELECT ? AS x) UPDATE t, c SET a = x", "t"),
             ("UPDATE t JOIN (SELECT ? AS x) s SET b = x", "b"),
         ] {
-            let found = decide(statement, &slots::read(statement), &tables, true);
+            let found = decide(statement, &slots::read(statement), &tables);
             let letter = |it: &Strings| if it.take_as_text(b"milk") { 't' } else { 'b' };
             assert_eq!(found.iter().map(letter).collect::<String>(), expected, "{statement}");
         }
     }
 
     #[test]
-    fn an_address_with_the_length_of_a_packed_value_is_text() {
-        assert!(Strings::of(Kind::Packed).take_as_text(b"2001:db8::1:2:34"));
-        assert!(!Strings::of(Kind::Packed).take_as_text(b"0123456789abcdef"));
+    fn only_bytes_that_fit_the_column_are_packed() {
+        assert!(Strings::of(Kind::Packed(16)).take_as_text(b"2001:db8::1:2:34"));
+        assert!(Strings::of(Kind::Packed(16)).take_as_text(b"milk"));
+        assert!(!Strings::of(Kind::Packed(16)).take_as_text(b"0123456789abcdef"));
     }
 }
