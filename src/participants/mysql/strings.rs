@@ -15,7 +15,7 @@ use crate::model::value::Value;
 use super::containers::may_become_json;
 use super::kinds::{Kind, Tables};
 use super::slots::{self, ColumnName, ENCODERS, Slot, Tokens};
-use super::statement::Token;
+use super::statement::{Token, Words};
 
 /// The words that start a clause.
 const CLAUSES: [&str; 12] = [
@@ -89,10 +89,13 @@ pub(super) async fn read(
         return Ok(Vec::new());
     }
     let slots = slots::read(statement);
+    // These compare the rows of an INSERT before they reach their columns.
+    let compares_rows =
+        Words(statement).any(|word| matches!(&word[..], "union" | "except" | "intersect"));
     let is_asked = |(index, slot): (usize, &Slot)| {
         let mut values = rows.iter().filter_map(|row| utf8_bytes(row.get(index)?));
         match slot.column {
-            Some(_) => is_mariadb && values.any(may_be_packed),
+            Some(_) => is_mariadb && values.any(|it| compares_rows || may_be_packed(it)),
             None => !may_become_json(slot) && values.next().is_some(),
         }
     };
@@ -131,7 +134,7 @@ fn decide(statement: &str, slots: &[Slot], tables: &Tables) -> Vec<Strings> {
         let scope = &scopes.all[at];
         let inserted = slot.inserted.as_ref().and_then(|it| tables.kind_of(it)).map(Strings::of);
         let is_returned = !slot.is_assigned && (scope.is_selected || only_computes);
-        (scope.required.or(inserted.filter(|_| slot.is_assigned)))
+        (scope.required.or(inserted.filter(|it| it.text || slot.is_assigned)))
             .or_else(|| scopes.nearest(scope))
             .or(inserted)
             .or(Some(scopes.named).filter(|it| scope.is_passed_on && *it != Strings::NONE))

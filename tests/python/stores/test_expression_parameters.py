@@ -391,9 +391,12 @@ async def test_mysql_keeps_bytes_binary_beside_a_binary_column(
             assert database.sql("SELECT b FROM t") == expected, use
             await served.execute("transaction", f"UPDATE t SET b = {use} WHERE name = 'a'", values)
             assert database.sql("SELECT b FROM t") == expected, use
+        union = "INSERT INTO t (name, b) SELECT 'b', ? UNION SELECT 'b', ?"
+        await served.execute("transaction", union, [b"a", b"A"])
+        assert database.sql("SELECT count(*) AS n FROM t WHERE name = 'b'") == [{"n": 2}]
         statement = "UPDATE t SET name = JSON_ARRAY(INET6_NTOA(?))"
         await served.execute("transaction", statement, [bytes([10, 0, 0, 1])])
-        assert database.sql("SELECT name FROM t") == [{"name": '["10.0.0.1"]'}]
+        assert database.sql("SELECT DISTINCT name FROM t") == [{"name": '["10.0.0.1"]'}]
 
 
 async def test_mysql_treats_bytes_like_their_text_where_no_binary_string_is_needed(
@@ -414,6 +417,7 @@ async def test_mysql_treats_bytes_like_their_text_where_no_binary_string_is_need
         "UPDATE f SET b = UNHEX(SHA2(LOWER(?), 256))",
         "UPDATE f SET b = CHAR_LENGTH(?)",
         "INSERT INTO t (id, a) SELECT 2, IF(b IS NULL, 'none', ?) FROM f",
+        "INSERT INTO t (id, a) VALUES ((SELECT id + 1 FROM f WHERE b > ''), LEFT(?, 3))",
         f"{aliased} WHERE x = ?",
         f"{aliased} WHERE x LIKE CONCAT('%', ?, '%')",
     ]
