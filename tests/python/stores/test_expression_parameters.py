@@ -412,7 +412,7 @@ async def test_mysql_treats_bytes_like_their_text_where_no_binary_string_is_need
     statements = [
         "CALL assign(?)",
         "UPDATE f JOIN t USING (id) SET t.a = ?",
-        "UPDATE f STRAIGHT_JOIN t USING (id) SET `from` = CONCAT(`from`, ?)",
+        "UPDATE f STRAIGHT_JOIN t USING (id) SET `from` = TRIM(?)",
         "UPDATE t, f SET t.a = 'found' WHERE HEX(b) = ?",
         "UPDATE f SET b = UNHEX(SHA2(LOWER(?), 256))",
         "UPDATE f SET b = CHAR_LENGTH(?)",
