@@ -282,16 +282,16 @@ def test_operators_see_what_others_did_and_do_not_undo_it(page: Page, tmp_path: 
         running.run(locks.acquire_lock("stock/lamp", LockType.EXCLUSIVE, "import", 30))
         log_in(page, running.url)
         other = page.context.new_page()
+        # A hidden tab does not refresh, so it keeps the outdated button.
+        other.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")
         for tab in (page, other):
             tab.goto(running.url)
             tab.get_by_role("link", name="Stores").click()
+            tab.locator("summary", has_text="Pause stock").wait_for()
         press(page, "Pause stock", "we count it")
         page.get_by_text("stock is paused").first.wait_for()
-        form = other.locator("details", has=other.locator("summary", has_text="Pause stock"))
-        if form.count():
-            # The page may have refreshed in the meantime.
-            press(other, "Pause stock", "I count it too")
-            other.get_by_text("already paused by Ada: we count it").wait_for()
+        press(other, "Pause stock", "I count it too")
+        other.get_by_text("already paused by Ada: we count it").wait_for()
         other.close()
 
         page.get_by_role("link", name="Locks").click()
