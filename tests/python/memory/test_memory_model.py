@@ -129,6 +129,11 @@ RARE_HISTORIES = {
         Call("put_document", "doc0", {"chunks": [], "subject": None}),
         Erase("ann"),
     ],
+    "an erasure takes the chunks that the person's have replaced for theirs": [
+        Call("put_document", "doc0", {"chunks": ["text-1-end"], "subject": None}),
+        Call("put_document", "doc0", {"chunks": ["text-2-end"], "subject": "ann"}),
+        Erase("ann"),
+    ],
     "a draft cannot change a fact again after its source has deleted it": [
         put("fact0"),
         Propose([[put("fact1", derived_from=("fact0",))], [forget("fact0")], [put("fact1")]]),

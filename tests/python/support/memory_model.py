@@ -375,11 +375,12 @@ class Model:
     def _ever_related(self, subject: str) -> set[str]:
         """Return the names that ever were the person's, or were derived from such a name."""
         related: set[str] = set()
-        for before, after in pairwise(self.past):
-            # A chunk without a subject that replaces the person's is a new version of their text.
-            own = {document_of(id) for id, it in before.items() if it.subject == subject}
-            new = (id for id in after.keys() - before.keys() if after[id].subject is None)
-            related |= {id for id in new if "#" in id and document_of(id) in own}
+        for one, other in (*pairwise(self.past), *pairwise(reversed(self.past))):
+            # A chunk without a subject that replaces the person's, or that theirs replaces, is
+            # another version of their text.
+            own = {document_of(id) for id, it in one.items() if it.subject == subject}
+            unowned = (id for id in other.keys() - one.keys() if other[id].subject is None)
+            related |= {id for id in unowned if "#" in id and document_of(id) in own}
         while True:
             count = len(related)
             for facts in self.past:
