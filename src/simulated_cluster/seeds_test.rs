@@ -100,6 +100,7 @@ fn the_cluster_keeps_its_promises_under_crashes_partitions_stalls_and_loss() {
     let asked = from_environment("SEEDS");
     let mut happened: BTreeMap<String, u64> = BTreeMap::new();
     let first = first_seed();
+    println!("seeds from {first}");
     for (done, seed) in (0..).zip(first..) {
         let rare: &[&str] = if done < SEEDS_FOR_ALL { &[] } else { HAPPENS_RARELY };
         let awaited = HAPPENS.iter().chain(rare);

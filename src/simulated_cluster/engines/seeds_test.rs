@@ -62,6 +62,8 @@ pub(super) fn check(
     let (began, mut simulated) = (Instant::now(), Duration::ZERO);
     let (mut happened, mut failures) = (BTreeMap::new(), Vec::new());
     for seed in seeds.clone() {
+        // After a timeout, the last line tells a hang from a slow machine.
+        println!("seed {seed} starts after {:.0?}", began.elapsed());
         let report = run(seed, asked.is_some());
         report.trace.iter().for_each(|line| println!("{line}"));
         failures.extend(report.failure.map(|failure| format!("SEED={seed}: {failure}")));
