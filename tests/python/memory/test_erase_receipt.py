@@ -859,6 +859,16 @@ async def test_the_new_chunks_of_a_persons_document_are_erased(tmp_path, history
     assert [it.name for it in files if b"passport" in it.read_bytes()] == []
 
 
+async def test_a_history_loses_the_chunks_that_a_persons_document_replaced(tmp_path):
+    store = SqliteStore(tmp_path / "m.db")
+    async with Memory(store, journal=tmp_path / "j.db", history=True) as memory:
+        await memory.put_document("cv.pdf", ["passport 111"])
+        await memory.put_document("cv.pdf", ["passport 222"], subject="ann")
+        assert (await memory.erase("ann")).is_complete
+    files = [it for it in tmp_path.iterdir() if it.is_file()]
+    assert [it.name for it in files if b"passport" in it.read_bytes()] == []
+
+
 async def test_a_deleted_derived_fact_leaves_the_journal_after_the_log_was_pruned(tmp_path):
     store = SqliteStore(tmp_path / "m.db")
     async with Memory(store, journal=tmp_path / "j.db", graph=True, history=True) as memory:
