@@ -1,4 +1,4 @@
-"""No test may be skipped, be expected to fail, escape its timeout, or use an unreserved port."""
+"""No test may be skipped, hide a failure, escape its timeout, or use an unreserved port."""
 
 from __future__ import annotations
 
@@ -44,11 +44,14 @@ def test_a_test_that_suppresses_its_timeout_fails(tmp_path):
     [
         ("skip('no server')", 1, "unexpected skip"),
         ("skip('platform: needs root')", 0, "1 skipped"),
-        ("xfail", 1, "xfail is not allowed"),
+        ("xfail(reason='loses a row')", 1, "a known fault needs"),
+        ("xfail(strict=True)", 1, "a known fault needs"),
+        ("xfail(strict=True, reason='loses a row', run=False)", 1, "a known fault needs"),
+        ("xfail(strict=True, reason='loses a row')", 0, "1 xfailed"),
         ("long", 5, "add --part=all"),
     ],
 )
-def test_only_the_platform_excuses_a_test(tmp_path, mark, code, output):
+def test_only_the_platform_or_a_known_fault_excuses_a_test(tmp_path, mark, code, output):
     done = run_pytest(tmp_path, f"@pytest.mark.{mark}\ndef test_it(): assert False")
     assert done.returncode == code and output in done.stdout, done.stdout
 

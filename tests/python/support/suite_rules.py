@@ -132,7 +132,22 @@ def pytest_runtest_makereport(
     is_late = monotonic() > item.stash.get(_DEADLINE, float("inf"))
     if is_late and report.passed and report.when == "call":
         report.outcome, report.longrepr = "failed", "the test suppressed its timeout"
+    if hasattr(report, "wasxfail") and not _is_known_fault(item, report):
+        # pytest's exit code ignores a failed report that has this attribute.
+        del report.wasxfail
+        report.outcome = "failed"
+        report.longrepr = (
+            "a known fault needs xfail(strict=True, reason=...), and must fail in the test's body"
+            f"\n{report.longreprtext}"
+        )
     return _without_unexpected_skip(report)
+
+
+def _is_known_fault(item: pytest.Item, report: pytest.TestReport) -> bool:
+    """Whether the test ran, and will fail the suite as soon as its fault is fixed."""
+    marks = [mark.kwargs for mark in item.iter_markers("xfail")]
+    is_declared = bool(marks) and all(it.get("strict") and it.get("reason") for it in marks)
+    return is_declared and report.when == "call"
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -141,11 +156,7 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
 
 
 def _without_unexpected_skip(report: _Report) -> _Report:
-    if hasattr(report, "wasxfail"):
-        # pytest's exit code ignores a failed report that has this attribute.
-        del report.wasxfail
-        report.outcome, report.longrepr = "failed", "xfail is not allowed; fix the test or the bug"
-    elif report.skipped and isinstance(report.longrepr, tuple):
+    if report.skipped and isinstance(report.longrepr, tuple):
         path, line, reason = report.longrepr
         if not reason.removeprefix("Skipped: ").startswith(EXPECTED):
             report.outcome = "failed"
