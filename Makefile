@@ -41,7 +41,7 @@ PYTHON_SOURCES := python/unanimity tests/python examples benches website packagi
 PYTEST_OPTIONS = -q -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=15
 STAGES = MAKE="$(MAKE)" .ci/stages
 
-.PHONY: help test test-long lint lint-rust lint-python test-rust test-python
+.PHONY: help test test-long test-costs lint lint-rust lint-python test-rust test-python
 .PHONY: build-tests build-rust-tests build-python-tests check-types
 .PHONY: long-rust long-python long-faults long-torture long-browsers long-clients long-newest long-upgrade long-servers
 .PHONY: long-windows long-free-threaded
@@ -66,6 +66,14 @@ test-long:
 	.ci/install long
 	$(MAKE) build-tests
 	@$(STAGES) $(addprefix long-,$(PARTS))
+
+# make test-costs       the gate's tests, and the processor time of each Python file and Rust test
+test-costs: export UNANIMITY_TEST_COSTS := $(TARGET)/test-costs.tsv
+test-costs: build-tests
+	rm -f $(UNANIMITY_TEST_COSTS)
+	$(NEXTEST) $(ENGINE) --config "target.'cfg(unix)'.runner='$(CURDIR)/.ci/timed'"
+	$(BIN)/pytest $(PYTEST_OPTIONS)
+	$(BIN)/python tests/python/support/costs.py $(UNANIMITY_TEST_COSTS)
 
 # Everything that compiles, so that the times of the stages are those of the tests.
 # The compiler uses only one core for much of its time, which leaves the other to Python.

@@ -22,7 +22,7 @@ from suite import LONG, sized
 from unanimity import CoordinationService
 from zookeeper_server import ZooKeeperServer
 
-pytest_plugins = ["suite_rules"]
+pytest_plugins = ["costs", "suite_rules"]
 
 # The slowest files start first, so that no worker is still busy with one when the others are done.
 _LONGEST = (

@@ -28,7 +28,10 @@ impl Lease {
     /// Leases a server of this kind. Returns `None` unless nextest has started this process.
     pub(crate) fn take(kind: &str) -> Option<Self> {
         let run = std::env::var("NEXTEST_RUN_ID").ok()?;
-        let nextest = std::os::unix::process::parent_id();
+        let parent = std::os::unix::process::parent_id();
+        // Set by `.ci/timed`, which stands between nextest and the test.
+        let outer = std::env::var(format!("UNANIMITY_TEST_PARENT_OF_{parent}"));
+        let nextest = outer.map_or(parent, |it| it.parse().unwrap());
         // The children of a test inherit its environment.
         if fs::read_to_string(format!("/proc/{nextest}/comm")).ok()?.trim() != "cargo-nextest" {
             return None;
