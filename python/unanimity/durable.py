@@ -217,6 +217,7 @@ def step(
     backoff: Backoff | None = None,
     queue: Queue | None = None,
     key: str | None = None,
+    in_doubt: tuple[type[BaseException], ...] = (),
 ) -> _StepDecorator: ...
 def step(
     function: Any = None,
@@ -232,6 +233,7 @@ def step(
     backoff: Backoff | None = None,
     queue: Queue | None = None,
     key: str | None = None,
+    in_doubt: tuple[type[BaseException], ...] = (),
 ) -> Any:
     """Decorate an async or a synchronous function as a step, which a workflow awaits.
 
@@ -245,6 +247,9 @@ def step(
     for which it has parameters, and `result`, which is None if the outcome is unknown. Nothing is
     compensated after a `pivot` has succeeded. A `read_only` step, such as a call to a model, may be
     called with different arguments on replay.
+
+    `in_doubt` names further errors that may follow a pivot's effect, usually `(Exception,)`. A
+    pivot that fails with one waits for an operator. `permanent` takes precedence.
 
     Each attempt waits for a slot in `queue`. `key` names a parameter; without it, the step has the
     key of its run.
@@ -272,6 +277,7 @@ def step(
         max_retries,
         permanent,
         backoff,
+        in_doubt,
         compensation=compensation,
         is_pivot=pivot,
         is_read_only=read_only,

@@ -69,10 +69,10 @@ _FAILED_READS = frozenset(
 # In any package: the request was sent, and the response is missing.
 _LOST_RESPONSES = (
     *("ClientConnectionError", "ClientPayloadError", "ConnectionError", "IncompleteReadError"),
-    "TransactionInDoubt",
+    *("SMTPServerDisconnected", "TransactionInDoubt"),
 )
-# A gateway has lost the response of the server behind it.
-_GATEWAY_STATUSES = (502, 504)
+# A server error can follow the effect. With 503 and 529, the server has declined the request.
+_UNCERTAIN_STATUSES = frozenset(range(500, 600)) - {503, 529}
 _FORKS = {"httpx2": "httpx", "httpcore": "httpx", "httpcore2": "httpx"}
 # By package and class: the connection could not be opened, or was dropped. A class that has other
 # meanings too, such as a malformed response, counts only if its message has one of the phrases.
@@ -133,7 +133,10 @@ def is_unanswered(error: BaseException) -> bool:
 
 
 def may_have_succeeded(error: BaseException) -> bool:
-    """Whether a request may have been executed, although its response never arrived."""
+    """Whether a request may have been executed, although it has failed.
+
+    This list is frozen. A step declares further errors with `in_doubt=`.
+    """
     return _may_have_succeeded(error, 2 * _CAUSES_MAX)
 
 
@@ -173,7 +176,7 @@ def _is_response_lost(error: BaseException) -> bool:
     names = [name for _, name in _classes(error)]
     if any("Timeout" in it or it in _LOST_RESPONSES for it in names):
         return True
-    return _is_dropped(error) or _is_lost_session(error) or _status(error) in _GATEWAY_STATUSES
+    return _is_dropped(error) or _is_lost_session(error) or _status(error) in _UNCERTAIN_STATUSES
 
 
 def _was_not_sent(error: BaseException) -> bool:
@@ -263,17 +266,20 @@ def _text(error: BaseException) -> str:
 
 
 def _is_busy(error: BaseException) -> bool:
+    code = _aws_section(error, "Error").get("Code")
+    return _status(error) in _BUSY_STATUSES or code in _AWS_THROTTLING
+
+
+def _aws_section(error: BaseException, name: str) -> Mapping[str, Any]:
     response = _attribute(error, "response")
-    if isinstance(response, Mapping) and ("botocore", "ClientError") in _classes(error):
-        status = (response.get("ResponseMetadata") or {}).get("HTTPStatusCode")
-        code = (response.get("Error") or {}).get("Code")
-        return status in _BUSY_STATUSES or code in _AWS_THROTTLING
-    return _status(error) in _BUSY_STATUSES
+    is_aws = isinstance(response, Mapping) and ("botocore", "ClientError") in _classes(error)
+    return (response.get(name) or {}) if is_aws else {}
 
 
 def _status(error: BaseException) -> int | None:
     # httpx and requests put the status on the response, and other clients on the error.
     statuses = (
+        _aws_section(error, "ResponseMetadata").get("HTTPStatusCode"),
         _attribute(_attribute(error, "response"), "status_code"),
         *(_attribute(error, name) for name in ("status_code", "status", "code")),
     )

@@ -73,5 +73,5 @@ async def work_on_child(worker: Worker, task: Task) -> None:
         reason = "the workflow that called it is no longer waiting for it"
         await workflows.send(task.id, CANCEL_TOPIC, reason, CANCEL_TOPIC)
     elif task.purpose == "abort":
-        await workflows.service.abort_coordination(task.id, "its run was aborted")
+        await workflows.call(workflows.runs.abort_child, task.id)
     task.pending()

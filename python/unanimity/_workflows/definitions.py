@@ -100,6 +100,7 @@ class StepOptions:
     """None: three, not counting attempts that fail because of an outage."""
     timeout_seconds: float | None = None
     permanent: tuple[type[BaseException], ...] = ()
+    in_doubt: tuple[type[BaseException], ...] = field(default=(), kw_only=True)
     kind: CallKind = field(default=CallKind.STEP, kw_only=True)
     backoff: Backoff | None = field(default=None, kw_only=True)
     """None: the default back-off, and the engine's shorter one during an outage."""
@@ -563,14 +564,28 @@ def check_compensation(
 
 
 def step_options(
-    max_retries: int | None, permanent: Any, backoff: Backoff | None, **others: Any
+    max_retries: int | None,
+    permanent: Any,
+    backoff: Backoff | None,
+    in_doubt: Any = (),
+    **others: Any,
 ) -> StepOptions:
     """Validate the options of a step."""
     if max_retries is not None and (type(max_retries) is not int or max_retries < 0):
         raise ConfigError(f"max_retries must be a non-negative integer, got {max_retries!r}")
-    kinds = permanent if isinstance(permanent, tuple) else (permanent,)
-    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
-        raise ConfigError(f"permanent must be a tuple of exception classes, got {permanent!r}")
     if backoff is not None and not isinstance(backoff, Backoff):
         raise ConfigError(f"backoff must be a durable.Backoff, got {backoff!r}")
-    return StepOptions(max_retries=max_retries, permanent=tuple(kinds), backoff=backoff, **others)
+    return StepOptions(
+        max_retries=max_retries,
+        permanent=_error_classes(permanent, "permanent"),
+        in_doubt=_error_classes(in_doubt, "in_doubt"),
+        backoff=backoff,
+        **others,
+    )
+
+
+def _error_classes(given: Any, option: str) -> tuple[type[BaseException], ...]:
+    kinds = given if isinstance(given, tuple) else (given,)
+    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+        raise ConfigError(f"{option} must be a tuple of exception classes, got {given!r}")
+    return kinds

@@ -147,7 +147,7 @@ def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exc
     if is_mistake(error) and not (is_compensation and workflows.is_closing):
         message = f"{failure.name} has a bug: {failure.report}"
         return worker.hold(task, message, failure, is_bug=True)
-    is_in_doubt = step.options.is_pivot and may_have_succeeded(error)
+    is_in_doubt = step.options.is_pivot and _is_in_doubt(error, step.options.in_doubt)
     declared = step.options.permanent
     outcome = None if is_compensation else _permanent_outcome(error, declared, is_in_doubt)
     if outcome is not None:
@@ -163,7 +163,14 @@ def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exc
         else:
             failure.log_retried(is_outage=is_unavailable)
         summary, bytes_max = f"{failure.name} raised {failure.report}", workflows.limits[1]
-        task.failed(failure.record(), summary, is_unavailable, bytes_max, is_in_doubt)
+        task.failed(failure.record(), summary, is_unavailable, bytes_max, is_in_doubt, step.policy)
+
+
+def _is_in_doubt(error: Exception, declared: tuple[type[BaseException], ...]) -> bool:
+    """Whether an attempt may have had its effect. `RetryAfter` is a request, not a failure."""
+    errors = (error, *members_of(error))
+    is_declared = any(isinstance(it, declared) and not isinstance(it, RetryAfter) for it in errors)
+    return is_declared or may_have_succeeded(error)
 
 
 def _permanent_outcome(

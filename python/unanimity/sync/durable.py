@@ -159,6 +159,7 @@ def step(
     backoff: Backoff | None = None,
     queue: Queue | None = None,
     key: str | None = None,
+    in_doubt: tuple[type[BaseException], ...] = (),
 ) -> Callable[[Callable[_Parameters, _Result]], Callable[_Parameters, _Result]]: ...
 def step(function: Any = None, /, **options: Any) -> Any:
     """Decorate a synchronous function as a step, like `unanimity.durable.step`."""

@@ -388,6 +388,9 @@ pub enum Entry {
         /// Whether this attempt or an earlier one may have succeeded.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_in_doubt: bool,
+        /// Whether a [`Failure::Error`] was an outage, which a limit on retries has counted.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_outage: bool,
         /// The traceback, as its difference from the previous one of the call.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         traceback: Vec<Lines>,

@@ -242,6 +242,9 @@ pub enum MessageBody {
     Cancel {
         /// The caller's reason.
         reason: String,
+        /// Whether the parent was aborted. That aborts this run, unless it may be past its pivot.
+        #[serde(default, skip_serializing_if = "is_default")]
+        is_abort: bool,
     },
     /// Compensates the run without its function.
     Abort {
@@ -295,6 +298,11 @@ pub enum MessageBody {
 }
 
 impl MessageBody {
+    /// An ordinary cancellation.
+    pub fn cancel(reason: String) -> Self {
+        Self::Cancel { reason, is_abort: false }
+    }
+
     /// Whether the workflow function receives this message.
     pub fn is_for_function(&self) -> bool {
         matches!(self, Self::Value { .. } | Self::Cancel { .. })

@@ -326,6 +326,7 @@ fn entry_of(entry: &Bound<'_, PyTuple>) -> PyResult<Entry> {
             message: lossy(&item(4)?)?,
             due: None,
             is_in_doubt: false,
+            is_outage: false,
             traceback: Vec::new(),
         },
         "parked" => Entry::Parked { call: item(2)?.extract()?, at },

@@ -14,7 +14,7 @@ use unanimity::model::dispatcher::{queue_id, schedule_id};
 use unanimity::model::ids::{CoordinationId, InstanceId, StoreName};
 use unanimity::model::outcome::Decision;
 use unanimity::model::queue::Declaration;
-use unanimity::model::run::{MessageBody, RunLog, RunState};
+use unanimity::model::run::{CANCEL_ID, MessageBody, RunLog, RunState};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Text;
 
@@ -108,6 +108,13 @@ impl Runs {
         let py = value.py();
         let body = body_of(topic, value, self.engine.get(py)?.request_bytes_max())?;
         self.send_body(py, (run_id, id.into()), body, future)
+    }
+
+    /// Ends the child of an aborted run, unless it is past its pivot.
+    fn abort_child(&self, py: Python<'_>, run_id: &str, future: Py<PyAny>) -> PyResult<()> {
+        let reason = "aborted on request: its run was aborted".to_owned();
+        let body = MessageBody::Cancel { reason, is_abort: true };
+        self.send_body(py, (run_id, CANCEL_ID.into()), body, future)
     }
 
     /// Ends a step as an operator has decided. `call` is the id of its run, and its number.

@@ -127,7 +127,7 @@ pub(crate) fn body_of(
     bytes_max: usize,
 ) -> PyResult<MessageBody> {
     Ok(match topic {
-        CANCEL_TOPIC => MessageBody::Cancel { reason: lossy(value.str()?.as_any())? },
+        CANCEL_TOPIC => MessageBody::cancel(lossy(value.str()?.as_any())?),
         COMPACT_TOPIC => MessageBody::Compact,
         RETRY_TOPIC => MessageBody::Retry { call: None, reason: lossy(value).ok() },
         _ => MessageBody::Value {
@@ -151,7 +151,7 @@ pub(super) fn message_row<'py>(
 ) -> PyResult<Bound<'py, PyTuple>> {
     let value = match &message.body {
         MessageBody::Value { value, .. } => from_value(py, value)?,
-        MessageBody::Cancel { reason } => PyString::new(py, reason).into_any().unbind(),
+        MessageBody::Cancel { reason, .. } => PyString::new(py, reason).into_any().unbind(),
         _ => py.None(),
     };
     (message.id.as_str(), topic_of(message), value, message.sent_at.0).into_pyobject(py)

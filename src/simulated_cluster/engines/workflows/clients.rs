@@ -74,7 +74,7 @@ impl World {
     }
 
     pub(in super::super) fn cancel(&self, process: usize, run: &CoordinationId) -> Told<bool> {
-        let body = MessageBody::Cancel { reason: "a client wants it".to_owned() };
+        let body = MessageBody::cancel("a client wants it".to_owned());
         self.send_body((process, run), ("cancel".into(), body), |_| {})
     }
 }

@@ -81,7 +81,14 @@ fn result_of(task: &Task) -> TaskAnswer {
 
 pub(super) fn failure(is_outage: bool) -> TaskAnswer {
     let (message, summary) = (ERROR.to_owned(), ERROR.to_owned());
-    TaskAnswer::Failed { error: Value::Null, message, summary, is_outage, is_in_doubt: false }
+    TaskAnswer::Failed {
+        error: Value::Null,
+        message,
+        summary,
+        is_outage,
+        is_in_doubt: false,
+        policy: None,
+    }
 }
 
 fn stopped() -> TaskAnswer {
@@ -232,8 +239,8 @@ impl Worker {
             let reason = "its parent has stopped waiting".to_owned();
             let body = match task.purpose {
                 _ if is_released => return,
-                Purpose::Stop => MessageBody::Cancel { reason },
-                Purpose::Abort => MessageBody::Abort { reason },
+                Purpose::Stop => MessageBody::cancel(reason),
+                Purpose::Abort => MessageBody::Cancel { reason, is_abort: true },
                 _ => {
                     workflows.network.count("children");
                     let began = (0, EPOCH + workflows.network.now());

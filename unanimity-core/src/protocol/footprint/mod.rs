@@ -382,6 +382,7 @@ impl<'a> Footprint<'a> {
                 failure: _,
                 due: _,
                 is_in_doubt: _,
+                is_outage: _,
             } => {
                 self.texts.push(message);
                 self.tracebacks.extend(new_lines(traceback));
@@ -451,7 +452,7 @@ impl<'a> Footprint<'a> {
                 self.texts.push(topic);
                 self.value(value);
             }
-            MessageBody::Cancel { reason }
+            MessageBody::Cancel { reason, is_abort: _ }
             | MessageBody::Abort { reason }
             | MessageBody::Resolve { reason, call: _, decision: _, is_deadlock: _ } => {
                 self.texts.push(reason);

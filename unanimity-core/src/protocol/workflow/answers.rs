@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempts::{Verdict, is_outage_recorded, requested_delay};
-use super::boundary::{Purpose, RunEffect, TaskAnswer};
+use super::boundary::{Policy, Purpose, RunEffect, TaskAnswer};
 use super::failures::FailedAttempt;
 use super::function::PendingJob;
 use super::open::{Activity, Group};
@@ -65,11 +65,14 @@ impl Workflow {
             _ if is_unwanted => {}
             (
                 Purpose::Attempt,
-                TaskAnswer::Failed { error, message, summary, is_outage, is_in_doubt },
+                TaskAnswer::Failed { error, message, summary, is_outage, is_in_doubt, policy },
             ) => {
-                self.open.update(call, |open| open.is_in_doubt |= is_in_doubt);
+                self.open.update(call, |open| {
+                    open.is_in_doubt |= is_in_doubt;
+                    open.is_outage = is_outage;
+                });
                 let raised = Completion::Raised { error, message, had_no_effect: false };
-                self.failed(time, (call, seed), (is_outage, shortened(summary)), raised);
+                self.failed(time, (call, seed), (shortened(summary), raised), policy);
             }
             (Purpose::Attempt, TaskAnswer::RetryAfter(least) | TaskAnswer::RetryInDoubt(least)) => {
                 let name = self.target_of(call).map_or("", |target| &target.name);
@@ -125,25 +128,25 @@ impl Workflow {
         &mut self,
         time: Timestamp,
         (call, seed): (CallNumber, u64),
-        (is_outage, summary): (bool, String),
-        raised: Completion,
+        (summary, raised): (String, Completion),
+        reported: Option<Arc<Policy>>,
     ) {
         let (Some(open), Some(recorded)) = (self.open.get(call), self.history.calls.get(&call))
         else {
             return;
         };
-        let mut policy = self.policy_of(&recorded.scheduled);
+        let (mut policy, is_outage) = (self.policy_of(&recorded.scheduled), open.is_outage);
         if open.is_compensation && !is_outage {
             Arc::make_mut(&mut policy).max_retries = Some(self.settings.compensation_retries);
         }
-        let is_declared = self.policies.contains_key(&call);
         if self.history.abort_reason.is_some()
-            && !is_declared
+            && !self.policies.contains_key(&call)
             && !open.is_compensation
-            && !is_outage
         {
-            // Without the function, the limit of a pivot is unknown, and may have been reached.
-            Arc::make_mut(&mut policy).max_retries = Some(0);
+            // A limit that the worker does not report may have been reached.
+            let unknown = || Policy { max_retries: (!is_outage).then_some(0), ..(*policy).clone() };
+            let limits = reported.map_or_else(unknown, Arc::unwrap_or_clone);
+            policy = Arc::new(Policy { target: Arc::clone(&policy.target), ..limits });
         }
         // Compensating the earlier calls would be wrong if the pivot has succeeded.
         let target = &policy.target;
@@ -216,6 +219,8 @@ impl Workflow {
     ) {
         let (attempt, is_in_doubt) =
             self.open.get(call).map_or((0, false), |open| (open.attempt, open.is_in_doubt));
+        let is_outage =
+            failure == Failure::Error && self.open.get(call).is_some_and(|open| open.is_outage);
         let errors = self.history.calls.get(&call).map(|it| &it.attempts.errors);
         let traceback =
             errors.zip(text).map(|(it, text)| it.parts_for(&text, attempt, due.is_none()));
@@ -228,6 +233,7 @@ impl Workflow {
             message,
             due,
             is_in_doubt,
+            is_outage,
             traceback,
         });
     }
@@ -251,6 +257,7 @@ impl Workflow {
                 message,
                 due: None,
                 is_in_doubt: false,
+                is_outage: false,
                 traceback: errors.parts_for(text, attempt, false),
             });
         }

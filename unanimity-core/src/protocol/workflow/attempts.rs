@@ -46,6 +46,8 @@ pub struct Attempts {
     pub(super) is_in_doubt: bool,
     /// The failures that used up a retry.
     pub(super) failures: u32,
+    /// Those of `failures` that were outages.
+    counted_outages: u32,
     /// The failures that were followed by a delay from the call's back-off.
     delays: u32,
     /// The code of an attempt that has started and not ended. It is empty for the first attempt.
@@ -78,7 +80,10 @@ impl Attempts {
 
     /// Whether every attempt has ended with an outage or a request to retry, and had no effect.
     pub(super) fn were_all_refused(&self) -> bool {
-        self.failures == 0 && self.bugs.is_empty() && !self.is_in_doubt && !self.is_running()
+        self.failures == self.counted_outages
+            && self.bugs.is_empty()
+            && !self.is_in_doubt
+            && !self.is_running()
     }
 
     /// Whether the history has an attempt that has started and not ended.
@@ -106,6 +111,7 @@ impl Attempts {
                 message,
                 due,
                 is_in_doubt,
+                is_outage,
                 traceback,
                 ..
             } => {
@@ -114,6 +120,7 @@ impl Attempts {
                 self.crashes.clear();
                 self.errors.push((*attempt, *at), message, traceback);
                 self.failures += u32::from(*failure == Failure::Error);
+                self.counted_outages += u32::from(*is_outage);
                 self.delays += u32::from(*failure == Failure::Error);
                 if let Failure::Bug { instance, code } = failure {
                     push_limited(&mut self.bugs, (instance.clone(), code.clone()), BUGS_KEPT);

@@ -307,6 +307,8 @@ pub enum TaskAnswer {
         is_outage: bool,
         /// Whether the attempt may have succeeded, as after a timeout.
         is_in_doubt: bool,
+        /// The declaration of the code that was called. An aborted run has no function to ask.
+        policy: Option<Arc<Policy>>,
     },
     /// The function asked to be called again after this delay.
     RetryAfter(Duration),

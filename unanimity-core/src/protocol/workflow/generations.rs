@@ -80,7 +80,7 @@ impl Workflow {
         let index = self.buffered.iter().position(|(topic, _)| topic == CANCEL_ID)?;
         self.buffered.remove(index);
         match &self.history.message(CANCEL_ID)?.body {
-            MessageBody::Cancel { reason } => Some(reason.clone()),
+            MessageBody::Cancel { reason, .. } => Some(reason.clone()),
             _ => None,
         }
     }

@@ -343,7 +343,7 @@ impl History {
     /// The reason for a cancellation that the function has not received.
     pub(super) fn undelivered_cancellation(&self) -> Option<&str> {
         self.undelivered().find_map(|message| match &message.body {
-            MessageBody::Cancel { reason } => Some(reason.as_str()),
+            MessageBody::Cancel { reason, .. } => Some(reason.as_str()),
             _ => None,
         })
     }

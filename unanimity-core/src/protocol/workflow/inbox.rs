@@ -239,6 +239,9 @@ impl Workflow {
     ) -> bool {
         let time = self.run_time(now);
         match body {
+            MessageBody::Cancel { reason, is_abort: true } if !self.history.may_be_past_pivot() => {
+                self.abort(reason.clone(), None, effects);
+            }
             MessageBody::Value { .. }
             | MessageBody::Cancel { .. }
             | MessageBody::Report(_)

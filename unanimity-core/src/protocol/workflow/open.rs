@@ -62,6 +62,8 @@ pub(super) struct OpenCall {
     pub(super) may_have_committed: bool,
     /// Whether an attempt that has failed in this machine may have succeeded.
     pub(super) is_in_doubt: bool,
+    /// Whether the latest error of an attempt in this machine was an outage.
+    pub(super) is_outage: bool,
     /// Whether it is the compensation of another call.
     pub(super) is_compensation: bool,
     /// Whether nothing waits for it any more.

@@ -53,7 +53,14 @@ fn policy(max_retries: Option<u32>) -> Policy {
 
 fn error(is_outage: bool) -> TaskAnswer {
     let (message, summary) = ("it failed".to_owned(), "it failed".to_owned());
-    TaskAnswer::Failed { error: Value::Null, message, summary, is_outage, is_in_doubt: false }
+    TaskAnswer::Failed {
+        error: Value::Null,
+        message,
+        summary,
+        is_outage,
+        is_in_doubt: false,
+        policy: None,
+    }
 }
 
 impl Run {
@@ -378,7 +385,7 @@ fn a_cancellation_after_the_pivot_ends_the_run_when_it_would_continue_as_new() {
     let target = Arc::new(Target { is_pivot: true, is_compensable: true, ..Target::default() });
     let mut run = Run::start(Policy { target, ..policy(None) });
     run.answer(TaskAnswer::Completed(Completion::Returned(7.into()), None));
-    run.send(MessageBody::Cancel { reason: "stop".to_owned() });
+    run.send(MessageBody::cancel("stop".to_owned()));
     let (commands, unread) = (Vec::new(), vec![(CANCEL_ID.into(), 1)]);
     run.reply(ActivationReply::Continued { commands, arguments: Value::Null, unread });
     assert_eq!(run.machine.outcome().message.as_deref(), Some("cancelled: stop"));

@@ -127,7 +127,7 @@ impl Client {
         match Kind::of(&id) {
             _ if row.ended_at().is_some() => {}
             Kind::Queued if network.chance(1) => {
-                let body = MessageBody::Cancel { reason: "a client wants it".to_owned() };
+                let body = MessageBody::cancel("a client wants it".to_owned());
                 call(world, |engine| engine.send(id, CANCEL_ID.into(), body, Reply::new(drop)));
             }
             kind if kind.is_debounced() && network.chance(50) => {

@@ -330,8 +330,7 @@ impl Queue {
         let notice = match (&member.successor, member.stage) {
             (Some(run), Stage::Requested) if is_debounced => Notice::Joined(run.clone()),
             (Some(run), _) => {
-                let body =
-                    MessageBody::Cancel { reason: format!("it was replaced by the run '{run}'") };
+                let body = MessageBody::cancel(format!("it was replaced by the run '{run}'"));
                 let message = Message { id: CANCEL_ID.into(), sent_at: time, body };
                 return Some(Outgoing::Message(id.0.clone(), Arc::new(message)));
             }
