@@ -123,7 +123,7 @@ impl ClusterBackup {
         self.metadata.membership =
             StoredMembership::new(Some(last), Membership::new(vec![voters], nodes));
 
-        self.replica.remove_saga_timeouts();
+        self.replica.mark_restored(last.index.cast_signed());
         private::make_folder(data_dir, None).map_err(|error| RaftError::io(data_dir, error))?;
         super::state_machine::store(data_dir, &self.replica, &self.metadata)?;
         fill(data_dir, last.index)?;

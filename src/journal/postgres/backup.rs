@@ -18,6 +18,7 @@ use super::options::PostgresJournalOptions;
 use super::run_table;
 use super::shared::Inner;
 use super::table::{first, get};
+use crate::base::clock;
 use crate::db::instance;
 use crate::db::postgres::migration::{
     BYTES, HAS_QUEUE_TAILS, JOURNAL, JOURNAL_SCHEMA_WITH_RUNS, add, create_event_tables,
@@ -26,6 +27,7 @@ use crate::db::postgres::migration::{
 use crate::db::postgres::{Server, describe};
 use crate::db::private;
 use crate::journal::{BackupSummary, JournalError};
+use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
 use crate::model::request::TIMEOUT_MAX;
 
 const MARK: &str = "-- backup of a journal of unanimity, format 1, schema ";
@@ -186,15 +188,18 @@ pub fn restore(dsn: &str, file: &Path) -> Result<BackupSummary, JournalError> {
     })
 }
 
-/// Sets the timeout of open sagas to the maximum. Their timeouts have expired by the time of a
-/// restore, but they may have run more steps since the backup. Compensating only the steps in the
-/// backup would leave the later ones in place.
-fn max_out_timeouts_sql() -> String {
+/// Does what [`crate::model::request::CoordinationRequest::mark_restored`] does. The metadata is
+/// edited as text, because `jsonb` would change its other values.
+fn mark_restored_sql() -> String {
+    const OPEN: &str = "completed_at IS NULL AND coordination_type LIKE 'saga%'";
     format!(
-        "UPDATE coordination_transactions SET timeout_us = {}, timeout_seconds = {} \
-         WHERE completed_at IS NULL AND coordination_type LIKE 'saga%'",
+        r#"UPDATE coordination_transactions SET timeout_us = {}, timeout_seconds = {} WHERE {OPEN};
+        UPDATE coordination_transactions SET metadata = regexp_replace(metadata::text,
+            '^[{{]("{RESTORE_KEY}": ?[0-9]+,)?', '{{"{RESTORE_KEY}":{},')::json
+        WHERE {OPEN} AND strpos(metadata::text, '"{WORKFLOW_KEY}"') > 0"#,
         TIMEOUT_MAX.as_micros(),
-        TIMEOUT_MAX.as_secs()
+        TIMEOUT_MAX.as_secs(),
+        clock::now().0
     )
 }
 
@@ -246,7 +251,7 @@ async fn read(connection: &Connection, file: &Path, keeps_events: bool) -> Resul
         JOURNAL.version_table
     );
     connection.batch_execute(&version).await?;
-    connection.batch_execute(&max_out_timeouts_sql()).await?;
+    connection.batch_execute(&mark_restored_sql()).await?;
     let summary = summary(connection).await?;
     connection.batch_execute("COMMIT").await?;
     Ok(summary)

@@ -10,11 +10,10 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::error::{Result, StorageError};
 use super::{event_table, log};
-use crate::base::system;
+use crate::base::{clock, system};
 use crate::db::{private, sqlite as database};
 use crate::journal::{BackupSummary, JournalError};
 use crate::model::record::Record;
-use crate::model::request::TIMEOUT_MAX;
 
 /// Exceeds the number of events that can have been appended since the backup. Projections skip
 /// positions that they have already seen, so a position must never be reused.
@@ -38,10 +37,7 @@ pub(super) fn write(connection: &Connection, file: &Path) -> Result<BackupSummar
     Ok(summary)
 }
 
-/// Turns an unused backup into a journal that services will accept. Sets the timeout of open sagas
-/// to the maximum. Their timeouts have expired by the time of a restore, but they may have run more
-/// steps since the backup, and compensating only the steps in the backup would leave the later ones
-/// in place. Blocks.
+/// Turns an unused backup into a journal that services will accept. Blocks.
 pub fn revive(file: &Path) -> std::result::Result<(), JournalError> {
     clear_backup_state(file).map_err(|error| error.at(&file.display().to_string()))
 }
@@ -55,7 +51,7 @@ fn clear_backup_state(file: &Path) -> Result<()> {
     for mut entry in log::read_rows(&transaction)? {
         let Record::Begin { request, .. } = &mut entry.record else { continue };
         if request.kind.is_saga() {
-            Arc::make_mut(request).timeout = TIMEOUT_MAX;
+            Arc::make_mut(request).mark_restored(clock::now().0);
             log::replace_record(&transaction, &entry)?;
         }
     }

@@ -336,6 +336,16 @@ pub struct Generation {
     pub received: Vec<Text>,
 }
 
+/// The version of the workflow function that executes a run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Code {
+    /// The function's fingerprint.
+    pub fingerprint: Text,
+    /// The restore after which an operator has allowed the code to change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accepted_restore: Option<i64>,
+}
+
 /// An entry of a run's history.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -358,6 +368,9 @@ pub enum Entry {
         /// list of an earlier such entry.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         stores: StoreIdentities,
+        /// The code that executes the run from here on.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        code: Option<Code>,
     },
     /// Defines the next shared value.
     Value(Definition),
@@ -491,7 +504,14 @@ pub enum Entry {
 impl Entry {
     /// The entry that begins a history, without options or stores.
     pub fn started(version: u32, converted: usize, next_call: CallNumber) -> Self {
-        Self::Started { version, converted, next_call, options: None, stores: Vec::new() }
+        Self::Started {
+            version,
+            converted,
+            next_call,
+            options: None,
+            stores: Vec::new(),
+            code: None,
+        }
     }
 
     /// An upper bound on the JSON length.

@@ -11,7 +11,7 @@
 
 use super::ids::{CoordinationId, StoreName};
 use super::queue::RunOptions;
-use super::request::{CoordinationRequest, CoordinationType};
+use super::request::{CoordinationRequest, CoordinationType, TIMEOUT_MAX};
 use super::trace::is_trace_key;
 use super::value::Value;
 
@@ -49,6 +49,10 @@ pub const RERUN_KEY: &str = "unanimity.rerun";
 /// transaction is the link between the two, and has the original's [`INCARNATION_KEY`].
 pub const ORIGINAL_KEY: &str = "unanimity.rerun_of";
 
+/// The `metadata` key that marks a run which was open in a restored backup. Its value is a positive
+/// number that identifies the latest restore.
+pub const RESTORE_KEY: &str = "unanimity.restore";
+
 /// The `metadata` key for the number of the call that started a child with a chosen id.
 pub const CALL_KEY: &str = "unanimity.call";
 
@@ -78,7 +82,7 @@ pub const WORKFLOWS_STORE: &str = "workflows";
 pub(super) fn is_internal_key(key: &str) -> bool {
     is_trace_key(key)
         || [LAST_RESOURCE_KEY, HELD_LOCKS_KEY, READ_LOCKS_KEY].contains(&key)
-        || [WORKFLOW_KEY, LABELS_KEY, OPTIONS_KEY, HISTORY_KEY].contains(&key)
+        || [WORKFLOW_KEY, LABELS_KEY, OPTIONS_KEY, HISTORY_KEY, RESTORE_KEY].contains(&key)
 }
 
 impl CoordinationRequest {
@@ -114,6 +118,18 @@ impl CoordinationRequest {
     /// The start time of a workflow run, which tells it from other runs that have had its id.
     pub fn incarnation(&self) -> Option<i64> {
         self.metadata.get(WORKFLOW_KEY)?.as_int()
+    }
+
+    /// Prepares a saga or a run that is open in a backup, and may have made more steps since.
+    /// A timeout would compensate only the steps in the backup, so it no longer applies.
+    pub fn mark_restored(&mut self, restore: i64) {
+        self.timeout = TIMEOUT_MAX;
+        if self.is_workflow_run()
+            && let Value::Map(entries) = &mut self.metadata
+        {
+            entries.retain(|(key, _)| key != RESTORE_KEY);
+            entries.insert(0, (RESTORE_KEY.into(), restore.into()));
+        }
     }
 
     /// The options of a workflow run.

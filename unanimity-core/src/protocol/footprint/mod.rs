@@ -418,7 +418,14 @@ impl<'a> Footprint<'a> {
                 QueueEntry::Served(_) | QueueEntry::Start(_, _) | QueueEntry::Notified => {}
             },
             Entry::Schedule(state) => self.schedule(state),
-            Entry::Started { version: _, converted: _, next_call: _, options: _, stores: _ }
+            Entry::Started {
+                version: _,
+                converted: _,
+                next_call: _,
+                options: _,
+                stores: _,
+                code: _,
+            }
             | Entry::AttemptStarted { call: _, code: _ }
             | Entry::Parked { call: _, at: _ }
             | Entry::ChildStarted { call: _ }

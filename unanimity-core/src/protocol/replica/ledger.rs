@@ -29,7 +29,7 @@ use super::events::Events;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Record;
-use crate::model::request::{CoordinationType, TIMEOUT_MAX};
+use crate::model::request::CoordinationType;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::begin::{BeginAdmission, Submission, admit_begin};
@@ -175,7 +175,7 @@ impl Ledger {
         self.open.iter().filter_map(|(_, id)| self.coordinations.get(id))
     }
 
-    pub(super) fn remove_saga_timeouts(&mut self) {
+    pub(super) fn mark_restored(&mut self, restore: i64) {
         for (_, id) in &self.open {
             let Some(coordination) = self.coordinations.get_mut(id) else { continue };
             let kind = coordination.request.kind;
@@ -184,7 +184,7 @@ impl Ledger {
                 CoordinationType::SagaOrchestration | CoordinationType::SagaChoreography
             ) {
                 let coordination = Arc::make_mut(coordination);
-                Arc::make_mut(&mut coordination.request).timeout = TIMEOUT_MAX;
+                Arc::make_mut(&mut coordination.request).mark_restored(restore);
                 if let Some((_, Record::Begin { request, .. })) = coordination.records.first_mut() {
                     *request = Arc::clone(&coordination.request);
                 }

@@ -370,11 +370,9 @@ impl Replica {
         self.ledger.count_dispatchers()
     }
 
-    /// Gives open sagas the maximum timeout, for a state restored from a backup. Their timeouts
-    /// have expired, but they may have run more steps since the backup, and compensating only the
-    /// known steps would leave the others in place.
-    pub fn remove_saga_timeouts(&mut self) {
-        self.ledger.remove_saga_timeouts();
+    /// Prepares the open sagas and runs of a state that was restored from a backup.
+    pub fn mark_restored(&mut self, restore: i64) {
+        self.ledger.mark_restored(restore);
     }
 
     /// The open coordinations that are not suspended, in start order.

@@ -595,7 +595,7 @@ fn an_open_saga_of_a_backup_has_no_time_to_run_out_of() {
         );
     }
     let before = feed.replica.coordination(&id("saga")).unwrap().request.timeout;
-    feed.replica.remove_saga_timeouts();
+    feed.replica.mark_restored(1);
     let saga = feed.replica.coordination(&id("saga")).unwrap();
     assert_eq!(saga.request.timeout, TIMEOUT_MAX);
     assert!(

@@ -36,7 +36,7 @@ enum Isolation {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Suspicion {
     /// The fingerprint of the function's code in this process.
-    code: Text,
+    pub(super) code: Text,
     /// See [`RunStatus::crashes`]. It lacks the current activation.
     crashes: Vec<(Text, u32)>,
     is_suspect: bool,

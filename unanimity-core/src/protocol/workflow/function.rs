@@ -273,6 +273,9 @@ impl Workflow {
             let message = "its history was written by a newer release of unanimity".to_owned();
             return self.park_function(now, message, false, effects);
         }
+        if let Some(message) = self.reason_of_restore() {
+            return self.park_function(now, message, false, effects);
+        }
         if let Some(message) = self.reason_of_size(&[]) {
             return self.park_function(now, message, true, effects);
         }
@@ -427,6 +430,7 @@ impl Workflow {
         };
         if is_replay {
             self.history.streams.skip_recorded(&mut commands);
+            self.bind_code();
         }
         for command in commands {
             self.apply_command(command);

@@ -48,9 +48,9 @@ impl Workflow {
         let next_call = old.next_call;
         let (version, options) =
             (old.version.unwrap_or(0).max(HISTORY_VERSION), old.options.clone());
-        let stores = old.stores.clone();
+        let (stores, code) = (old.stores.clone(), old.code.clone());
         let mut entries =
-            vec![Entry::Started { version, converted: 0, next_call, options, stores }];
+            vec![Entry::Started { version, converted: 0, next_call, options, stores, code }];
         entries.extend(unread.into_iter().map(Entry::Imported));
         entries.extend(old.streams.to_carry());
         entries.extend(old.tickets.all().map(|ticket| Entry::Ticket(Box::new(ticket.clone()))));

@@ -13,7 +13,7 @@ use super::streams::Streams;
 use super::tickets::Tickets;
 use super::values::{Values, weight};
 use crate::model::history::{
-    CallKind, CallNumber, Cause, Completion, Entry, Event, FUNCTION, Generation,
+    CallKind, CallNumber, Cause, Code, Completion, Entry, Event, FUNCTION, Generation,
     HISTORY_VERSION_RERUN, Scheduled, StoreIdentities, Stored,
 };
 use crate::model::ids::CoordinationId;
@@ -105,6 +105,8 @@ pub struct History {
     /// The completed options of a remote start.
     pub(super) options: Option<Arc<RunOptions>>,
     pub(super) tickets: Tickets,
+    /// The code that has last executed the run. Earlier releases did not record it.
+    pub(super) code: Option<Code>,
     /// The stores that the run is bound to.
     pub(super) stores: StoreIdentities,
     /// The approximate size of the shared and the published values, and of the delivered messages.
@@ -193,7 +195,8 @@ impl History {
             self.tickets.unused.remove(call);
         }
         match entry {
-            Entry::Started { version, next_call, options, stores, .. } => {
+            Entry::Started { version, next_call, options, stores, code, .. } => {
+                self.code = code.clone().or(self.code.take());
                 if !stores.is_empty() {
                     self.stores.clone_from(stores);
                 }

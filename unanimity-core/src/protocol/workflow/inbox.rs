@@ -311,6 +311,7 @@ impl Workflow {
         if only.is_none() {
             self.suspicion.forgive();
             self.growth.retried();
+            self.accept_restore();
         }
         if only.is_none() && matches!(self.function, Function::Parked { .. }) {
             self.set_function(Rule::Reset, Function::Absent);

@@ -11,7 +11,8 @@
 //! the run's `tickets`, and `capacity` for a slot of its process. `roles` handles a run that this
 //! process cannot execute. `streams` publishes values, and `generations` continues the run as new.
 //! `crashes` parks a function that crashes its process, `growth` limits the history, and `stores`
-//! binds the run to its stores. `dispatch` has the machines of queues and schedules, and
+//! binds the run to its stores. `restores` keeps its idempotency keys after a restore.
+//! `dispatch` has the machines of queues and schedules, and
 //! `deadlocks` finds runs that wait for each other's slots. `rerun` reuses the results of a
 //! finished run. `rules` has the transition tables.
 //!
@@ -45,6 +46,7 @@ mod inbox;
 mod open;
 mod pivots;
 mod rerun;
+mod restores;
 mod roles;
 pub mod rules;
 mod slots;
@@ -408,7 +410,15 @@ impl Workflow {
         self.apply(Lifecycle::Begin);
         let version = self.history_version();
         let stores = if self.has_code() { self.stores.clone() } else { Vec::new() };
-        self.note(Entry::Started { version, converted: 0, next_call: 0, options: None, stores });
+        let code = self.own_code();
+        self.note(Entry::Started {
+            version,
+            converted: 0,
+            next_call: 0,
+            options: None,
+            stores,
+            code,
+        });
         self.begin_rerun();
         if is_deferred {
             if self.options.succession.is_some() {

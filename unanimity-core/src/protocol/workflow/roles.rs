@@ -63,7 +63,14 @@ impl Workflow {
         let (version, options) =
             (HISTORY_VERSION_REMOTE.max(self.history_version()), Some(options));
         let stores = Vec::new();
-        self.note(Entry::Started { version, converted: 0, next_call: 0, options, stores });
+        self.note(Entry::Started {
+            version,
+            converted: 0,
+            next_call: 0,
+            options,
+            stores,
+            code: None,
+        });
         self.set_function(Rule::Prepared, Function::Absent);
     }
 

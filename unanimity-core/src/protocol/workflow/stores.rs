@@ -54,6 +54,6 @@ impl Workflow {
     pub(super) fn binding(&self, stores: StoreIdentities) -> Entry {
         let version = self.history.version.unwrap_or(HISTORY_VERSION);
         let options = self.history.options.clone();
-        Entry::Started { version, converted: 0, next_call: 0, options, stores }
+        Entry::Started { version, converted: 0, next_call: 0, options, stores, code: None }
     }
 }

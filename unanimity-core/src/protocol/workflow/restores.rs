@@ -1,0 +1,60 @@
+//! Keeps the idempotency keys of a run that was restored from a backup.
+//!
+//! Such a run may repeat calls, and a key is the position of its call. Invariant: it continues only
+//! with the code that it has recorded, until an operator retries it.
+
+use super::Workflow;
+use super::status::RETRY_HINT;
+use crate::model::history::{Code, Entry, HISTORY_VERSION};
+use crate::model::notes::RESTORE_KEY;
+
+impl Workflow {
+    /// The code of this process, if it has any.
+    pub(super) fn own_code(&self) -> Option<Code> {
+        let fingerprint = self.suspicion.code.clone();
+        let accepted_restore = self.history.code.as_ref().and_then(|it| it.accepted_restore);
+        (self.has_code() && !fingerprint.is_empty())
+            .then_some(Code { fingerprint, accepted_restore })
+    }
+
+    /// The recorded code, and the restore because of which it must not change.
+    fn pinned_code(&self) -> Option<(&Code, i64)> {
+        let restore = self.assignment.request.metadata.get(RESTORE_KEY)?.as_int()?;
+        let code = self.history.code.as_ref()?;
+        (code.accepted_restore != Some(restore)).then_some((code, restore))
+    }
+
+    /// Why this code must not continue the run, if it must not.
+    pub(super) fn reason_of_restore(&self) -> Option<String> {
+        (self.pinned_code()?.0.fingerprint != self.suspicion.code).then(|| {
+            format!(
+                "the run was restored from a backup, and its code has changed since, so it could \
+                 repeat a step with another idempotency key; start the code that it last ran with, \
+                 or check what it did after the backup, and then {RETRY_HINT}"
+            )
+        })
+    }
+
+    /// Records the code that has replayed the run. That needs no record of its own.
+    pub(super) fn bind_code(&mut self) {
+        if let Some(code) = self.own_code().filter(|it| Some(it) != self.history.code.as_ref()) {
+            self.note_lazily(self.entry_of(code));
+        }
+    }
+
+    /// Lets the code change, if an operator retries a run that is parked after a restore.
+    pub(super) fn accept_restore(&mut self) {
+        if let Some((code, restore)) = self.pinned_code()
+            && self.was_parked()
+            && self.reason_of_restore().is_some()
+        {
+            self.note(self.entry_of(Code { accepted_restore: Some(restore), ..code.clone() }));
+        }
+    }
+
+    fn entry_of(&self, code: Code) -> Entry {
+        let version = self.history.version.unwrap_or(HISTORY_VERSION);
+        let (options, stores, code) = (self.history.options.clone(), Vec::new(), Some(code));
+        Entry::Started { version, converted: 0, next_call: 0, options, stores, code }
+    }
+}
