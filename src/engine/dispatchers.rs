@@ -28,18 +28,9 @@ impl Core {
     }
 
     /// The queue of a run, as the code of this process declares it.
-    pub(super) fn declared_queue(
-        &self,
-        request: &CoordinationRequest,
-        options: &RunOptions,
-    ) -> Option<QueueSpec> {
-        let is_recorded =
-            |it: &&QueueSpec| options.queue.as_ref().is_some_and(|run| run.name == it.name);
-        let own =
-            self.worker_of(request)?.queue().filter(|it| options.is_remote || is_recorded(it));
-        let other =
-            || options.queue.as_ref().and_then(|_| self.declared_queues().find(is_recorded));
-        own.or_else(other).cloned()
+    pub(super) fn declared_queue(&self, options: &RunOptions) -> Option<QueueSpec> {
+        let recorded = options.queue.as_ref()?;
+        self.declared_queues().find(|it| it.name == recorded.name).cloned()
     }
 
     /// Registers this process's workflows, and sends their limits to their queues, once.

@@ -144,10 +144,12 @@ impl Core {
         let options = request.run_options().map_err(bad_options)?;
         let unreadable = |error| invalid(format!("the inherited results are invalid: {error}"));
         let inheritance = request.inheritance().map_err(unreadable)?;
-        let (queue, request) = (self.declared_queue(request, &options), Arc::clone(request));
+        let (queue, request) = (self.declared_queue(&options), Arc::clone(request));
         let machine = workflow(assignment, settings, seed).with_options(options, queue);
         let machine = machine.with_inheritance(inheritance);
-        let code = self.worker_of(&request).map(WorkflowWorker::code).unwrap_or_default();
+        let worker = self.worker_of(&request);
+        let machine = machine.with_workflow_queue(worker.and_then(WorkflowWorker::queue));
+        let code = worker.map(WorkflowWorker::code).unwrap_or_default();
         let machine = machine.with_code(code).with_stores(self.identities_for_runs());
         let role = self.role_for(&request, machine.awaits_response());
         Ok(Coordination::Workflow(Box::new(machine.with_role(role))))

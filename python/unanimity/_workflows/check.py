@@ -21,7 +21,7 @@ from .legacy import history_of
 from .listing import OPEN_STATES, read_runs, run_filter
 from .loop import NeverIdle
 from .mismatch import NEVER_IDLE, ReplayMismatch
-from .remote import completed_options, is_remote
+from .remote import options_in_effect
 from .replay import ReplayAgain, locate, replay
 from .run import Run
 
@@ -112,13 +112,12 @@ def problem_in_history(
     """Replay a run outside of any task. Returns why and where the code does not match, or None."""
     arguments, options, first = recorded.arguments, recorded.options, None
     has_begun = bool(history.generation or history.events() or history.calls())
-    if options is not None and is_remote(options):
-        try:
-            options = completed_options(
-                workflow, options, arguments, is_child=recorded.is_child, has_begun=has_begun
-            )
-        except InvalidRequest as error:
-            return str(error)
+    try:
+        options = options_in_effect(
+            workflow, options, arguments, history, is_child=recorded.is_child
+        )
+    except InvalidRequest as error:
+        return str(error)
     if not has_begun and (problem := _problem_of_arguments(workflow, arguments)) is not None:
         return problem
     while True:

@@ -29,6 +29,7 @@ from .._views.masked import masked
 from .description import WorkflowDescription, WorkflowFailure, WorkflowMessage, WorkflowStep
 from .legacy import Describe, history_of
 from .listing import summary_of
+from .remote import named_arguments
 from .reruns import find_link
 from .unserved import Roster, read_roster
 
@@ -136,6 +137,7 @@ def _description(
     is_rerun = inherited and (run.parent is None or inherited["calls"] or inherited["seed"])
     later = inherited["arguments"] if later is None and inherited else later
     arguments = record.operations[0].get("arguments") if later is None else later
+    arguments = named_arguments(arguments, history)
     secrets = secrets_in_value(arguments)
     calls = history.calls()
     of_calls = cache(partial(_secrets_of_calls, calls, secrets))

@@ -26,7 +26,7 @@ from .failures import record_of_failed_run, report_parked_run
 from .loop import NeverIdle
 from .mailbox import Message
 from .mismatch import NEVER_IDLE, ReplayMismatch
-from .remote import completed_options, is_remote
+from .remote import options_in_effect
 from .replay import ReplayAgain, has_raised, replay
 from .run import SHARED_PRIMITIVE, Call, CallWork, Run
 
@@ -208,13 +208,13 @@ class Driver:
         if (origin := activation.origin()) is not None:
             run.origin = origin
         self._is_new = job[0] == "start" or not (job[1].events() or job[1].calls())
-        if (options := activation.options) is not None:
-            if is_remote(options):
-                is_child = self.parent_id is not None
-                has_begun = job[0] != "start" and bool(job[1].generation or not self._is_new)
-                options = completed_options(
-                    self.workflow, options, arguments, is_child=is_child, has_begun=has_begun
-                )
+        options = activation.options
+        if job[0] != "start":
+            is_child = self.parent_id is not None
+            options = options_in_effect(
+                self.workflow, options, arguments, job[1], is_child=is_child
+            )
+        if options is not None:
             run.options = options
         if (tracing := self._workflows.internals.tracing) is not None:
             run.traced = tracing.context_of_run(self.run_id, activation.context)

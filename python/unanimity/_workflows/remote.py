@@ -12,14 +12,21 @@ from typing import Any
 
 from .._base.log import logger
 from .._base.workflow_names import DISPATCHERS
-from .._engine import REMOTE_ARGUMENTS
+from .._engine import REMOTE_ARGUMENTS, RunHistory
 from .._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .definitions import WorkflowFunction
 from .queues import Queue
 from .run_options import RunOptions
-from .values import Shape, is_same, plain
+from .values import REMOTE_TIME, Shape, is_same, plain
 
-__all__ = ["RemoteWorkflow", "completed_options", "is_remote", "is_same_call", "remote_workflow"]
+__all__ = [
+    "RemoteWorkflow",
+    "completed_options",
+    "is_same_call",
+    "named_arguments",
+    "options_in_effect",
+    "remote_workflow",
+]
 
 _logger = logger("unanimity.workflows")
 
@@ -92,18 +99,20 @@ def is_remote(options: str | None) -> bool:
 
 def completed_options(
     workflow: WorkflowFunction[..., Any],
-    options: str,
+    options: str | None,
     arguments: dict[str, Any],
     *,
     is_child: bool,
     is_final: bool = False,
     has_begun: bool = False,
 ) -> str:
-    """Return the options that a remote start would have had with the definition, as JSON.
+    """Return the options that a start would have had with this definition, as JSON.
 
     With `is_final` they are about to be recorded, so that errors must wait until the run begins.
     """
-    given, own, name = json.loads(options), workflow.run_options, workflow.name
+    given, own, name = json.loads(options or "{}"), workflow.run_options, workflow.name
+    if not given.pop("is_remote", False):
+        given = _without_queue(given)
     queue = given.get("queue", {}).get("name")
     if is_final and own.queue is not None and queue not in (None, own.queue.name):
         _logger.warning(
@@ -121,7 +130,7 @@ def completed_options(
             )
         own = replace(own, debounce_seconds=None, debounce_max_seconds=None)
     if "succession" in given:
-        # It is a rerun whose original had neither.
+        # Debouncing and replacing are already decided.
         own = replace(own, debounce_seconds=None, debounce_max_seconds=None, replaces=False)
     try:
         args, kwargs = workflow.shape.arguments(arguments)
@@ -139,5 +148,39 @@ def completed_options(
         # All such runs share one key, under which they must not supersede each other.
         own = replace(own, debounce_seconds=None, debounce_max_seconds=None, replaces=False)
         found = json.loads(own.recorded(name, {own.key or "": None}) or "{}")
-    del given["is_remote"]
-    return json.dumps({**given, **found})
+    if given.get("succession"):
+        found["key"] = given["key"]
+    return json.dumps({**given, **found, "parameters": workflow.shape.positional_names(arguments)})
+
+
+def _without_queue(given: dict[str, Any]) -> dict[str, Any]:
+    """Remove the queue that another version of the definition has put into a run's options."""
+    queue = given.pop("queue", None)
+    if queue is not None and (slot := [queue["name"], given.get("key")]) in given.get("held", ()):
+        given["held"].remove(slot)
+    return {"succession": None, **given}
+
+
+def options_in_effect(
+    workflow: WorkflowFunction[..., Any],
+    options: str | None,
+    arguments: dict[str, Any],
+    history: RunHistory,
+    *,
+    is_child: bool,
+) -> str | None:
+    """Return the options of a run that is replayed, given those of its request."""
+    if not is_remote(options) and history.parameters() is None:
+        return options
+    has_begun = bool(history.generation or history.events() or history.calls())
+    return completed_options(workflow, options, arguments, is_child=is_child, has_begun=has_begun)
+
+
+def named_arguments(arguments: Any, history: RunHistory) -> Any:
+    """Return a run's arguments by name, if a worker has named those of its remote start."""
+    if (names := history.parameters()) is None or REMOTE_ARGUMENTS[0] not in arguments:
+        return arguments
+    listed, named = (arguments[key] for key in REMOTE_ARGUMENTS)
+    listed = [arguments[REMOTE_TIME], *listed] if REMOTE_TIME in arguments else listed
+    rest = {REMOTE_ARGUMENTS[0]: listed[len(names) :]} if listed[len(names) :] else {}
+    return {**dict(zip(names, listed, strict=False)), **rest, **named}

@@ -16,6 +16,7 @@ from .handle import WorkflowRun
 from .inbox import checked_id
 from .legacy_messages import is_older_release_running
 from .queues import micros_of
+from .time_parameter import check_not_an_option
 from .values import REMOTE_TIME
 
 if TYPE_CHECKING:
@@ -186,7 +187,8 @@ def _bind(
     """Return the parameter for the scheduled time, and the arguments with a placeholder for it."""
     if workflow.run_options.is_remote:
         return REMOTE_TIME, workflow.shape.bind(args, kwargs, workflow.name)
-    first = next(iter(signature_of(workflow.function).parameters.values()), None)
+    check_not_an_option(signature := signature_of(workflow.function), workflow.name)
+    first = next(iter(signature.parameters.values()), None)
     hint = f"a schedule passes its time first, as in {workflow.name}(at: datetime, ...)"
     if first is not None:
         annotation = "Any" if first.annotation is first.empty else str(first.annotation)

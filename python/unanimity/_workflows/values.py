@@ -28,6 +28,7 @@ from .._values.sets import has_unstable_sets
 from .._values.tags import SCALARS, untagged
 from .._values.untyped import as_earlier_releases
 from .errors import StepFailed
+from .time_parameter import check_not_an_option
 
 __all__ = [
     "REMOTE_TIME",
@@ -282,13 +283,23 @@ class Shape:
         return ([recorded[REMOTE_TIME], *args] if has_time else args), kwargs
 
     def loosely_named(self, recorded: dict[str, Any]) -> dict[str, Any]:
-        """Name the records of a remote start's arguments, even if some are missing or unknown."""
+        """Name the records of a start's arguments, even if some are missing or unknown."""
+        if REMOTE_ARGUMENTS[0] not in recorded:
+            return recorded
         args, kwargs = self._remote_call(recorded)
         return {**dict(zip(self._signature.parameters, args, strict=False)), **kwargs}
+
+    def positional_names(self, recorded: dict[str, Any]) -> list[str]:
+        """Return the parameters that receive the positional arguments of a remote start."""
+        count = len(self._remote_call(recorded)[0]) if REMOTE_ARGUMENTS[0] in recorded else 0
+        parameters = self._signature.parameters.values()
+        return [it.name for it in parameters if it.kind < it.VAR_POSITIONAL][:count]
 
     def _named_remotely(self, recorded: dict[str, Any]) -> dict[str, Any]:
         """Assign the arguments of a remote start to the parameters."""
         args, kwargs = self._remote_call(recorded)
+        if REMOTE_TIME in recorded:
+            check_not_an_option(self._signature, self._function.__name__)
         try:
             return dict(self._signature.bind(*args, **kwargs).arguments)
         except TypeError as problem:

@@ -106,7 +106,6 @@ class Worker:
 
     def _resolve(self, activation: Activation) -> None:
         options, is_child = activation.options, activation.parent_id is not None
-        assert options is not None, "a remote start has options"
         arguments = activation.input()[0]
         activation.resolved(
             completed_options(self.workflow, options, arguments, is_child=is_child, is_final=True)

@@ -170,6 +170,9 @@ pub struct RunOptions {
     /// the code must complete these options.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_remote: bool,
+    /// Once they are complete: the names of the arguments that were passed by position.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub parameters: Vec<Text>,
 }
 
 /// A request for a slot.

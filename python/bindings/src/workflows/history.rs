@@ -128,6 +128,12 @@ impl RunHistory {
         self.0.calls.keys().map(call).collect()
     }
 
+    /// The names of a remote start's positional arguments. `None` unless a worker has completed
+    /// the run's options.
+    fn parameters(&self) -> Option<Vec<&str>> {
+        Some(self.0.options.as_ref()?.parameters.iter().map(|name| &**name).collect())
+    }
+
     fn patches(&self) -> Vec<&str> {
         self.0.patches.iter().map(|name| &**name).collect()
     }

@@ -102,8 +102,8 @@ pub struct History {
     received_earlier: BTreeSet<Text>,
     /// The run that this one has joined.
     pub(super) joined: Option<CoordinationId>,
-    /// The completed options of a remote start.
-    pub(super) options: Option<Arc<RunOptions>>,
+    /// The options, if the process that began the run had to complete them.
+    pub options: Option<Arc<RunOptions>>,
     pub(super) tickets: Tickets,
     /// The code that has last executed the run. Earlier releases did not record it.
     pub(super) code: Option<Code>,

@@ -202,6 +202,7 @@ impl Workflow {
     fn open_history(&mut self) {
         self.apply(Lifecycle::Loaded);
         self.writes.index = ValueIndex::of(&self.history.values);
+        self.check_options();
         self.load_growth();
         self.reopen_calls();
     }

@@ -385,6 +385,7 @@ impl Workflow {
     }
 
     fn start(&mut self, now: Timestamp) -> Vec<Effect> {
+        self.check_options();
         let is_shared = self.settings.shares_first_sync && self.settings.can_record;
         let is_deferred = self.is_queued() || !self.has_code();
         let mut effects = Vec::new();

@@ -14,7 +14,7 @@ use super::rules::function::Rule;
 use super::status::NEEDS_CODE;
 use super::{Effects, RunMachine, Suspension, Workflow};
 use crate::model::history::{Cause, Entry, HISTORY_VERSION_REMOTE};
-use crate::model::queue::{Holder, RunOptions, Stage};
+use crate::model::queue::{Holder, QueueSpec, RunOptions, Stage};
 use crate::model::run::{CANCEL_ID, CLEANUP_PATCH, RunState, RunStatus};
 use crate::model::sleep::{READY, WOKEN};
 use crate::model::time::Timestamp;
@@ -45,6 +45,21 @@ impl Workflow {
     fn has_begun(&self) -> bool {
         let history = &self.history;
         history.began_at.is_some() || !history.events.is_empty() || !history.calls.is_empty()
+    }
+
+    /// Sets the queue of the workflow's definition. Call this after [`Self::with_options`].
+    pub fn with_workflow_queue(mut self, queue: Option<&QueueSpec>) -> Self {
+        let is_same = queue.map(|it| &it.name) == self.options.queue.as_ref().map(|it| &it.name);
+        let needs_key = queue.is_some_and(|it| it.limits.max_per_key.is_some());
+        self.slots.is_request_outdated = !is_same || (needs_key && self.options.key.is_empty());
+        self.slots.workflow_queue = queue.cloned();
+        self
+    }
+
+    /// Treats a start with another version of the definition like a start without one.
+    pub(super) fn check_options(&mut self) {
+        let is_outdated = self.slots.is_request_outdated && self.has_code() && !self.has_begun();
+        self.options.is_remote |= is_outdated || self.history.options.is_some();
     }
 
     /// Asks the worker for the options of a remote start.

@@ -25,7 +25,12 @@ use crate::protocol::Effect;
 /// What a machine knows about the queues of its run, besides the tickets in the history.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Slots {
+    /// The queue of the run's request, with the limits that this process declares for it.
     pub(super) declared_queue: Option<QueueSpec>,
+    /// The queue of the workflow's definition in this process.
+    pub(super) workflow_queue: Option<QueueSpec>,
+    /// Whether the request's queue or key does not fit that definition.
+    pub(super) is_request_outdated: bool,
     /// The queue of the latest step that had one. Its release tells the queue the current limits.
     step_queue: Option<QueueSpec>,
     pub(super) reservations: Reservations,
@@ -59,7 +64,8 @@ impl Workflow {
     /// The run's queue: as the current code declares it, or else as it was recorded.
     fn own_queue(&self) -> Option<&QueueSpec> {
         let recorded = self.options.queue.as_ref()?;
-        self.slots.declared_queue.as_ref().filter(|it| it.name == recorded.name).or(Some(recorded))
+        let mut declared = self.slots.workflow_queue.iter().chain(&self.slots.declared_queue);
+        declared.find(|it| it.name == recorded.name).or(Some(recorded))
     }
 
     /// The name of a queue in which the run is waiting.
