@@ -1,7 +1,8 @@
 """Finds out whether a cancellation needs a workflow's function, because that may clean up after it.
 
-This parses the source of the function, and of those that it calls. Invariant: code that cannot be
-found or read counts as cleanup code, so that a cancellation waits for it instead of skipping it.
+Invariant: a function has no cleanup code only if its source has none, and everything that it calls
+or awaits is on the lists below, or is a function for which the same holds. Anything else makes a
+cancellation wait for a worker.
 """
 
 from __future__ import annotations
@@ -9,130 +10,104 @@ from __future__ import annotations
 import ast
 import asyncio
 import builtins
-import sys
 from collections import ChainMap
-from collections.abc import Iterator
+from datetime import timedelta
 from inspect import getattr_static
-from types import BuiltinFunctionType, FunctionType, MethodDescriptorType, MethodType
+from types import FunctionType, MethodType
 from typing import Any
 
 from .._values.declarations import definition_of
 from .definitions import Decorated, WorkflowFunction
-from .fingerprint import free_variables
+from .fingerprint import free_variables, nested_code
 
 __all__ = ["has_cleanup"]
 
-_FUNCTIONS_MAX = 50
-_DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-# The functions that run the coroutines or functions that they are given, and how many they take.
-_RUNNERS: dict[str, int | None] = {
-    **dict.fromkeys(["create_task", "ensure_future", "map", "shield", "wait_for"], 1),
-    "gather": None,
-}
+# These call none of their arguments, and neither does `durable`, except for `map`.
+_INERT = (
+    *(abs, bool, dict, enumerate, float, int, isinstance, len, list, print, range, repr, round),
+    *(set, str, sum, tuple, zip, list.append, asyncio.sleep, timedelta),
+)
+_DURABLE = ("unanimity.durable", "unanimity.sync.durable")
+# These await their leading arguments: all of them, or so many.
+_AWAITING = ((asyncio.gather, None), (asyncio.wait_for, 1))
 
 
 def has_cleanup(workflow: WorkflowFunction[..., Any]) -> bool:
     """Whether the workflow may have code that runs when it is cancelled."""
-    # Each function, and whether the run can wait in it.
-    pending: list[tuple[Any, bool]] = [(workflow.function, True)]
-    for function, can_wait in pending:
-        code = _Code(function.__func__ if type(function) is MethodType else function)
-        if can_wait and (code.tree is None or code.cleans_up()):
+    functions: list[Any] = [workflow.function]
+    for found in functions:
+        function = found.__func__ if type(found) is MethodType else found
+        if type(function) is not FunctionType or (tree := definition_of(function)) is None:
             return True
-        if code.tree is not None:
-            found = [(it, True) for it in code.callees(workflow.is_async)]
-            found += [(it, False) for it in code.helpers() if len(pending) < _FUNCTIONS_MAX]
-            pending += [it for it in dict.fromkeys(found) if it not in pending]
+        code = _Code(function)
+        for node in (it for statement in tree.body for it in ast.walk(statement)):
+            if code.may_clean_up(node):
+                return True
+            if isinstance(node, ast.Call) and not code.is_inert(node):
+                callee = code.value(node.func)
+                functions += [] if any(callee is it for it in functions) else [callee]
     return False
 
 
 class _Code:
-    """The source of one function, and the values of its global names."""
+    """Judges the syntax of one function, with the values of its global names."""
 
-    def __init__(self, function: Any) -> None:
-        self.tree = definition_of(function)
-        if self.tree is None:
-            return
-        self._nodes = [node for statement in self.tree.body for node in ast.walk(statement)]
+    def __init__(self, function: FunctionType) -> None:
         self._names = ChainMap(free_variables(function), function.__globals__, vars(builtins))
-        self._locals = {*function.__code__.co_varnames, *function.__code__.co_cellvars}
-        self._nested = {it.name for it in self._nodes if isinstance(it, _DEFINITIONS)}
+        scopes = nested_code(function.__code__)
+        self._locals = {name for it in scopes for name in (*it.co_varnames, *it.co_cellvars)}
 
-    def cleans_up(self) -> bool:
-        return any(map(self._runs_on_cancellation, self._nodes))
-
-    def _runs_on_cancellation(self, node: ast.AST) -> bool:
+    def may_clean_up(self, node: ast.AST) -> bool:
+        """Whether a node runs code upon a cancellation, or waits in code that is not a call."""
         if isinstance(node, ast.ExceptHandler):
             kinds = node.type.elts if isinstance(node.type, ast.Tuple) else [node.type]
-            return not all(_is_ordinary_error(self._value(it)) for it in kinds)
+            return not all(_is_ordinary_error(self.value(it)) for it in kinds)
         if isinstance(node, ast.withitem):
-            manager = node.context_expr
-            made_by = self._value(manager.func if isinstance(manager, ast.Call) else None)
-            return _package_of(made_by) not in ("asyncio", "unanimity")
-        return bool(getattr(node, "finalbody", ()))
+            return not _is_durable(self.value(getattr(node.context_expr, "func", None)))
+        if isinstance(node, ast.Await):
+            return not isinstance(node.value, ast.Call)
+        fields = ("finalbody", "is_async", "decorator_list")
+        return isinstance(node, ast.AsyncFor) or any(getattr(node, it, None) for it in fields)
 
-    def callees(self, is_async: bool) -> Iterator[Any]:
-        """Yield what the function calls and may wait in, other than steps and libraries."""
-        for node in self._nodes:
-            if isinstance(node, ast.Await):
-                yield from self._unless_known(_callee_in(node.value))
-            elif isinstance(node, ast.AsyncFor) or (
-                isinstance(node, ast.comprehension) and node.is_async
-            ):
-                yield from self._unless_known(_callee_in(node.iter))
-            elif isinstance(node, ast.Call):
-                if not is_async:
-                    yield from self._unless_known(node.func)
-                for argument in node.args[: _RUNNERS.get(_name_of(node), 0)]:
-                    yield from self._unless_known(_callee_in(argument))
+    def is_inert(self, call: ast.Call) -> bool:
+        """Whether a call runs none of the application's code inside the workflow function."""
+        callee = self.value(call.func)
+        for function, count in _AWAITING:
+            if callee is function:
+                return all(map(_makes_calls, call.args[:count]))
+        if _is_durable(callee):
+            return callee.__name__ != "map" or _is_step(self.value(next(iter(call.args), None)))
+        is_listed = callee is WorkflowFunction.options or any(callee is it for it in _INERT)
+        return is_listed or _is_step(callee) or _is_ordinary_error(callee)
 
-    def helpers(self) -> Iterator[Any]:
-        """Yield the known functions that it calls, which may start tasks."""
-        calls = (it.func for it in self._nodes if isinstance(it, ast.Call))
-        return filter(None, (found for it in calls for found in self._unless_known(it)))
-
-    def _unless_known(self, node: ast.AST) -> Iterator[Any]:
-        if isinstance(node, ast.Name) and node.id in self._nested:
-            return
-        value = self._value(node)
-        # `isinstance` would evaluate a lazy proxy.
-        is_leaf = issubclass(type(value), (Decorated, BuiltinFunctionType, MethodDescriptorType))
-        package = _package_of(value)
-        if not (is_leaf or package == "unanimity" or package in sys.stdlib_module_names):
-            yield value if type(value) in (FunctionType, MethodType) else None
-
-    def _value(self, node: ast.AST | None) -> Any:
+    def value(self, node: ast.AST | None) -> Any:
         """Return what a name or an attribute stands for, or None if that is not known."""
-        if isinstance(node, ast.Call) and _name_of(node) == "options":
-            child = self._value(getattr(node.func, "value", None))
-            return child if type(child) is WorkflowFunction else None
+        if isinstance(node, ast.Call) and self.value(node.func) is WorkflowFunction.options:
+            return self.value(getattr(node.func, "value", None))
         if isinstance(node, ast.Attribute):
-            owner = self._value(node.value)
+            owner = self.value(node.value)
             return None if owner is None else getattr_static(owner, node.attr, None)
         if not isinstance(node, ast.Name) or node.id in self._locals:
             return None
         return self._names.get(node.id)
 
 
-def _callee_in(node: ast.expr) -> ast.expr:
-    """Return the function that makes the coroutines of an expression, or else the expression."""
+def _makes_calls(node: ast.expr) -> bool:
     while isinstance(node, (ast.Starred, ast.GeneratorExp, ast.ListComp)):
         node = node.value if isinstance(node, ast.Starred) else node.elt
-    if not isinstance(node, ast.Call):
-        return node
-    return node.args[0] if _name_of(node) == "partial" and node.args else node.func
+    return isinstance(node, ast.Call)
 
 
-def _name_of(call: ast.Call) -> str:
-    return getattr(call.func, "attr", getattr(call.func, "id", ""))
+def _is_step(value: Any) -> bool:
+    # `isinstance` would evaluate a lazy proxy.
+    return issubclass(type(value), Decorated)
 
 
-def _package_of(value: Any) -> str | None:
-    is_defined = type(value) is FunctionType or issubclass(type(value), type)
-    return str(value.__module__).partition(".")[0] if is_defined else None
+def _is_durable(value: Any) -> bool:
+    return type(value) in (FunctionType, type) and value.__module__ in _DURABLE
 
 
 def _is_ordinary_error(kind: Any) -> bool:
     if type(kind) is tuple:
         return all(map(_is_ordinary_error, kind))
-    return issubclass(type(kind), type) and not issubclass(asyncio.CancelledError, kind)
+    return issubclass(type(kind), type) and issubclass(kind, Exception)

@@ -67,6 +67,7 @@ __all__ = [
     "for_call",
     "known_step",
     "look_like",
+    "may_have_compensation",
     "policy_of",
     "register",
     "scope_of",
@@ -118,22 +119,36 @@ Registered: TypeAlias = "StepFunction[Any, Any] | TransactionFunction[Any, Any]"
 _STEPS: dict[str, dict[str, Registered]] = {}
 
 
-def known_step(name: str, module: str, workflow: str) -> Registered | None:
-    """Find a step by name: in `module`, else in the workflow's module, else the only match.
+def known_step(name: str, scope: str, workflow: str) -> Registered | None:
+    """Find a step in the scope that was recorded with its call, and never in another.
 
-    The same module has different names under `python app/shop.py` and `import app.shop`.
+    The same module has different names under `python app/shop.py` and `import app.shop`. One
+    without a name, such as a notebook, is that of the workflow.
     """
     found = _STEPS.get(name, {})
-    last = module.rpartition(".")[2]
-    alike = [step for other, step in found.items() if other.rpartition(".")[2] == last]
-    for chosen in (found.get(module), found.get(workflow)):
-        if chosen is not None:
-            return chosen
-    # Methods compete only with those of a class with the same name.
-    kind = module.partition(":")[2]
-    one = alike or [it for other, it in found.items() if other.partition(":")[2] == kind]
-    one = one or ([] if kind else list(found.values()))
-    return one[0] if len(one) == 1 else None
+    if scope in found:
+        return found[scope]
+    module = scope.partition(":")[0]
+    if module in ("", "__main__", "__mp_main__"):
+        return found.get(workflow + scope.removeprefix(module))
+    same = [
+        it
+        for other, it in found.items()
+        if _as_script(other) == scope or other == _as_script(scope)
+    ]
+    # If the recorded module is loaded, a module with a similar name is another one.
+    return same[0] if len(same) == 1 and module not in sys.modules else None
+
+
+def _as_script(scope: str) -> str:
+    return scope.rpartition(".")[2]
+
+
+def may_have_compensation(name: str, scope: str, workflow: str) -> bool:
+    """For a record that does not say so. A step that may have moved makes an abort wait for it."""
+    step = known_step(name, scope, workflow)
+    candidates = _STEPS.get(name, {}).values() if step is None else [step]
+    return any(it.options.compensation is not None for it in candidates)
 
 
 def policy_of(step: Registered, location: str | None = None) -> Policy:

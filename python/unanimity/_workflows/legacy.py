@@ -20,7 +20,7 @@ from .._base.workflow_names import RUN_KEY, WORKFLOW_KEY
 from .._coordination.attempts import ANSWER_KEY, attempt_id
 from .._engine import HISTORY_KEY, RETRY_TOPIC, Policy, RunHistory
 from .._types import CoordinationType, TransactionState
-from .definitions import known_step
+from .definitions import may_have_compensation
 from .errors import WorkflowCancelled
 
 if TYPE_CHECKING:
@@ -136,14 +136,14 @@ def _scheduled(
     # The operations of a transaction belong to its stores, so its note has the arguments.
     call = note if kind == "transaction" else record.operations[0]
     module, undoing = call.get("module") or "", note.get("undoing")
-    step = None if kind == "child" else known_step(note["name"], module, workflow_module)
+    is_declared = kind != "child" and may_have_compensation(note["name"], module, workflow_module)
     policy = Policy(
         note["name"],
         module,
         kind,
         is_read_only="reads" in note,
         is_pivot="pivot" in note,
-        is_compensable=bool(undoing or (step and step.options.compensation)),
+        is_compensable=bool(undoing or is_declared),
     )
     at = _micros(record.created_at)
     if "undoes" in note:

@@ -235,13 +235,19 @@ class Worker:
         """Return the code of a call, as the function has called it or else by its name."""
         driver = self._drivers.get(task.token)
         found = None if driver is None else driver.targets.get(task.path)
-        if found is not None:
+        if found is not None and not task.is_compensation:
             return found
         scope, _, location = task.module.partition("@")
+        if found is not None and getattr(found, "module", scope) == scope:
+            return found
+        step = known_step(task.name, scope, self.workflow.module)
+        if step is None:
+            # The replay has matched the call, so the step has moved.
+            return found
         if not location:
-            return known_step(task.name, scope, self.workflow.module)
-        step, instance = known_step(task.name, scope, scope), object_at(location, self.workflow)
-        return None if step is None or instance is None else bind_step(step, instance)
+            return step
+        instance = object_at(location, self.workflow)
+        return None if instance is None else bind_step(step, instance)
 
     def hold(
         self,

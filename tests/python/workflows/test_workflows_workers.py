@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from functools import partial
+from itertools import starmap
 
 import pytest
 
@@ -634,9 +635,22 @@ def test_only_code_that_is_known_not_to_clean_up_is_skipped():
         with Lease():
             note(1)
 
+    async def by_library():
+        await asyncio.gather(*starmap(with_block, [()]))
+
+    async def by_unknown_method(machine):
+        machine.start()
+        await note(1)
+
+    async def by_callback():
+        sorted([1], key=lambda _: spawn())
+
+    async def by_property(machine):
+        await asyncio.gather(machine.running)
+
     async def plain(name):
         try:
-            await asyncio.gather(note(name.upper()), durable.sleep(1))
+            await asyncio.gather(note(str(name)), durable.sleep(1))
         except (KeyError, durable.StepFailed):
             async with durable.transaction():
                 log.append(1)
@@ -652,6 +666,7 @@ def test_only_code_that_is_known_not_to_clean_up_is_skipped():
         by_map,
         by_task,
         by_comprehension,
+        *(by_library, by_unknown_method, by_callback, by_property),
         synchronous,
     ]
     found = [it for it in (*needed, plain, calls_plain) if has_cleanup(durable.workflow(it))]
