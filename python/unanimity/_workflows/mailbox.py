@@ -10,7 +10,12 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
-__all__ = ["Mailbox", "Message"]
+from .mismatch import ReplayMismatch
+
+__all__ = ["RECEIVE_PATCH", "Mailbox", "Message"]
+
+RECEIVE_PATCH = "unanimity.receive "
+"""Begins the record of a call of `receive`. It is a patch, because earlier releases skip those."""
 
 
 @dataclass(frozen=True)
@@ -24,6 +29,7 @@ class Message:
 
 @dataclass
 class _Topic:
+    calls: int = 0
     messages: deque[Any] = field(default_factory=deque)
     receivers: deque[asyncio.Future[Any]] = field(default_factory=deque)
 
@@ -36,6 +42,26 @@ class Mailbox:
         self.awaited: set[str] = set()
         """The topics that a task is waiting for."""
         self._topics: dict[str, _Topic] = {}
+        self.unmatched: set[str] = set()
+        """In a replay: the recorded calls of `receive` that the function has not made yet."""
+
+    def mark_call(self, topic: str, position: str) -> str:
+        """Count a call of `receive`, and return the patch that records it."""
+        found = self._topics.setdefault(topic, _Topic())
+        found.calls += 1
+        mark = f"{RECEIVE_PATCH}{found.calls} {position} {topic}"
+        self.unmatched.discard(mark)
+        return mark
+
+    def check_matched(self) -> None:
+        """Raise `ReplayMismatch` if a message could now go to another call than it was meant for."""
+        if self.unmatched:
+            calls = (it.removeprefix(RECEIVE_PATCH).split(" ", 2) for it in self.unmatched)
+            number, position, topic = min(calls, key=lambda it: (int(it[0]), it))
+            raise ReplayMismatch(
+                f"recorded: receive({topic!r}), as call {number} on that topic; the code does not "
+                "make it at that point"
+            ).about(position)
 
     def put(self, message: Message) -> None:
         """Pass a message to the task that has waited longest, or buffer it."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from .._values.credentials import masked_message
 from .._values.tracebacks import location_in, stack_text
 from .call_sites import stack_at
-from .mailbox import Message
+from .mailbox import RECEIVE_PATCH, Message
 from .mismatch import ReplayMismatch
 from .run import Call, Run
 from .values import is_same
@@ -75,6 +75,8 @@ def _replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterato
     run.patches = dict.fromkeys(history.patches(), True)
     if OTHER_PIN in run.patches:
         raise ReplayMismatch(PINNED)
+    if receives := {it for it in run.patches if it.startswith(RECEIVE_PATCH)}:
+        run.mailbox.unmatched = receives
     # A history includes everything that the function did after its last event.
     run.is_replaying = bool(recorded or events)
     run.left = len(events)
@@ -102,6 +104,8 @@ def _replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterato
     run.deliver_if_next, run.is_replaying = None, False
     for call_path, started in calls.items():
         _match(run, started, run.calls.get(call_path))
+    if run.used_mailbox is not None:
+        run.used_mailbox.check_matched()
     if run.continuation is not None and len(run.published) < (count := history.published()):
         # The next generation would receive the remaining messages, and publish their values again.
         raise ReplayMismatch(

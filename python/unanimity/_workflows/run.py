@@ -598,6 +598,7 @@ class Run:
         until = None if timeout_seconds is None else self.now + timeout_seconds
         kind = Any if kind is None else kind
         self._pin_if_raced(topic)
+        self._record_receive(topic)
         while True:
             try:
                 value = await self.mailbox.take(topic, None if until is None else until - self.now)
@@ -624,6 +625,15 @@ class Run:
                         topic,
                         problem,
                     )
+
+    def _record_receive(self, topic: str) -> None:
+        """Record the position of a call among the calls of its task, for a replay to compare."""
+        if self.is_leaving or (task := self.loop.current_task()) is None:
+            return
+        scope = task.scope() if task.scopes else task
+        mark = self.mailbox.mark_call(topic, f"{scope.path}/{scope.calls}")
+        if not self.is_replaying:
+            self.new_patches.append(mark)
 
     def _was_delivered(self, topic: str) -> bool:
         """Whether an earlier release, with less strict checks, delivered this message to the
