@@ -45,6 +45,7 @@ from .inbox import checked_id
 from .keys import IS_DYNAMIC_TOOL, unrecorded
 from .labels import checked_labels
 from .methods import bind, bind_step, class_of, is_called_on_object, location_of
+from .nested_calls import UNSTARTED
 from .queues import Queue, check_queue_use, digest_of_key
 from .retries import Backoff
 from .run import Run, run_here
@@ -306,10 +307,13 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
             if self._is_called_plainly and not self.is_async:
                 with unrecorded():
                     return self.function(*args, **kwargs)  # type: ignore[return-value]
-            call: Any = self._run_unrecorded(args, kwargs)
+            unstarted, key = UNSTARTED.get({}), object()
+            call: Any = self._run_unrecorded(args, kwargs, partial(unstarted.pop, key, None))
+            if UNSTARTED.get(None) is not None:
+                unstarted[key] = call
             # Python shows this name in its warning about a coroutine that was never awaited.
             advice = "" if self.is_async else f" (await it, or call {self.__name__}.function())"
-            call.__qualname__ = f"{self.__name__}{advice}"
+            call.__name__, call.__qualname__ = self.__name__, f"{self.__name__}{advice}"
             return call  # type: ignore[no-any-return]
         if self.class_name is not None and is_called_on_object(self, args, run):
             return bind_step(self, args[0])(*args[1:], **kwargs)  # type: ignore[no-any-return]
@@ -334,7 +338,10 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
                 "FunctionToolset"
             )
 
-    async def _run_unrecorded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Result:
+    async def _run_unrecorded(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], on_start: Callable[[], object]
+    ) -> _Result:
+        on_start()
         with unrecorded():
             return await self.run(*args, **kwargs)
 

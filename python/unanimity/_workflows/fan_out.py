@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator
 from functools import partial
 from inspect import isawaitable
 from itertools import groupby
@@ -147,9 +147,9 @@ class ChildRun(Generic[_Result]):
         self.id = id
         self._task = task
 
-    def result(self) -> Awaitable[_Result]:
+    def result(self) -> Coroutine[Any, Any, _Result]:
         """Wait for the child's result or error. A timeout does not cancel the child."""
-        return cast("Awaitable[_Result]", awaited(partial(asyncio.shield, self._task)))
+        return cast("Coroutine[Any, Any, _Result]", awaited(partial(asyncio.shield, self._task)))
 
     def send(self, topic: str, value: Any = None) -> Awaitable[bool]:
         """Send the child a message, exactly once. Returns False if the child has finished."""

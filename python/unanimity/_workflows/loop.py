@@ -216,6 +216,9 @@ class RunLoop(_Base):  # type: ignore[misc]
         """Create a task with its own path."""
         if sys.version_info < (3, 11):
             options.pop("context", None)
+        if asyncio.isfuture(coro):
+            # `ChildRun.result()` looks like a coroutine, but released programs need its future.
+            coro = _result_of(coro)
         if (group := calling_group()) is not None and isinstance(
             owner := group._parent_task, RunTask
         ):
@@ -389,3 +392,7 @@ _OUTSIDE = {
 for _what, _methods in _OUTSIDE.items():
     for _method in _methods:
         setattr(RunLoop, _method, _refusing(_what))
+
+
+async def _result_of(future: asyncio.Future[Any]) -> Any:
+    return await future

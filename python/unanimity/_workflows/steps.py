@@ -20,6 +20,7 @@ from .._runtime.steps import CURRENT, waiting_for_thread
 from .causes import is_mistake
 from .definitions import StepFunction
 from .failures import CallFailure
+from .nested_calls import check_none_dropped
 from .retries import RetryAfter, requested_delay
 
 if TYPE_CHECKING:
@@ -63,6 +64,7 @@ async def attempt_step(worker: Worker, task: Task) -> None:
             result = await step.function(*args, **kwargs)
         else:
             result = await _limited(step, args, kwargs)
+        check_none_dropped()
     except Exception as error:
         return _failed(worker, task, step, error)
     except BaseException as error:

@@ -31,6 +31,7 @@ from .definitions import StepFunction
 from .failures import CallFailure
 from .identity import is_part_of, marks_of
 from .legacy import committed_at
+from .nested_calls import check_none_dropped
 from .retries import requested_delay
 from .transactions import TransactionFunction, add_all
 
@@ -107,6 +108,7 @@ async def _run(worker: Worker, task: Task) -> None:
     tries = Attempts(service, task.id, _ATTEMPTS, {"metadata": marks_of(task)})
 
     def record(tx: Transaction, result: Any) -> None:
+        check_none_dropped()
         own = TransactionInternals(tx)
         for store, reason in task.other_stores:
             if store in (*own.request.participating_stores, own.enlisted_store):

@@ -28,6 +28,7 @@ from .isolation import Isolation
 from .keys import CURRENT_KEY, CURRENT_TASK, key_of
 from .legacy import convert
 from .methods import bind_step, object_at
+from .nested_calls import UNSTARTED
 from .remote import completed_options
 from .step_queues import step_queues_of
 from .steps import attempt_step
@@ -187,6 +188,7 @@ class Worker:
         CURRENT.set(step)
         CURRENT_KEY.set(key_of(*task.key))
         CURRENT_TASK.set((self.workflows, task))
+        UNSTARTED.set({})
         tracing = self.workflows.internals.tracing
         work = await_like_request(handler(self, task)) if uses_django() else handler(self, task)
         try:
