@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta, timezone
 from typing import Any
-from uuid import uuid4
+from uuid import NAMESPACE_URL, uuid4, uuid5
 
 from kombu import serialization
 from kombu.entity import Exchange, Queue
@@ -32,10 +32,14 @@ from .._stores.outbox import write_intent
 from .._stores.participant import Participant
 from .._types import CoordinationRequest, CoordinationType
 from .._values.capture import snapshot
+from ._celery_messages import Overlay, name_of, publish, render
 
 __all__ = ["TaskStore", "attempt_id", "send_after_commit", "task_request"]
 
 _TIMEOUT_SECONDS = 300
+# The engine ignores this field when it compares a repeated request. Earlier releases ignore it too,
+# and send the task from the other fields.
+_RENDERED = "unanimity.rendered"
 _serialize: Any = serialization.dumps
 _deserialize: Any = serialization.loads
 # The broker may be unavailable for days.
@@ -64,7 +68,9 @@ class TaskStore(Participant):
     def _send(self, request: OperationRequest) -> None:
         task = request.operation
         try:
-            # Disable Celery's retries, because the engine retries with back-off.
+            if _RENDERED in task:
+                return publish(self._app, task[_RENDERED])
+            # An earlier release has written it. The engine retries with back-off, not Celery.
             options = {**task["options"], "retry": False}
             self._app.send_task(task["task"], task["args"], task["kwargs"], **options)
         except (EncodeError, TypeError) as error:
@@ -84,6 +90,20 @@ def task_request(signature: Any, store: str = "tasks") -> CoordinationRequest:
         >>> task_request(app.signature("shop.send_receipt", (7,))).participating_stores
         ['tasks']
     """
+    operation = _operation(signature, store, str(uuid4()))
+    options = operation["options"]
+    if isinstance(seconds := options.get("expires"), (int, float)):
+        # Count from now, rather than from when the broker receives the task.
+        options["expires"] = datetime.now(timezone.utc) + timedelta(seconds=seconds)
+    if options.get("expires") and (seconds := options.pop("countdown", None)):
+        # Otherwise a late send could make the task expire before it is due.
+        options["eta"] = datetime.now(timezone.utc) + timedelta(seconds=seconds)
+    id, kind = f"send-{options['task_id']}", CoordinationType.EVENTUAL_CONSISTENCY
+    return CoordinationRequest(id, kind, [store], [operation], _TIMEOUT_SECONDS, "eventual")
+
+
+def _operation(signature: Any, store: str, default_id: str) -> dict[str, Any]:
+    """Return the operation that sends a task. The same call returns an equal operation."""
     if not hasattr(signature, "apply_async") or not hasattr(signature, "subtask_type"):
         raise TypeError(
             "signature must be a task signature, such as send_receipt.s(7), got "
@@ -94,19 +114,11 @@ def task_request(signature: Any, store: str = "tasks") -> CoordinationRequest:
             f"a {signature.subtask_type} consists of several tasks, which cannot be sent "
             "atomically; pass a single task that starts the others"
         )
-    # Freezing gives a signature its id, and the caller may send this one again.
+    # The caller may send this signature again.
     signature = signature.clone()
-    if signature.options.get("task_id") is None:
-        signature.options.pop("task_id", None)
-    task_id = signature.freeze().id
-    name, args, kwargs, options = _message_of(signature)
+    task_id = signature.options["task_id"] = signature.options.get("task_id") or default_id
+    name, args, kwargs, options, message = _message_of(signature)
     options["task_id"] = task_id
-    if isinstance(seconds := options.get("expires"), (int, float)):
-        # Count from now, rather than from when the broker receives the task.
-        options["expires"] = datetime.now(timezone.utc) + timedelta(seconds=seconds)
-    if options.get("expires") and (seconds := options.pop("countdown", None)):
-        # Otherwise a late send could make the task expire before it is due.
-        options["eta"] = datetime.now(timezone.utc) + timedelta(seconds=seconds)
     serializer = options.get("serializer") or signature.app.conf.task_serializer
     args, kwargs = _as_received(name, [list(args or ()), dict(kwargs or {})], serializer)
     operation = {
@@ -119,30 +131,19 @@ def task_request(signature: Any, store: str = "tasks") -> CoordinationRequest:
         "args": args,
         "kwargs": kwargs,
         "options": options,
+        _RENDERED: message,
     }
-    kind = CoordinationType.EVENTUAL_CONSISTENCY
-    return CoordinationRequest(
-        f"send-{task_id}", kind, [store], [snapshot(operation)], _TIMEOUT_SECONDS, "eventual"
-    )
+    return snapshot(operation)
 
 
-class _Overlay:
-    """An object with some of its attributes replaced."""
-
-    def __init__(self, original: Any, **replaced: Any) -> None:
-        vars(self).update(replaced, _original=original)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._original, name)
-
-
-def _message_of(signature: Any) -> tuple[str, Any, Any, dict[str, Any]]:
-    """Return what `apply_async` would pass to `send_task`, which a task class can change."""
-    app, sent = signature.app, []
+def _message_of(signature: Any) -> tuple[str, Any, Any, dict[str, Any], Any]:
+    """Return what `apply_async` passes to `send_task`, and the message that this builds."""
+    app = signature.app
+    sent: list[tuple[str, Any, Any, dict[str, Any], Any]] = []
 
     def note(name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         given = {
-            key: _name_of(app, it) if isinstance(it, (Queue, Exchange)) else it
+            key: name_of(app, it) if isinstance(it, (Queue, Exchange)) else it
             for key, it in options.items()
             # An explicit None overrides the task's default.
             if key not in _LOCAL_OPTIONS and (it is not None or key in signature.options)
@@ -150,39 +151,26 @@ def _message_of(signature: Any) -> tuple[str, Any, Any, dict[str, Any]]:
         if (parent := app.current_worker_task) is not None:
             given.setdefault("parent_id", parent.request.id)
             given.setdefault("root_id", parent.request.root_id or parent.request.id)
-        sent.append((name, args, kwargs, given))
+        messages = render(app, name, args, kwargs, options)
+        sent.extend((name, args, kwargs, given, it) for it in messages)
         return app.AsyncResult(options["task_id"])
 
     if (task := app.tasks.get(signature.task)) is None:
         note(signature.task, signature.args, signature.kwargs, **signature.options)
-        return sent[0]
-    if not hasattr(task, "_get_app"):
+    elif not hasattr(task, "_get_app"):
         raise ConfigError("this version of Celery is not supported; install Celery 5")
-    # `copy` would return the registered task itself.
-    stand_in = object.__new__(type(task))
-    overlay = _Overlay(app, send_task=note, conf=_Overlay(app.conf, task_always_eager=False))
-    vars(stand_in).update(vars(task), _get_app=lambda: overlay)
-    stand_in.apply_async(signature.args, signature.kwargs, **signature.options)
+    else:
+        # `copy` would return the registered task itself.
+        stand_in = object.__new__(type(task))
+        overlay = Overlay(app, send_task=note, conf=Overlay(app.conf, task_always_eager=False))
+        vars(stand_in).update(vars(task), _get_app=lambda: overlay)
+        stand_in.apply_async(signature.args, signature.kwargs, **signature.options)
     if len(sent) != 1:
         raise InvalidUse(
             f"apply_async() of the task {signature.task} has sent {len(sent)} messages instead of "
             "one; pass a plain task that calls it"
         )
     return sent[0]
-
-
-def _name_of(app: Any, target: Any) -> str:
-    """Return the name by which the sending process finds a queue or an exchange."""
-    name = str(getattr(target, "alias", None) or target.name)
-    if isinstance(target, Exchange) or name in app.amqp.queues or name in app.amqp.queues.aliases:
-        return name
-    routes = {getattr(target.exchange, "name", ""), target.routing_key}
-    if target.alias or target.queue_arguments or not routes <= {"", name}:
-        raise InvalidUse(
-            f"the queue '{name}' has its own exchange or arguments, which the outbox cannot store; "
-            "add it to the application's task_queues"
-        )
-    return name
 
 
 def _as_received(name: str, arguments: list[Any], serializer: str) -> list[Any]:
@@ -244,7 +232,8 @@ def _send_in_saga(tx: sync.Transaction | Transaction, signature: Any, store: str
             "pass an enlisted connection instead of the transaction, or create the transaction "
             "with coordination_type=CoordinationType.SAGA_ORCHESTRATION"
         )
-    (operation,) = task_request(signature, store).operations
+    position = f"unanimity:{request.coordination_id}:{len(request.operations)}"
+    operation = _operation(signature, store, str(uuid5(NAMESPACE_URL, position)))
     tx.add(**operation)
     return signature.app.AsyncResult(operation["options"]["task_id"])
 

@@ -73,6 +73,10 @@ pub const RESULT_KEY: &str = "unanimity.answer";
 /// The `metadata` key for the note in which an erasure leaves its unfinished work.
 pub const ERASURE_NOTE_KEY: &str = "unanimity_erasure";
 
+/// The field of an operation that has a message built from its other fields. It may contain times
+/// and trace ids, so it is ignored when a repeated request is compared.
+pub(super) const RENDERED_KEY: &str = "unanimity.rendered";
+
 /// The participant through which a transaction starts workflow runs and sends messages. It stages
 /// nothing: its commit reads the operations from the journal.
 pub const WORKFLOWS_STORE: &str = "workflows";

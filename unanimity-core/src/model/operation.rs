@@ -3,10 +3,12 @@
 //! The engine reads the keys that it knows and passes the entire body to the store. Invariant:
 //! `body` is a map, and `id`, `store` and `kind` match the corresponding keys in it.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 use super::ids::{CoordinationId, IdError, StoreName};
-use super::notes::WORKFLOWS_STORE;
+use super::notes::{RENDERED_KEY, WORKFLOWS_STORE};
 use super::value::{Entry, Value};
 
 /// The keys that the engine needs after a crash. Their values are never omitted.
@@ -97,7 +99,17 @@ impl Operation {
     /// Whether two operations are the same. Either may come from a journal that omits large values.
     pub fn is_same_work(&self, other: &Self) -> bool {
         (&self.id, &self.store, &self.kind) == (&other.id, &other.store, &other.kind)
-            && self.body.is_equal_modulo_omitted(&other.body)
+            && self.compared_body().is_equal_modulo_omitted(&other.compared_body())
+    }
+
+    fn compared_body(&self) -> Cow<'_, Value> {
+        match &self.body {
+            Value::Map(entries) if self.body.get(RENDERED_KEY).is_some() => {
+                let others = entries.iter().filter(|(key, _)| key != RENDERED_KEY);
+                Cow::Owned(Value::Map(others.cloned().collect()))
+            }
+            body => Cow::Borrowed(body),
+        }
     }
 
     /// Validates one operation of a request.
