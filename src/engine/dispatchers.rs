@@ -9,7 +9,6 @@ use crate::base::sync::lock;
 use crate::model::dispatcher::{queue_id, schedule_id};
 use crate::model::ids::CoordinationId;
 use crate::model::queue::{QueueSpec, RunOptions};
-use crate::model::request::CoordinationRequest;
 use crate::model::run::{MessageBody, RunLog};
 use crate::model::value::Text;
 use crate::protocol::Input;

@@ -54,7 +54,7 @@ class Mailbox:
         return mark
 
     def check_matched(self) -> None:
-        """Raise `ReplayMismatch` if a message could now go to another call than it was meant for."""
+        """Raise `ReplayMismatch` if a message could now go to the wrong call."""
         if self.unmatched:
             calls = (it.removeprefix(RECEIVE_PATCH).split(" ", 2) for it in self.unmatched)
             number, position, topic = min(calls, key=lambda it: (int(it[0]), it))

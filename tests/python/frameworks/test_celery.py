@@ -7,16 +7,20 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
+from contextvars import ContextVar
 from datetime import datetime, timezone
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
+from uuid import uuid4
 
 import psycopg
 import pytest
 from celery import Celery, chain
+from celery.signals import before_task_publish
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError
@@ -218,3 +222,51 @@ def test_replacements_and_direct_calls_are_separate_attempts() -> None:
         ids.add(hop.run())
         hop.pop_request()
     assert len(ids) == 5 and "same-attempt-0" in ids
+
+
+def test_a_message_is_built_in_the_callers_context_and_its_saga_can_be_repeated(tmp_path) -> None:
+    tenant = ContextVar("tenant", default="public")
+
+    class TenantCelery(Celery):
+        def send_task(self, *args, **options):
+            return super().send_task(*args, **{**options, "headers": {"tenant": tenant.get()}})
+
+    def trace(headers, **_):
+        headers["trace"] = f"{tenant.get()} {uuid4()}"
+
+    shop = TenantCelery(broker="memory://", set_as_current=False)
+    shop.conf.update(task_default_queue="shop", task_send_sent_event=True)
+    signature = shop.signature("close", (7,), countdown=5, expires=600, compression="gzip")
+    before_task_publish.connect(trace, sender="close")
+    with (
+        CoordinationService({"tasks": TaskStore(shop)}, journal=tmp_path / "j.db") as service,
+        shop.connection_for_read() as broker,
+        closing(broker.SimpleQueue("shop")) as queue,
+    ):
+
+        def place():
+            tenant.set("acme")
+            with service.transaction(
+                "a", coordination_type=CoordinationType.SAGA_ORCHESTRATION
+            ) as tx:
+                legacy = {"task": "first", "args": [], "kwargs": {}, "options": {"queue": "other"}}
+                tx.add("tasks", "send", pivot=True, **legacy)
+                ids = [send_after_commit(tx, signature).id for _ in range(2)]
+                tenant.set("public")
+            return ids
+
+        ids = place()
+        with ThreadPoolExecutor(1) as other_thread:
+            assert other_thread.submit(place).result() == ids and len(set(ids)) == 2
+        tenant.set("acme")
+        signature.apply_async()
+        *sent, expected = (queue.get(timeout=60) for _ in range(3))
+        assert queue.qsize() == 0 and [it.headers["id"] for it in sent] == ids
+        for message in (*sent, expected):
+            message.ack()
+            assert message.headers["tenant"] == message.headers["trace"].split()[0] == "acme"
+            assert (message.payload, set(message.headers)) == (
+                expected.payload,
+                set(expected.headers),
+            )
+    before_task_publish.disconnect(trace, sender="close")

@@ -1,0 +1,205 @@
+"""A new version of the code applies its own limits, and never misreads what an old one recorded."""
+
+import asyncio
+import json
+import sys
+from itertools import product
+from types import ModuleType
+
+import pytest
+
+from cli_process import run_json
+from server_places import free_ports
+from unanimity import CoordinationService, InvalidRequest, UnanimityError, durable
+from unanimity._workflows import definitions
+from unanimity._workflows.check import RecordedRun, problem_in_history
+from unanimity._workflows.describing import history_in
+from unanimity.testing import memory_service
+from waiting import PATIENCE, until
+from workflow_journals import quick_suspension, shows, until_suspended  # noqa: F401
+from workflow_log import empty_log, gates, held, log, note  # noqa: F401
+
+BOOKING = """
+@durable.step(compensation=lambda: log.append(f"undo {__name__}"))
+async def book(): ...
+"""
+
+
+def service_on(folder, *workflows):
+    return CoordinationService({}, journal=folder / "j.db", workflows=workflows)
+
+
+def program(actions):
+    """`s` is a step, and any other letter receives that topic."""
+
+    @durable.workflow(name="program")
+    async def run():
+        for action in actions:
+            await (note("step") if action == "s" else durable.receive(action))
+        await durable.receive("end")
+
+    return run
+
+
+async def test_a_replay_accepts_only_the_recorded_order_of_steps_and_receives():
+    versions = {it: program(it) for size in range(4) for it in product("as", repeat=size)}
+    for recorded, old in versions.items():
+        async with memory_service(workflows=[old]) as service:
+            run = await service.start_workflow(old)
+            for _ in range(recorded.count("a")):
+                await run.send("a")
+            await shows(run, "end")
+            start = RecordedRun.of(await service._describe(run.id))
+            history = await history_in(service, run.id)
+        for actions, new in versions.items():
+            problem = await asyncio.to_thread(problem_in_history, new, start, history, {})
+            assert (problem is None) == (actions == recorded), (recorded, actions, problem)
+        if recorded == ("s", "a"):
+            stored = {"unanimity.receive 1 1/1 a", "unanimity.receive 1 1/1 end"}
+            assert stored <= set(history.patches())
+
+
+@pytest.mark.parametrize(
+    ("recorded", "other"),
+    [("hotels", "flights"), ("hotels.steps", "flights.steps"), ("steps", "flights.steps")],
+)
+async def test_a_compensation_never_comes_from_another_module(
+    tmp_path, monkeypatch, recorded, other
+):
+    def load(name):
+        monkeypatch.setitem(sys.modules, name, module := ModuleType(name))
+        vars(module).update(durable=durable, log=log)
+        exec(BOOKING, vars(module))
+        return module.book
+
+    def release(book):
+        @durable.workflow
+        async def trip():
+            await book()
+            await durable.receive("payment")
+
+        return trip
+
+    monkeypatch.setitem(definitions._STEPS, "book", {})
+    old, new = release(load(recorded)), release(load(other))
+    async with service_on(tmp_path, old) as service:
+        for id in ("replayed", "aborted"):
+            await shows(await service.start_workflow(old, id=id), "payment")
+    async with service_on(tmp_path, new) as service:
+        await service.get_workflow("replayed").cancel()
+        with pytest.raises(UnanimityError):
+            await service.get_workflow("replayed").result(PATIENCE)
+    del definitions._STEPS["book"][recorded]
+    async with service_on(tmp_path) as web:
+        await web.abort_coordination("aborted", "not needed")
+    async with service_on(tmp_path, new) as service:
+        await shows(service.get_workflow("aborted"), f"in the module {recorded};")
+    assert log == [f"undo {recorded}"]
+
+
+@pytest.mark.usefixtures("quick_suspension")
+@pytest.mark.parametrize("kind", ["file", "postgres", "cluster"])
+async def test_after_each_restore_changed_code_waits_for_a_retry(tmp_path, request, kind):
+    @durable.workflow(name="order")
+    async def one():
+        while True:
+            await note(await durable.receive("go"))
+
+    @durable.workflow(name="order")
+    async def other():
+        while value := await durable.receive("go"):
+            await note(value)
+
+    nodes = {"cluster_nodes": [f"a=127.0.0.1:{free_ports(1)[0]}"]}
+    node = {"node_id": "a", "data_dir": str(tmp_path / "node"), "consensus": nodes}
+    (tmp_path / "node.yaml").write_text(json.dumps({"coordination_service": node}))
+    for turn, code in enumerate([one, one, other, one], 1):
+        journal = str(tmp_path / f"{turn}.db")
+        if kind == "postgres":
+            postgres = request.getfixturevalue("postgres")
+            journal = postgres.dsn(postgres.create_database())
+        options, flags = {"journal": journal}, ["--journal", journal]
+        if kind == "cluster":
+            options, flags = {"config": node}, ["--config", str(tmp_path / "node.yaml")]
+        if turn > 1:
+            await asyncio.to_thread(run_json, "restore", f"{tmp_path}/backup{turn - 1}", *flags)
+        async with CoordinationService({}, workflows=[code], **options) as service:
+            run = await service.start_workflow(code, id="a")
+            await run.send("go", turn)
+            if turn > 2:
+                await shows(run, "restored from a backup")
+                assert turn not in log
+                await run.retry()
+            await until(lambda turn=turn: turn in log)
+            await until_suspended(service, "a")
+            await asyncio.to_thread(run_json, "backup", f"{tmp_path}/backup{turn}", *flags)
+    assert log == [1, 2, 3, 4]
+
+
+def report_with(**options):
+    @durable.workflow(name="report", **options)
+    async def report(at, tenant, number):
+        await held(number)
+
+    return report
+
+
+@pytest.mark.parametrize("by_schedule", [False, True])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({}, {"queue": durable.Queue("new", max_running=1)}),
+        ({"queue": durable.Queue("old")}, {"queue": durable.Queue("new", max_running=1)}),
+        ({}, {"queue": durable.Queue("new", max_per_key=1), "key": "tenant"}),
+        ({"queue": durable.Queue("old", max_running=1)}, {}),
+    ],
+    ids=["added", "renamed", "per key", "removed"],
+)
+async def test_the_workers_queue_applies(tmp_path, before, after, by_schedule):
+    old, new = report_with(**before), report_with(**after)
+    async with service_on(tmp_path) as web, service_on(tmp_path, new) as worker:
+
+        async def start(number):
+            if not by_schedule:
+                return await web.start_workflow(old, None, "ann", number)
+            await web.schedule(old, "ann", number, id=str(number), every_seconds=86_400)
+            return await worker.get_schedule(str(number)).run_now()
+
+        first = await start(1)
+        await until(lambda: log)
+        second = await start(2)
+
+        async def is_decided():
+            return 2 in log or (await second.describe()).queue == "new"
+
+        await until(is_decided)
+        assert log == ([1] if after else [1, 2])
+        for number, run in enumerate((first, second), 1):
+            gates[number].set()
+            await run.result(PATIENCE)
+
+
+async def test_the_worker_names_the_arguments_of_a_remote_start(tmp_path):
+    @durable.workflow
+    async def login(user, password="", *scopes, folder=None): ...
+
+    async with service_on(tmp_path) as web, service_on(tmp_path, login):
+        run = await web.start_workflow(durable.remote("login"), "ann", "hunter2-x", "r", folder="a")
+        await run.result(PATIENCE)
+        shown = await run.describe()
+    assert shown.arguments == {"user": "ann", "password": "***", "*": ["r"], "folder": "a"}
+    assert "hunter2" not in str(shown)
+
+
+@pytest.mark.parametrize("default", [False, 30, "", None])
+async def test_the_time_of_a_schedule_never_lands_in_an_option(tmp_path, default):
+    @durable.workflow
+    async def purge(everything=default):
+        await note(everything)
+
+    async with service_on(tmp_path, purge) as service:
+        with pytest.raises(InvalidRequest, match="passes its time first"):
+            await service.schedule(purge, id="a", every_seconds=3600)
+        remote = await service.schedule(durable.remote("purge"), id="a", every_seconds=3600)
+        await shows(await remote.run_now(), "passes its time first")
+    assert log == []

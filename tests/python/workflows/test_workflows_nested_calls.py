@@ -1,0 +1,78 @@
+"""A step that is called outside the workflow function either runs or parks the run."""
+
+import asyncio
+
+import pytest
+
+from unanimity import InvalidUse, Permanent, durable
+from unanimity.testing import memory_service
+from waiting import PATIENCE, until
+from workflow_log import empty_log, log  # noqa: F401
+
+
+@durable.step
+def refund():
+    log.append("refunded")
+
+
+def drops(tx=None):
+    refund()
+
+
+async def drops_async(tx=None):
+    refund()
+
+
+async def result_of(function, *others):
+    workflow = durable.workflow(function)
+    async with memory_service(workflows=[workflow, *others]) as service:
+        return await (await service.start_workflow(workflow)).result(PATIENCE)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine 'refund")
+@pytest.mark.parametrize("function", [drops, drops_async])
+@pytest.mark.parametrize("is_compensation", [False, True])
+@pytest.mark.parametrize("declare", [durable.step, durable.transaction])
+async def test_a_dropped_call_is_a_programming_error(declare, is_compensation, function):
+    async def nothing(tx=None): ...
+
+    call = declare(compensation=function)(nothing) if is_compensation else declare(function)
+
+    async def order():
+        await call()
+        raise Permanent("out of stock")
+
+    with pytest.raises(InvalidUse, match=r"refund\(\) was called but never awaited"):
+        await result_of(order)
+
+
+async def test_every_way_of_running_the_coroutine_works():
+    tasks = []
+
+    async def in_tasks():
+        await refund()
+        refund().close()
+        tasks.append(asyncio.create_task(refund()))
+
+    async def order():
+        await durable.call("returned", lambda: refund())
+        await durable.call("own loop", lambda: asyncio.run(refund()))
+        await durable.call("tasks", in_tasks)
+        await durable.call("wait", lambda: until(tasks[0].done))
+
+    await result_of(order)
+    assert log == ["refunded"] * 4
+
+
+async def test_the_result_of_a_child_works_as_a_coroutine_and_as_a_future():
+    @durable.workflow
+    async def count():
+        return 7
+
+    async def report():
+        child = await durable.start_child(count)
+        task = asyncio.create_task(child.result())
+        done, _ = await asyncio.wait([child.result(), task])
+        return [it.result() for it in done]
+
+    assert await result_of(report, count) == [7, 7]
