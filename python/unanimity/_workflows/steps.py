@@ -42,8 +42,8 @@ async def attempt_step(worker: Worker, task: Task) -> None:
         return worker.hold(
             task,
             f"no step '{task.name}' is defined in this process, in the module "
-            f"{task.module.partition('@')[0]}; if it was renamed or moved, keep a step of that name "
-            "there, with @durable.step(name=...)",
+            f"{task.module.partition('@')[0]}; if it was renamed or moved, keep a step of that "
+            "name there, with @durable.step(name=...)",
         )
     if is_compensation and step.options.compensation is None:
         return worker.hold(task, f"{step.name}() no longer has a compensation in the current code")

@@ -179,7 +179,7 @@ impl Task {
         self.reply.respond(outcome.py(), TaskAnswer::Completed(completion, at.map(Timestamp)))
     }
 
-    #[pyo3(signature = (error, summary, is_outage, bytes_max, is_in_doubt = false))]
+    #[pyo3(signature = (error, summary, is_outage, bytes_max, is_in_doubt = false, policy = None))]
     fn failed(
         &self,
         error: &Bound<'_, PyAny>,
@@ -187,6 +187,7 @@ impl Task {
         is_outage: bool,
         bytes_max: usize,
         is_in_doubt: bool,
+        policy: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<()> {
         let (py, summary) = (error.py(), lossy(summary)?);
         let error = recordable(error, "error", bytes_max)?;
@@ -198,6 +199,7 @@ impl Task {
                 summary,
                 is_outage,
                 is_in_doubt,
+                policy: policy.map(policy_of).transpose()?,
             },
         )
     }

@@ -169,6 +169,20 @@ fn a_deadlock_does_not_end_a_run_that_has_begun() {
 }
 
 #[test]
+fn the_stored_forms_of_code_and_outages_stay_readable() {
+    for stored in [
+        r#"{"started":{"version":2,"converted":0,"next_call":0,"code":{"fingerprint":"f","accepted_restore":7}}}"#,
+        r#"{"attempt_failed":{"call":0,"at":1,"attempt":1,"failure":"error","message":"down","is_outage":true}}"#,
+    ] {
+        let read: Entry = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&read).unwrap(), stored);
+    }
+    let read: MessageBody =
+        serde_json::from_str(r#"{"cancel":{"reason":"r","is_abort":true}}"#).unwrap();
+    assert_eq!(read, MessageBody::Cancel { reason: "r".to_owned(), is_abort: true });
+}
+
+#[test]
 fn the_stored_forms_of_causes_stay_readable() {
     for (stored, cause) in [
         (r#""cancelled: late""#, Some(Cause::Cancelled)),
