@@ -29,7 +29,12 @@ AS_MATURIN = PYTHON_SYS_EXECUTABLE=$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 \
 RELEASE ?=
 # The number of test processes. Many tests wait for servers and timers, so it exceeds two cores.
 JOBS ?= 4
-PARTS ?= rust python faults torture browsers clients newest upgrade servers windows free-threaded
+# The long suite rotates its share of crash points, servers and platforms daily. ALL=1 runs them all.
+ALL ?=
+ROTATION := $(or $(ROTATION),$(shell echo $$(($$(date +%s) / 86400))))
+PLATFORMS := newest windows free-threaded
+PARTS ?= rust python faults torture browsers clients upgrade servers \
+	$(if $(ALL),$(PLATFORMS),$(word $(shell echo $$(($(ROTATION) % 3 + 1))),$(PLATFORMS)))
 SEED ?=
 SEEDS ?=
 FOLDER ?= docs
@@ -38,7 +43,8 @@ NEXTEST := cargo nextest run --no-fail-fast
 # The whole engine, as the wheel has it; without, it has neither MySQL nor NATS nor ZooKeeper.
 ENGINE := -p unanimity -p unanimity-core --all-features
 PYTHON_SOURCES := python/unanimity tests/python examples benches website packaging
-PYTEST_OPTIONS = -q -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=15
+DISTRIBUTION := loadfile
+PYTEST_OPTIONS = -q -n $(JOBS) --dist $(DISTRIBUTION) --no-loadscope-reorder --durations=15
 STAGES = MAKE="$(MAKE)" .ci/stages
 
 .PHONY: help test test-long test-costs lint lint-rust lint-python test-rust test-python
@@ -59,10 +65,13 @@ test:
 	$(MAKE) build-tests
 	@$(STAGES) lint-rust lint-python test-rust test-python
 
-# make test-long        full matrices, fresh seeds, soak tests, browsers and more servers; PARTS="rust faults" selects
+# make test-long        full matrices, fresh seeds, soak tests, browsers and more servers; PARTS="rust faults" selects, ALL=1 for a release
 test-long: export UNANIMITY_TEST_LONG := 1
 test-long: export PYTEST_TIMEOUT := 1800
+test-long: export UNANIMITY_TEST_ALL := $(ALL)
+test-long: export ROTATION := $(ROTATION)
 test-long:
+	@echo "ROTATION=$(ROTATION)"
 	.ci/install long
 	$(MAKE) build-tests
 	@$(STAGES) $(addprefix long-,$(PARTS))
@@ -114,8 +123,9 @@ test-python:
 long-rust:
 	$(NEXTEST) $(ENGINE) --profile long
 
+long-python long-clients: DISTRIBUTION := loadgroup
 long-python long-browsers:
-	$(BIN)/pytest $(PYTEST_OPTIONS) --part=$(@:long-%=%)
+	$(BIN)/pytest $(PYTEST_OPTIONS) $(if $(ALL),,--without-gate) --part=$(@:long-%=%)
 
 # These load the machine by themselves. SECONDS is how long each test injects faults.
 long-faults long-torture:

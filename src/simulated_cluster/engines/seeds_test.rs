@@ -15,6 +15,8 @@ use super::world::simulate;
 
 /// The number of seeds for the gate and for a long run.
 const SEEDS: (u64, u64) = (16, 400);
+/// In the long suite, no seed starts after this time, unless an event has not occurred yet.
+const BUDGET: Duration = Duration::from_secs(120);
 /// Each injected bug must be detected within this many seeds.
 const SEEDS_FOR_A_BUG: u64 = 100;
 /// Events that must occur in at least one run for the runs to have the intended coverage.
@@ -52,16 +54,21 @@ fn run(seed: u64, bug: Option<Bug>, is_traced: bool) -> Report {
     simulate(seed, (bug, is_traced), play)
 }
 
-/// Runs seeds, or the one that `SEED` names. Returns how often each event has happened.
-pub(super) fn check(
-    seeds: Range<u64>,
-    run: impl Fn(u64, bool) -> Report,
-) -> BTreeMap<&'static str, u64> {
+/// Runs seeds, or the one that `SEED` names. Each event of `happens` must occur in some run.
+pub(super) fn check(seeds: Range<u64>, happens: &[&str], run: impl Fn(u64, bool) -> Report) {
+    let has_budget = crate::base::seed::sized(false, true)
+        && number("UNANIMITY_TEST_ALL").or(number("SEEDS")).is_none();
     let asked = number("SEED");
     let seeds = asked.map_or(seeds, |seed| seed..seed + 1);
     let (began, mut simulated) = (Instant::now(), Duration::ZERO);
-    let (mut happened, mut failures) = (BTreeMap::new(), Vec::new());
+    let (mut happened, mut failures) = (BTreeMap::<&str, u64>::new(), Vec::new());
     for seed in seeds.clone() {
+        if has_budget
+            && began.elapsed() > BUDGET
+            && happens.iter().all(|it| happened.contains_key(*it))
+        {
+            break;
+        }
         // After a timeout, the last line tells a hang from a slow machine.
         println!("seed {seed} starts after {:.0?}", began.elapsed());
         let report = run(seed, asked.is_some());
@@ -74,17 +81,17 @@ pub(super) fn check(
     }
     println!("seeds {seeds:?}: {simulated:.0?} simulated in {:.1?}: {happened:?}", began.elapsed());
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
-    happened
+    if asked.or(number("SEEDS")).is_none() {
+        let never: Vec<_> = happens.iter().filter(|it| !happened.contains_key(**it)).collect();
+        assert!(never.is_empty(), "in no run: {never:?}");
+    }
 }
 
 #[test]
 fn the_engine_tells_clients_only_what_the_journal_has() {
-    let happened =
-        check(0..number("SEEDS").unwrap_or(SEEDS.0), |seed, is_traced| run(seed, None, is_traced));
-    if number("SEED").or(number("SEEDS")).is_none() {
-        let never: Vec<_> = HAPPENS.iter().filter(|it| !happened.contains_key(**it)).collect();
-        assert!(never.is_empty(), "in no run: {never:?}");
-    }
+    check(0..number("SEEDS").unwrap_or(SEEDS.0), HAPPENS, |seed, is_traced| {
+        run(seed, None, is_traced)
+    });
 }
 
 #[test]
@@ -119,7 +126,7 @@ mod long {
     #[test]
     fn fresh_seeds_find_nothing() {
         let first = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() * 10_000;
-        check(first..first + number("SEEDS").unwrap_or(SEEDS.1), |seed, is_traced| {
+        check(first..first + number("SEEDS").unwrap_or(SEEDS.1), &[], |seed, is_traced| {
             run(seed, None, is_traced)
         });
     }

@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+import suite
 from suite import ROOT, python_path
 
 HANGS = """
@@ -68,6 +69,24 @@ def test_the_argument_of_a_mark_is_never_ignored(tmp_path, mark, part, output):
     source = f"@pytest.mark.{mark}\n@pytest.mark.parametrize('n', range(4))\ndef test_it(n): pass"
     done = run_pytest(tmp_path, source, *([f"--part={part}"] if part else []))
     assert output in done.stdout + done.stderr, done.stdout
+
+
+@pytest.mark.parametrize(
+    ("imports", "output"), [("", "1 passed, 1 deselected"), ("import deadlines", "2 passed")]
+)
+def test_the_long_suite_repeats_only_tests_that_it_changes(tmp_path, imports, output):
+    source = f"{imports}\ndef test_gate(): pass\n@pytest.mark.long\ndef test_long(): pass"
+    assert output in run_pytest(tmp_path, source, "--part=python", "--without-gate").stdout
+
+
+@pytest.mark.parametrize("count", [1, 3, 15])
+def test_consecutive_rotations_cover_every_case(monkeypatch, count):
+    covered = set()
+    for rotation in range(70, 74):
+        monkeypatch.setattr(suite, "ROTATION", rotation)
+        covered.update(share := suite.rotated(range(count), every=4))
+        assert share
+    assert len(covered) == count
 
 
 _HOST = r"(?:\b(?:\d{1,3}\.){3}\d{1,3}|\blocalhost(?=:)|\[[\da-f:]+\])"

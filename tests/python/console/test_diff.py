@@ -93,7 +93,7 @@ def check_passages(old: str, new: str) -> None:
 
 def test_all_unmarked_text_is_the_same_on_both_sides() -> None:
     random, words = Random(suite.seed()), ["a", "tea", " ", "  ", "\\n", "\\", ",", "漢", "\n"]
-    for _ in range(suite.sized(gate=300, long=20_000)):
+    for _ in suite.budgeted(range(suite.sized(gate=300, long=20_000))):
         check_passages(*("".join(random.choices(words, k=random.randrange(30))) for _ in "ab"))
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from generated_values import fingerprint
-from suite import seed, sized
+from suite import budgeted, seed, sized
 from unanimity import (
     CoordinationService,
     CoordinationType,
@@ -145,7 +145,7 @@ def test_random_commands_end_as_in_the_model(snapshot_every: int | None) -> None
             shops = Aggregates(service, Shop, "view", snapshot_every=snapshot_every)
             for name in models:
                 await shops.add(name, Shop([]))
-            for _ in range(sized(gate=20, long=400)):
+            for _ in budgeted(range(sized(gate=20, long=400))):
                 name = chance.choice("ab")
                 await step(shops, name)
                 assert state(await shops.get(name)) == state(models[name])

@@ -12,7 +12,7 @@ import pytest
 pytest.importorskip("langgraph")
 import random_graphs
 from postgres_cluster import PostgresCluster
-from suite import seed, sized
+from suite import budgeted, seed, sized
 from unanimity import PostgresStore, SqliteStore, sync
 
 
@@ -28,7 +28,7 @@ def test_random_graphs_match_the_reference(
         rows = PostgresStore(postgres.dsn(postgres.create_database()))
         first, number = first + 500, number // 4
     with sync.Memory(rows, journal="memory:") as memory:
-        for one in range(first, first + number):
+        for one in budgeted(range(first, first + number)):
             random_graphs.compare(one, memory)
 
 

@@ -21,7 +21,7 @@ from llama_index.core.vector_stores import MetadataFilter, MetadataFilters, Vect
 from llama_index.core.vector_stores.simple import SimpleVectorStore
 from llama_index.core.vector_stores.types import VectorStoreQueryMode
 
-from suite import seed, sized
+from suite import budgeted, seed, sized
 from unanimity import InvalidRequest, PostgresStore, SqliteStore, sync
 from unanimity.contrib.langchain import LangChainStore
 from unanimity.contrib.llama_index import LlamaIndexStore
@@ -100,7 +100,7 @@ def test_langchain_filters(memory: sync.Memory) -> None:
     ]
     for store in (ours, theirs):
         store.add_documents(documents)
-    for _ in range(sized(gate=20, long=1500)):
+    for _ in budgeted(range(sized(gate=20, long=1500))):
         (wanted, holds), k = langchain_filter(chance), chance.choice([2, COUNT])
 
         def function(document: Document, holds: Any = holds) -> bool:
@@ -158,7 +158,7 @@ def test_llama_index_filters(memory: sync.Memory) -> None:
         combined = {"and": set.intersection(*parts), "or": either, "not": everything - either}
         return combined[filters.condition.value]
 
-    for _ in range(sized(gate=20, long=1500)):
+    for _ in budgeted(range(sized(gate=20, long=1500))):
         filters, k = llama_filters(chance), chance.choice([1, COUNT])
         expected = sorted(matching(filters), key=int)
         assert ours.query(VectorStoreQuery([1, 0], k, filters=filters)).ids == expected[:k], filters

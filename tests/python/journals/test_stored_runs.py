@@ -27,6 +27,7 @@ from stored_runs import CALLS, KEEP, WORKFLOWS
 from suite import SUPPORT, python_path
 from unanimity import CoordinationService
 from waiting import until
+from workflow_journals import shows
 
 PATIENCE = 30.0
 OLD, NEW = "runs-3d7cb57c.sql", "runs-1.sql"
@@ -141,6 +142,20 @@ def test_runs_continue_in_a_file(journal: Path, caplog: pytest.LogCaptureFixture
     errors = [it for it in caplog.records if it.levelno >= logging.ERROR]
     alerts = [it.getMessage() for it in errors if "ValueError: refused" not in it.getMessage()]
     assert [it for it in alerts if "past_pivot" not in it] == []
+
+
+async def test_a_retry_wakes_a_run_that_3d7cb57c_suspended_with_an_unread_message(tmp_path) -> None:
+    sample = (SUPPORT / "samples" / OLD).read_text(encoding="utf-8")
+    for old, new in [
+        (',["message","1",1798315167112186]', ""),
+        ('"number-2","topic":"number","value":2', '"number-2","topic":"go","value":"yes"'),
+    ]:
+        assert old in sample
+        sample = sample.replace(old, new)
+    (stranded := tmp_path / "stranded.sql").write_text(sample, encoding="utf-8")
+    async with opened(restored(str(stranded), tmp_path)) as service:
+        await service.get_workflow("mailbox").retry()
+        await shows(service.get_workflow("mailbox"), "number")
 
 
 @pytest.mark.long

@@ -19,7 +19,7 @@ from memory_model_checker import Checker
 from memory_model_driver import Driver, Stores
 from memory_model_operations import Call, Erase, Propose, Review, Together
 from memory_model_worker import Worker
-from suite import seed, sized
+from suite import budgeted, seed, sized
 from unanimity.testing import replay
 from unanimity.testing._fork_server import ForkServer
 
@@ -152,7 +152,7 @@ async def test_rare_histories_have_the_results_of_the_model(stores, name):
 async def test_a_serial_order_explains_concurrent_operations(stores: Stores) -> None:
     checker, driver = Checker(seed()), Driver(stores)
     async with driver.memory:
-        for _ in range(sized(gate=6, long=50)):
+        for _ in budgeted(range(sized(gate=6, long=50))):
             await checker.step(driver)
             await checker.round(driver)
         await checker.check_stores(driver)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import random
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -12,6 +14,12 @@ ROOT = SUPPORT.parents[2]
 
 LONG = bool(os.environ.get("UNANIMITY_TEST_LONG"))
 """Whether this is the long suite, which has larger sizes and fresh seeds."""
+
+EXHAUSTIVE = bool(os.environ.get("UNANIMITY_TEST_ALL"))
+"""Whether the long suite runs without rotation and time budgets, as before a release."""
+
+ROTATION = int(os.environ.get("ROTATION") or 0)
+"""Chooses a share of the long suite's cases. `make test-long` sets and prints it."""
 
 # One for the process, so that `SEED` also repeats a test that asks twice.
 _DEFAULT_SEED = random.SystemRandom().randrange(1_000_000) if LONG else 1
@@ -28,6 +36,21 @@ def seed() -> int:
 def sized(*, gate: _Size, long: _Size) -> _Size:
     """Choose a count, a duration or a list of cases for the suite that is running."""
     return long if LONG else gate
+
+
+def rotated(cases: Sequence[_Size], *, every: int) -> Sequence[_Size]:
+    """Return one of `every` cases. Consecutive values of `ROTATION` cover all of them."""
+    return cases if EXHAUSTIVE else cases[ROTATION % min(every, len(cases) or 1) :: every]
+
+
+def budgeted(rounds: Iterable[_Size], seconds: float = 30) -> Iterator[_Size]:
+    """Yield the rounds of a random test. In the long suite, none starts after `seconds`."""
+    deadline = time.monotonic() + seconds
+    for count, round in enumerate(rounds, 1):
+        yield round
+        if LONG and not EXHAUSTIVE and time.monotonic() > deadline:
+            print(f"the time budget has allowed {count} rounds")
+            return
 
 
 def python_path(*folders: Path) -> str:

@@ -8,9 +8,12 @@ the gate runs every fifth case, and the part `python` runs all.
 
 from __future__ import annotations
 
+import re
 import signal
 from collections import Counter
 from collections.abc import Generator
+from functools import cache
+from pathlib import Path
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -47,6 +50,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         choices=[*PARTS, "all"],
         help="run this part of the long suite instead of the gate's tests",
     )
+    parser.addoption(
+        "--without-gate",
+        action="store_true",
+        help="leave out the gate's tests, unless the long suite changes their sizes or seeds",
+    )
 
 
 class _InstantFailures:
@@ -71,6 +79,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "sampled(every): the gate runs one of so many cases")
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     parts = config.getoption("--part")
     selected: list[pytest.Item] = []
@@ -83,9 +92,35 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             part = "python" if cases[test] % _argument(sampled, "every") else None
             cases[test] += 1
         is_selected = not {part or "python", "all"}.isdisjoint(parts) if parts else part is None
+        if part is None and config.getoption("--without-gate"):
+            is_selected &= _differs_when_long(item.path)
+        if getattr(config.option, "loadgroup", False) and _shares_with_its_file(item):
+            item.add_marker(pytest.mark.xdist_group(item.path.stem))
         (selected if is_selected else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
+
+
+def _shares_with_its_file(item: pytest.Item) -> bool:
+    """Whether it has a fixture, such as a whole crash matrix, that only one process should make."""
+    fixtures = item._fixtureinfo.name2fixturedefs.values()
+    return any(it[-1].scope == "module" for it in fixtures)
+
+
+@cache
+def _differs_when_long(path: Path) -> bool:
+    """Whether a file, or support code that it imports, takes sizes or seeds from the suite."""
+    files = [path]
+    for file in files:
+        source = file.read_text(encoding="utf-8")
+        if re.search(r"\b(?:sized|seed|kill_sample|LONG|hypothesis)\b", source):
+            return True
+        names = set(re.findall(r"^ *(?:from|import) ([\w.]+)", source, re.MULTILINE))
+        names -= {"suite", __name__}
+        folders = (file.parent, Path(__file__).parent)
+        found = {it / f"{name.replace('.', '/')}.py" for it in folders for name in names}
+        files += [it for it in found if it.exists() and it not in files]
+    return False
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int) -> None:

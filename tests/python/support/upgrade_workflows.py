@@ -95,17 +95,18 @@ def _unsent() -> list[str]:
 
 
 async def _send(service: CoordinationService, id: str) -> None:
-    """Send the messages of a run, unless another process is doing so.
+    """Send the messages of a run. Processes of later releases may do so concurrently.
 
-    3d7cb57c never follows another sender. It would take its own request for the other's message,
-    whose number it has tried first, and suspend the run.
+    3d7cb57c never sends next to or after another sender. It would take its own request for the
+    other's message, whose number it has tried first, and suspend the run.
     """
+    is_old = not hasattr(service, "list_workflows")
     with Path(f"sending-{id}").open("a") as claim:
         try:
-            fcntl.flock(claim, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(claim, (fcntl.LOCK_EX if is_old else fcntl.LOCK_SH) | fcntl.LOCK_NB)
         except BlockingIOError:
             return
-        if os.fstat(claim.fileno()).st_size and not hasattr(service, "list_workflows"):
+        if is_old and os.fstat(claim.fileno()).st_size:
             return
         print("claimed", file=claim, flush=True)
         for part in PARTS:

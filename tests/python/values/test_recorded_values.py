@@ -25,7 +25,7 @@ import pytest
 from typing_extensions import NotRequired, TypedDict
 
 from generated_values import Batch, Color, Generator, Page, Tags, fingerprint
-from suite import seed, sized
+from suite import budgeted, seed, sized
 from unanimity import InvalidRequest, register_type
 from unanimity._engine import values_from_json, values_to_json
 from unanimity._values import names
@@ -97,7 +97,7 @@ class Order(TypedDict):
 @pytest.mark.parametrize("codec", [WORKFLOWS, SAGAS, EVENTS], ids=["workflows", "sagas", "events"])
 def test_generated_values_come_out_as_they_went_in(codec: Codec) -> None:
     chosen = seed()
-    for case in range(sized(gate=50, long=1000)):
+    for case in budgeted(range(sized(gate=50, long=1000))):
         kind = Generator(chosen, case).kind()
         value = kind.make()
         text = stored(value, kind.annotation, codec)

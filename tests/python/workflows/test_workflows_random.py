@@ -161,7 +161,7 @@ def test_random_functions_end_as_their_code_says(
 ) -> None:
     caplog.set_level(logging.CRITICAL)
     first, misfits = suite.seed(), 0
-    for seed in range(first, first + SIMULATIONS):
+    for seed in suite.budgeted(range(first, first + SIMULATIONS)):
         print("seed", seed)
         chance, folder = random.Random(seed), tmp_path / str(seed)
         folder.mkdir()

@@ -73,12 +73,8 @@ fn check_seeds(protocol: Protocol, happens: &[&str]) {
     let factor = if protocol == Protocol::Transaction { TRANSACTION_FACTOR } else { 1 };
     let least = if protocol == Protocol::Saga { SAGA_SEEDS_MIN } else { 0 };
     let seeds = first..first + count.unwrap_or(least.max(factor * sized(SEEDS.0, SEEDS.1)));
-    let happened = check(seeds, |seed, is_traced| run(protocol, seed, None, is_traced));
-    if from_environment("SEED").or(count).is_none() {
-        let all = happens.iter().chain(&["crashes", "adoptions", "lost calls of stores"]);
-        let never: Vec<_> = all.filter(|it| !happened.contains_key(**it)).collect();
-        assert!(never.is_empty(), "in no run: {never:?}");
-    }
+    let all = [happens, &["crashes", "adoptions", "lost calls of stores"]].concat();
+    check(seeds, &all, |seed, is_traced| run(protocol, seed, None, is_traced));
 }
 
 #[test]

@@ -46,11 +46,7 @@ fn run(seed: u64, flaw: Option<Flaw>, is_traced: bool) -> Report {
 fn every_run_is_completed_or_compensated() {
     let (first, count) = (first_seed(), from_environment("SEEDS"));
     let seeds = first..first + count.unwrap_or(sized(SEEDS.0, SEEDS.1));
-    let happened = check(seeds, |seed, is_traced| run(seed, None, is_traced));
-    if from_environment("SEED").or(count).is_none() {
-        let never: Vec<_> = HAPPENS.iter().filter(|it| !happened.contains_key(**it)).collect();
-        assert!(never.is_empty(), "in no run: {never:?}");
-    }
+    check(seeds, HAPPENS, |seed, is_traced| run(seed, None, is_traced));
 }
 
 mod long {

@@ -49,15 +49,11 @@ const HAPPENS: &[&str] = &[
 fn limits_hold_and_no_slot_start_message_or_value_is_lost() {
     let (first, count) = (first_seed(), from_environment("SEEDS"));
     let seeds = first..first + count.unwrap_or(sized(SEEDS.0, SEEDS.1));
-    let happened = check(seeds, |seed, is_traced| simulate(seed, (None, is_traced), play));
-    if from_environment("SEED").or(count).is_none() {
-        let never: Vec<_> = HAPPENS.iter().filter(|it| !happened.contains_key(**it)).collect();
-        assert!(never.is_empty(), "in no run: {never:?}");
-    }
+    check(seeds, HAPPENS, |seed, is_traced| simulate(seed, (None, is_traced), play));
 }
 
 #[test]
 fn a_cancellation_that_a_closing_process_has_begun_ends_without_workers() {
     const SEED: u64 = 111_202_659;
-    check(SEED..SEED + 1, |seed, is_traced| simulate(seed, (None, is_traced), play));
+    check(SEED..SEED + 1, &[], |seed, is_traced| simulate(seed, (None, is_traced), play));
 }
