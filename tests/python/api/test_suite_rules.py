@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import os
+import atexit
 import re
-import subprocess
-import sys
+from functools import cache
 
 import pytest
 
 import suite
-from suite import ROOT, python_path
+from suite import ROOT
+from unanimity.testing._fork_server import ForkServer
 
 HANGS = """
 import contextlib, signal
@@ -25,14 +25,13 @@ def test_hangs():
 def run_pytest(folder, source, *options):
     (folder / "test_it.py").write_text(f"import pytest\n{source}")
     plugins = ["--disable-plugin-autoload", "-p", "timeout", "-p", "suite_rules"]
-    return subprocess.run(
-        [sys.executable, "-m", "pytest", *plugins, *options],
-        cwd=folder,
-        env={**os.environ, "PYTHONPATH": python_path()},
-        capture_output=True,
-        text=True,
-        timeout=120,
-    )
+    return pytest_server().run(["-m", "pytest", *plugins, *options], folder=folder, timeout=120)
+
+
+@cache
+def pytest_server():
+    atexit.register((server := ForkServer("pytest")).close)
+    return server
 
 
 def test_a_test_that_suppresses_its_timeout_fails(tmp_path):

@@ -222,7 +222,7 @@ class PostgresCluster:
         if path is None:
             raise FileNotFoundError(f"PostgreSQL's {program} is not installed")
         command = [str(path), *arguments]
-        if self._user is None:
+        if self._user is None or program == "psql":
             return command
         user = [f"--reuid={self._user.pw_uid}", f"--regid={self._user.pw_gid}", "--clear-groups"]
         return ["setpriv", *user, *command]

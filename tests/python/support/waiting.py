@@ -10,7 +10,11 @@ from collections.abc import Callable
 from typing import Any
 
 PATIENCE = 60.0
-_PAUSE = 0.005
+
+
+def _pause(waited: float) -> float:
+    """Poll less often during a long wait, because a condition may cost a query or a process."""
+    return min(0.005 + waited / 10, 0.1)
 
 
 async def until(
@@ -23,7 +27,7 @@ async def until(
         if await result if inspect.isawaitable(result) else result:
             return
         assert time.monotonic() < deadline, f"timed out waiting for: {what}"
-        await asyncio.sleep(_PAUSE)
+        await asyncio.sleep(_pause(time.monotonic() - deadline + seconds))
 
 
 def eventually(condition: Callable[[], object], what: str = "the condition") -> None:
@@ -31,7 +35,7 @@ def eventually(condition: Callable[[], object], what: str = "the condition") -> 
     deadline = time.monotonic() + PATIENCE
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting for: {what}"
-        time.sleep(_PAUSE)
+        time.sleep(_pause(time.monotonic() - deadline + PATIENCE))
 
 
 def is_readable(file: Any, seconds: float) -> bool:
