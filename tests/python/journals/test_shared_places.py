@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import signal
 import subprocess
 import sys
 from urllib.parse import quote
@@ -128,7 +129,8 @@ async def test_work_is_finished_only_in_the_store_that_it_began_with(
         async with service_of(name) as service, service.transaction() as tx:
             tx.add("rows", "execute", statement="CREATE TABLE notes (text)")
     program = [sys.executable, "-c", KILLED, journal, tmp_path / "ann", kind]
-    assert subprocess.run(program, env={"UNANIMITY_CRASH_AT": point}, check=False).returncode
+    killed = subprocess.run(program, env={"UNANIMITY_CRASH_AT": point}, check=False)
+    assert killed.returncode == -signal.SIGKILL
     async with service_of("bob") as bob, service_of("ann") as ann:
         assert (await ann.wait_for("write", 60)).success
         assert await ann.stores["rows"].fetch("SELECT text FROM notes") == [{"text": "tea"}]

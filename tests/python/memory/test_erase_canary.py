@@ -16,15 +16,27 @@ import pytest
 import canary
 from canary import MARKER, MEMORY_WAYS, SHOP_WAYS, Person, World, drafts_in, markers_in, new_person
 from server_places import free_ports
-from suite import python_path, seed, sized
+from suite import EXHAUSTIVE, ROTATION, python_path, rotated, seed, sized
 
 JOURNALS = ["file", *(pytest.param(it, marks=pytest.mark.long) for it in ("postgres", "cluster"))]
 HISTORIES = int(os.environ.get("HISTORIES", sized(gate=20, long=1000)))
 ERASED, BYSTANDERS = 20, 3
+# The crash points that an erasure reaches: always, with each journal, and in the shop.
 POINTS = [
-    *("before_record", "after_record", "store_prepare", "store_staged", "store_commit"),
-    *("store_committed", "store_decide", "store_decided", "removal", "tables", "segment"),
-    *("after_take", "before_release", "store_rename", "store_forget", "raft_snapshot"),
+    *("removal", "store_prepare", "store_staged", "store_commit", "store_committed"),
+    *("after_take", "before_release"),
+]
+JOURNAL_POINTS = {
+    "file": ["before_record", "after_record", "tables", "segment"],
+    "postgres": ["before_record", "after_record"],
+    "cluster": ["segment", "raft_snapshot"],
+}
+SHOP_POINTS = ["store_rename", "store_forget"]
+KILLS = [
+    pytest.param(journal, point, has_memory, id=f"{journal}-{point}-{world}")
+    for journal, own in JOURNAL_POINTS.items()
+    for world, has_memory, more in (("shop", False, SHOP_POINTS), ("memory", True, []))
+    for point in (*POINTS, *own, *more)
 ]
 
 
@@ -92,7 +104,7 @@ async def assert_advice_completes(world: World, receipts: dict[int, object], peo
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("batch", range(HISTORIES // ERASED))
+@pytest.mark.parametrize("batch", rotated(range(HISTORIES // ERASED), every=17))
 async def test_every_marker_is_gone_or_listed(place, batch: int) -> None:
     # A tenth of the histories uses the agent frameworks, which are slow.
     has_agents = batch % 10 == 1
@@ -142,11 +154,11 @@ async def survives(arguments, person: Person, point: str) -> bool:
     return process.returncode == 0
 
 
-@pytest.mark.parametrize("has_memory", [False, True], ids=["shop", "memory"])
-@pytest.mark.parametrize("point", sized(gate=["removal"], long=POINTS))
-@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize(("place", "point", "has_memory"), KILLS, indirect=["place"])
+@pytest.mark.sampled(every=len(KILLS))
 async def test_an_erasure_that_is_killed_is_completed_by_the_next(place, point, has_memory) -> None:
-    for number in sized(gate=[1], long=count(1)):
+    # The point may have fewer occurrences than the rotation asks for, but it must have a first.
+    for number in count(1) if EXHAUSTIVE else (1 + ROTATION % 8, 1):
         print("seed", seed(), "killed at", point, number)
         arguments, random = place(), Random(seed())
         person, other = (Person(it, f"user{it}", random, has_memory) for it in range(2))
@@ -156,10 +168,15 @@ async def test_an_erasure_that_is_killed_is_completed_by_the_next(place, point, 
             await world.until_quiet()
             before = await world.markers()
         if await survives(arguments, person, f"{point}#{number}"):
-            return
+            assert number > 1, f"{point} was never reached"
+            if EXHAUSTIVE:
+                return
+            continue
         async with World(*arguments) as world:
             await world.until_quiet()
             receipt = await world.erase(person)
             assert_listed(person, receipt, await world.texts(), world.stored_markers())
             await assert_advice_completes(world, {0: receipt}, [person])
             assert markers_of([other], await world.markers()) == markers_of([other], before)
+        if not EXHAUSTIVE:
+            return
