@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from kombu import serialization
-from kombu.entity import Exchange
+from kombu.entity import Exchange, Queue, binding
 
 from .._exceptions import InvalidUse
 
@@ -32,8 +32,7 @@ class _Recorder:
 
     connection = SimpleNamespace(_reraise_as_library_errors=nullcontext)
 
-    def __init__(self, app: Any) -> None:
-        self._app = app
+    def __init__(self) -> None:
         self.messages: list[dict[str, Any]] = []
 
     def publish(self, body: Any, *, serializer: str, declare: Any, **options: Any) -> None:
@@ -42,7 +41,7 @@ class _Recorder:
         options |= {"retry": False, "retry_policy": None}
         options |= {"content_type": content_type, "content_encoding": encoding}
         options["exchange"] = getattr(options["exchange"], "name", options["exchange"])
-        queues = [name_of(self._app, it) for it in declare or ()]
+        queues = [it.as_dict(recurse=True) for it in declare or ()]
         self.messages.append({"format": 1, "body": content, "queues": queues, "options": options})
 
     def publish_event(self, type: str, fields: dict[str, Any], *_: Any, **__: Any) -> None:
@@ -56,7 +55,7 @@ def _without_properties(kind: type) -> type:
 
 def render(app: Any, name: str, args: Any, kwargs: Any, options: dict[str, Any]) -> list[Any]:
     """Call the application's `send_task`, and return the messages that it would have published."""
-    recorder, kind = _Recorder(app), type(app)
+    recorder, kind = _Recorder(), type(app)
     stand_in: Any = object.__new__(_without_properties(kind))
     replaced = {
         # A result backend would connect to its server, which may be down.
@@ -73,9 +72,17 @@ def render(app: Any, name: str, args: Any, kwargs: Any, options: dict[str, Any])
     return recorder.messages
 
 
+def _queue(fields: dict[str, Any]) -> Any:
+    def with_exchange(of: dict[str, Any]) -> dict[str, Any]:
+        return {**of, "exchange": of["exchange"] and Exchange(**of["exchange"])}
+
+    bindings = [binding(**with_exchange(it)) for it in fields["bindings"]]
+    return Queue(**{**with_exchange(fields), "bindings": bindings})
+
+
 def publish(app: Any, message: dict[str, Any]) -> None:
     """Send a result of `render` to the application's broker."""
-    queues = [app.amqp.queues[it] for it in message["queues"]]
+    queues = [_queue(it) for it in message["queues"]]
     with app.producer_or_acquire() as producer, producer.connection._reraise_as_library_errors():
         producer.publish(message["body"], declare=queues, **message["options"])
         if "event" in message:
@@ -83,9 +90,15 @@ def publish(app: Any, message: dict[str, Any]) -> None:
 
 
 def name_of(app: Any, target: Any) -> str:
-    """Return the name by which the sending process finds a queue or an exchange."""
+    """Return the name by which an earlier release finds a queue or an exchange."""
     name = str(getattr(target, "alias", None) or target.name)
-    if isinstance(target, Exchange) or name in app.amqp.queues or name in app.amqp.queues.aliases:
+    # Routing adds other queues to `app.amqp.queues`, which the sending process does not have.
+    configured = app.amqp.Queues(app.conf.task_queues).values()
+    if (
+        isinstance(target, Exchange)
+        or any(it.name == name for it in configured)
+        or name in app.amqp.queues.aliases
+    ):
         return name
     routes = {getattr(target.exchange, "name", ""), target.routing_key}
     if target.alias or target.queue_arguments or not routes <= {"", name}:

@@ -13,6 +13,7 @@ use super::{event_table, log};
 use crate::base::{clock, system};
 use crate::db::{private, sqlite as database};
 use crate::journal::{BackupSummary, JournalError};
+use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
 use crate::model::record::Record;
 
 /// Exceeds the number of events that can have been appended since the backup. Projections skip
@@ -48,10 +49,18 @@ fn clear_backup_state(file: &Path) -> Result<()> {
     log::BACKUP.remove(&transaction)?;
     let last = event_table::last_position(&transaction)?.max(log::event_floor(&transaction)?);
     log::set_event_floor(&transaction, last + POSITIONS_GAP)?;
+    let restore = clock::now().0;
+    // A suspended run has only its row. The mark is always the first key.
+    let mark = format!(
+        r#"UPDATE coordination_transactions SET metadata = '{{"{RESTORE_KEY}":{restore},' ||
+            substr(metadata, iif(instr(metadata, '"{RESTORE_KEY}"') = 2, instr(metadata, ',') + 1, 2))
+        WHERE completed_at IS NULL AND instr(metadata, '"{WORKFLOW_KEY}":')"#
+    );
+    transaction.execute(&mark, [])?;
     for mut entry in log::read_rows(&transaction)? {
         let Record::Begin { request, .. } = &mut entry.record else { continue };
         if request.kind.is_saga() {
-            Arc::make_mut(request).mark_restored(clock::now().0);
+            Arc::make_mut(request).mark_restored(restore);
             log::replace_record(&transaction, &entry)?;
         }
     }

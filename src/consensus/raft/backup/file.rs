@@ -186,10 +186,14 @@ impl BackupFile {
         members: &[PeerAddress],
     ) -> Result<(), RaftError> {
         let Self { backup, lines } = self;
-        let fill = |data_dir: &Path, entry| {
+        let fill = |data_dir: &Path, entry: u64| {
             let Some(lines) = lines else { return Ok(()) };
             let archive = NodeArchive::open(data_dir)?;
-            read_batches(lines, |portion| archive.fill(entry, portion)).map_err(|reason| {
+            let store = |portion: &mut Changes| {
+                portion.at_rest.iter_mut().for_each(|it| it.mark_restored(entry.cast_signed()));
+                archive.fill(entry, portion)
+            };
+            read_batches(lines, store).map_err(|reason| {
                 RaftError::Config(format!("could not restore the backup: {reason}"))
             })
         };
@@ -206,7 +210,7 @@ fn read_line(file: &mut impl BufRead) -> Result<Vec<u8>, String> {
 /// Passes the lines to `take` in batches. They are not verified until this returns successfully.
 fn read_batches(
     mut lines: impl BufRead,
-    mut take: impl FnMut(&Changes) -> Result<(), String>,
+    mut take: impl FnMut(&mut Changes) -> Result<(), String>,
 ) -> Result<(), String> {
     let (mut portion, mut bytes) = (Changes::default(), 0);
     let mut checksum = crc32fast::Hasher::new();
@@ -219,12 +223,12 @@ fn read_batches(
         portion.add(serde_json::from_slice::<Archived>(&line).map_err(|_| DAMAGED)?);
         bytes += line.len();
         if bytes >= BATCH_BYTES {
-            take(&std::mem::take(&mut portion))?;
+            take(&mut std::mem::take(&mut portion))?;
             bytes = 0;
         }
     }
     if read_line(&mut lines)? != line_of(&checksum.finalize()) {
         return Err(DAMAGED.to_owned());
     }
-    take(&portion)
+    take(&mut portion)
 }

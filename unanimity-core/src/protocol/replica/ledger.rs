@@ -176,20 +176,7 @@ impl Ledger {
     }
 
     pub(super) fn mark_restored(&mut self, restore: i64) {
-        for (_, id) in &self.open {
-            let Some(coordination) = self.coordinations.get_mut(id) else { continue };
-            let kind = coordination.request.kind;
-            if matches!(
-                kind,
-                CoordinationType::SagaOrchestration | CoordinationType::SagaChoreography
-            ) {
-                let coordination = Arc::make_mut(coordination);
-                Arc::make_mut(&mut coordination.request).mark_restored(restore);
-                if let Some((_, Record::Begin { request, .. })) = coordination.records.first_mut() {
-                    *request = Arc::clone(&coordination.request);
-                }
-            }
-        }
+        self.coordinations.values_mut().for_each(|it| it.mark_restored(restore));
     }
 
     pub(super) fn decide(

@@ -14,6 +14,18 @@ use crate::model::time::Timestamp;
 use crate::protocol::workflow::{Admission, admit};
 
 impl Coordination {
+    /// Prepares an unfinished saga or run that was restored from a backup.
+    pub fn mark_restored(self: &mut Arc<Self>, restore: i64) {
+        if self.request.kind.is_saga() && !self.latest().any(|it| matches!(it, Record::End { .. }))
+        {
+            let own = Arc::make_mut(self);
+            Arc::make_mut(&mut own.request).mark_restored(restore);
+            if let Some((_, Record::Begin { request, .. })) = own.records.first_mut() {
+                *request = Arc::clone(&own.request);
+            }
+        }
+    }
+
     fn latest(&self) -> impl Iterator<Item = &Record> {
         self.records.iter().rev().map(|(_, record)| record)
     }
