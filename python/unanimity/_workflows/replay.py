@@ -104,14 +104,14 @@ def _replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterato
     run.deliver_if_next, run.is_replaying = None, False
     for call_path, started in calls.items():
         _match(run, started, run.calls.get(call_path))
-    if run.used_mailbox is not None:
-        run.used_mailbox.check_matched()
     if run.continuation is not None and len(run.published) < (count := history.published()):
         # The next generation would receive the remaining messages, and publish their values again.
         raise ReplayMismatch(
             f"the run has published {count} values, but the code continues as new after "
             f"{len(run.published)}"
         )
+    if run.used_mailbox is not None:
+        run.used_mailbox.check_matched()
     _check_undone(run, [it for it in recorded if it.is_compensation])
 
 

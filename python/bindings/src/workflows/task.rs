@@ -180,6 +180,7 @@ impl Task {
     }
 
     #[pyo3(signature = (error, summary, is_outage, bytes_max, is_in_doubt = false, policy = None))]
+    #[expect(clippy::too_many_arguments, reason = "mirrors the fields of a failure")]
     fn failed(
         &self,
         error: &Bound<'_, PyAny>,
