@@ -12,8 +12,7 @@ use mysql_async::Value as MySqlValue;
 use crate::model::value::Value;
 
 use super::kinds::Kind;
-use super::placeholders;
-use super::statement::placeholders_in_value_tables;
+use super::statement::{placeholders, placeholders_in_value_tables};
 use super::strings::Strings;
 use super::values;
 
@@ -152,7 +151,7 @@ pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<
     if bound.iter().all(|it| it.cast.is_none()) {
         return Ok(statement.into());
     }
-    let positions = placeholders::positions(statement);
+    let positions = placeholders(statement);
     if positions.len() != bound.len() {
         let (wanted, given) = (positions.len(), bound.len());
         return Err(format!("has {given} parameters, but its statement expects {wanted}"));

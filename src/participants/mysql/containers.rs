@@ -11,7 +11,7 @@ use crate::participants::sql::habits::{ONE_PER_ITEM, is_array};
 
 use super::binding::{self, Bound, Cast};
 use super::kinds::Kind;
-use super::slots::{self, Role, Slot};
+use super::slots::{Role, Slot};
 
 /// What a placeholder does with a container.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -38,14 +38,6 @@ pub(super) fn is_container(value: &Value) -> bool {
     matches!(value.plain(), Value::List(_) | Value::Map(_))
 }
 
-/// Returns what each placeholder expects, or nothing if every value is valid in any position.
-pub(super) fn read(statement: &str, rows: &[&[Value]]) -> Vec<Expected> {
-    if !rows.iter().copied().flatten().any(|it| is_container(it) || binding::is_binary(it)) {
-        return Vec::new();
-    }
-    slots::read(statement).iter().map(expected_by).collect()
-}
-
 /// Whether a placeholder's value may reach a JSON function. MySQL rejects a binary string there, or
 /// encodes it as base64, and MariaDB may read it as Latin-1.
 pub(super) fn may_become_json(slot: &Slot) -> bool {
@@ -56,7 +48,7 @@ fn takes_json(kind: Kind) -> bool {
     matches!(kind, Kind::Json | Kind::JsonText | Kind::Vector)
 }
 
-fn expected_by(slot: &Slot) -> Expected {
+pub(super) fn expected_by(slot: &Slot) -> Expected {
     match &slot.role {
         Role::Argument(word, _) if word == "in" => Expected::Item,
         Role::Pattern => Expected::Scalar,
@@ -73,8 +65,8 @@ fn expected_by(slot: &Slot) -> Expected {
 fn of_argument(function: &str, index: usize) -> Expected {
     let Some(name) = function.strip_prefix("json_") else {
         return match function {
-            // `MEMBER OF`, and the functions that parse a vector.
-            "of" | "vec_fromtext" | "string_to_vector" | "to_vector" => Expected::Document,
+            // The functions that parse a vector.
+            "vec_fromtext" | "string_to_vector" | "to_vector" => Expected::Document,
             "find_in_set" | "field" => Expected::Scalar,
             _ if function.contains("vec") || function.contains("distance") => Expected::Packed,
             _ => Expected::Unknown,
@@ -135,6 +127,7 @@ pub(super) fn bind(value: &Value, kind: Kind, expected: Expected) -> Result<Boun
 
 #[cfg(test)]
 mod tests {
+    use super::super::{kinds::Tables, slots};
     use super::Expected::*;
     use super::*;
 
@@ -155,7 +148,8 @@ mod tests {
             ("INSERT INTO t VALUES ((?), json_object(?, ?))", &[Assigned, Scalar, Member]),
         ];
         for (statement, expected) in cases {
-            let found: Vec<_> = slots::read(statement).iter().map(expected_by).collect();
+            let slots = slots::read(statement, &Tables::default().reading(statement));
+            let found: Vec<_> = slots.iter().map(expected_by).collect();
             assert_eq!(found, expected, "{statement}");
         }
     }

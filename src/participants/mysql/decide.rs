@@ -19,9 +19,9 @@ pub(super) async fn run(
     lease: &mut Lease,
     row: &str,
 ) -> Result<(), AttemptError> {
-    let ended = commit(attempt, lease, row).await;
-    if let Err(AttemptError::Refused(_)) = ended {
-        one_phase::roll_back(lease).await;
+    let mut ended = commit(attempt, lease, row).await;
+    if let Err(AttemptError::Refused(reason)) = &mut ended {
+        reason.push_str(one_phase::roll_back(lease).await);
         if !attempt.call.fences.is_empty() {
             let session = lease.session();
             fencing::delete_tickets(&mut session.conn, &literal(&session.name)).await;

@@ -8,12 +8,13 @@
 //! an abort is only acknowledged once nothing is prepared and a later prepare would be rejected.
 
 use std::collections::HashMap;
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mysql_async::prelude::Queryable;
 
 use crate::base::failpoint;
+use crate::base::sync::lock;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision};
 use crate::participants::DeliveryCall;
@@ -31,23 +32,18 @@ pub(super) struct PreparedConnections(Mutex<HashMap<String, Lease>>);
 
 impl PreparedConnections {
     pub(super) fn put(&self, xid: &Xid, lease: Lease) {
-        let before = self.map().insert(xid.key.clone(), lease);
+        let before = lock(&self.0).insert(xid.key.clone(), lease);
         debug_assert!(before.is_none(), "two connections have the same xid");
     }
 
     fn take(&self, xid: &Xid) -> Option<Lease> {
-        self.map().remove(&xid.key)
+        lock(&self.0).remove(&xid.key)
     }
 
     /// Closes the connections. Their transactions stay prepared.
     pub(super) fn close(&self) {
-        let all = std::mem::take(&mut *self.map());
+        let all = std::mem::take(&mut *lock(&self.0));
         drop(all);
-    }
-
-    fn map(&self) -> MutexGuard<'_, HashMap<String, Lease>> {
-        // Poisoning is harmless, because no holder can leave the map inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -74,6 +70,7 @@ impl DeliveryDialect<Self> for MySql {
 
     /// Lists the ids that are prepared in this database under this scope.
     async fn list(lease: &mut Lease, scope: &Scope) -> Result<Vec<CoordinationId>, String> {
+        lease.session().greet().await?;
         let conn = &mut lease.session().conn;
         let answers = text::run(conn, "XA RECOVER").await.map_err(|failure| {
             let reason = describe(&failure.error);
@@ -117,6 +114,7 @@ async fn end(store: &Store, xid: &Xid, decision: Decision) -> Result<Acknowledge
     if let Some(mut own) = prepared.take(xid) {
         match own.session().conn.query_drop(takeover::statement(decision, xid)).await {
             Ok(()) => {
+                text::remains(&mut own.session().conn).await;
                 if decision == Decision::Abort && is_fenced.load(Ordering::Relaxed) {
                     fencing::delete_tickets(&mut own.session().conn, &xid.key).await;
                 }

@@ -1,22 +1,22 @@
 //! Rejects statements that mention a table whose storage engine does not support XA.
 //!
-//! `MyISAM`, `Aria` and similar engines do not roll back, and the server does not report this. The
-//! list of such tables is refreshed once a minute. A statement is rejected even if it only reads
-//! such a table or uses its name as an alias, or if it writes to a view of one. Writes made by
-//! triggers or procedures are not checked.
+//! `MyISAM`, `Aria` and similar engines do not roll back. The list of such tables is refreshed once a
+//! minute. A statement is rejected even if it only reads such a table, or if it writes to a view of
+//! one. The writes of triggers and procedures are only reported, by `text::remains`.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mysql_async::{Conn, Error};
 
+use crate::base::sync::lock;
 use crate::participants::sql::AttemptError;
 use crate::participants::sql::statement::{Statement, refused};
 
-use super::placeholders::distinct_tables;
+use super::kinds::Tables;
 use super::session::Session;
-use super::statement::Words;
+use super::statement::{may_commit, words};
 use super::text::{self, column};
 
 const CACHED: Duration = Duration::from_secs(60);
@@ -82,24 +82,29 @@ impl TablesWithoutXa {
         session: &mut Session,
         statements: &[Statement<'_>],
     ) -> Result<(), AttemptError> {
-        let tables = self.tables(&mut session.conn).await;
+        let tables = self.tables(session).await;
         let tables = tables.map_err(|error| AttemptError::Disconnected(text::describe(&error)))?;
         if tables.is_empty() {
             return Ok(());
         }
         for statement in statements {
             let text = session.quoting.normalized(statement.text);
-            let words: HashSet<String> = Words(&text).collect();
-            let count = match Words(&text).next().unwrap_or_default().as_str() {
+            let reading = Tables::default().reading(&text);
+            let names =
+                |count| reading.tables.iter().take(count).flat_map(|it| words(it)).collect();
+            let all: HashSet<String> = words(&text).collect();
+            let count = match words(&text).next().unwrap_or_default().as_str() {
                 "insert" | "replace" => 1,
                 "update" | "delete" => usize::MAX,
-                "with" if words.contains("update") || words.contains("delete") => usize::MAX,
+                "with" if all.contains("update") || all.contains("delete") => usize::MAX,
                 _ => 0,
             };
-            let written = distinct_tables(&text).into_iter().take(count).flatten();
-            let written = written.map(str::to_lowercase).collect();
+            // In a compound statement, any word may be a table.
+            let used =
+                if reading.is_partial || may_commit(&text) { all } else { names(usize::MAX) };
+            let written = names(count);
             let is_meant = |table: &&Table| {
-                table.is_among(if table.source.is_some() { &written } else { &words })
+                table.is_among(if table.source.is_some() { &written } else { &used })
             };
             if let Some(table) = tables.iter().find(is_meant) {
                 let Table { name, detail: engine, .. } =
@@ -114,23 +119,20 @@ impl TablesWithoutXa {
         Ok(())
     }
 
-    async fn tables(&self, conn: &mut Conn) -> Result<Arc<[Table]>, Error> {
-        if let Some((since, tables)) = &*self.cached()
+    async fn tables(&self, session: &mut Session) -> Result<Arc<[Table]>, Error> {
+        if let Some((since, tables)) = &*lock(&self.0)
             && since.elapsed() < CACHED
         {
             return Ok(tables.clone());
         }
+        session.greet().await.map_err(|failure| failure.error)?;
+        let conn = &mut session.conn;
         let mut tables = list(conn, LIST).await?;
         if !tables.is_empty() {
             add_views(&mut tables, list(conn, VIEWS).await?);
         }
         let tables: Arc<[Table]> = tables.into();
-        *self.cached() = Some((Instant::now(), tables.clone()));
+        *lock(&self.0) = Some((Instant::now(), tables.clone()));
         Ok(tables)
-    }
-
-    fn cached(&self) -> MutexGuard<'_, Option<(Instant, Arc<[Table]>)>> {
-        // Poisoning is harmless, because no holder can leave the cache inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Error, Params, Row};
+use mysql_async::{Conn, DriverError, Error, Params, Row};
 
 use crate::model::value::Value;
 use crate::participants::parameters::MANY_HINT;
@@ -17,16 +17,20 @@ use crate::participants::{PrepareCall, Rows};
 use super::binding::{self, Bound, Cast, with_casts};
 use super::containers::{self, Expected, is_container};
 use super::insert::Insert;
-use super::kinds::{self, Kind};
-use super::placeholders::{self, Target};
-use super::session::Session;
+use super::kinds::{self, Kind, Tables};
+use super::session::{Session, Zone};
+use super::slots::{self, Slot};
+use super::statement::{placeholders, words};
 use super::step::named;
 use super::strings;
 use super::text::{
     DEADLOCK, INTERRUPTED, LOCK_TIMEOUT, ROW_CHANGED, WRITES_UNAVAILABLE, code, describe,
 };
-use super::time_zone::Conversion;
+use super::time_zone::{conversions, moment};
 use super::values;
+
+/// If a request is larger, the driver sends each string separately.
+const REQUEST_BYTES_MAX: usize = 0xff_ffff;
 
 /// Why a statement failed.
 #[derive(Debug)]
@@ -34,6 +38,19 @@ pub(super) enum StatementError {
     /// The statement was not sent.
     Refused(String),
     Failed(Error),
+}
+
+impl From<Error> for StatementError {
+    /// The driver calls its own checks of parameters fatal, like a lost connection.
+    fn from(error: Error) -> Self {
+        use DriverError::{MixedParams, Params, StmtParamsMismatch};
+        match error {
+            Error::Driver(MixedParams | Params(_) | StmtParamsMismatch { .. }) => {
+                Self::Refused(format!("has invalid parameters: {error}; write ? for each of them"))
+            }
+            error => Self::Failed(error),
+        }
+    }
 }
 
 impl StatementError {
@@ -137,7 +154,7 @@ async fn check_lists(
 ) -> Result<(), StatementError> {
     let rows = statement.rows().filter(|rows| !rows.is_empty() && statement.many.is_none());
     let Some(rows) = rows else { return Ok(()) };
-    let wanted = placeholders::count(statement.text);
+    let wanted = placeholders(statement.text).len();
     if rows.len() != wanted {
         let given = rows.len();
         let reason =
@@ -148,8 +165,8 @@ async fn check_lists(
         return Ok(());
     }
     let text = session.quoting.normalized(statement.text);
-    let targets = placeholders::read(&mut session.conn, &text).await;
-    if targets.map_err(StatementError::Failed)?.iter().all(|of| *of == Target::Json) {
+    let reading = Tables::read(&mut session.conn, &text).await?.reading(&text);
+    if (0..wanted).all(|index| kinds::meets_json(&reading, index)) {
         return Ok(());
     }
     let reason = "is ambiguous because all of its parameters are lists; add many=True if each \
@@ -175,20 +192,19 @@ async fn execute_each(
     rows_max: usize,
 ) -> Result<Executed, StatementError> {
     let (statement, is_mariadb) = (&*session.quoting.normalized(statement), session.is_mariadb);
-    session.note_statement(statement);
-    let zones = Conversion::read(session, statement, rows).await?;
+    session.is_used = true;
+    let packet_max = session.packet_max;
+    check_size(statement.len() + 2, packet_max)?;
+    let (slots, strings, zones) = contexts(session, statement, rows).await?;
     let conn = &mut session.conn;
     let (kinds, mut unused) = if is_mariadb {
-        (kinds::of_columns(conn, statement, rows).await.map_err(StatementError::Failed)?, None)
+        (slots.iter().map(|it| if it.is_limit { Kind::Text } else { it.kind }).collect(), None)
     } else {
-        let prepared = conn.prep(statement).await.map_err(StatementError::Failed)?;
-        (kinds::of_parameters(statement, prepared.params()), Some(prepared))
+        let prepared = conn.prep(statement).await?;
+        (kinds::of_parameters(&slots, prepared.params()), Some(prepared))
     };
     let insert = Insert::read(statement).filter(|insert| rows.len() > 1 && insert.takes(rows));
     let all = async {
-        let expected = containers::read(statement, rows);
-        let strings = strings::read(conn, statement, rows, is_mariadb).await;
-        let strings = strings.map_err(StatementError::Failed)?;
         let (mut executed, mut rest) = (Executed::default(), rows);
         while !rest.is_empty() {
             let (now, later) =
@@ -196,7 +212,7 @@ async fn execute_each(
             let text =
                 insert.as_ref().map_or(Cow::from(statement), |it| it.with_rows(now.len()).into());
             let mut bound =
-                bind(now, &kinds, &expected, &zones).map_err(StatementError::Refused)?;
+                bind(now, &kinds, &slots, &zones, is_mariadb).map_err(StatementError::Refused)?;
             if is_mariadb {
                 binding::check_value_tables(&text, &bound).map_err(StatementError::Refused)?;
             }
@@ -207,9 +223,10 @@ async fn execute_each(
                 binding::protect_string(value, bound, kind, strings, is_mariadb);
             }
             let text = with_casts(&text, &bound).map_err(StatementError::Refused)?;
+            check_size(request_size(&bound).max(text.len() + 2), packet_max)?;
             let prepared = match unused.take_if(|_| text == statement) {
                 Some(prepared) => prepared,
-                None => conn.prep(&*text).await.map_err(StatementError::Failed)?,
+                None => conn.prep(&*text).await?,
             };
             let answer = run(conn, &prepared, bound, rows_max - executed.count()).await;
             executed.add(close(conn, prepared, answer).await?);
@@ -224,26 +241,84 @@ async fn execute_each(
     }
 }
 
+/// Returns the slot, the strings and the time zone conversion of each placeholder. The statement and
+/// its tables are only read if a value depends on them.
+async fn contexts(
+    session: &mut Session,
+    statement: &str,
+    rows: &[&[Value]],
+) -> Result<(Vec<Slot>, Vec<strings::Strings>, Vec<bool>), StatementError> {
+    let has = |test: fn(&Value) -> bool| rows.iter().copied().flatten().any(test);
+    let (is_mariadb, mut tables) = (session.is_mariadb, Tables::default());
+    if is_mariadb
+        && !has(|it| !matches!(it, Value::Null | Value::Int(_) | Value::Float(_) | Value::Text(_)))
+    {
+        return Ok(Default::default());
+    }
+    let (mut slots, mut zones) = (slots::read(statement, &tables.reading(statement)), Vec::new());
+    let has_moment = session.zone != Zone::Utc && has(|it| moment(it).is_some());
+    let has_bytes = has(|it| matches!(it, Value::Bytes(_)));
+    let has_union =
+        has_bytes && words(statement).any(|it| matches!(&*it, "union" | "except" | "intersect"));
+    let mut needs_tables = has_moment;
+    for (value, slot) in rows.iter().flat_map(|row| row.iter().zip(&slots)) {
+        needs_tables |= is_mariadb && kinds::needs_column(value, slot);
+        needs_tables |= strings::needs_columns(value, slot, is_mariadb, has_union);
+    }
+    if needs_tables {
+        tables = Tables::read(&mut session.conn, statement).await?;
+        let reading = tables.reading(statement);
+        slots = slots::read(statement, &reading);
+        if has_moment {
+            zones = conversions(session, statement, &reading, rows).await?;
+        }
+    }
+    let strings = if has_bytes { strings::decide(statement, &slots, &tables) } else { Vec::new() };
+    Ok((slots, strings, zones))
+}
+
+/// Returns the size of the largest message that carries these values.
+fn request_size(bound: &[Bound]) -> usize {
+    let sizes = bound.iter().map(|it| usize::try_from(it.value.bin_len()).unwrap_or_default());
+    let total = 12 + bound.len().div_ceil(8) + 2 * bound.len() + sizes.clone().sum::<usize>();
+    if total > REQUEST_BYTES_MAX + 1 { sizes.max().unwrap_or_default() } else { total }
+}
+
+/// The server closes the connection after a larger message, which would look like an outage.
+fn check_size(bytes: usize, packet_max: usize) -> Result<(), StatementError> {
+    (bytes <= packet_max).then_some(()).ok_or_else(|| {
+        StatementError::Refused(format!(
+            "needs a message of {bytes} bytes, but the server's max_allowed_packet is \
+         {packet_max}; pass less data, or increase that setting and restart the service"
+        ))
+    })
+}
+
 /// Binds the values of these rows, in order.
 fn bind(
     rows: &[&[Value]],
     kinds: &[Kind],
-    expected: &[Expected],
-    zones: &Conversion,
+    slots: &[Slot],
+    zones: &[bool],
+    is_mariadb: bool,
 ) -> Result<Vec<Bound>, String> {
     let bound = rows.iter().flat_map(|row| row.iter().enumerate()).map(|(index, value)| {
         let kind = kinds.get(index).copied().unwrap_or_default();
         // A surplus value is reported with the number of placeholders.
-        let mut bound = match expected.get(index) {
-            Some(expected) if is_container(value) => containers::bind(value, kind, *expected),
+        let mut bound = match slots.get(index).map(containers::expected_by) {
+            Some(expected) if is_container(value) => containers::bind(value, kind, expected),
             // The document would be invalid, or NULL.
             Some(Expected::Member) if binding::is_binary(value) => {
                 Err(binding::BINARY_IN_JSON.to_owned())
             }
+            // MariaDB checks the bytes for a text column itself.
+            _ if is_mariadb && matches!(value, Value::Bytes(_)) => {
+                binding::bind(value, Kind::Other)
+            }
             _ => binding::bind(value, kind),
         }
         .map_err(|reason| format!("has an invalid parameter {}, which {reason}", index + 1))?;
-        if zones.converts(index, value) {
+        if zones.get(index) == Some(&true) && moment(value).is_some() {
             bound.cast = Some(Cast::Zone);
         }
         Ok(bound)
@@ -278,7 +353,7 @@ async fn run(
     }
     let bound: Vec<_> = bound.into_iter().map(|it| it.value).collect();
     let bound = if bound.is_empty() { Params::Empty } else { Params::Positional(bound) };
-    let mut result = conn.exec_iter(prepared, bound).await.map_err(StatementError::Failed)?;
+    let mut result = conn.exec_iter(prepared, bound).await?;
     let columns = result.columns().unwrap_or_default();
     let affected = result.affected_rows();
     let (mut touched, mut rows) = (0_u64, Vec::new());
@@ -293,9 +368,9 @@ async fn run(
             rows.push(values.map(|(value, column)| values::read(value, column)).collect());
         }
     });
-    read.await.map_err(StatementError::Failed)?;
+    read.await?;
     // A procedure returns additional result sets.
-    result.drop_result().await.map_err(StatementError::Failed)?;
+    result.drop_result().await?;
     if columns.is_empty() {
         return Ok(Executed { touched: affected, rows: None });
     }

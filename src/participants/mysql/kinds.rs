@@ -2,22 +2,27 @@
 //! sent.
 //!
 //! MySQL infers parameter types when it prepares a statement. MariaDB does not, so we read the
-//! columns of the statement's tables, and `slots` maps each placeholder to a column. Invariant:
+//! columns of the statement's tables, and the reader maps each placeholder to a column. Invariant:
 //! nothing is cached, so tables may be altered.
 
-use mysql_async::consts::ColumnType;
+use mysql_async::consts::{ColumnFlags, ColumnType};
+use mysql_async::prelude::Queryable as _;
 use mysql_async::{Column, Conn, Error};
 
+use crate::model::sql::Syntax;
 use crate::model::value::Value;
+use crate::participants::sql::reader::{self, Catalog, Reading, Source};
 
 use super::containers::is_container;
-use super::placeholders::{self, Target, is_not_readable};
-use super::slots::{self, ColumnName, Slot};
+use super::slots::Slot;
 use super::text;
 use super::values::BINARY;
 
+/// The error codes for a name that is not a readable table.
+const NOT_READABLE: [u16; 7] = [1044, 1049, 1102, 1103, 1142, 1143, 1146];
+
 /// The kind of value that a placeholder expects.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     /// MySQL's JSON type.
     Json,
@@ -70,10 +75,8 @@ impl Kind {
 }
 
 /// Derives the kinds from the parameter types of a statement that MySQL has prepared.
-pub(super) fn of_parameters(statement: &str, parameters: &[Column]) -> Vec<Kind> {
-    let mut slots = slots::read(statement).into_iter();
-    let kinds = parameters.iter().map(|parameter| {
-        let slot = slots.next().unwrap_or_default();
+pub(super) fn of_parameters(slots: &[Slot], parameters: &[Column]) -> Vec<Kind> {
+    let kinds = parameters.iter().zip(slots).map(|(parameter, slot)| {
         match Kind::of(parameter) {
             _ if slot.is_limit => Kind::Text,
             Kind::Json if slot.is_ranged => Kind::Other,
@@ -92,63 +95,62 @@ fn has_date(column: &Column) -> bool {
     matches!(column.column_type(), MYSQL_TYPE_DATE | MYSQL_TYPE_DATETIME | MYSQL_TYPE_TIMESTAMP)
 }
 
-/// Derives the kinds on MariaDB. The server is only queried if the encoding of some value depends
-/// on its column.
-pub(super) async fn of_columns(
-    conn: &mut Conn,
-    statement: &str,
-    rows: &[&[Value]],
-) -> Result<Vec<Kind>, Error> {
-    let depends = |value: &Value| matches!(value, Value::Bool(_) | Value::Typed(_));
-    if !rows.iter().copied().flatten().any(|value| depends(value) || is_container(value)) {
-        return Ok(Vec::new());
-    }
-    let slots = slots::read(statement);
-    let is_asked = |(index, slot): (usize, &Slot)| {
-        // A container may be written to any column, but compared only with JSON.
-        let needs_kind = |value: &Value| depends(value) || is_container(value) && !slot.is_assigned;
-        slot.column.is_some() && rows.iter().filter_map(|row| row.get(index)).any(needs_kind)
-    };
-    let tables = if slots.iter().enumerate().any(is_asked) {
-        Tables::read(conn, statement).await?
-    } else {
-        Tables::default()
-    };
-    let kinds = slots.iter().map(|slot| match &slot.column {
-        _ if slot.is_limit => Kind::Text,
-        name => name.as_ref().and_then(|name| tables.kind_of(name)).unwrap_or_default(),
-    });
-    Ok(kinds.collect())
+/// Whether the encoding of a value depends on its column, which MariaDB must then be asked for. A
+/// container may be written to any column, but compared only with JSON.
+pub(super) fn needs_column(value: &Value, slot: &Slot) -> bool {
+    let depends = matches!(value, Value::Bool(_) | Value::Typed(_));
+    slot.column.is_some() && (depends || is_container(value) && !slot.is_assigned)
 }
 
-/// The columns of each table in a statement, with lowercase names.
+/// The type of a column.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Target {
+    pub(super) kind: Kind,
+    pub(super) has_date: bool,
+    pub(super) is_timestamp: bool,
+    /// In MariaDB, a view does not distinguish JSON from text with a binary collation.
+    pub(super) may_be_json: bool,
+}
+
+/// The columns of the tables in a statement.
 #[derive(Default)]
-pub(super) struct Tables(pub(super) Vec<Vec<(String, Kind)>>);
+pub(super) struct Tables(pub(super) Catalog<Target>);
 
 impl Tables {
     pub(super) async fn read(conn: &mut Conn, statement: &str) -> Result<Self, Error> {
-        let mut tables = Vec::new();
-        for table in placeholders::distinct_tables(statement) {
-            tables.push(columns(conn, &placeholders::quoted(&table)).await?);
+        let mut tables = Self::default();
+        for table in tables.reading(statement).tables {
+            tables.0.insert(table.clone(), columns(conn, &table).await?);
         }
-        Ok(Self(tables))
+        Ok(tables)
     }
 
-    pub(super) fn kind_of(&self, column: &ColumnName) -> Option<Kind> {
-        let found = match column {
-            ColumnName::Position(index) => self.0.first()?.get(*index),
-            // If several tables have this column, the first is the one being written.
-            ColumnName::Named(name) => self.0.iter().flatten().find(|(known, _)| known == name),
-        };
-        found.map(|it| it.1)
+    pub(super) fn reading(&self, statement: &str) -> Reading<Target> {
+        reader::read(statement, Syntax::Mysql, &self.0)
     }
 }
 
+/// Whether a placeholder is written to or combined with a column that may hold JSON.
+pub(super) fn meets_json(reading: &Reading<Target>, index: usize) -> bool {
+    reading.uses.iter().any(|(_, operands)| {
+        let origins = || operands.iter().flat_map(reader::Operand::origins);
+        origins().any(|it| *it == Source::Parameter(index))
+            && origins().any(|it| matches!(it, Source::Column(it) if it.may_be_json))
+    })
+}
+
 /// Returns the columns of a table, with lowercase names.
-async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Kind)>, Error> {
-    let found = match placeholders::columns_of(conn, table).await {
+async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Target)>, Error> {
+    let is_not_readable = |it: &Error| text::code(it).is_some_and(|it| NOT_READABLE.contains(&it));
+    let result = match conn.query_iter(format!("SELECT * FROM {table} LIMIT 0")).await {
         Err(error) if is_not_readable(&error) => return Ok(Vec::new()),
-        found => found?,
+        result => result?,
+    };
+    let found = result.columns().unwrap_or_default();
+    result.drop_result().await?;
+    let is_exact_text = |column: &Column| {
+        Kind::of(column) == Kind::Text
+            && column.flags().contains(ColumnFlags::BINARY_FLAG | ColumnFlags::BLOB_FLAG)
     };
     // Plain text with a binary collation looks the same as JSON, and CHAR the same as a packed
     // type, so check the definition.
@@ -156,7 +158,7 @@ async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Kind)>, Er
         column.column_type() == ColumnType::MYSQL_TYPE_STRING && Kind::of(column) == Kind::Text
     };
     let mut definition = String::new();
-    if found.iter().any(|column| Target::of(column) == Target::Json || is_char(column)) {
+    if found.iter().any(|column| is_exact_text(column) || is_char(column)) {
         match text::run(conn, &format!("SHOW CREATE TABLE {table}")).await {
             Ok(answers) => {
                 let row = answers.first().and_then(|answer| answer.rows.first());
@@ -182,7 +184,12 @@ async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Kind)>, Er
         } else {
             Kind::of(column)
         };
-        (name.to_lowercase(), kind)
+        let is_timestamp = column.column_type() == ColumnType::MYSQL_TYPE_TIMESTAMP;
+        let may_be_json = matches!(kind, Kind::Json | Kind::JsonText) || is_exact_text(column);
+        (
+            name.to_lowercase(),
+            Target { kind, has_date: has_date(column), is_timestamp, may_be_json },
+        )
     });
     Ok(columns.collect())
 }

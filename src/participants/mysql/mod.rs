@@ -22,7 +22,6 @@ mod kinds;
 mod marker;
 mod one_phase;
 mod outbox;
-mod placeholders;
 mod prepare;
 mod read;
 mod server;
@@ -110,7 +109,7 @@ impl MySqlStore {
         }
         let server = Server::parse(dsn)
             .map_err(|reason| ParticipantError::new(format!("the dsn of {store} {reason}")))?;
-        let connector = MySqlConnector { server, store, has_sequence_readers: None.into() };
+        let connector = MySqlConnector { server, store };
         let pool = Pool::new(connector, min_connections, max_connections);
         let store = Store::new(MySql::default(), pool, handle);
         Ok(Self { store, outbox: ServedOutbox::default() })
@@ -180,15 +179,7 @@ async fn kill(store: &Store, what: &str, connection: u64) {
 async fn fetch(store: &Store, text: &str, parameters: &[Value]) -> Result<Rows, StatementError> {
     let lease = store.pool.lease(Purpose::Work).await;
     let mut lease = lease.map_err(StatementError::Refused)?;
-    if lease.was_idle() {
-        let forgotten = store.pool.connector.forget_sequences(lease.session(), &[text]).await;
-        forgotten.map_err(StatementError::Refused)?;
-    }
-    if statement::taints_session(text) {
-        lease.discard();
-    }
-    let set = lease.session().set(FETCH_LOCK_WAIT, true).await;
-    set.map_err(|failure| StatementError::Failed(failure.error))?;
+    lease.session().set(FETCH_LOCK_WAIT, true).await.map_err(|failure| failure.error)?;
     let rows = read_rows(&mut lease, text, parameters).await;
     lease.mark_clean();
     rows
@@ -246,14 +237,6 @@ impl Dialect for MySql {
 
     fn is_read(statement: &str) -> bool {
         statement::is_read(statement)
-    }
-
-    fn taints_session(statement: &str) -> bool {
-        statement::taints_session(statement)
-    }
-
-    async fn reuse(store: &Store, lease: &mut Lease, statements: &[&str]) -> Result<(), String> {
-        store.pool.connector.forget_sequences(lease.session(), statements).await
     }
 
     fn literal(text: &str) -> String {

@@ -80,18 +80,12 @@ fn interrupted(failure: &Failure) -> CommitError {
 }
 
 /// Rolls back, and marks the lease clean if no transaction remains open on its connection.
-pub(super) async fn roll_back(lease: &mut Lease) {
+pub(super) async fn roll_back(lease: &mut Lease) -> &'static str {
     let session = lease.session();
     session.invalidate_settings();
-    let rolled_back = if session.is_in_xa {
-        let xid = xid(session);
-        text::roll_back(&mut session.conn, &xid).await
-    } else {
-        session.conn.query_drop("ROLLBACK").await
-    };
-    if rolled_back.is_ok() {
-        lease.mark_clean();
-    }
+    let xid = session.is_in_xa.then(|| xid(session));
+    let remains = text::roll_back(&mut session.conn, xid.as_deref()).await;
+    remains.inspect(|_| lease.mark_clean()).unwrap_or_default()
 }
 
 /// Whether a row of `XA RECOVER` is one of these transactions.

@@ -104,11 +104,12 @@ async fn begin(attempt: &Attempt<'_>, lease: &mut Lease, xid: &Xid) -> Result<()
 async fn undo(attempt: &Attempt<'_>, lease: &mut Lease, xid: &Xid, reason: String) -> AttemptError {
     lease.session().invalidate_settings();
     let conn = &mut lease.session().conn;
-    if text::roll_back(conn, &xid.text).await.is_ok() {
-        if !attempt.call.fences.is_empty() {
-            fencing::delete_tickets(conn, &xid.key).await;
-        }
-        lease.mark_clean();
+    let Ok(remains) = text::roll_back(conn, Some(&xid.text)).await else {
+        return AttemptError::Refused(reason);
+    };
+    if !attempt.call.fences.is_empty() {
+        fencing::delete_tickets(conn, &xid.key).await;
     }
-    AttemptError::Refused(reason)
+    lease.mark_clean();
+    AttemptError::Refused(reason + remains)
 }

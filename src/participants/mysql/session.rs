@@ -1,57 +1,44 @@
 //! A connection and its session settings.
 //!
-//! For its entire lifetime, each connection holds a named lock (`GET_LOCK`) with a random name.
-//! This lets another connection check whether it is alive, and get its id, without any privileges
-//! (see `marker.rs`). Invariant: the cached settings match those of the connection.
+//! During a transaction, each connection holds a named lock (`GET_LOCK`) with a random name. This
+//! lets another connection check whether it is alive, and get its id, without any privileges (see
+//! `marker.rs`). Invariants: the cached settings match those of the connection; a connection that
+//! has run a user's statement is reset before it returns to the pool.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, DriverError, Error, OptsBuilder};
 use tokio::time::timeout;
 
-use crate::base::sync::lock;
-use crate::participants::sql::generated_ids::{CATALOG_AGE_MAX, contains};
 use crate::participants::sql::hex;
 use crate::participants::sql::pool::Connector;
 
 use super::one_phase::PREFIX;
 use super::server::Server;
-use super::statement::{Quoting, Words};
+use super::statement::Quoting;
 use super::text::{self, Failure};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that was used within this time is not pinged.
 const FRESH: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The isolation level has different names in different servers.
+/// The isolation level has different names in different servers. The counters show whether
+/// `init_connect`, which the server skips for administrators, has set anything.
 const VARIABLES: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('time_zone', \
      'system_time_zone', 'version', 'sql_mode', 'tx_isolation', 'transaction_isolation', \
-     'character_set_client', 'character_set_connection', 'character_set_results')";
-/// Finds the stored code in MariaDB that reads the last value of a sequence. Only routines are
-/// cheap to search in all databases. Unreadable code counts if the database has a sequence.
-const SEQUENCE_READERS: &str = "SELECT 1 FROM ( \
-     SELECT routine_definition AS code FROM information_schema.routines \
-     UNION ALL SELECT action_statement FROM information_schema.triggers \
-     WHERE trigger_schema = DATABASE() \
-     UNION ALL SELECT view_definition FROM information_schema.views \
-     WHERE table_schema = DATABASE() \
-     UNION ALL SELECT column_default FROM information_schema.columns \
-     WHERE table_schema = DATABASE() AND column_default <> '') AS stored_code \
-     WHERE LOWER(code) RLIKE 'lastval|currval|previous[[:space:]]+value' \
-     OR IFNULL(code, '') = '' AND EXISTS (SELECT 1 FROM information_schema.tables \
-     WHERE table_schema = DATABASE() AND table_type = 'SEQUENCE') LIMIT 1";
+     'collation_connection', 'max_allowed_packet', 'max_statement_time');\
+     SHOW SESSION STATUS WHERE Variable_name IN ('Com_set_option', 'Com_call_procedure', 'Com_do');\
+     SELECT 'init_connect', @@init_connect";
 
 /// Opens a store's connections.
 pub(crate) struct MySqlConnector {
     pub(super) server: Server,
     /// Describes the store in messages.
     pub(super) store: String,
-    /// Whether stored code reads the last value of a sequence, and when that was checked.
-    pub(super) has_sequence_readers: Mutex<Option<(bool, Instant)>>,
 }
 
 /// A connection.
@@ -62,8 +49,12 @@ pub(crate) struct Session {
     /// The cached session settings, or `None` if unknown.
     lock_wait_seconds: Option<u64>,
     reads_only: Option<bool>,
-    /// Whether `LAST_INSERT_ID()` may return the id of an earlier transaction.
-    may_have_id: bool,
+    /// The assignments and statements that set the session up, which a reset undoes.
+    greeting: String,
+    init_connect: Option<String>,
+    /// Whether a user's statement has run since the last reset.
+    pub(super) is_used: bool,
+    pub(super) packet_max: usize,
     /// Whether the current one-phase transaction is an XA transaction.
     pub(super) is_in_xa: bool,
     pub(super) zone: Zone,
@@ -126,45 +117,14 @@ impl Connector for MySqlConnector {
         }
         idle < FRESH || matches!(timeout(PING_TIMEOUT, session.conn.ping()).await, Ok(Ok(())))
     }
+
+    fn reset(session: &mut Option<Session>) -> Option<BoxFuture<'static, Option<Session>>> {
+        let session = session.take_if(|it| it.is_used)?;
+        Some(Box::pin(async { timeout(CONNECT_TIMEOUT, session.reset()).await.ok().flatten() }))
+    }
 }
 
 impl MySqlConnector {
-    /// Replaces a session if these statements may read the last value of a sequence. MariaDB has no
-    /// statement that makes a session forget those values.
-    pub(super) async fn forget_sequences(
-        &self,
-        session: &mut Session,
-        statements: &[&str],
-    ) -> Result<(), String> {
-        let reads_sequence = |text: &&str| {
-            let is_previous = || {
-                let words: Vec<String> = Words(text).collect();
-                words.windows(3).any(|it| it == ["previous", "value", "for"])
-            };
-            contains(text, "lastval")
-                || contains(text, "currval")
-                || contains(text, "previous") && is_previous()
-        };
-        if session.is_mariadb
-            && (statements.iter().any(reads_sequence) || self.may_read_sequences(session).await)
-        {
-            *session = self.open().await?;
-        }
-        Ok(())
-    }
-
-    /// Whether stored code may read a sequence. After an error, the session is replaced anyway.
-    async fn may_read_sequences(&self, session: &mut Session) -> bool {
-        let known = *lock(&self.has_sequence_readers);
-        if let Some((found, _)) = known.filter(|(_, at)| at.elapsed() < CATALOG_AGE_MAX) {
-            return found;
-        }
-        let Ok(results) = text::run(&mut session.conn, SEQUENCE_READERS).await else { return true };
-        let found = results.iter().any(|result| !result.rows.is_empty());
-        *lock(&self.has_sequence_readers) = Some((found, Instant::now()));
-        found
-    }
-
     async fn connect(&self) -> Result<Session, String> {
         let options = &self.server.options;
         let conn = match Conn::new(options.clone()).await {
@@ -177,29 +137,43 @@ impl MySqlConnector {
         };
         let mut conn = conn.map_err(|error| text::describe(&error))?;
         let name = format!("{PREFIX}{}", random()?);
-        let greeting = format!(
-            "SET autocommit = 1, completion_type = 'NO_CHAIN';DO GET_LOCK('{name}', 0);{VARIABLES}"
-        );
-        let answers = text::run(&mut conn, &greeting).await?;
-        let rows = answers.last().into_iter().flat_map(|answer| &answer.rows);
+        let answers = text::run(&mut conn, VARIABLES).await?;
+        let rows = answers.iter().flat_map(|answer| &answer.rows);
         let variables: HashMap<String, String> =
             rows.filter_map(|row| Some((text::column(row, 0)?, text::column(row, 1)?))).collect();
         let value = |name: &str| variables.get(name).map_or("", String::as_str);
         let zone = Zone::read(value("time_zone"), value("system_time_zone"));
         let is_mariadb = value("version").to_lowercase().contains("mariadb");
-        // The server's defaults and its `init_connect` override what the driver has asked for.
-        if variables.iter().any(|(name, it)| name.starts_with("character_set") && it != "utf8mb4") {
-            text::run(&mut conn, "SET NAMES utf8mb4").await?;
+        // A reset applies the server's current defaults, which may have changed since.
+        let mut greeting = format!(
+            "autocommit = 1, completion_type = 'NO_CHAIN', time_zone = '{}', sql_mode = '{}'",
+            value("time_zone"),
+            value("sql_mode")
+        );
+        if is_mariadb {
+            greeting.extend([", max_statement_time = ", value("max_statement_time")]);
         }
-        if variables.values().any(|it| it == "READ-UNCOMMITTED") {
-            text::run(&mut conn, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED").await?;
+        greeting.push_str(", NAMES utf8mb4");
+        if value("collation_connection").starts_with("utf8mb4") {
+            greeting.extend([" COLLATE ", value("collation_connection")]);
         }
+        if let Some((name, level)) = variables.iter().find(|it| it.0.ends_with("isolation")) {
+            greeting.extend([", ", name, " = '", &level.replace("UNCOMMITTED", "COMMITTED"), "'"]);
+        }
+        greeting.extend([";DO GET_LOCK('", &name, "', 0)"]);
+        let has_set = variables.iter().any(|(name, it)| name.starts_with("Com_") && it != "0");
         Ok(Session {
             conn,
             name,
             lock_wait_seconds: None,
             reads_only: Some(false),
-            may_have_id: false,
+            greeting,
+            init_connect: variables
+                .get("init_connect")
+                .filter(|it| has_set && !it.is_empty())
+                .cloned(),
+            is_used: false,
+            packet_max: value("max_allowed_packet").parse().unwrap_or(usize::MAX),
             is_in_xa: false,
             zone,
             is_mariadb,
@@ -209,6 +183,20 @@ impl MySqlConnector {
 }
 
 impl Session {
+    /// Removes variables, locks, temporary tables and generated ids. The greeting is sent with the
+    /// next batch. A query has none, so after one it is sent in advance.
+    async fn reset(mut self) -> Option<Self> {
+        self.conn.reset().await.ok().filter(|is_supported| *is_supported)?;
+        if let Some(text) = &self.init_connect {
+            text::run(&mut self.conn, text).await.ok()?;
+        }
+        let (seconds, reads_only) = (self.lock_wait_seconds.take(), self.reads_only.replace(false));
+        if let (Some(seconds), Some(true)) = (seconds, reads_only) {
+            self.set(Duration::from_secs(seconds), true).await.ok()?;
+        }
+        Some(Self { is_used: false, ..self })
+    }
+
     /// Applies any settings that differ from the cached ones.
     pub(super) async fn set(
         &mut self,
@@ -222,9 +210,14 @@ impl Session {
         text::run(&mut self.conn, text.trim_end_matches(';')).await.map(drop)
     }
 
+    /// Sets the session up, unless that has happened since the last reset.
+    pub(super) async fn greet(&mut self) -> Result<(), Failure> {
+        self.set(Duration::from_secs(self.lock_wait_seconds.unwrap_or(1)), false).await
+    }
+
     /// Invalidates the cached settings after a batch that should have changed them has failed.
     pub(super) fn invalidate_settings(&mut self) {
-        (self.lock_wait_seconds, self.reads_only, self.may_have_id) = (None, None, true);
+        (self.lock_wait_seconds, self.reads_only) = (None, None);
     }
 
     /// Returns SQL that applies any settings that differ, to be prepended to a batch.
@@ -235,21 +228,17 @@ impl Session {
         let seconds = seconds.clamp(1, 1_000_000).next_power_of_two();
         if self.lock_wait_seconds.replace(seconds) != Some(seconds) {
             // Writing to a String cannot fail.
-            let _ = write!(text, "SET SESSION innodb_lock_wait_timeout = {seconds};");
+            let _ = write!(
+                text,
+                "SET SESSION innodb_lock_wait_timeout = {seconds}, {};",
+                self.greeting
+            );
         }
         if self.reads_only.replace(reads_only) != Some(reads_only) {
             let mode = if reads_only { "ONLY" } else { "WRITE" };
             let _ = write!(text, "SET SESSION TRANSACTION READ {mode};");
         }
-        if std::mem::take(&mut self.may_have_id) {
-            text.push_str("DO LAST_INSERT_ID(0);");
-        }
         text
-    }
-
-    /// Notes that a user's statement runs. A read generates no id, but can set one explicitly.
-    pub(super) fn note_statement(&mut self, statement: &str) {
-        self.may_have_id |= self.reads_only != Some(true) || contains(statement, "last_insert_id");
     }
 }
 

@@ -1,14 +1,17 @@
-//! Determines the context of each placeholder from the statement text.
+//! Summarizes what the reader has found about each placeholder.
 //!
 //! Invariant: a placeholder is only mapped to a column if it is the column's entire value, or is
 //! compared directly with the column. Inside a function or an expression, the column's type is
 //! irrelevant.
 
-use super::statement::{Token, Words};
+use std::ops::Range;
 
-const COMPARISONS: [&str; 8] = ["=", "<", ">", "<=", ">=", "<>", "!=", "<=>"];
-/// The functions that return one of their arguments.
-const CHOICES: [&str; 5] = ["coalesce", "if", "ifnull", "nullif", "nvl"];
+use crate::model::sql::{Kind as TokenKind, Syntax, Token, tokens};
+use crate::participants::sql::reader::{Operand, Reading, Relation, Source};
+
+use super::kinds::{Kind, Target};
+use super::statement::{is_name, placeholders};
+
 /// The functions that encode a binary string as text.
 pub(super) const ENCODERS: [&str; 4] = ["hex", "to_base64", "inet6_ntoa", "bin_to_uuid"];
 
@@ -16,9 +19,13 @@ pub(super) const ENCODERS: [&str; 4] = ["hex", "to_base64", "inet6_ntoa", "bin_t
 #[derive(Clone, Debug, Default, PartialEq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(super) struct Slot {
-    pub(super) column: Option<ColumnName>,
+    /// The lowercase name that it is assigned to or compared with. It is empty in an INSERT without
+    /// a list of columns.
+    pub(super) column: Option<String>,
+    /// The kind of that column, if the tables have been read.
+    pub(super) kind: Kind,
     /// The column that receives the value of its expression, in the row of an INSERT.
-    pub(super) inserted: Option<ColumnName>,
+    pub(super) inserted: Option<Kind>,
     /// Whether it is in IN, BETWEEN, GREATEST or LEAST, where MySQL does not compare JSON as JSON.
     pub(super) is_ranged: bool,
     /// Whether it is in a LIMIT clause, which does not accept expressions.
@@ -36,7 +43,7 @@ pub(super) struct Slot {
 pub(super) enum Role {
     /// An entire item of the list that follows this lowercase word, such as a function's name.
     Argument(String, usize),
-    /// `CAST(? AS JSON)`, or `CONVERT(?, JSON)`.
+    /// `CAST(? AS JSON)`, `CONVERT(?, JSON)` or `MEMBER OF (?)`.
     CastToJson,
     /// It is compared with the result of `JSON_EXTRACT`.
     ComparedWithJson,
@@ -46,263 +53,133 @@ pub(super) enum Role {
     Other,
 }
 
-/// How a statement refers to a column.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum ColumnName {
-    /// By lowercase name, without the table.
-    Named(String),
-    /// By position in the target table of an INSERT.
-    Position(usize),
-}
-
-/// The state for one pair of parentheses, or for the top level.
-#[derive(Default)]
-struct Frame {
-    /// The index of the opening parenthesis.
-    start: usize,
-    item: usize,
-    /// Whether its items are the values of a row to insert.
-    is_row: bool,
-    is_limit: bool,
-    /// Whether its items are assignments.
-    is_set: bool,
-    /// The index of the first token of the value that the current item assigns.
-    assigned: Option<usize>,
-    /// The indexes of the last pair of parentheses that was closed in it.
-    closed: Option<(usize, usize)>,
-}
-
 /// Returns the slot of each placeholder.
-pub(super) fn read(statement: &str) -> Vec<Slot> {
-    let tokens = Tokens::of(statement);
-    // For an INSERT: whether we are still before its rows, and whether VALUES has started them.
-    let (mut is_head, mut is_values) = (tokens.is(0, &["insert", "replace"]), false);
-    let has_json = (0..tokens.0.len()).any(|at| tokens.opens_json(at));
-    let (mut names, mut slots, mut has_with) = (Vec::new(), Vec::new(), false);
-    let (mut frame, mut outer) = (Frame::default(), Vec::new());
-    for (at, token) in tokens.0.iter().enumerate() {
-        if tokens.is(at, &["set", "update", "where", "order", "returning"]) && outer.is_empty() {
-            frame.is_set = tokens.is(at, &["set"]) || tokens.is_before(at, 1, &["key"]);
-            frame.assigned = None;
+pub(super) fn read(statement: &str, reading: &Reading<Target>) -> Vec<Slot> {
+    let (mut slots, offsets) = (Tokens::of(statement).slots(), placeholders(statement));
+    let within = |span: &Range<usize>| {
+        offsets.partition_point(|it| *it < span.start)..offsets.partition_point(|it| *it < span.end)
+    };
+    let kind_of = |operand: &Operand<Target>| match operand.bare() {
+        Some(Source::Column(it)) => Some(it.kind),
+        _ => None,
+    };
+    for (span, column) in &reading.inserted {
+        within(span).for_each(|index| slots[index].inserted = kind_of(column));
+    }
+    for (relation, operands) in &reading.uses {
+        if let (Relation::Assigned, [_, value]) = (relation, &operands[..]) {
+            for index in within(&value.span) {
+                slots[index].is_assigned |= value.sources.contains(&Source::Parameter(index));
+            }
         }
-        match token {
-            Token::Symbol('(') => {
-                let is_row = is_values && outer.is_empty();
-                let inner = Frame { start: at, is_row, ..Frame::default() };
-                outer.push(std::mem::replace(&mut frame, inner));
-            }
-            Token::Symbol(')') => {
-                let closed = Some((frame.start, at));
-                frame = Frame { closed, ..outer.pop().unwrap_or_default() };
-            }
-            Token::Symbol(',') => (frame.item, frame.assigned) = (frame.item + 1, None),
-            Token::Symbol('=') if frame.is_set => frame.assigned = frame.assigned.or(Some(at + 1)),
-            Token::Symbol('?') => {
-                let frames = || outer.iter().chain([&frame]).rev();
-                let inserted = frames().find(|it| it.is_row).map(|row| {
-                    let name = names.get(row.item).cloned();
-                    name.map_or(ColumnName::Position(row.item), ColumnName::Named)
-                });
-                let whole = inserted.clone().filter(|_| frame.is_row && tokens.is_item(at));
-                slots.push(Slot {
-                    column: whole.or_else(|| tokens.compared(at, &frame)),
-                    inserted,
-                    is_ranged: tokens.is_ranged(at, &frame),
-                    is_limit: frame.is_limit,
-                    is_assigned: tokens.is_assigned(at, frames()),
-                    is_in_json: has_json && tokens.is_in_json(frames()),
-                    role: tokens.role(at, &frame),
-                });
-            }
-            Token::Word(_) if tokens.is(at, &["limit"]) => frame.is_limit = true,
-            Token::Word(word) if !outer.is_empty() => {
-                let is_names = outer.len() == 1
-                    && !tokens.is_before(frame.start, 1, &["partition"])
-                    && !tokens.opens_subquery(frame.start);
-                if is_head && is_names && !has_with {
-                    names.truncate(frame.item);
-                    names.push(word.to_lowercase());
+        for (side, operand) in operands.iter().enumerate() {
+            let Some(Source::Parameter(index)) = operand.bare() else { continue };
+            let (slot, other) = (&mut slots[*index], &operands[operands.len() - 1 - side]);
+            match relation {
+                Relation::Arguments(name) if name == "like" && side == 1 => {
+                    slot.role = Role::Pattern
                 }
+                Relation::Listed if side == 1 => slot.role = Role::Argument("in".to_owned(), 0),
+                Relation::Assigned | Relation::Equal | Relation::Ordered => {}
+                Relation::Arguments(name) if slot.role == Role::Other => {
+                    slot.role = Role::Argument(name.clone(), side);
+                    continue;
+                }
+                _ => continue,
             }
-            Token::Word(_) if is_head && tokens.is(at, &["values", "value", "select", "set"]) => {
-                (is_head, is_values) = (false, tokens.is(at, &["values", "value"]));
-                (frame.item, frame.is_row) = (0, tokens.is(at, &["select"]));
+            let is_extracted = other.sources.contains(&Source::Result("json_extract".to_owned()));
+            if is_extracted && !slot.is_ranged && slot.role == Role::Other {
+                slot.role = Role::ComparedWithJson;
             }
-            Token::Word(_) if tokens.is(at, &["with"]) => has_with = true,
-            // The next row of a UNION.
-            Token::Word(_) if tokens.is(at, &["select"]) => frame.item = 0,
-            Token::Word(_) if tokens.is(at, &["from", "where", "on", "returning"]) => {
-                (is_values, frame.is_row) = (false, false);
-            }
-            Token::Word(_) | Token::Symbol(_) => {}
+            let written =
+                tokens(statement.get(other.span.clone()).unwrap_or_default(), Syntax::Mysql);
+            let is_name_alone = other.inputs.is_empty() && !slot.is_ranged;
+            let name = written.last().filter(|it| is_name(it) && (side == 1 || is_name_alone));
+            let name = name.map(|it| it.unquoted().to_lowercase());
+            slot.column = name.or((*relation == Relation::Assigned).then(String::new));
+            slot.kind = kind_of(other).filter(|_| slot.column.is_some()).unwrap_or_default();
         }
     }
     slots
 }
 
-/// The tokens of a statement, excluding literals.
+/// The tokens of a statement, excluding strings.
 pub(super) struct Tokens<'a>(pub(super) Vec<Token<'a>>);
 
 impl<'a> Tokens<'a> {
     pub(super) fn of(statement: &'a str) -> Self {
-        let mut words = Words(statement);
-        Self(std::iter::from_fn(|| words.token()).collect())
+        Self(tokens(statement, Syntax::Mysql).filter(|it| it.kind != TokenKind::String).collect())
     }
 
     pub(super) fn is(&self, at: usize, words: &[&str]) -> bool {
-        let Some(Token::Word(word)) = self.0.get(at) else { return false };
-        words.iter().any(|it| word.eq_ignore_ascii_case(it))
+        self.0.get(at).is_some_and(|it| it.is(words))
     }
 
     pub(super) fn is_before(&self, at: usize, distance: usize, words: &[&str]) -> bool {
         at.checked_sub(distance).is_some_and(|at| self.is(at, words))
     }
 
-    /// Whether a placeholder is an entire list item.
-    fn is_item(&self, at: usize) -> bool {
-        let is_first = matches!(self.0[..at].last(), Some(Token::Symbol('(' | ',')));
-        (is_first || self.is_before(at, 1, &["select"])) && self.ends_value(at + 1)
-    }
-
-    /// Whether this token ends the preceding value, rather than continuing it with an operator.
-    fn ends_value(&self, at: usize) -> bool {
-        match self.0.get(at) {
-            Some(Token::Symbol(sign)) => matches!(sign, ',' | ')' | ';'),
-            _ => !self.is(at, &["div", "mod", "is", "in", "between", "like", "not"]),
-        }
-    }
-
-    /// Returns the column that a placeholder is assigned to or compared with.
-    fn compared(&self, at: usize, frame: &Frame) -> Option<ColumnName> {
-        let sign = |token: &Token<'_>| match token {
-            Token::Symbol(sign) if !matches!(sign, '?' | '(' | ')' | ',') => Some(*sign),
-            _ => None,
-        };
-        let count = self.0[..at].iter().rev().map_while(sign).count();
-        let before: String = self.0[at - count..at].iter().filter_map(sign).collect();
-        let after: String = self.0[at + 1..].iter().map_while(sign).collect();
-        let operator = if COMPARISONS.contains(&after.as_str()) && before.is_empty() {
-            let mut name = at + 1 + after.len();
-            while self.0.get(name + 1) == Some(&Token::Symbol('.')) {
-                name += 2;
-            }
-            return self.name(name).filter(|_| self.ends_value(name + 1));
-        } else if !self.ends_value(at + 1) {
-            return None;
-        } else if COMPARISONS.contains(&before.as_str()) {
-            at - count
-        } else if self.is_item(at) && self.is_before(frame.start, 1, &["in"]) {
-            frame.start - 1
-        } else if self.is_before(at, 1, &["between", "like"]) {
-            at - 1
-        } else if self.is_before(at, 1, &["and"]) && self.is_before(at, 3, &["between"]) {
-            at - 3
-        } else {
-            return None;
-        };
-        self.name(operator.checked_sub(1 + usize::from(self.is_before(operator, 1, &["not"])))?)
-    }
-
-    fn name(&self, at: usize) -> Option<ColumnName> {
-        let Token::Word(word) = self.0.get(at)? else { return None };
-        Some(ColumnName::Named(word.to_lowercase()))
-    }
-
-    fn role(&self, at: usize, frame: &Frame) -> Role {
-        let word = frame.start.checked_sub(1).and_then(|before| self.name(before));
-        let is_cast = self.is_before(at, 2, &["cast", "convert"]);
-        match word {
-            _ if is_cast && self.is(at + 2, &["json"]) => Role::CastToJson,
-            _ if self.is_before(at, 1, &["like"]) => Role::Pattern,
-            _ if self.is_compared_with_json(at, frame) => Role::ComparedWithJson,
-            Some(ColumnName::Named(word)) if self.is_item(at) => Role::Argument(word, frame.item),
-            _ => Role::Other,
-        }
-    }
-
-    fn is_compared_with_json(&self, at: usize, frame: &Frame) -> bool {
-        let is_comparison =
-            |token: &Token<'_>| matches!(token, Token::Symbol('=' | '<' | '>' | '!'));
-        frame.closed.is_some_and(|(start, end)| {
-            self.is_before(start, 1, &["json_extract"])
-                && self.0[end + 1..at].iter().all(is_comparison)
-                && self.ends_value(at + 1)
-        })
-    }
-
-    /// Follows a placeholder's value outwards through its frames, until it reaches a column.
-    fn is_assigned<'f>(&self, at: usize, frames: impl Iterator<Item = &'f Frame>) -> bool {
-        if !self.ends_value(at + 1) {
-            return false;
-        }
-        let mut first = at;
-        for frame in frames {
-            let is_branch = self.is_before(first, 1, &["then", "else"]);
-            if frame.is_set {
-                return is_branch || frame.assigned == Some(first);
-            }
-            let is_selected = first == frame.start + 2 && self.is_before(first, 1, &["select"]);
-            let is_item =
-                is_selected || matches!(self.0[..first].last(), Some(Token::Symbol('(' | ',')));
-            if frame.is_row || !(is_item || is_branch) {
-                return frame.is_row
-                    && (is_item || is_branch || self.is_before(first, 1, &["select"]));
-            }
-            first = frame.start - usize::from(self.is_before(frame.start, 1, &CHOICES));
-        }
-        false
-    }
-
-    /// Searches the frames outwards, up to a function that encodes its argument.
-    fn is_in_json<'f>(&self, frames: impl Iterator<Item = &'f Frame>) -> bool {
-        let mut starts =
-            frames.map(|it| it.start).take_while(|at| !self.is_before(*at, 1, &ENCODERS));
-        starts.any(|start| self.opens_json(start) || self.opens_subquery(start))
-    }
-
     pub(super) fn opens_subquery(&self, at: usize) -> bool {
-        self.0[at] == Token::Symbol('(') && self.is(at + 1, &["select", "values", "with"])
+        self.is(at + 1, &["select", "values", "with"])
     }
 
-    /// Whether this is the opening parenthesis of a JSON function or of a cast to JSON.
-    fn opens_json(&self, at: usize) -> bool {
-        let [.., Token::Word(word), Token::Symbol('(')] = &self.0[..=at] else { return false };
-        let is_cast = self.is_before(at, 1, &["cast", "convert"]);
-        word.get(..5).is_some_and(|prefix| prefix.eq_ignore_ascii_case("json_"))
-            || is_cast && self.closing(at).is_some_and(|end| self.is(end - 1, &["json"]))
-    }
-
-    /// Returns the index of the parenthesis that closes the one at `start`.
-    fn closing(&self, start: usize) -> Option<usize> {
-        let mut depth = 0;
-        (start..self.0.len()).find(|at| {
-            match self.0[*at] {
-                Token::Symbol('(') => depth += 1,
-                Token::Symbol(')') => depth -= 1,
+    /// Returns the parts of the slots that depend only on the surrounding keywords.
+    fn slots(&self) -> Vec<Slot> {
+        // The parentheses around each placeholder, and those of JSON functions and casts to JSON.
+        let (mut open, mut found, mut json) =
+            (Vec::new(), Vec::new(), std::collections::HashSet::new());
+        for (at, token) in self.0.iter().enumerate() {
+            match token.text {
+                "(" => open.push(at),
+                "?" => found.push((at, open.clone())),
+                ")" => json.extend(open.pop().filter(|&start| {
+                    let is_cast = self.is_before(start, 1, &["cast", "convert"]);
+                    is_cast && self.is(at - 1, &["json"])
+                        || self.0[start.saturating_sub(1)].text.to_lowercase().starts_with("json_")
+                })),
                 _ => {}
             }
-            depth == 0
-        })
-    }
-
-    fn is_ranged(&self, at: usize, frame: &Frame) -> bool {
-        let is_upper = self.is_before(at, 1, &["and"])
-            && (2..=3).any(|distance| self.is_before(at, distance, &["between"]));
-        is_upper
-            || self.is_before(at, 1, &["between"])
-            || self.is(at + 1, &["between", "in", "not"])
-            || self.is_before(frame.start, 1, &["in", "greatest", "least"])
+        }
+        let slots = found.into_iter().map(|(at, open)| {
+            let follows = |distance, words: &[&str]| self.is_before(at, distance, words);
+            let mut around = open.iter().rev().take_while(|it| !self.is_before(**it, 1, &ENCODERS));
+            let is_cast = follows(2, &["cast", "convert"]) && self.is(at + 2, &["json"]);
+            Slot {
+                is_ranged: follows(1, &["between"])
+                    || follows(1, &["and"]) && (2..=3).any(|it| follows(it, &["between"]))
+                    || self.is(at + 1, &["between", "in", "not"])
+                    || open
+                        .last()
+                        .is_some_and(|it| self.is_before(*it, 1, &["in", "greatest", "least"])),
+                is_limit: follows(1, &["limit", "offset"])
+                    || follows(1, &[","]) && follows(3, &["limit"]),
+                is_in_json: !json.is_empty()
+                    && around.any(|it| json.contains(it) || self.opens_subquery(*it)),
+                role: if is_cast || follows(3, &["member"]) && follows(2, &["of"]) {
+                    Role::CastToJson
+                } else {
+                    Role::Other
+                },
+                ..Slot::default()
+            }
+        });
+        slots.collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::kinds::Tables;
     use super::*;
+
+    fn read(statement: &str) -> Vec<Slot> {
+        super::read(statement, &Tables::default().reading(statement))
+    }
 
     #[test]
     fn a_column_is_named_only_for_a_whole_value() {
         for (statement, expected) in [
-            ("INSERT INTO t VALUES (?, 'a', ? + 1, f(?), ?), (1, ?)", "0 - - 4 1"),
+            ("INSERT INTO t VALUES (?, 'a', ? + 1, f(?), ?), (1, ?)", " - -  "),
             ("insert into t (`B`, t.a) values (?, ?) on duplicate key update c = ?", "b a c"),
             ("INSERT INTO t PARTITION (p) (a, b) SELECT ?, ? FROM u WHERE c = ?", "a b c"),
             ("INSERT INTO t (a) VALUES ((SELECT ?))", "-"),
@@ -315,11 +192,7 @@ mod tests {
             ("SELECT ? > ?, ? = f(a), a = -?", "- - - -"),
             ("?", "-"),
         ] {
-            let name = |slot: Slot| match slot.column {
-                Some(ColumnName::Named(name)) => name,
-                Some(ColumnName::Position(index)) => index.to_string(),
-                None => "-".to_owned(),
-            };
+            let name = |slot: Slot| slot.column.unwrap_or("-".to_owned());
             let found: Vec<String> = read(statement).into_iter().map(name).collect();
             assert_eq!(found.join(" "), expected, "{statement}");
         }

@@ -6,13 +6,13 @@
 
 use std::borrow::Cow;
 
-use crate::model::sql::{Kind, Syntax, tokens};
+use crate::model::sql::{Kind, Syntax, Token, tokens};
 use crate::participants::sql::generated_ids::contains;
 use crate::participants::sql::statement::reject_statement;
 
 /// Returns the reason why a statement cannot be part of a coordination, if any.
 pub(super) fn refusal(statement: &str) -> Option<String> {
-    let mut words = Words(statement);
+    let mut words = words(statement);
     let first = words.next().unwrap_or_default();
     let reason = match first.as_str() {
         "" => "contains no SQL",
@@ -35,7 +35,7 @@ pub(super) fn refusal(statement: &str) -> Option<String> {
 /// Whether a statement appears to be a read that takes no locks. The server verifies this, because
 /// such statements run in a read-only transaction.
 pub(super) fn is_read(statement: &str) -> bool {
-    let mut words = Words(statement);
+    let mut words = words(statement);
     let is_first = matches!(
         words.next().as_deref(),
         Some("select" | "values" | "table" | "show" | "describe" | "desc" | "explain")
@@ -47,20 +47,13 @@ pub(super) fn is_read(statement: &str) -> bool {
 /// Functions and triggers cannot.
 pub(super) fn may_commit(statement: &str) -> bool {
     let changes = ["select", "insert", "replace", "update", "delete", "with", "values", "table"];
-    Words(statement).next().is_none_or(|first| !changes.contains(&first.as_str()))
+    words(statement).next().is_none_or(|first| !changes.contains(&first.as_str()))
 }
 
-/// Whether a statement may leave session state that outlives its transaction: a variable, a named
-/// lock, or anything that a procedure sets. `RELEASE_ALL_LOCKS` also releases the lock that shows
-/// other sessions that this one is alive.
-pub(super) fn taints_session(statement: &str) -> bool {
-    let is_assigning = statement.contains(":=");
-    let mut is_into = false;
-    Words(statement).any(|word| {
-        is_into |= word == "into";
-        matches!(&word[..], "call" | "get_lock" | "release_all_locks")
-    }) || is_assigning
-        || (is_into && statement.contains('@'))
+/// Returns the offsets of a statement's placeholders.
+pub(super) fn placeholders(statement: &str) -> Vec<usize> {
+    let found = tokens(statement, Syntax::Mysql).filter(|it| it.kind == Kind::Placeholder);
+    found.map(|it| it.start).collect()
 }
 
 /// The parts of `sql_mode` that change how a statement is split into tokens.
@@ -135,62 +128,19 @@ pub(super) fn placeholders_in_value_tables(statement: &str) -> Vec<usize> {
     found
 }
 
-/// An iterator over the words and backquoted names of a statement, in lowercase. It skips comments
-/// and literals, but treats MySQL's executable comments as code.
-pub(super) struct Words<'a>(pub(super) &'a str);
-
-/// A token of a statement.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Token<'a> {
-    /// A word as written, or a name without its backquotes.
-    Word(&'a str),
-    /// Any other non-whitespace character.
-    Symbol(char),
+/// Returns the words and backquoted names of a statement, in lowercase.
+pub(super) fn words(statement: &str) -> impl Iterator<Item = String> {
+    let names = tokens(statement, Syntax::Mysql).filter(is_name);
+    names.map(|it| it.unquoted().to_lowercase())
 }
 
-impl<'a> Words<'a> {
-    /// Returns the next token.
-    pub(super) fn token(&mut self) -> Option<Token<'a>> {
-        let next = tokens(self.0, Syntax::Mysql).find(|token| token.kind != Kind::String)?;
-        self.0 = &self.0[next.end()..];
-        Some(match next.kind {
-            Kind::Word | Kind::QuotedName | Kind::Number => Token::Word(next.unquoted()),
-            _ => Token::Symbol(next.text.chars().next()?),
-        })
-    }
-}
-
-impl Iterator for Words<'_> {
-    type Item = String;
-
-    fn next(&mut self) -> Option<String> {
-        loop {
-            if let Token::Word(word) = self.token()? {
-                return Some(word.to_lowercase());
-            }
-        }
-    }
+pub(super) fn is_name(token: &Token<'_>) -> bool {
+    matches!(token.kind, Kind::Word | Kind::QuotedName | Kind::Number)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn what_a_session_keeps_is_seen() {
-        for statement in [
-            "CALL f()",
-            "SELECT @a := 1",
-            "SELECT 1 INTO @a",
-            "SELECT 1, GET_LOCK('a', 0)",
-            "DO RELEASE_ALL_LOCKS()",
-        ] {
-            assert!(taints_session(statement), "{statement}");
-        }
-        for statement in ["INSERT INTO t VALUES (?)", "UPDATE t SET a = 'call'"] {
-            assert!(!taints_session(statement), "{statement}");
-        }
-    }
 
     #[test]
     fn the_first_word_behind_any_comment_says_what_may_commit() {
@@ -263,7 +213,7 @@ mod tests {
     #[test]
     fn names_are_found_beside_literals_and_comments() {
         let text = r#"INSERT INTO `My Log`(a) VALUES ('it''s \' x', "y") -- z"#;
-        let words: Vec<String> = Words(text).collect();
+        let words: Vec<String> = words(text).collect();
         assert_eq!(words, ["insert", "into", "my log", "a", "values"]);
     }
 }

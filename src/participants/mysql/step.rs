@@ -146,8 +146,8 @@ impl StepDialect<Self> for MySql {
         }
     }
 
-    async fn roll_back(lease: &mut Lease) {
-        one_phase::roll_back(lease).await;
+    async fn roll_back(lease: &mut Lease) -> &'static str {
+        one_phase::roll_back(lease).await
     }
 
     async fn purge_steps(lease: &mut Lease) -> Result<(), String> {

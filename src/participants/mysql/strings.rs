@@ -3,19 +3,17 @@
 //! The server does not convert a binary string to a column's character set, and counts and compares
 //! text by characters. So bytes take the type of the nearest string column in their expression.
 //! Invariant: text wins in case of doubt, because the server converts text to a binary string
-//! without loss.
+//! without loss. The standard drivers disagree with each other, so this rule is frozen.
 
 use std::collections::HashMap;
 use std::net::Ipv6Addr;
-
-use mysql_async::{Conn, Error};
 
 use crate::model::value::Value;
 
 use super::containers::may_become_json;
 use super::kinds::{Kind, Tables};
-use super::slots::{self, ColumnName, ENCODERS, Slot, Tokens};
-use super::statement::{Token, Words};
+use super::slots::{ENCODERS, Slot, Tokens};
+use super::statement::is_name;
 
 /// The words that start a clause.
 const CLAUSES: [&str; 12] = [
@@ -72,67 +70,51 @@ fn may_be_packed(bytes: &[u8]) -> bool {
     bytes.len() == 4 || bytes.len() == 16 && !is_address()
 }
 
-fn utf8_bytes(value: &Value) -> Option<&[u8]> {
-    let Value::Bytes(bytes) = value else { return None };
-    std::str::from_utf8(bytes).ok().map(str::as_bytes)
+/// Whether the type of a value depends on the tables. A `UNION` compares the rows of an INSERT
+/// before they reach their columns.
+pub(super) fn needs_columns(value: &Value, slot: &Slot, is_mariadb: bool, has_union: bool) -> bool {
+    let Value::Bytes(bytes) = value else { return false };
+    let is_open = match slot.column {
+        Some(_) => is_mariadb && (has_union || may_be_packed(bytes)),
+        None => !may_become_json(slot),
+    };
+    is_open && std::str::from_utf8(bytes).is_ok()
 }
 
-/// Returns the strings of each placeholder, or nothing if no value depends on them. The server is
-/// only queried if the statement's text does not decide.
-pub(super) async fn read(
-    conn: &mut Conn,
-    statement: &str,
-    rows: &[&[Value]],
-    is_mariadb: bool,
-) -> Result<Vec<Strings>, Error> {
-    if !rows.iter().copied().flatten().any(|value| utf8_bytes(value).is_some()) {
-        return Ok(Vec::new());
-    }
-    let slots = slots::read(statement);
-    // These compare the rows of an INSERT before they reach their columns.
-    let compares_rows =
-        Words(statement).any(|word| matches!(&word[..], "union" | "except" | "intersect"));
-    let is_asked = |(index, slot): (usize, &Slot)| {
-        let mut values = rows.iter().filter_map(|row| utf8_bytes(row.get(index)?));
-        match slot.column {
-            Some(_) => is_mariadb && values.any(|it| compares_rows || may_be_packed(it)),
-            None => !may_become_json(slot) && values.next().is_some(),
-        }
-    };
-    let tables = if slots.iter().enumerate().any(is_asked) {
-        Tables::read(conn, statement).await?
-    } else {
-        Tables::default()
-    };
-    Ok(decide(statement, &slots, &tables))
-}
-
-fn decide(statement: &str, slots: &[Slot], tables: &Tables) -> Vec<Strings> {
+/// Returns the strings of each placeholder.
+pub(super) fn decide(statement: &str, slots: &[Slot], tables: &Tables) -> Vec<Strings> {
     let tokens = Tokens::of(statement);
     // Columns of different tables may share a name.
     let mut columns = Columns::new();
-    for (name, kind) in tables.0.iter().flatten() {
+    for (name, target) in tables.0.values().flatten() {
         let known = columns.entry(name).or_default();
-        *known = known.or(Strings::of(*kind));
+        *known = known.or(Strings::of(target.kind));
     }
-    let scopes = Scopes::read(&tokens, &columns, tables);
+    let mut scopes = Scopes::read(&tokens, &columns);
+    if scopes.named == Strings::NONE && tokens.is(0, &["insert", "replace"]) && !columns.is_empty()
+    {
+        // An INSERT without a list of columns writes all of them.
+        let written = tables.reading(statement).tables.first().and_then(|it| tables.0.get(it));
+        let written = written.into_iter().flatten().map(|it| Strings::of(it.1.kind));
+        scopes.named = written.fold(Strings::NONE, Strings::or);
+    }
     // An alias may stand for any column.
     let unknown = columns.values().fold(Strings::TEXT, |all, it| all.or(*it));
     let only_computes =
         columns.is_empty() && !tokens.is(0, &["insert", "replace", "update", "delete", "call"]);
-    let of_column = |name: &ColumnName| match name {
-        ColumnName::Named(name) => columns.get(name.as_str()).copied(),
-        ColumnName::Position(_) => tables.kind_of(name).map(Strings::of),
-    };
     let decided = slots.iter().zip(&scopes.placeholders).map(|(slot, &at)| {
         if let Some(name) = &slot.column {
-            return of_column(name).filter(|it| *it != Strings::NONE).unwrap_or(unknown);
+            let own = columns
+                .get(name.as_str())
+                .copied()
+                .or(name.is_empty().then(|| Strings::of(slot.kind)));
+            return own.filter(|it| *it != Strings::NONE).unwrap_or(unknown);
         }
         if may_become_json(slot) {
             return Strings::TEXT;
         }
         let scope = &scopes.all[at];
-        let inserted = slot.inserted.as_ref().and_then(|it| tables.kind_of(it)).map(Strings::of);
+        let inserted = slot.inserted.map(Strings::of);
         let is_returned = !slot.is_assigned && (scope.is_selected || only_computes);
         (scope.required.or(inserted.filter(|it| it.text || slot.is_assigned)))
             .or_else(|| scopes.nearest(scope))
@@ -169,7 +151,7 @@ struct Scopes {
 }
 
 impl Scopes {
-    fn read(tokens: &Tokens<'_>, columns: &Columns<'_>, tables: &Tables) -> Self {
+    fn read(tokens: &Tokens<'_>, columns: &Columns<'_>) -> Self {
         let mut scopes = Self::default();
         let mut item =
             Scope { is_passed_on: tokens.is(0, &["insert", "replace"]), ..<_>::default() };
@@ -179,14 +161,14 @@ impl Scopes {
             is_upsert |= tokens.is(at, &["update"]) && tokens.is_before(at, 1, &["key"]);
             // In an upsert, `VALUES` is a function.
             let is_clause = tokens.is(at, &CLAUSES) && !(is_upsert && tokens.is(at, &["values"]));
-            let ends_item = is_clause || *token == Token::Symbol(',');
+            let ends_item = is_clause || token.text == ",";
             let mut empty = Scope { strings: Strings::NONE, ..scopes.all[term] };
             if is_clause {
                 empty.is_selected = tokens.is(at, &["select"]);
             }
-            match token {
-                Token::Symbol('?') => scopes.placeholders.push(term),
-                Token::Symbol('(') => {
+            match token.text {
+                "?" => scopes.placeholders.push(term),
+                "(" => {
                     open.push(term);
                     let calls = |functions: &[&str]| tokens.is_before(at, 1, functions);
                     term = scopes.add(Scope {
@@ -198,26 +180,21 @@ impl Scopes {
                         ..empty
                     });
                 }
-                Token::Symbol(')') => term = open.pop().unwrap_or(term),
+                ")" => term = open.pop().unwrap_or(term),
                 _ if ends_item && open.is_empty() => {
                     item.is_passed_on &= !is_upsert;
                     item.is_selected = empty.is_selected;
                     term = scopes.add_item(item);
                 }
                 _ if ends_item || tokens.is(at, &TERMS) => term = scopes.add(empty),
-                Token::Word(word) if tokens.0.get(at + 1) != Some(&Token::Symbol('(')) => {
-                    if let Some(strings) = columns.get(word.to_lowercase().as_str()) {
+                _ if is_name(token) && !tokens.is(at + 1, &["("]) => {
+                    if let Some(strings) = columns.get(token.unquoted().to_lowercase().as_str()) {
                         // An encoded column is text.
                         scopes.note(term, empty.required.map_or(*strings, |_| Strings::TEXT));
                     }
                 }
-                Token::Word(_) | Token::Symbol(_) => {}
+                _ => {}
             }
-        }
-        if scopes.named == Strings::NONE && tokens.is(0, &["insert", "replace"]) {
-            // An INSERT without a list of columns writes all of them.
-            let written = tables.0.first().into_iter().flatten();
-            scopes.named = written.fold(Strings::NONE, |all, it| all.or(Strings::of(it.1)));
         }
         scopes
     }
@@ -251,13 +228,16 @@ impl Scopes {
 
 #[cfg(test)]
 mod tests {
+    use super::super::{kinds::Target, slots};
     use super::*;
 
     #[test]
     fn bytes_take_the_type_of_the_nearest_string_column() {
         let columns =
             [("a", Kind::Text), ("b", Kind::Binary), ("u", Kind::Packed(4)), ("n", Kind::Other)];
-        let tables = Tables(vec![columns.map(|(name, kind)| (name.to_owned(), kind)).into()]);
+        let columns =
+            columns.map(|(name, kind)| (name.to_owned(), Target { kind, ..<_>::default() }));
+        let tables = Tables([("`t`".to_owned(), columns.into())].into());
         for (statement, expected) in [
             ("SELECT a, ?, ? = ? FROM t", "bbb"),
             ("UPDATE t SET a = TRIM(?), b = NULLIF(?, '') WHERE b = TRIM(?)", "tbb"),
@@ -272,7 +252,8 @@ mod tests {
             ("WITH c AS (SELECT ? AS x) UPDATE t, c SET a = x", "t"),
             ("UPDATE t JOIN (SELECT ? AS x) s SET b = x", "b"),
         ] {
-            let found = decide(statement, &slots::read(statement), &tables);
+            let found =
+                decide(statement, &slots::read(statement, &tables.reading(statement)), &tables);
             let letter = |it: &Strings| if it.take_as_text(b"milk") { 't' } else { 'b' };
             assert_eq!(found.iter().map(letter).collect::<String>(), expected, "{statement}");
         }

@@ -72,18 +72,36 @@ pub(super) async fn value(conn: &mut Conn, query: &str) -> Result<Option<String>
     Ok(answers.first().and_then(|answer| column(answer.rows.first()?, 0)))
 }
 
-/// Rolls back an unprepared XA transaction on this connection. After an error, the transaction may
-/// still be open.
-pub(super) async fn roll_back(conn: &mut Conn, xid: &str) -> Result<(), Error> {
+/// Rolls back this connection's unprepared transaction, which has an xid if it uses XA. Returns
+/// [`remains`]. After an error, the transaction may still be open.
+pub(super) async fn roll_back(conn: &mut Conn, xid: Option<&str>) -> Result<&'static str, Error> {
     // Ignore other errors: the transaction may have ended already, or be rollback-only.
-    match conn.query_drop(format!("XA END {xid}")).await {
-        Err(error) if error.is_fatal() => return Err(error),
-        _ => {}
+    if let Some(xid) = xid
+        && let Err(error) = conn.query_drop(format!("XA END {xid}")).await
+        && error.is_fatal()
+    {
+        return Err(error);
     }
-    match conn.query_drop(format!("XA ROLLBACK {xid}")).await {
-        Err(error) if code(&error) == Some(XA_UNKNOWN) || is_rolled_back(&error) => Ok(()),
-        answer => answer,
+    match conn.query_drop(xid.map_or("ROLLBACK".into(), |it| format!("XA ROLLBACK {it}"))).await {
+        Ok(()) => Ok(remains(conn).await),
+        Err(error) if code(&error) == Some(XA_UNKNOWN) || is_rolled_back(&error) => Ok(""),
+        Err(error) => Err(error),
     }
+}
+
+/// After a rollback, logs and returns an addition to its error if the server has kept changes.
+pub(super) async fn remains(conn: &mut Conn) -> &'static str {
+    const KEPT: &str = "; the server could not roll back its changes to a non-transactional table \
+        (warning 1196); undo them manually, and convert that table to InnoDB";
+    let is_kept =
+        |it: &QueryResult| it.rows.iter().any(|row| column(row, 1).as_deref() == Some("1196"));
+    if conn.get_warnings() == 0
+        || run(conn, "SHOW WARNINGS").await.is_ok_and(|it| !it.iter().any(is_kept))
+    {
+        return "";
+    }
+    tracing::warn!("a MySQL transaction was aborted{KEPT}");
+    KEPT
 }
 
 /// Kills another connection or its current query.

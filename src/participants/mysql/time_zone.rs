@@ -12,9 +12,10 @@ use std::fmt::Write as _;
 use crate::model::sql::{Kind, Syntax, tokens};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::participants::sql::reader::{Operand, Reading, Relation, Source, is_among};
 
 use super::execute::StatementError;
-use super::placeholders::{self, Target};
+use super::kinds::Target;
 use super::session::{Session, Zone};
 use super::statement::is_read;
 use super::text::{self, column};
@@ -26,57 +27,97 @@ const SHIFTS: [i64; 6] = [-7200, -3600, -1800, 1800, 3600, 7200];
 /// The number of instants that one query checks.
 const INSTANTS_PER_QUERY: usize = 500;
 
-/// Records which placeholders of a statement the server parses in the session's time zone.
-#[derive(Default)]
-pub(super) struct Conversion {
-    targets: Vec<Target>,
+/// The functions that return a time in the session's time zone.
+const CLOCKS: &str =
+    "now current_timestamp localtime localtimestamp sysdate from_unixtime current_date curdate";
+
+// The time zones of the values that a parameter meets, as a bit set.
+const LOCAL: u8 = 1;
+const UTC: u8 = 2;
+const UNCLEAR: u8 = LOCAL | UTC;
+// Date and time columns decide. The other evidence is shifted by its rank.
+const BY_TEXT_COLUMN: u8 = 2;
+const BY_CLOCK: u8 = 4;
+const BY_ALTERNATIVE: u8 = 6;
+
+/// Returns for each placeholder whether its aware datetimes must be converted to the session's zone.
+pub(super) async fn conversions(
+    session: &mut Session,
+    statement: &str,
+    reading: &Reading<Target>,
+    rows: &[&[Value]],
+) -> Result<Vec<bool>, StatementError> {
+    let values = rows.iter().flat_map(|row| row.iter().enumerate());
+    let aware: Vec<_> = values.filter_map(|(index, it)| Some((index, moment(it)?))).collect();
+    let zones = zones(reading, aware.iter().map(|it| it.0));
+    let (mut moments, stored) = (BTreeMap::new(), count_stored(statement));
+    let mut converts = vec![false; zones.keys().last().map_or(0, |it| it + 1)];
+    for (index, Timestamp(micros)) in aware {
+        let zone = strongest(zones[&index]);
+        if zone == UNCLEAR || reading.is_partial {
+            return Err(StatementError::Refused(format!(
+                "has a timezone-aware datetime as parameter {}, but the statement does not show \
+                 whether the value is for a timestamp column; if it is, write CONVERT_TZ(?, \
+                 '+00:00', @@time_zone), and otherwise pass a naive datetime",
+                index + 1
+            )));
+        } else if zone == LOCAL {
+            converts[index] = true;
+            *moments.entry(micros.div_euclid(1_000_000)).or_default() |= index >= stored;
+        }
+    }
+    if session.zone == Zone::Named {
+        check_ambiguous_times(session, &moments).await?;
+    }
+    Ok(converts)
 }
 
-impl Conversion {
-    /// Determines how a statement uses timezone-aware datetimes. The server is only queried if
-    /// there are any, and if its time zone is not UTC.
-    pub(super) async fn read(
-        session: &mut Session,
-        statement: &str,
-        rows: &[&[Value]],
-    ) -> Result<Self, StatementError> {
-        let is_needed = session.zone != Zone::Utc
-            && rows.iter().copied().flatten().any(|value| moment(value).is_some());
-        if !is_needed {
-            return Ok(Self::default());
-        }
-        let targets = placeholders::read(&mut session.conn, statement).await;
-        let targets = targets.map_err(StatementError::Failed)?;
-        let (mut moments, stored) = (BTreeMap::new(), count_stored(statement));
-        for (index, value) in rows.iter().flat_map(|row| row.iter().enumerate()) {
-            match (moment(value), targets.get(index)) {
-                (Some(_), Some(Target::Unclear)) => {
-                    return Err(StatementError::Refused(format!(
-                        "has a timezone-aware datetime as parameter {}, but the statement does \
-                         not show whether the value is for a timestamp column; put it \
-                         next to its column, or pass a naive datetime",
-                        index + 1
-                    )));
+fn strongest(zones: u8) -> u8 {
+    (0..4).map(|rank| (zones >> (2 * rank)) & UNCLEAR).find(|it| *it != 0).unwrap_or(0)
+}
+
+/// Returns the time zones that these parameters meet, directly or through each other.
+fn zones(reading: &Reading<Target>, aware: impl Iterator<Item = usize>) -> BTreeMap<usize, u8> {
+    let (mut zones, mut before): (BTreeMap<_, _>, _) =
+        (aware.map(|it| (it, 0)).collect(), BTreeMap::new());
+    while zones != before {
+        before.clone_from(&zones);
+        let of_source = |source: &Source<Target>| match source {
+            Source::Column(it) if it.is_timestamp => LOCAL,
+            Source::Column(it) if it.has_date => UTC,
+            Source::Result(name) if is_among(name, CLOCKS) => LOCAL << BY_CLOCK,
+            Source::Result(name) if name.starts_with("utc_") => UTC << BY_CLOCK,
+            Source::Result(name) if name == "convert_tz" => UNCLEAR << BY_CLOCK,
+            Source::Parameter(index) => before.get(index).copied().unwrap_or(0),
+            Source::Unknown => UNCLEAR,
+            _ => 0,
+        };
+        let of = |all: &[Operand<Target>]| {
+            all.iter().flat_map(Operand::origins).fold(0, |all, it| all | of_source(it))
+        };
+        for (relation, operands) in &reading.uses {
+            let all = of(operands);
+            for (side, operand) in operands.iter().enumerate() {
+                let met = match relation {
+                    Relation::Arguments(name) if name == "convert_tz" => UTC,
+                    Relation::Arguments(name) if name == "unix_timestamp" => LOCAL,
+                    Relation::Assigned => of(&operands[..1]) | (UTC << BY_TEXT_COLUMN),
+                    Relation::Alternatives => strongest(all) << BY_ALTERNATIVE,
+                    _ if operands.len() == 2 => of(std::slice::from_ref(&operands[1 - side])),
+                    _ => all,
+                };
+                for source in operand.origins() {
+                    if let Source::Parameter(index) = source {
+                        zones.entry(*index).and_modify(|it| *it |= met);
+                    }
                 }
-                (Some(Timestamp(micros)), Some(Target::Timestamp)) => {
-                    *moments.entry(micros.div_euclid(1_000_000)).or_default() |= index >= stored;
-                }
-                _ => {}
             }
         }
-        if session.zone == Zone::Named {
-            check_ambiguous_times(session, &moments).await?;
-        }
-        Ok(Self { targets })
     }
-
-    /// Whether the value for this placeholder needs converting.
-    pub(super) fn converts(&self, index: usize, value: &Value) -> bool {
-        self.targets.get(index) == Some(&Target::Timestamp) && moment(value).is_some()
-    }
+    zones
 }
 
-fn moment(value: &Value) -> Option<Timestamp> {
+pub(super) fn moment(value: &Value) -> Option<Timestamp> {
     match value {
         Value::Typed(typed) => typed.moment(),
         _ => None,
@@ -109,8 +150,7 @@ async fn check_ambiguous_times(
                 let _ = write!(query, " AND FROM_UNIXTIME({second}) <> FROM_UNIXTIME({other})");
             }
         }
-        let answers = text::run(&mut session.conn, &query).await;
-        let answers = answers.map_err(|failure| StatementError::Failed(failure.error))?;
+        let answers = text::run(&mut session.conn, &query).await.map_err(|it| it.error)?;
         let row = answers.first().and_then(|answer| answer.rows.first());
         let is_lost =
             |index: &usize| row.and_then(|row| column(row, index + 1)).as_deref() == Some("0");

@@ -18,7 +18,7 @@ use crate::participants::sql::AttemptError;
 use crate::participants::sql::statement::Statement;
 
 use super::decision_row::DURABLY;
-use super::prepared::COMMIT;
+use super::prepared::{BEFORE_COMMIT, COMMIT};
 use super::transaction::{Closing, Transaction, failed, is_lost, is_stale_plan, roll_back};
 use super::{Attempt, Lease};
 
@@ -31,7 +31,8 @@ pub(super) async fn run(
     is_sequential: bool,
 ) -> Result<(), AttemptError> {
     let store = attempt.scope.store.as_str();
-    let closing = Closing::new([DURABLY.into(), row.to_owned().into(), COMMIT.into()]);
+    let commit = [DURABLY.into(), row.to_owned().into(), COMMIT.into()];
+    let closing = Closing::new(BEFORE_COMMIT.map(Into::into).into_iter().chain(commit));
     let transaction = Transaction::of(attempt, is_sequential);
     let expects = attempt.statements.iter().any(|statement| statement.expect_rows.is_some());
     if !expects {
@@ -62,7 +63,7 @@ pub(super) async fn run(
                 return Err(rolled_back(lease, AttemptError::Refused(reason)).await);
             }
             failpoint::hit("store_deciding", store);
-            transaction.close(lease, &answers.before, &closing).await
+            answers.before.close(&lease.session().client, &closing.text()).await
         }
     };
     match closed {

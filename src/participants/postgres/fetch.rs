@@ -39,7 +39,7 @@ pub(super) struct QueryWrapper {
 /// Runs the query in a separate transaction.
 pub(super) const STANDALONE: QueryWrapper = QueryWrapper {
     begin: ["BEGIN READ ONLY", "BEGIN READ ONLY;DISCARD SEQUENCES"],
-    end: "ROLLBACK",
+    end: "ROLLBACK;SELECT pg_catalog.pg_advisory_unlock_all()",
 };
 
 /// Runs the query in a savepoint, so that an error does not abort the current transaction.

@@ -213,10 +213,6 @@ impl Dialect for Postgres {
         statement::is_read(statement)
     }
 
-    fn taints_session(statement: &str) -> bool {
-        statement::taints_session(statement)
-    }
-
     fn literal(text: &str) -> String {
         statement::literal(text)
     }

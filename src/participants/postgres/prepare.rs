@@ -18,6 +18,7 @@ use crate::participants::sql::AttemptError;
 use super::delivery::is_unencodable;
 use super::gid::Gid;
 use super::marker;
+use super::prepared::UNLOCK;
 use super::statement::literal;
 use super::transaction::{Closing, Transaction, failed, is_fatal, is_stale_plan};
 use super::{Attempt, Lease};
@@ -69,7 +70,7 @@ pub(super) async fn run(
     }
     let closed = match answers.closed {
         Some(closed) => closed,
-        None => transaction.close(lease, &answers.before, &closing).await,
+        None => answers.before.close(&lease.session().client, &closing.text()).await,
     };
     if let Err(error) = closed {
         if error.code() == Some(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE) {
@@ -144,7 +145,7 @@ impl Rollback<'_> {
         let text = if self.is_prepared {
             format!("ROLLBACK PREPARED {gid}")
         } else {
-            format!("ROLLBACK;SELECT gid FROM pg_prepared_xacts WHERE gid = {gid}")
+            format!("ROLLBACK;{UNLOCK};SELECT gid FROM pg_prepared_xacts WHERE gid = {gid}")
         };
         let client = &lease.session().client;
         let mut found = marker::last_row(client, &text).await;

@@ -24,13 +24,17 @@ pub(super) const RESET_SETTINGS: &str = "RESET ALL";
 /// Makes `currval` and `lastval` fail until the transaction itself has used a sequence. A
 /// statement need not name them, because a trigger or a stored function may call them.
 pub(super) const FORGET_IDS: &str = "DISCARD SEQUENCES";
+/// Releases session-level locks, which even a rollback keeps. It returns no row.
+pub(super) const UNLOCK: &str = "SELECT WHERE pg_catalog.pg_advisory_unlock_all() IS NULL";
+/// Removes what a commit would leave in the session. A transaction with any of it cannot prepare.
+pub(super) const BEFORE_COMMIT: [&str; 3] = ["CLOSE ALL", "DISCARD TEMP", "UNLISTEN *"];
 pub(super) const BEGIN: &str = "BEGIN";
 pub(super) const BEGIN_READ_ONLY: &str = "BEGIN READ ONLY";
 pub(super) const ROLLBACK: &str = "ROLLBACK";
 pub(super) const COMMIT: &str = "COMMIT";
 
 /// The internal statements that every connection prepares.
-pub(super) const COMMON_STATEMENTS: [&str; 12] = [
+pub(super) const COMMON_STATEMENTS: [&str; 16] = [
     SET_TIMEOUTS,
     INSERT_MARKER,
     CHECK_CONSTRAINTS,
@@ -43,6 +47,10 @@ pub(super) const COMMON_STATEMENTS: [&str; 12] = [
     ROLLBACK,
     COMMIT,
     DURABLY,
+    UNLOCK,
+    BEFORE_COMMIT[0],
+    BEFORE_COMMIT[1],
+    BEFORE_COMMIT[2],
 ];
 
 /// The prepared statements of a connection.

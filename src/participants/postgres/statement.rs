@@ -52,22 +52,6 @@ pub(super) fn may_affect_later_statements(statement: &str) -> bool {
     }
 }
 
-/// Whether a statement may leave a temporary object or a cursor in the session. That could shadow a
-/// table for the connection's next user, or make the same statement fail next time. Strings are
-/// searched too, because the body of a `DO` block is one.
-pub(super) fn taints_session(statement: &str) -> bool {
-    let words = statement.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let is = |word: &str, any: &[&str]| any.iter().any(|it| word.eq_ignore_ascii_case(it));
-    let mut before = "";
-    words.filter(|word| !word.is_empty()).any(|word| {
-        let before = std::mem::replace(&mut before, word);
-        is(word, &["pg_temp"])
-            || is(word, &["hold"]) && is(before, &["with"])
-            || is(word, &["temp", "temporary"])
-                && is(before, &["create", "replace", "local", "global", "into"])
-    })
-}
-
 /// Whether a statement may set the transaction's modes, which is only possible before the first
 /// query.
 pub(super) fn may_choose_modes(statement: &str) -> bool {

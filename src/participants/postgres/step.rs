@@ -21,7 +21,7 @@ use super::decision_row::DURABLY;
 use super::declarations::Declarations;
 use super::descriptions::{Description, deallocate_type_queries, leaves_type_queries};
 use super::executions::{Executions, value_rows};
-use super::prepared::FORGET_IDS;
+use super::prepared::{BEFORE_COMMIT, FORGET_IDS};
 use super::returning::{self, ReadError};
 use super::statement::literal;
 use super::transaction::{SHOW, SessionSnapshot, is_lost, roll_back};
@@ -141,8 +141,8 @@ impl StepDialect<Self> for Postgres {
         before: &SessionSnapshot,
         rows: &[String],
     ) -> Result<(), StepError> {
-        let text = format!("{DURABLY};{};COMMIT", rows.join(";"));
-        let closed = before.close(&lease.session().client, step.statements(), &text).await;
+        let text = format!("{};{DURABLY};{};COMMIT", BEFORE_COMMIT.join(";"), rows.join(";"));
+        let closed = before.close(&lease.session().client, &text).await;
         let Err(error) = closed else {
             lease.mark_clean();
             return Ok(());
@@ -156,8 +156,9 @@ impl StepDialect<Self> for Postgres {
         Err(classify(step, &error))
     }
 
-    async fn roll_back(lease: &mut Lease) {
+    async fn roll_back(lease: &mut Lease) -> &'static str {
         roll_back(lease).await;
+        ""
     }
 
     async fn purge_steps(lease: &mut Lease) -> Result<(), String> {

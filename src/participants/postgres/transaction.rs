@@ -43,7 +43,9 @@ use super::descriptions::{self, Description, all_or_root_error};
 use super::executions::{Executions, value_rows};
 use super::fencing::{self, Flush};
 use super::gid::Gid;
-use super::prepared::{COMMON_STATEMENTS, FORGET_IDS, INSERT_MARKER, RESET_SETTINGS, SET_TIMEOUTS};
+use super::prepared::{
+    COMMON_STATEMENTS, FORGET_IDS, INSERT_MARKER, RESET_SETTINGS, SET_TIMEOUTS, UNLOCK,
+};
 use super::returning::{self, ReadError};
 use super::session::{Request, Session, internal_batch, pipeline, rounded};
 use super::statement::{literal, may_affect_later_statements, may_choose_modes};
@@ -89,7 +91,7 @@ impl Closing {
     }
 
     /// Joins the statements into one string. The server skips the rest of it after an error.
-    fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let marker = self.marker.as_ref().map(|[gid, id]| marker::insert(gid, id));
         let texts = marker.iter().map(String::as_str).chain(self.texts.iter().map(AsRef::as_ref));
         texts.collect::<Vec<_>>().join(";")
@@ -146,17 +148,6 @@ impl<'a> Transaction<'a> {
     /// Fails if the deadline has passed.
     fn check_time(&self) -> Result<(), AttemptError> {
         self.deadline_error().map_or(Ok(()), |reason| Err(AttemptError::Refused(reason)))
-    }
-
-    /// Runs a closing batch that was not pipelined with the statements.
-    pub(super) async fn close(
-        &self,
-        lease: &mut Lease,
-        before: &SessionSnapshot,
-        closing: &Closing,
-    ) -> Result<(), Error> {
-        let statements = self.statements.iter().map(|statement| statement.text);
-        before.close(&lease.session().client, statements, &closing.text()).await
     }
 
     /// Runs the statements, followed by the closing batch if one is given. The transaction stays
@@ -274,9 +265,7 @@ impl<'a> Transaction<'a> {
         }
         requests
             .extend(session.restoring().iter().map(|text| session.internal_statement(text, &[])));
-        if is_locking(self.statements.iter().map(|statement| statement.text)) {
-            requests.push(session.internal_statement(UNLOCK, &[]));
-        }
+        requests.push(session.internal_statement(UNLOCK, &[]));
         if let Some(values) = &closing.marker {
             requests.push(session.internal_statement(INSERT_MARKER, values));
         }
@@ -331,7 +320,7 @@ impl<'a> Transaction<'a> {
             let all: Vec<_> = part.iter().zip(&bound).collect();
             let has_lone = all.iter().any(|one| self.runs_alone(one));
             if let Some(closing) = closing.filter(|_| is_last && !has_lone) {
-                let restore = before.text(is_locking(self.statements.iter().map(|it| it.text)));
+                let restore = before.text();
                 let closing = closing.text();
                 let mut requests = requests(client, &all);
                 requests
@@ -551,8 +540,6 @@ pub(crate) struct SessionSnapshot {
     role: String,
 }
 
-const UNLOCK: &str = "SELECT pg_advisory_unlock_all()";
-
 /// The SQL from whose results a [`SessionSnapshot`] is read. PostgreSQL takes no data snapshot for
 /// SHOW, so a later statement can still set the isolation level.
 pub(super) const SHOW: &str = "SHOW search_path;SHOW role";
@@ -585,15 +572,9 @@ impl SessionSnapshot {
         before
     }
 
-    /// After these statements have run, restores the settings and runs the closing batch in one
-    /// round trip.
-    pub(super) async fn close<'t>(
-        &self,
-        client: &Client,
-        statements: impl Iterator<Item = &'t str>,
-        closing: &str,
-    ) -> Result<(), Error> {
-        let restore = self.text(is_locking(statements));
+    /// Restores the settings and runs the closing batch, in one round trip.
+    pub(super) async fn close(&self, client: &Client, closing: &str) -> Result<(), Error> {
+        let restore = self.text();
         let (restore, closed) =
             join(client.batch_execute(&restore), client.batch_execute(closing)).await;
         restore.and(closed)
@@ -602,7 +583,7 @@ impl SessionSnapshot {
     /// Returns SQL that restores the settings. Deferred constraints are checked first, while the
     /// statements' settings still apply. A direct session has no custom settings, so all are reset,
     /// whereas a pooler may have made some.
-    fn text(&self, is_locking: bool) -> String {
+    fn text(&self) -> String {
         let (path, role) = (literal(&self.path), literal(&self.role));
         let settings = if self.is_direct {
             "RESET ALL".to_owned()
@@ -612,19 +593,12 @@ impl SessionSnapshot {
                  false) WHERE current_setting('search_path') <> {path}"
             )
         };
-        // A session-level lock would outlive the transaction.
-        let unlock = if is_locking { format!(";{UNLOCK}") } else { String::new() };
         format!(
             "SET CONSTRAINTS ALL IMMEDIATE;SET SESSION AUTHORIZATION DEFAULT;SET ROLE {role};\
-             {settings}{unlock};{}",
+             {settings};{UNLOCK};{}",
             self.timeouts
         )
     }
-}
-
-/// Whether any of the statements may take a session-level lock.
-fn is_locking<'t>(mut statements: impl Iterator<Item = &'t str>) -> bool {
-    statements.any(|text| text.to_ascii_lowercase().contains("advisory"))
 }
 
 /// The error for when nothing has run, so the attempt can be retried on another connection.
@@ -634,7 +608,7 @@ fn begin_failed(error: &Error) -> AttemptError {
 
 /// Rolls back, and marks the lease clean if that succeeds.
 pub(super) async fn roll_back(lease: &mut Lease) {
-    if lease.session().client.batch_execute("ROLLBACK").await.is_ok() {
+    if lease.session().client.batch_execute(&format!("ROLLBACK;{UNLOCK}")).await.is_ok() {
         lease.mark_clean();
     }
 }

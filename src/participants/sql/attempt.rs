@@ -265,15 +265,10 @@ impl<D: Dialect> Attempt<'_, D> {
 
     /// Leases a connection. If this fails, nothing was sent, so the failure is definite.
     async fn lease(&self) -> Result<Lease<D>, String> {
-        let texts: Vec<&str> = self.statements.iter().map(|statement| statement.text).collect();
-        let mut lease = tokio::select! {
-            () = self.guard.cancelled() => Err("it was aborted before it started".to_owned()),
-            lease = self.store.lease_for(&texts, self.deadline) => lease,
-        }?;
-        if self.statements.iter().any(|statement| D::taints_session(statement.text)) {
-            lease.discard();
+        tokio::select! {
+                    () = self.guard.cancelled() => Err("it was aborted before it started".to_owned()),
+                    lease = self.store.lease_until(self.deadline) => lease,
         }
-        Ok(lease)
     }
 
     /// Waits until the deadline, or until an abort cancels the prepare.

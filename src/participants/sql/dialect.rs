@@ -58,22 +58,6 @@ pub(crate) trait Dialect:
     /// Whether a statement appears to be read-only.
     fn is_read(statement: &str) -> bool;
 
-    /// Whether a statement may leave state in the session, in which case the connection is closed
-    /// after use.
-    fn taints_session(_statement: &str) -> bool {
-        false
-    }
-
-    /// Prepares a reused connection for a transaction with these statements. If this fails, nothing
-    /// was changed.
-    fn reuse(
-        _store: &Store<Self>,
-        _lease: &mut Lease<Self>,
-        _statements: &[&str],
-    ) -> impl Future<Output = Result<(), String>> + Send {
-        std::future::ready(Ok(()))
-    }
-
     /// Encodes a string as an SQL literal.
     fn literal(text: &str) -> String;
 
@@ -240,7 +224,8 @@ pub(crate) trait StepDialect<D: Dialect> {
     ) -> impl Future<Output = Result<(), StepError>> + Send;
 
     /// Rolls back, and marks the lease clean if no transaction remains open on its connection.
-    fn roll_back(lease: &mut Lease<D>) -> impl Future<Output = ()> + Send;
+    /// Returns an addition to the error message, which is empty unless changes remain.
+    fn roll_back(lease: &mut Lease<D>) -> impl Future<Output = &'static str> + Send;
 
     /// Deletes a batch of expired barrier rows.
     fn purge_steps(lease: &mut Lease<D>) -> impl Future<Output = Result<(), String>> + Send;

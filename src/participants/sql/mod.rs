@@ -18,6 +18,7 @@ mod in_flight;
 mod marker_gc;
 pub(super) mod placeholders;
 pub(super) mod pool;
+pub(super) mod reader;
 mod snapshot;
 pub(super) mod statement;
 pub(super) mod step;
@@ -222,16 +223,6 @@ impl<D: Dialect> Store<D> {
                 }
             });
         });
-    }
-
-    /// Leases a connection for a transaction with these statements.
-    async fn lease_for(&self, statements: &[&str], deadline: Instant) -> Result<Lease<D>, String> {
-        let mut lease = self.lease_until(deadline).await?;
-        if lease.was_idle() {
-            let reused = timeout_at(deadline, D::reuse(self, &mut lease, statements));
-            reused.await.map_err(|_| format!("{} did not respond in time", self.server()))??;
-        }
-        Ok(lease)
     }
 
     async fn deliver(&self, call: &DeliveryCall, decision: Decision) -> Acknowledgement {

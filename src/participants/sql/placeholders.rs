@@ -1,8 +1,7 @@
 //! Finds the placeholders of a PostgreSQL or SQLite statement, and how each of them is used.
 //!
-//! Both databases treat a value as text unless the statement implies another type, so that 9 would
-//! be greater than 10. The stores use this module to find the values that are at risk. It looks
-//! only at the neighbouring tokens, and leaves parsing to the database.
+//! PostgreSQL treats a value as text unless the statement implies another type. The usage tells the
+//! store when to ask the server about that. It depends only on the neighbouring tokens.
 
 use std::ops::Range;
 
@@ -26,8 +25,6 @@ pub(crate) enum Usage {
     ColumnOperand,
     /// Any other operand of an arithmetic operator.
     Operand,
-    /// An argument of `min` or `max`.
-    Extreme,
     Other,
 }
 
@@ -100,27 +97,6 @@ pub(crate) fn placeholders(statement: &str, syntax: Syntax) -> Vec<Placeholder> 
     found
 }
 
-/// Returns the positions of all items of the parenthesized list that contains this position.
-pub(crate) fn list_items(statement: &str, syntax: Syntax, position: usize) -> Vec<Range<usize>> {
-    // The offsets of the opening parenthesis and the commas of each open list.
-    let mut open: Vec<Vec<usize>> = Vec::new();
-    for token in tokens(statement, syntax) {
-        if token.is(&["("]) {
-            open.push(vec![token.start]);
-        } else if token.is(&[",", ")"])
-            && let Some(mut separators) = open.pop()
-        {
-            separators.push(token.start);
-            if token.is(&[","]) {
-                open.push(separators);
-            } else if (separators[0]..token.start).contains(&position) {
-                return separators.windows(2).map(|pair| pair[0] + 1..pair[1]).collect();
-            }
-        }
-    }
-    Vec::new()
-}
-
 fn clause_after(word: &Token<'_>, clause: Clause) -> Clause {
     match clause {
         _ if word.is(&["insert"]) => Clause::Insert,
@@ -137,8 +113,6 @@ fn items<'a>(near: &impl Fn(isize) -> Token<'a>, clause: Clause) -> Usage {
     let before = near(-1);
     if clause == Clause::Rows || clause == Clause::Set && before.is(&["="]) {
         Usage::Converted
-    } else if before.is(&["min", "max"]) {
-        Usage::Extreme
     } else if before.is(&["in"]) {
         let subject = if near(-2).is(&["not"]) { near(-3) } else { near(-2) };
         if is_name(subject) { Usage::EqualsColumn } else { Usage::Compared }
@@ -244,7 +218,7 @@ mod tests {
                 &[BoundsColumn, BoundsColumn, Compared],
             ),
             ("SELECT 1 WHERE \"a\" NOT IN ($1) AND f(a) IN ($2)", &[EqualsColumn, Compared]),
-            ("SELECT max($1, a), $2 / a, a -> $3", &[Extreme, Operand, Other]),
+            ("SELECT max($1, a), $2 / a, a -> $3", &[Other, Operand, Other]),
             ("SELECT * FROM (VALUES ($1)) v", &[Other]),
             ("SELECT '$1', E'\\'$1', $a$ $1 $a$, a$1 /* /* */ $1 */ -- $1", &[]),
         ];

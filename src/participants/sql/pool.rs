@@ -10,7 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::base::tasks::SpawnBoxed as _;
 
 /// Connections above the minimum are closed after being idle for this long.
 const IDLE_MAX: Duration = Duration::from_secs(300);
@@ -45,6 +49,11 @@ pub(crate) trait Connector: Send + Sync + 'static {
         session: &mut Self::Session,
         idle: Duration,
     ) -> impl Future<Output = bool> + Send;
+
+    /// Takes a returned connection if it needs a reset. The future gives it back unless that fails.
+    fn reset(_: &mut Option<Self::Session>) -> Option<BoxFuture<'static, Option<Self::Session>>> {
+        None
+    }
 }
 
 struct Idle<T> {
@@ -96,7 +105,7 @@ impl<S: Connector> Pool<S> {
             idle,
             is_clean: false,
             is_discarded: false,
-            _permits: permits,
+            permits,
         })
     }
 
@@ -112,7 +121,7 @@ impl<S: Connector> Pool<S> {
             idle: None,
             is_clean: false,
             is_discarded: true,
-            _permits: Vec::new(),
+            permits: Vec::new(),
         })
     }
 
@@ -189,7 +198,7 @@ pub(crate) struct Lease<S: Connector> {
     is_clean: bool,
     is_discarded: bool,
     // Dropped last, after the connection has been returned.
-    _permits: Vec<OwnedSemaphorePermit>,
+    permits: Vec<OwnedSemaphorePermit>,
 }
 
 impl<S: Connector> Lease<S> {
@@ -225,10 +234,18 @@ impl<S: Connector> Lease<S> {
 
 impl<S: Connector> Drop for Lease<S> {
     fn drop(&mut self) {
-        if let Some(session) = self.session.take()
-            && self.is_clean
-            && !self.is_discarded
-        {
+        if !self.is_clean || self.is_discarded {
+            return;
+        }
+        if let (Some(reset), Ok(runtime)) = (S::reset(&mut self.session), Handle::try_current()) {
+            let (pool, permits) = (self.pool.clone(), std::mem::take(&mut self.permits));
+            runtime.spawn_boxed(async move {
+                if let Some(session) = reset.await {
+                    pool.push(session);
+                }
+                drop(permits);
+            });
+        } else if let Some(session) = self.session.take() {
             self.pool.push(session);
         }
     }

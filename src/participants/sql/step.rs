@@ -33,13 +33,6 @@ pub(crate) enum StepError {
     Retry(StepAnswer),
 }
 
-fn statements_of(call: &ExecuteCall) -> Vec<&str> {
-    let body = &call.operation().body;
-    let undoing = body.get("compensation").and_then(|undoing| undoing.get("statement"));
-    let texts = [body.get("statement"), undoing].into_iter().flatten().filter_map(Value::as_text);
-    texts.collect()
-}
-
 /// A permanent failure: the step had no effect, and a retry would fail too.
 pub(crate) fn refused(message: String) -> StepError {
     StepError::Final(barrier::failed(message))
@@ -65,7 +58,7 @@ pub(super) async fn run<D: Dialect>(store: &Store<D>, call: &ExecuteCall) -> Ste
     let mut tries = 0;
     loop {
         tries += 1;
-        let mut lease = match store.lease_for(&statements_of(call), deadline).await {
+        let mut lease = match store.lease_until(deadline).await {
             Ok(lease) => lease,
             Err(reason) => return barrier::away(reason),
         };
@@ -104,8 +97,11 @@ impl<D: Dialect> StepAttempt<'_, D> {
             performed.and_then(|(after, result)| Ok((self.new_rows(&state, &after)?, result)));
         let (rows, result) = match recorded {
             Ok(recorded) => recorded,
-            Err(error) => {
-                D::roll_back(lease).await;
+            Err(mut error) => {
+                let remains = D::roll_back(lease).await;
+                if let StepError::Final(StepAnswer::Failed { message, .. }) = &mut error {
+                    message.push_str(remains);
+                }
                 return Err(error);
             }
         };
@@ -126,9 +122,6 @@ impl<D: Dialect> StepAttempt<'_, D> {
             Ok(Some(operation)) => {
                 let statement =
                     Statement::read(&operation, D::refusal, D::DATABASE).map_err(refuse)?;
-                if D::taints_session(statement.text) {
-                    lease.discard();
-                }
                 let (affected, rows) = D::execute_step(self, lease, &statement).await?;
                 if let Some(reason) = statement.mismatch(affected) {
                     return Err(refuse(reason));
@@ -164,7 +157,9 @@ impl<D: Dialect> StepAttempt<'_, D> {
 
     /// Returns the SQL of the operation and of its compensation.
     pub(crate) fn statements(&self) -> impl Iterator<Item = &str> {
-        statements_of(self.call).into_iter()
+        let body = &self.call.operation().body;
+        let undoing = body.get("compensation").and_then(|undoing| undoing.get("statement"));
+        [body.get("statement"), undoing].into_iter().flatten().filter_map(Value::as_text)
     }
 
     /// Returns a statement that reads the operation's barrier rows.

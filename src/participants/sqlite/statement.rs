@@ -11,7 +11,7 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Row, params_from_iter};
 use serde::Serialize;
 
-use super::decimals::with_casts;
+use super::decimals::{self, with_casts};
 use super::foreign_keys;
 use super::schema::TABLES;
 use crate::db::sqlite::forget_last_rowid;
@@ -226,8 +226,8 @@ pub(super) fn apply(
         };
         let receiver = call.filter(|call| call.wants_rows(&statement.text));
         let rows_max = if receiver.is_some() { usize::MAX } else { 0 };
-        let (rows, returned) =
-            execute(connection, statement, rows_max).map_err(|error| refuse(error.to_string()))?;
+        let (rows, returned) = execute(connection, statement, rows_max, call.is_none())
+            .map_err(|error| refuse(error.to_string()))?;
         if let Some(call) = receiver {
             call.deliver_result(
                 &statement.operation,
@@ -272,25 +272,30 @@ pub(super) fn drop_temporary(
 pub(super) enum ExecuteError {
     #[error(transparent)]
     Failed(#[from] rusqlite::Error),
-    /// The statement returned a value that cannot be decoded.
+    /// A parameter is ambiguous, or a returned value cannot be decoded.
     #[error("{0}")]
-    Unreadable(String),
+    Invalid(String),
 }
 
 /// Runs a statement. Returns the number of rows changed (for a write) or read (for a read), and the
 /// result rows if the statement has columns. Stops after `rows_max` rows. If that is 0, runs to
-/// completion and keeps no rows.
+/// completion and keeps no rows. A replay rejects no parameter, because an earlier release may have
+/// voted for it.
 pub(super) fn execute(
     connection: &Connection,
     statement: &Statement,
     rows_max: usize,
+    is_replay: bool,
 ) -> Result<(i64, Option<Vec<Value>>), ExecuteError> {
     let mut text = Cow::Borrowed(statement.text.as_str());
     let mut prepared = connection.prepare_cached(&text)?;
     let is_read_only = prepared.readonly();
     let (mut touched, mut returned, mut columns) = (0, Vec::new(), None);
-    for values in statement.executions() {
-        let cast = with_casts(&statement.text, values);
+    let executions = statement.executions();
+    let reading = decimals::read(connection, &statement.text, &executions)?;
+    for values in executions {
+        let (cast, refusal) = with_casts(&statement.text, &reading, values);
+        refusal.filter(|_| !is_replay).map_or(Ok(()), |it| Err(ExecuteError::Invalid(it)))?;
         if cast != text {
             prepared = connection.prepare_cached(&cast)?;
             text = cast;
@@ -302,7 +307,7 @@ pub(super) fn execute(
             read += 1;
             if rows_max > 0 {
                 let columns = columns.get_or_insert_with(|| columns_of(row.as_ref()));
-                let values = values_of(row, columns).map_err(ExecuteError::Unreadable)?;
+                let values = values_of(row, columns).map_err(ExecuteError::Invalid)?;
                 returned.push(named(columns, values));
                 if returned.len() == rows_max {
                     return Ok((touched + read, Some(returned)));
@@ -421,7 +426,9 @@ pub(super) fn query(
     for (index, value) in parameters.iter().enumerate() {
         to_sql(value).map_err(|what| format!("the query has parameters[{index}] {what}"))?;
     }
-    let text = with_casts(text, parameters);
+    let reading = decimals::read(connection, text, &[parameters]).map_err(|it| it.to_string())?;
+    let (text, refusal) = with_casts(text, &reading, parameters);
+    refusal.map_or(Ok(()), Err)?;
     let mut prepared = connection.prepare(&text).map_err(|error| error.to_string())?;
     if !prepared.readonly() {
         return Err(

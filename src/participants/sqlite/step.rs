@@ -223,10 +223,10 @@ fn run(connection: &Connection, statement: &Statement) -> Result<Value, PerformE
     let has_rows = statement.executions().len() == 1 || has_returning(&statement.text);
     let rows_max = if has_rows { barrier::RESULT_ROWS_MAX + 1 } else { 0 };
     let refused = |what| PerformError::Refused(format!("was rejected: {what}"));
-    let (affected, rows) = match statement::execute(connection, statement, rows_max) {
+    let (affected, rows) = match statement::execute(connection, statement, rows_max, false) {
         Ok((affected, rows)) => (affected, rows.filter(|_| has_rows)),
         Err(ExecuteError::Failed(error)) => return Err(error.into()),
-        Err(ExecuteError::Unreadable(what)) => return Err(refused(what)),
+        Err(ExecuteError::Invalid(what)) => return Err(refused(what)),
     };
     if rows.as_ref().is_some_and(|rows| rows.len() > barrier::RESULT_ROWS_MAX) {
         return Err(refused(barrier::too_many_rows()));
