@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from weakref import WeakValueDictionary
 
 from . import _engine
+from ._base.secrets import store_addresses
 from ._base.weak import live_members
 from ._exceptions import ConfigError, StoreError
 from ._runtime.bridge import call_engine
@@ -183,6 +184,7 @@ class NativeStore(IStorageStore):
 
     def _create_native(self, name: str, **settings: Any) -> _engine.NativeStore:
         """Create the native store, and remember how to recreate it in a forked process."""
+        store_addresses.add(settings.get("dsn") or settings.get("url") or "")
         self._make_native = partial(
             _engine.NativeStore, self._kind.name, checked_text(name, "name"), settings
         )

@@ -18,6 +18,9 @@ from .log import logger
 
 _logger = logger("unanimity.secrets")
 
+store_addresses: set[str] = set()
+"""The addresses of the native stores, whose passwords are masked in tracebacks."""
+
 
 class Secrets:
     """The secrets from a string or a file, newest first."""

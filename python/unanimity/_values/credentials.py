@@ -30,20 +30,17 @@ __all__ = [
 
 UNKNOWN = "\0unknown"
 """In a set of secrets: the search has failed, so any part of a message may be one."""
-# Decides what is removed from the record of an HTTP error, and so what a program receives.
-_SENSITIVE = re.compile(
-    r"authorization|cookie|credential|passw(or)?d|secret|signature|api[-_]?key|access[-_]?key"
-    r"|(^|[-_])(auth|jwt|key|pwd|session|sessionid|sig)$|token$",
-    re.IGNORECASE,
+# The names that stand for a credential only in a header or a query.
+_IN_HTTP = re.compile(
+    r"^key$|signature|access_?key_?id$|(^|[-_])(auth|session|sessionid|sig)$", re.IGNORECASE
 )
-# These names look like credentials, but programs need their values.
-_HARMLESS = re.compile(r"idempotency|(page|next|continuation)[-_]?token", re.IGNORECASE)
 _USER_INFO = re.compile(r"(?<=://)[^/\s@'\"]+@(?:[^/\s?#,'\"]+@)?")
 _PARAMETER = re.compile(r"(?<=[?&])([\w.%-]+)=([^&\s'\"#)]*)")
 # A shorter string could occur in ordinary text by chance.
 _SECRET_MIN = 6
 _SECRET_MAX = 10_000
 _VALUES_SEARCHED = 10_000
+_BRIEF_VALUES, _BRIEF_LENGTH = 500, 64
 
 _OPTION = re.compile(r"--[\w-]+")
 # JSON may escape slashes.
@@ -81,7 +78,7 @@ _BY_FORM = (
 
 def is_sensitive(name: str) -> bool:
     """Whether a header or query parameter with this name usually contains a credential."""
-    return bool(_SENSITIVE.search(name)) and not _HARMLESS.search(name)
+    return is_secret_name(name) or bool(_IN_HTTP.search(name))
 
 
 def secrets_in(url: str, headers: Iterable[tuple[str, str]]) -> set[str]:
@@ -131,25 +128,30 @@ def _name_in(name: object) -> str:
     return str.__str__(name) if issubclass(type(name), str) else ""
 
 
-def secrets_in_value(value: Any) -> set[str]:
-    """Return the strings in the secret fields of a value, as a message may repeat them."""
+def secrets_in_value(value: Any, *, is_brief: bool = False) -> set[str]:
+    """Return the strings in the secret fields of a value, as a message may repeat them.
+
+    A brief search skips large collections, so its cost does not grow with a program's data.
+    """
     try:
-        return _secrets_in_value(value)
+        return _secrets_in_value(value, is_brief)
     except Exception:
         return {UNKNOWN}
 
 
-def _secrets_in_value(value: Any) -> set[str]:
+def _secrets_in_value(value: Any, is_brief: bool) -> set[str]:
     found: set[str] = set()
     seen = set()
     # Each value, with the name that makes it a secret, if any.
     waiting: list[tuple[str, Any]] = [("", value)]
     for owner, item in waiting:
-        room = max(_VALUES_SEARCHED - len(waiting), 0)
+        room = max((_BRIEF_VALUES if is_brief else _VALUES_SEARCHED) - len(waiting), 0)
         # `isinstance` would ask a lazy proxy for its class, which can fail.
         if issubclass(type(item), (str, bytes, bytearray)):
             if owner and _SECRET_MIN <= len(item) <= _SECRET_MAX:
                 found |= _printed_forms(item)
+        elif not room or (is_brief and not owner and item is not value and _is_large(item)):
+            continue
         elif (owner, id(item)) not in seen and type(item) not in SCALARS:
             seen.add((owner, id(item)))
             if issubclass(type(item), (list, tuple)):
@@ -160,6 +162,11 @@ def _secrets_in_value(value: Any) -> set[str]:
                 fields = named_fields(islice(_fields_of(item), room))
                 waiting += [(_owner_of(name, owner), it) for name, it in fields]
     return found
+
+
+def _is_large(item: Any) -> bool:
+    kinds = (kind for kind in (dict, list, tuple) if issubclass(type(item), kind))
+    return any(kind.__len__(item) > _BRIEF_LENGTH for kind in kinds)
 
 
 def _owner_of(field: object, outer: str) -> str:
@@ -254,35 +261,37 @@ def masked_message(text: str, secrets: Collection[str] = (), *, is_of_request: b
 
 
 def without_credentials(record: Any, secrets: set[str]) -> Any:
-    """Mask the known secrets, and the credentials in URLs and headers, throughout a record."""
-    return _masked(record, sorted(secrets, key=len, reverse=True))
+    """Mask the known secrets in a record, and the credentials in URLs outside of its responses."""
+    return _masked(record, sorted(secrets, key=len, reverse=True), False)
 
 
-def _masked(value: Any, secrets: list[str]) -> Any:
+def _masked(value: Any, secrets: list[str], is_data: bool) -> Any:
     if isinstance(value, Tagged):
-        return tagged(value.tag, _masked(value.plain(), secrets), _masked(value.state, secrets))
+        return tagged(value.tag, *_masked([value.plain(), value.state], secrets, is_data))
     if type(value) is str:
-        return _masked_text(value, secrets)
+        return _masked_text(value, secrets, is_data)
     if type(value) is bytes:
-        text = _masked_text(value.decode(errors="surrogateescape"), secrets)
+        text = _masked_text(value.decode(errors="surrogateescape"), secrets, is_data)
         return text.encode(errors="surrogateescape")
     if type(value) in (list, tuple):
-        return type(value)(_masked(item, secrets) for item in value)
+        return type(value)(_masked(item, secrets, is_data) for item in value)
     if type(value) is not dict:
         return value
     # Class names stay as they are, even if a password happens to be part of one.
     kept = ("type", "bases") if "format" in value else ()
-    masked = {name: it if name in kept else _masked(it, secrets) for name, it in value.items()}
+    # A program reads these as the server has sent them, signed URLs included.
+    data = () if "method" in value else ("body", "headers")
+    masked = {name: it if name in kept else _masked(it, secrets, is_data or name in data) for name, it in value.items()}
     for name, headers in masked.items():
-        if name.lower().endswith("headers") and isinstance(headers, dict):
+        if name.lower().endswith("headers") and isinstance(headers, dict) and not is_data:
             headers.update({header: MASK for header in headers if is_sensitive(header)})
     return masked
 
 
-def _masked_text(text: str, secrets: list[str]) -> str:
+def _masked_text(text: str, secrets: list[str], is_data: bool = False) -> str:
     for secret in secrets:
         text = text.replace(secret, MASK)
-    return _without_parameters(_USER_INFO.sub("", text))
+    return text if is_data else _without_parameters(_USER_INFO.sub("", text))
 
 
 def _without_parameters(text: str) -> str:

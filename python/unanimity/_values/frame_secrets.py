@@ -5,15 +5,20 @@ Invariant: the variables are only searched. None of them is stored or shown.
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import lru_cache
 from itertools import islice
 from types import FrameType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
+from urllib.parse import unquote
 
+from .._base.secrets import store_addresses
 from .credentials import is_secret_field, secrets_in_value
 
-__all__ = ["secrets_in_frames"]
+__all__ = ["attributes_of", "secrets_in_frames", "secrets_of_process"]
 
 _OUTER_FRAMES = _INNER_FRAMES = 8
 # A variable named `token` or `authorization` may as well hold an ordinary word.
@@ -21,6 +26,17 @@ _WORD_MAX = 11
 # Enough for `self.settings.api_key`. Further attributes lead to the entire program.
 _ATTRIBUTE_DEPTH = 2
 _OBJECTS_MAX = 50
+_PASSWORD = re.compile(r"://[^:/]*:([^/]*)@|password ?= ?(?:'([^']*)'|([^\s&]*))")
+_is_secret_variable = lru_cache(1_000)(is_secret_field)
+
+
+def secrets_of_process() -> set[str]:
+    """Return the passwords of the stores, and the environment variables with secret names."""
+    found = ["".join(it) for one in store_addresses.copy() for it in _PASSWORD.findall(one)]
+    variables = (os.environ.get(name, "") for name in os.environ if _is_secret_variable(name))
+    # `PWD` and `GOOGLE_APPLICATION_CREDENTIALS` are paths.
+    found += [*map(unquote, found), *(it for it in variables if not os.path.lexists(it))]
+    return _without_words(secrets_in_value({"secrets": dict(enumerate(found))}))
 
 
 def secrets_in_frames(frames: Iterable[FrameType]) -> set[str]:
@@ -28,13 +44,18 @@ def secrets_in_frames(frames: Iterable[FrameType]) -> set[str]:
     # The variables of a module are its globals, of which there may be many.
     found, stack = set(), [it for it in frames if it.f_code.co_name != "<module>"]
     for frame in {*stack[:_OUTER_FRAMES], *stack[-_INNER_FRAMES:]}:
-        variables = dict(frame.f_locals)
-        found |= secrets_in_value(variables)
+        used = filter(_is_secret_variable, frame.f_code.co_names)
+        variables = {**{it: frame.f_globals.get(it) for it in used}, **frame.f_locals}
+        found |= secrets_in_value(variables, is_brief=True)
         level = [variables]
         for _ in range(_ATTRIBUTE_DEPTH):
             objects = (it for names in level for it in names.values() if _has_attributes(it))
-            level = [_attributes_of(it) for it in islice(objects, _OBJECTS_MAX)]
-            found |= secrets_in_value(level)
+            level = [attributes_of(it) for it in islice(objects, _OBJECTS_MAX)]
+            found.update(*(secrets_in_value(it, is_brief=True) for it in level))
+    return _without_words(found)
+
+
+def _without_words(found: set[str]) -> set[str]:
     return {it for it in found if len(it) > _WORD_MAX or not it.isalpha()}
 
 
@@ -44,10 +65,10 @@ def _has_attributes(value: object) -> bool:
     return not (is_builtin or issubclass(kind, (type, ModuleType)))
 
 
-def _attributes_of(value: object) -> dict[str, Any]:
+def attributes_of(value: object) -> dict[str, Any]:
     """Return the stored attributes of an object, without running any of its code."""
     found: dict[str, Any] = {}
-    for kind in type(value).__mro__[-2::-1]:
+    for kind in type(value).__mro__[-2::-1] if _has_attributes(value) else ():
         for name, member in vars(kind).copy().items():
             form = type(member)
             if form is MemberDescriptorType or (

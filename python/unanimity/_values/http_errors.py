@@ -8,6 +8,7 @@ status, headers and the start of its body. Invariant: no client is imported here
 from __future__ import annotations
 
 import io
+import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,6 +19,7 @@ from .credentials import MASK, is_sensitive, secrets_in
 
 __all__ = ["is_http_error", "restore_parts", "secrets_of", "take_parts"]
 
+_VENDOR_KEY = re.compile(r"(?<!idempotency)-key$", re.IGNORECASE)
 BODY_MAX = 64 << 10
 # urllib raises before it has read the body.
 _READ_SECONDS = 1.0
@@ -99,7 +101,12 @@ class _PartExtractor:
 
     def request(self, request: Any) -> dict[str, Any]:
         url = str(request.url or "")
-        return {"method": request.method, "url": url, "headers": self.headers(request.headers, url)}
+        # Vendors name their keys freely, and only the sender has a use for a request's headers.
+        headers = [
+            [name, MASK if _VENDOR_KEY.search(name) else value]
+            for name, value in self.headers(request.headers, url)
+        ]
+        return {"method": request.method, "url": url, "headers": headers}
 
     def response(self, response: Any) -> dict[str, Any]:
         attributes = vars(response)

@@ -14,7 +14,10 @@ SENTENCE = re.compile(r"[A-Z][a-z]* .*\.")
 
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 # `key`, `tokens` and `pass` have too many other meanings to count without a qualifier.
-_KEYS = ("api", "access", "account", "auth", "encryption", "master", "private", "secret", "signing")
+_KEYS = (
+    *("api", "access", "account", "app", "auth", "consumer", "encryption", "license", "master"),
+    *("private", "secret", "session", "signing", "subscription"),
+)
 _COLLECTIONS = (
     *("cookies", "passwords", "secrets"),
     *(f"{it}keys" for it in _KEYS),

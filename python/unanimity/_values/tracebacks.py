@@ -18,7 +18,7 @@ from .._base.error_groups import is_group
 from .._base.formatting import plain
 from . import http_errors
 from .credentials import MASK, UNKNOWN, masked_message, masked_source, secrets_in_value
-from .frame_secrets import secrets_in_frames
+from .frame_secrets import secrets_in_frames, secrets_of_process
 from .limits import check_limits
 
 __all__ = [
@@ -274,6 +274,7 @@ class _Formatter:
 
     def find_secrets(self, error: BaseException) -> None:
         """Collect the credentials of the code and of its requests, which a message may repeat."""
+        self.secrets |= secrets_of_process()
         for one in linked_errors(error):
             frames = (frame for frame, _ in walk_tb(one.__traceback__))
             self.secrets |= secrets_in_frames(filter(_is_of_application, frames))
