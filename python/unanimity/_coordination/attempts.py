@@ -29,6 +29,7 @@ from .._exceptions import (
 from .._stores import own_method
 from .._types import CoordinationResult, Outcome
 from .._values.capture import snapshot
+from .earlier_changes import EarlierChanges
 from .retries import Backoff, Recover, retry
 
 if TYPE_CHECKING:
@@ -173,8 +174,11 @@ class Retry(Attempts):
     """The attempts of `service.retry`, whose id and function are the user's."""
 
     _latest: Transaction | None = None
-    # Whether an attempt has rolled back changes that its connection had when it was enlisted.
-    _has_rolled_back = False
+
+    def __init__(self, work: object, *arguments: Any) -> None:
+        """Take the function, and the arguments of `Attempts`."""
+        super().__init__(*arguments)
+        self._earlier = EarlierChanges(work)
 
     async def _follow(self, result: CoordinationResult) -> None:
         if self._number > 1:
@@ -195,7 +199,8 @@ class Retry(Attempts):
 
     def transaction(self) -> Transaction:
         """Return the transaction for the next attempt."""
-        self._has_rolled_back |= _had_changes(self._latest)
+        if self._latest is not None and self._earlier.first is None:
+            self._earlier.first = self._latest._enlisted
         self._latest = transaction = super().transaction()
         if _LATER_ID.search(transaction.coordination_id):
             request = transaction._request
@@ -214,12 +219,12 @@ class Retry(Attempts):
         """Record the return value of `work` along with its type, for `answer_of`."""
         from .._values.calls import record_result
 
-        if self._has_rolled_back and not _had_changes(transaction):
+        if self._earlier.may_be_missing_in(transaction._enlisted):
             raise InvalidUse(
-                "the enlisted connection had changes from before retry() was called, which an "
-                "aborted attempt has rolled back; no changes were made",
+                "the enlisted connection may have had changes from before retry() was called, "
+                "which an aborted attempt has rolled back; no changes were made",
                 coordination_id=self._id,
-                hint="make all changes inside the function, or commit them before calling retry()",
+                hint="enlist before the first change, and commit earlier ones before calling retry()",
             )
         request = transaction._request
         request.metadata = {**request.metadata, ANSWER_KEY: record_result(work, answer)}
@@ -240,11 +245,6 @@ class Retry(Attempts):
                 # Another caller of this id may still commit, so a new id would repeat the work.
                 last.hint = "to try again, call retry() with the same id"
             raise
-
-
-def _had_changes(transaction: Transaction | None) -> bool:
-    enlisted = None if transaction is None else transaction._enlisted
-    return enlisted is not None and enlisted.had_changes
 
 
 def _store_for_result(stores: dict[str, Any]) -> list[str]:

@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Iterator, Sequence
 from typing import Any, TypeVar
 
+from .._base.contexts import contextmanager
 from .._drivers.connections import OpenConnection, connection_of
 from .._exceptions import ConfigError, InvalidUse, StoreError
 from .._runtime.cleanup import run_to_completion
@@ -60,13 +62,14 @@ class EnlistedTransaction:
         self.commit_requested = False
         self.had_written = False
         """Whether the transaction had already written something when it was enlisted."""
-        self.had_changes = False
-        """Like `had_written`, but the changes that a session has not flushed count too."""
+        self.pending: Counter[object] = Counter()
+        """The changes that a session had not flushed when it was enlisted."""
         self.error: BaseException | None = None
         """The exception that prevented the commit."""
         self._connection = connection_of(connection)
         self.database = database_of(self._connection)
         self._open: OpenConnection | None = self._connection
+        self._is_released = False
         self._store: Any = None
         self._transaction: object = None
         # Completes when the commit has finished, if one was requested.
@@ -101,9 +104,8 @@ class EnlistedTransaction:
         transaction, self.had_written = await self.database.begin(
             self._connection, store, may_repeat=may_repeat
         )
-        self.had_changes = self.had_written or (
-            may_repeat and self._connection.has_pending_changes()
-        )
+        if may_repeat:
+            self.pending = self._connection.pending_changes()
         if transaction in _enlisted:
             # The first block to exit would commit the other block's work without its stores.
             raise InvalidUse(
@@ -114,10 +116,29 @@ class EnlistedTransaction:
         self._transaction = transaction
         _enlisted.add(transaction)
 
+    @contextmanager
+    def noting_error(self) -> Iterator[OpenConnection]:
+        """Keep an error of the block as the reason to abort."""
+        try:
+            yield self._connection
+        except Exception as error:
+            self.error = error
+
+    async def was_ended(self) -> bool:
+        """Whether the user has ended the transaction, which a retry must not conceal."""
+        if self._open is not None and self.error is None and not self.commit_requested:
+            # The transaction has failed for another reason, so other errors add nothing.
+            with contextlib.suppress(Exception):
+                try:
+                    await self._tracked(self.database.check_open(self._open, self._transaction))
+                except InvalidUse as error:
+                    self.error = error
+        return isinstance(self.error, InvalidUse)
+
     async def decide(self, cluster: str, coordination: str, store: str, read_only: str) -> object:
         """Write the decision row and commit. Called once, after all other stores have prepared."""
         self.commit_requested = True
-        if self._open is None:
+        if self._open is None or self._is_released:
             return "refused", "the enlisted transaction was already rolled back"
         self._decided = asyncio.get_running_loop().create_future()
         try:
@@ -128,6 +149,8 @@ class EnlistedTransaction:
 
     async def _decide(self, connection: OpenConnection, row: Sequence[str]) -> object:
         try:
+            if self.error is not None:
+                raise self.error
             await connection.flush()
             await self.database.write(connection, self._transaction, row)
         except Exception as error:
@@ -167,11 +190,14 @@ class EnlistedTransaction:
         """Release the connection, even if the caller is cancelled in the meantime."""
         await run_to_completion(self.release())
 
-    async def release(self) -> None:
+    async def release(self, *, checks: bool = False) -> None:
         """Release the connection: wait for running calls, then roll back any open transaction."""
+        self._is_released = True
         self.set_deadline()
         if self._decided is not None and not self._decided.done():
             await asyncio.wait((self._decided,))
+        if checks:
+            await self.was_ended()
         await self._roll_back()
         # The transaction is over. A failure only leaves the connection with a safer setting.
         with contextlib.suppress(Exception):

@@ -56,6 +56,9 @@ class Database(Protocol):
     async def write(self, connection: OpenConnection, transaction: object, row: Any) -> None:
         """Write the decision row: cluster, coordination, store, and the read-only stores."""
 
+    async def check_open(self, connection: OpenConnection, transaction: object) -> None:
+        """Raise InvalidUse if the transaction has been committed or rolled back."""
+
     async def restore(self, connection: OpenConnection) -> None:
         """Restore the connection's settings after the transaction."""
 
@@ -159,7 +162,7 @@ class _Postgres:
             if await connection.row(_ROW_OF_TRANSACTION, *row, transaction) is None:
                 raise InvalidUse(_ENDED)
             return
-        await self._check_same(connection, transaction)
+        await self.check_open(connection, transaction)
         table = self._seen[_raw_connection(connection)][0]
         try:
             is_there = await connection.row(_ROW_OF_TABLE, *row, table) is not None
@@ -170,7 +173,11 @@ class _Postgres:
         if not is_there:
             raise ConfigError(_OTHER_TABLE.format(row[2]))
 
-    async def _check_same(self, connection: OpenConnection, transaction: object) -> None:
+    async def check_open(self, connection: OpenConnection, transaction: object) -> None:
+        if isinstance(transaction, str):
+            if await connection.row(f"SELECT {_TRANSACTION_KEY}") != (transaction,):
+                raise InvalidUse(_ENDED)
+            return
         await connection.resolve()
         is_same = connection.transaction() is transaction
         if is_same and not connection.is_in_transaction():
@@ -278,13 +285,20 @@ class _Sqlite:
         finally:
             await run_to_completion(connection.row(f"PRAGMA busy_timeout = {patience}"))
 
-    async def write(self, connection: OpenConnection, transaction: object, row: Any) -> None:
+    async def check_open(self, connection: OpenConnection, transaction: object) -> None:
+        await self._release(connection)
+        await connection.row(f"SAVEPOINT {_SAVEPOINT}")
+
+    async def _release(self, connection: OpenConnection) -> None:
         try:
             await connection.row(f"RELEASE {_SAVEPOINT}")
         except Exception as error:
             if "no such savepoint" not in str(error):
                 raise
             raise InvalidUse(_ENDED) from error
+
+    async def write(self, connection: OpenConnection, transaction: object, row: Any) -> None:
+        await self._release(connection)
         now = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
         await connection.row(_SQLITE_ROW, *row, now)
         # The write lock prevents other prepares, so a prepared row belongs to a dead process.

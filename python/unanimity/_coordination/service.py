@@ -715,7 +715,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             (4, 4)
         """
         options = {"timeout_seconds": timeout_seconds, "metadata": metadata}
-        tries = Retry(self, coordination_id, attempts, options)
+        tries = Retry(work, self, coordination_id, attempts, options)
 
         async def attempt() -> None:
             async with tries.transaction() as tx:
@@ -724,8 +724,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
                         f"retry() requires an async function, got {work!r}; define it with "
                         "`async def`"
                     )
-                await flush_async(result := await begun)
-                tries.record_answer(tx, work, result)
+                if await flush_async(tx, result := await begun):
+                    tries.record_answer(tx, work, result)
 
         async with IdLock(self, coordination_id):
             await tries.read_earlier()

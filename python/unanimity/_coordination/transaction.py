@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from .._base.arguments import checked_text
 from .._base.module_names import keep_module_name
 from .._engine import READ_LOCKS_KEY
-from .._exceptions import InvalidUse, LockTimeout, TransactionError, UnanimityError
+from .._exceptions import InvalidUse, LockError, LockTimeout, TransactionError, UnanimityError
 from .._runtime.cleanup import run_to_completion
 from .._runtime.noted_calls import noted_by
 from .._stores.names import name_in, offered_by
@@ -158,8 +158,10 @@ class Transaction:
         mode = LockType.SHARED if shared else LockType.EXCLUSIVE
         try:
             await self._locks.take(name, checked_text(key, "key", None), mode, timeout_seconds)
-        except LockTimeout as error:
-            self._service._refusals.note_lock(self.coordination_id, error, timeout_seconds)
+        except LockError as error:
+            if isinstance(error, LockTimeout):
+                self._service._refusals.note_lock(self.coordination_id, error, timeout_seconds)
+            await self._check_enlisted()
             raise
         # The engine acquires the lock too, so that it outlives this process if the transaction
         # does.
@@ -211,7 +213,16 @@ class Transaction:
                     "because its `await` is missing; no changes were made"
                 )
         if self._locks is not None:
-            await self._locks.check()
+            try:
+                await self._locks.check()
+            except LockError:
+                await self._check_enlisted()
+                raise
+
+    async def _check_enlisted(self) -> None:
+        """Raise in place of a retryable error, if a retry would repeat committed writes."""
+        if self._enlisted is not None and await self._enlisted.was_ended():
+            raise InvalidUse(str(self._enlisted.error))
 
     def _check_not_finished(self) -> None:
         if self._has_ended:
@@ -344,7 +355,7 @@ class Transaction:
             self._coordinating_task = None
             # If the outcome is in doubt, the row in the database decides it. This task runs under
             # `run_to_completion`, so it cannot be cancelled here.
-            await enlisted.release()
+            await enlisted.release(checks=True)
 
     def __del__(self) -> None:
         if not getattr(self, "_has_begun", True) and self._request.operations:

@@ -12,6 +12,7 @@ import inspect
 import os
 import socket
 import sys
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
@@ -119,9 +120,16 @@ class OpenConnection:
         """
         return None
 
-    def has_pending_changes(self) -> bool:
-        """Whether a session has changes that it has not flushed."""
-        return False
+    def pending_changes(self) -> Counter[object]:
+        """Describe the changes that a session has not flushed."""
+        return Counter()
+
+    def may_have_written(self) -> bool:
+        """Whether there may be uncommitted writes. This sends nothing."""
+        return self.is_in_transaction() is not False
+
+    def flush_here(self) -> None:
+        """Like `flush`, in the calling thread."""
 
     async def flush(self) -> None:
         """Flush a session's pending changes."""
@@ -489,11 +497,29 @@ class _SqlAlchemy(OpenConnection):
         has_transactions = getattr(driver, "autocommit", None) is False
         return cast("object", self._core.get_transaction()) if has_transactions else None
 
-    def has_pending_changes(self) -> bool:
-        session = self._sync_connection()
-        return self._is_session and bool(
-            session.new or session.deleted or any(map(session.is_modified, session.dirty))
-        )
+    def pending_changes(self) -> Counter[object]:
+        if not self._is_session:
+            return Counter()
+        session, state_of = self._sync_connection(), sys.modules["sqlalchemy"].inspect
+        changed = [
+            (state.key, it.key, repr(it.history.added))
+            for state in map(state_of, session.dirty)
+            for it in state.attrs
+            if it.history.has_changes()
+        ]
+        deleted = [state_of(it).key for it in session.deleted]
+        return Counter([*map(type, session.new), *changed, *deleted])
+
+    def may_have_written(self) -> bool:
+        plain = self._sync_connection()
+        if not plain.in_transaction():
+            return False
+        used = _connections_of(plain) if self._is_session else {plain}
+        return any(OpenConnection(it.connection.driver_connection).may_have_written() for it in used)
+
+    def flush_here(self) -> None:
+        if self._is_session:
+            self._flush(self._connection)
 
     async def flush(self) -> None:
         if self._is_session:

@@ -655,7 +655,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         """
         options = {"timeout_seconds": timeout_seconds, "metadata": metadata}
         tries = _Retry.wrap(
-            Retry(self._async, coordination_id, attempts, options), self._loop_source
+            Retry(work, self._async, coordination_id, attempts, options), self._loop_source
         )
         with _IdLock.wrap(IdLock(self._async, coordination_id), self._loop_source).held():
             tries.read_earlier()
@@ -669,8 +669,8 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
                                 f"retry() requires a synchronous function, got {work!r}; define "
                                 "it with `def`"
                             )
-                        flush(answer)
-                        tries._async.record_answer(tx._async, work, answer)
+                        if flush(tx._async, answer):
+                            tries._async.record_answer(tx._async, work, answer)
                     break
                 except UnanimityError as error:
                     tries.recover_unless_aborted(error)

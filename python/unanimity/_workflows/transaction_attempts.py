@@ -199,8 +199,8 @@ async def _attempt(
         return await _attempt_in_thread(tx, function, record, abort)
     try:
         async with tx:
-            await flush_async(result := await function(tx))
-            record(tx, result)
+            if await flush_async(tx, result := await function(tx)):
+                record(tx, result)
     except asyncio.CancelledError:
         abort()
         raise
@@ -227,8 +227,8 @@ async def _attempt_in_thread(
                     f"{result.__name__}() is async, but a synchronous function passes the "
                     "transaction to it; define its wrapper with async def"
                 )
-            flush(result)
-            record(tx, result)
+            if flush(tx, result):
+                record(tx, result)
             if is_given_up.is_set():
                 raise _GivenUp
 
