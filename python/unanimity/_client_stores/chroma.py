@@ -12,9 +12,9 @@ import os
 import sqlite3
 import time
 import uuid
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, nullcontext
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import quote
 
 from .._base.batches import batches, batches_by_size
@@ -39,6 +39,8 @@ from .points import PointStore
 
 __all__ = ["ChromaStore"]
 
+_Found = TypeVar("_Found")
+
 # Chroma Cloud allows at most 300 records per request or response.
 _RECORDS_PER_REQUEST = 300
 # Chroma Cloud allows at most 32 metadata fields.
@@ -49,7 +51,7 @@ _NUMBER_BYTES = 8
 _INTEGER_MAX = (1 << 63) - 1
 _ACCEPTED_SIZES_MAX = 10_000
 _KEYS_PER_QUERY = 500
-_QUERY_PAUSES_SECONDS = (0.0, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5)
+_READ_PAUSES_SECONDS = (0.0, 0.01, 0.02, 0.05, *[0.1] * 100)
 _LOG = "deleted records in Chroma's log"
 _PURGE_HINT = (
     "Chroma removes them after about 1,000 later changes (`sync_threshold` of the collection); "
@@ -121,7 +123,7 @@ class ChromaStore(PointStore):
         """Return the records for several keys, in batched requests."""
         collection, values = self.collection, {}
         for some in batches(keys, _RECORDS_PER_REQUEST):
-            found = collection.get(ids=some, include=_FIELDS)
+            found = _read(collection.get, ids=some, include=_FIELDS)
             records = zip(*(found[name] for name in ("ids", *_FIELDS)), strict=True)
             for key, vector, payload, document in records:
                 values[key] = {
@@ -295,25 +297,12 @@ class ChromaStore(PointStore):
     def _nearest(
         self, vector: Any, limit: int, where: Mapping[str, Any] | None, keys: list[str] | None
     ) -> list[Match]:
-        for pause in _QUERY_PAUSES_SECONDS:
-            try:
-                return self._nearest_once(vector, limit, where, keys)
-            except Exception as error:
-                # A query fails if one of its results is being deleted.
-                if "error finding id" not in str(error).lower():
-                    raise
-            time.sleep(pause)
-        return self._nearest_once(vector, limit, where, keys)
-
-    def _nearest_once(
-        self, vector: Any, limit: int, where: Mapping[str, Any] | None, keys: list[str] | None
-    ) -> list[Match]:
         wanted, filter, collection = plain_json(vector), _filter(where or {}), self.collection
         if keys is None:
-            return _query(collection, wanted, limit, filter)
+            return _read(_query, collection, wanted, limit, filter)
         found: list[Match] = []
         for some in batches(keys, _RECORDS_PER_REQUEST):
-            found += _query_among(collection, wanted, limit, filter, some)
+            found += _read(_query_among, collection, wanted, limit, filter, some)
         # Chroma scores are always distances, so lower is nearer.
         return sorted(found, key=lambda match: match.score)[:limit]
 
@@ -348,6 +337,18 @@ class ChromaStore(PointStore):
         self._client.close()
 
 
+def _read(read: Callable[..., _Found], *arguments: Any, **options: Any) -> _Found:
+    """Read vectors. Chroma fails if a write has reached only one of its metadata and its index."""
+    for pause in _READ_PAUSES_SECONDS:
+        try:
+            return read(*arguments, **options)
+        except Exception as error:
+            if type(error).__name__ != "InternalError" and "finding id" not in str(error):
+                raise
+        time.sleep(pause)
+    return read(*arguments, **options)
+
+
 def _query(collection: Any, vector: Any, limit: int, filter: Any, **more: Any) -> list[Match]:
     found = collection.query(
         query_embeddings=[vector],
@@ -367,24 +368,15 @@ def _query_among(
     collection: Any, vector: Any, limit: int, filter: Any, keys: list[str]
 ) -> list[Match]:
     """Search among the given keys. Keys without a record are omitted, since they fail a query."""
-    for is_last in (False, False, True):
-        there = collection.get(ids=keys, include=[])["ids"]
-        if not there:
-            return []
-        try:
-            return _query(collection, vector, limit, filter, ids=there)
-        except Exception:
-            # A record may have been deleted in the meantime.
-            if is_last or len(collection.get(ids=there, include=[])["ids"]) == len(there):
-                raise
-    raise AssertionError("unreachable: the retry loop exited without a result")
+    there = collection.get(ids=keys, include=[])["ids"]
+    return _query(collection, vector, limit, filter, ids=there) if there else []
 
 
 def _dimensions_of(collection: Any) -> int | None:
     """Return the dimensions recorded by the server. An emptied collection keeps them."""
     known: int | None = collection.get_model().dimension
     if known is None:
-        some = collection.peek(1)["embeddings"]
+        some = _read(collection.peek, 1)["embeddings"]
         known = len(some[0]) if len(some) else None
     return known
 

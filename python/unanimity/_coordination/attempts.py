@@ -224,7 +224,7 @@ class Retry(Attempts):
                 "the enlisted connection may have had changes from before retry() was called, "
                 "which an aborted attempt has rolled back; no changes were made",
                 coordination_id=self._id,
-                hint="enlist before the first change, and commit earlier ones before calling retry()",
+                hint="enlist before the first change, and commit earlier ones before retry()",
             )
         request = transaction._request
         request.metadata = {**request.metadata, ANSWER_KEY: record_result(work, answer)}

@@ -50,7 +50,9 @@ class EarlierChanges:
         is_new = later is not None and later._connection._connection is not given
         # A function that enlists a new connection each time has opened it itself.
         unseen = (False, False) if is_new else (True, True)
-        was_pending, may_have_written = next((it[1:] for it in self._seen if it[0] is given), unseen)
+        was_pending, may_have_written = next(
+            (it[1:] for it in self._seen if it[0] is given), unseen
+        )
         if first.had_written and (was_pending or may_have_written):
             return True
         return was_pending and bool(first.pending - later.pending if later else first.pending)

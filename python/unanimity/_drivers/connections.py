@@ -515,7 +515,9 @@ class _SqlAlchemy(OpenConnection):
         if not plain.in_transaction():
             return False
         used = _connections_of(plain) if self._is_session else {plain}
-        return any(OpenConnection(it.connection.driver_connection).may_have_written() for it in used)
+        return any(
+            OpenConnection(it.connection.driver_connection).may_have_written() for it in used
+        )
 
     def flush_here(self) -> None:
         if self._is_session:

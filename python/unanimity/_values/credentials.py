@@ -281,7 +281,10 @@ def _masked(value: Any, secrets: list[str], is_data: bool) -> Any:
     kept = ("type", "bases") if "format" in value else ()
     # A program reads these as the server has sent them, signed URLs included.
     data = () if "method" in value else ("body", "headers")
-    masked = {name: it if name in kept else _masked(it, secrets, is_data or name in data) for name, it in value.items()}
+    masked = {
+        name: it if name in kept else _masked(it, secrets, is_data or name in data)
+        for name, it in value.items()
+    }
     for name, headers in masked.items():
         if name.lower().endswith("headers") and isinstance(headers, dict) and not is_data:
             headers.update({header: MASK for header in headers if is_sensitive(header)})

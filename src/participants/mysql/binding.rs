@@ -51,6 +51,8 @@ pub(super) enum Cast {
     },
     /// Converts from UTC to the session's time zone.
     Zone,
+    /// Keeps an expression from comparing times as strings, whose fractions differ in length.
+    Datetime,
 }
 
 impl Cast {
@@ -164,6 +166,7 @@ pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<
             Cast::Json => text.push_str(" CAST(? AS JSON)"),
             Cast::Parsed => text.push_str(" JSON_EXTRACT(?, '$')"),
             Cast::Double => text.push_str(" CAST(? AS DOUBLE)"),
+            Cast::Datetime => text.push_str(" CAST(? AS DATETIME(6))"),
             Cast::Zone => text.push_str(" CONVERT_TZ(?, '+00:00', @@time_zone)"),
             Cast::Literal => text.push_str(" UNHEX(HEX(CAST(? AS BINARY)))"),
             Cast::Binary => text.push_str(" CONCAT(CAST(? AS BINARY))"),

@@ -247,7 +247,7 @@ async fn contexts(
     session: &mut Session,
     statement: &str,
     rows: &[&[Value]],
-) -> Result<(Vec<Slot>, Vec<strings::Strings>, Vec<bool>), StatementError> {
+) -> Result<(Vec<Slot>, Vec<strings::Strings>, Vec<Option<Cast>>), StatementError> {
     let has = |test: fn(&Value) -> bool| rows.iter().copied().flatten().any(test);
     let (is_mariadb, mut tables) = (session.is_mariadb, Tables::default());
     if is_mariadb
@@ -256,16 +256,17 @@ async fn contexts(
         return Ok(Default::default());
     }
     let (mut slots, mut zones) = (slots::read(statement, &tables.reading(statement)), Vec::new());
-    let has_moment = session.zone != Zone::Utc && has(|it| moment(it).is_some());
     let has_bytes = has(|it| matches!(it, Value::Bytes(_)));
     let has_union =
         has_bytes && words(statement).any(|it| matches!(&*it, "union" | "except" | "intersect"));
-    let mut needs_tables = has_moment;
+    let (mut has_moment, mut needs_tables) = (false, false);
     for (value, slot) in rows.iter().flat_map(|row| row.iter().zip(&slots)) {
+        has_moment |=
+            moment(value).is_some() && (session.zone != Zone::Utc || slot.column.is_none());
         needs_tables |= is_mariadb && kinds::needs_column(value, slot);
         needs_tables |= strings::needs_columns(value, slot, is_mariadb, has_union);
     }
-    if needs_tables {
+    if has_moment || needs_tables {
         tables = Tables::read(&mut session.conn, statement).await?;
         let reading = tables.reading(statement);
         slots = slots::read(statement, &reading);
@@ -299,7 +300,7 @@ fn bind(
     rows: &[&[Value]],
     kinds: &[Kind],
     slots: &[Slot],
-    zones: &[bool],
+    zones: &[Option<Cast>],
     is_mariadb: bool,
 ) -> Result<Vec<Bound>, String> {
     let bound = rows.iter().flat_map(|row| row.iter().enumerate()).map(|(index, value)| {
@@ -318,9 +319,7 @@ fn bind(
             _ => binding::bind(value, kind),
         }
         .map_err(|reason| format!("has an invalid parameter {}, which {reason}", index + 1))?;
-        if zones.get(index) == Some(&true) && moment(value).is_some() {
-            bound.cast = Some(Cast::Zone);
-        }
+        bound.cast = zones.get(index).and_then(|cast| moment(value).and(*cast)).or(bound.cast);
         Ok(bound)
     });
     bound.collect()

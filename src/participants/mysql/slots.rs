@@ -77,7 +77,7 @@ pub(super) fn read(statement: &str, reading: &Reading<Target>) -> Vec<Slot> {
             let (slot, other) = (&mut slots[*index], &operands[operands.len() - 1 - side]);
             match relation {
                 Relation::Arguments(name) if name == "like" && side == 1 => {
-                    slot.role = Role::Pattern
+                    slot.role = Role::Pattern;
                 }
                 Relation::Listed if side == 1 => slot.role = Role::Argument("in".to_owned(), 0),
                 Relation::Assigned | Relation::Equal | Relation::Ordered => {}

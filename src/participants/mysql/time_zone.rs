@@ -14,6 +14,7 @@ use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::participants::sql::reader::{Operand, Reading, Relation, Source, is_among};
 
+use super::binding::Cast;
 use super::execute::StatementError;
 use super::kinds::Target;
 use super::session::{Session, Zone};
@@ -32,59 +33,64 @@ const CLOCKS: &str =
     "now current_timestamp localtime localtimestamp sysdate from_unixtime current_date curdate";
 
 // The time zones of the values that a parameter meets, as a bit set.
-const LOCAL: u8 = 1;
-const UTC: u8 = 2;
-const UNCLEAR: u8 = LOCAL | UTC;
+const LOCAL: u16 = 1;
+const UTC: u16 = 2;
+const UNCLEAR: u16 = LOCAL | UTC;
 // Date and time columns decide. The other evidence is shifted by its rank.
-const BY_TEXT_COLUMN: u8 = 2;
-const BY_CLOCK: u8 = 4;
-const BY_ALTERNATIVE: u8 = 6;
+const BY_TEXT_COLUMN: u16 = 2;
+const BY_CLOCK: u16 = 4;
+const BY_ALTERNATIVE: u16 = 6;
+/// The parameter is compared with a time, and not with text.
+const COMPARED: u16 = 1 << 8;
 
-/// Returns for each placeholder whether its aware datetimes must be converted to the session's zone.
+/// Returns the cast for the aware datetimes of each placeholder.
 pub(super) async fn conversions(
     session: &mut Session,
     statement: &str,
     reading: &Reading<Target>,
     rows: &[&[Value]],
-) -> Result<Vec<bool>, StatementError> {
+) -> Result<Vec<Option<Cast>>, StatementError> {
     let values = rows.iter().flat_map(|row| row.iter().enumerate());
     let aware: Vec<_> = values.filter_map(|(index, it)| Some((index, moment(it)?))).collect();
     let zones = zones(reading, aware.iter().map(|it| it.0));
     let (mut moments, stored) = (BTreeMap::new(), count_stored(statement));
-    let mut converts = vec![false; zones.keys().last().map_or(0, |it| it + 1)];
+    let mut casts = vec![None; zones.keys().last().map_or(0, |it| it + 1)];
     for (index, Timestamp(micros)) in aware {
-        let zone = strongest(zones[&index]);
-        if zone == UNCLEAR || reading.is_partial {
+        let zone = if reading.is_partial { UNCLEAR } else { strongest(zones[&index]) };
+        if session.zone == Zone::Utc || zone & LOCAL == 0 {
+            casts[index] = (zones[&index] & COMPARED != 0).then_some(Cast::Datetime);
+        } else if zone == UNCLEAR {
             return Err(StatementError::Refused(format!(
                 "has a timezone-aware datetime as parameter {}, but the statement does not show \
                  whether the value is for a timestamp column; if it is, write CONVERT_TZ(?, \
                  '+00:00', @@time_zone), and otherwise pass a naive datetime",
                 index + 1
             )));
-        } else if zone == LOCAL {
-            converts[index] = true;
+        } else {
+            casts[index] = Some(Cast::Zone);
             *moments.entry(micros.div_euclid(1_000_000)).or_default() |= index >= stored;
         }
     }
     if session.zone == Zone::Named {
         check_ambiguous_times(session, &moments).await?;
     }
-    Ok(converts)
+    Ok(casts)
 }
 
-fn strongest(zones: u8) -> u8 {
+fn strongest(zones: u16) -> u16 {
     (0..4).map(|rank| (zones >> (2 * rank)) & UNCLEAR).find(|it| *it != 0).unwrap_or(0)
 }
 
 /// Returns the time zones that these parameters meet, directly or through each other.
-fn zones(reading: &Reading<Target>, aware: impl Iterator<Item = usize>) -> BTreeMap<usize, u8> {
+fn zones(reading: &Reading<Target>, aware: impl Iterator<Item = usize>) -> BTreeMap<usize, u16> {
     let (mut zones, mut before): (BTreeMap<_, _>, _) =
         (aware.map(|it| (it, 0)).collect(), BTreeMap::new());
     while zones != before {
         before.clone_from(&zones);
         let of_source = |source: &Source<Target>| match source {
-            Source::Column(it) if it.is_timestamp => LOCAL,
-            Source::Column(it) if it.has_date => UTC,
+            Source::Column(it) if it.is_timestamp => LOCAL | COMPARED,
+            Source::Column(it) if it.has_date => UTC | COMPARED,
+            Source::Result(name) if is_among(name, "+ - date_add date_sub") => COMPARED,
             Source::Result(name) if is_among(name, CLOCKS) => LOCAL << BY_CLOCK,
             Source::Result(name) if name.starts_with("utc_") => UTC << BY_CLOCK,
             Source::Result(name) if name == "convert_tz" => UNCLEAR << BY_CLOCK,
@@ -105,6 +111,13 @@ fn zones(reading: &Reading<Target>, aware: impl Iterator<Item = usize>) -> BTree
                     Relation::Alternatives => strongest(all) << BY_ALTERNATIVE,
                     _ if operands.len() == 2 => of(std::slice::from_ref(&operands[1 - side])),
                     _ => all,
+                };
+                let met = match relation {
+                    Relation::Arguments(_) | Relation::Assigned | Relation::Alternatives => {
+                        met & !COMPARED
+                    }
+                    _ if operands.iter().all(|it| it.is_bare) => met & !COMPARED,
+                    _ => met | (all & COMPARED),
                 };
                 for source in operand.origins() {
                     if let Source::Parameter(index) = source {

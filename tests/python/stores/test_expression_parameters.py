@@ -409,7 +409,11 @@ async def test_mysql_treats_bytes_like_their_text_where_no_binary_string_is_need
     database.sql(f"CREATE PROCEDURE assign(s {latin1}) UPDATE t SET a = s")
     database.sql("INSERT INTO f VALUES (1, 'a', x'ff')")
     aliased = "DELETE t FROM t JOIN (SELECT a AS x FROM t GROUP BY a) s"
+    appended = "UPDATE f STRAIGHT_JOIN t USING (id) SET `from` = CONCAT(`from`, ?)"
+    rejects_appended = database.driver.get_server_info().startswith("8.4.")
     statements = [
+        appended,
+        appended.replace("?", "CAST(? AS CHAR)"),
         "CALL assign(?)",
         "UPDATE f JOIN t USING (id) SET t.a = ?",
         "UPDATE f STRAIGHT_JOIN t USING (id) SET `from` = TRIM(?)",
@@ -428,6 +432,11 @@ async def test_mysql_treats_bytes_like_their_text_where_no_binary_string_is_need
                 database.sql("DELETE FROM t")
                 database.sql("INSERT INTO t VALUES (1, 'Zoë', 'a')")
                 database.sql("UPDATE f SET b = x'ff'")
-                await served.execute("transaction", statement, [value])
+                with (
+                    pytest.raises(TransactionAborted, match="error 1267")
+                    if rejects_appended and statement == appended
+                    else contextlib.nullcontext()
+                ):
+                    await served.execute("transaction", statement, [value])
                 results.append(database.sql("SELECT b, t.* FROM f LEFT JOIN t ON 1 ORDER BY 2"))
             assert results[0] == results[1], (statement, text)

@@ -144,6 +144,4 @@ async def test_stored_code_in_mariadb_sees_no_earlier_value_of_a_sequence(reader
         for route in ROUTES:
             await served.execute(route, "INSERT INTO orders VALUES (NEXTVAL(numbers), 1)")
             await served.execute(route, f"INSERT INTO items VALUES ({value})")
-    # The stores of other tests on this server would find it.
-    database.sql("DROP FUNCTION IF EXISTS newest")
     assert database.sql("SELECT DISTINCT order_id FROM items") == [{"order_id": None}]

@@ -30,7 +30,7 @@ def database(request):
     yield database
     database.sql(
         "SET GLOBAL sql_mode = DEFAULT, time_zone = DEFAULT, completion_type = DEFAULT, "
-        "init_connect = ''"
+        "init_connect = '', max_allowed_packet = DEFAULT"
     )
     database.sql("SET GLOBAL TRANSACTION ISOLATION LEVEL REPEATABLE READ")
 
@@ -122,10 +122,15 @@ async def test_init_connect_does_not_change_text(database, names):
     database.sql(f"GRANT ALL ON `{database.driver.db.decode()}`.* TO app")
     if not is_mariadb(database):
         database.sql("GRANT XA_RECOVER_ADMIN ON *.* TO app")
-    database.sql(f"SET GLOBAL init_connect = 'SET NAMES {names}'")
+    database.sql(f"SET GLOBAL init_connect = 'SET NAMES {names}, @tenant = 7'")
     async with database.served(database.address.replace("root", "app", 1)) as served:
         await served.execute("transaction", "INSERT INTO t VALUES (?)", ["Zoë 😀"])
-        assert await served.fetch("SELECT s FROM t") == [{"s": "Zoë 😀"}]
+        for _ in range(3):
+            assert await served.fetch("SELECT s FROM t WHERE @tenant = 7") == [{"s": "Zoë 😀"}]
+    # The server skips `init_connect` for administrators.
+    async with database.served() as served:
+        for _ in range(3):
+            assert await served.fetch("SELECT @tenant AS it") == [{"it": None}]
     assert database.sql("SELECT s FROM t") == [{"s": "Zoë 😀"}]
 
 
@@ -161,3 +166,46 @@ async def test_a_step_is_retried_after_a_conflict_under_snapshot_isolation(datab
         database.sql("COMMIT")
         await running
     assert database.sql("SELECT n FROM t") == [{"n": 2}]
+
+
+async def test_an_abort_reports_the_rows_that_it_could_not_roll_back(database):
+    database.sql("CREATE TABLE status (n int) ENGINE = MyISAM")
+    database.sql("CREATE TABLE t (status int)")
+    database.sql("CREATE TRIGGER log AFTER INSERT ON t FOR EACH ROW INSERT INTO status VALUES (1)")
+    async with database.served() as served:
+        for route in ROUTES:
+            with pytest.raises(TransactionAborted, match="warning 1196"):
+                await served.execute(route, "INSERT INTO t (status) VALUES (1)", expect_rows=2)
+            with pytest.raises(TransactionAborted, match="expect_rows") as caught:
+                await served.execute(route, "UPDATE t SET status = 1", expect_rows=2)
+            assert "warning 1196" not in str(caught.value)
+
+
+async def test_a_statement_that_cannot_be_sent_is_no_outage(database):
+    limit = 1 << 16
+    database.sql("CREATE TABLE t (a longtext, b int)")
+    database.sql(f"SET GLOBAL max_allowed_packet = {limit}")
+    insert = "INSERT INTO t (a) VALUES (?)"
+    async with database.served() as served:
+        for route in ROUTES:
+            for statement, values, reason in (
+                (insert, ["a" * limit], "server's max_allowed_packet"),
+                (f"{insert} -- {'a' * limit}", ["a"], "server's max_allowed_packet"),
+                ("INSERT INTO t VALUES (?, :b)", ["a", 1], "invalid parameters"),
+            ):
+                with pytest.raises(TransactionAborted, match=reason):
+                    await served.execute(route, statement, values)
+        with pytest.raises(TransactionAborted, match="server's max_allowed_packet"):
+            for length in range(limit - 24, limit):
+                await served.execute("transaction", insert, ["a" * length])
+    assert database.sql("SELECT b FROM t")
+
+
+async def test_a_reset_does_not_apply_a_new_time_zone(database):
+    database.sql("CREATE TABLE t (at timestamp NULL)")
+    database.sql("SET GLOBAL time_zone = '+00:00'")
+    async with database.served() as served:
+        database.sql("SET GLOBAL time_zone = '+09:00'")
+        for route in ROUTES * 2:
+            await served.execute(route, "INSERT INTO t VALUES (?)", [NOON])
+    assert database.sql("SELECT DISTINCT at FROM t") == [{"at": NOON.replace(tzinfo=None)}]

@@ -37,14 +37,14 @@ FEWEST = {
     "mysql": Counts(4, 6, 5),
 }
 OURS = {
-    # More: the time limits, and four statements that undo what the user's did to the session.
-    # Servers from before November 2024 get a fifth.
+    # More: the time limits, and five statements that undo what the user's did to the session.
+    # Servers from before November 2024 get a sixth.
     # The user's statement is parsed each time, because its table may have changed.
-    "postgres": Counts(2, 11, 3),
+    "postgres": Counts(2, 12, 3),
     "redis": FEWEST["redis"],
     # The user's statement is prepared each time, so that no earlier value decides its types.
-    # One more statement resets the last generated id.
-    "mysql": Counts(5, 7, 7),
+    # The connection is reset in the background, and two statements set it up again.
+    "mysql": Counts(6, 8, 8),
 }
 
 

@@ -24,7 +24,12 @@ from threading import Lock
 from suite import ROOT
 
 DUTIES = "testing_kit/test_testing_kit.py::test_every_store_of_ours_keeps_its_duties"
-SQL = ("stores/test_differential.py", "stores/test_statement_history.py")
+SQL = (
+    "stores/test_clean_connections.py",
+    "stores/test_differential.py",
+    "stores/test_generated_statements.py",
+    "stores/test_statement_history.py",
+)
 EXPRESSIONS = "stores/test_expression_parameters.py"
 RETURNING = "stores/test_returned_rows.py"
 OUTBOX = (

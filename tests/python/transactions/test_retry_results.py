@@ -1,11 +1,14 @@
 """What `retry` and transaction functions tell a caller also holds for one that repeats them."""
 
 import asyncio
+import itertools
 import sys
 from contextlib import closing
+from dataclasses import dataclass
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, text
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column
 
@@ -209,3 +212,89 @@ async def test_an_id_is_not_mistaken_for_the_attempt_of_another(first, second):
         assert await retried(first) == first
         assert (await service.wait_for("x")).success == (first == "x")
         assert (await service.get_coordination_status("x")).success == (first == "x")
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def shop(request, engine):
+    """A session, and a service for its database."""
+    if request.param == "sqlite":
+        rows = sync.SqliteStore(engine.url.database, last_resource=True)
+    else:
+        url = request.getfixturevalue("postgres").database_with("SELECT 1")
+        engine = create_engine(url.replace("postgresql:", "postgresql+psycopg:"))
+        Base.metadata.create_all(engine)
+        rows = sync.PostgresStore(url)
+    stores = {"rows": rows, "stock": sync.MemoryStore("stock")}
+    with sync.CoordinationService(stores, journal="memory:") as service, Session(engine) as session:
+        yield session, service
+    engine.dispose()
+
+
+INSERT = "INSERT INTO orders DEFAULT VALUES"
+CHANGES = {
+    "nothing": lambda session: None,
+    "pending": lambda session: session.add(Order()),
+    "flushed": lambda session: (session.add(Order()), session.flush()),
+    "statement": lambda session: session.execute(text(INSERT)),
+}
+
+
+def test_retry_commits_all_changes_or_none(shop):
+    session, service = shop
+
+    def place(tx):
+        CHANGES[inside](session)
+        tx.enlist(session)
+        tx.on("stock").check("lamp", exists="~" not in tx.coordination_id)
+
+    for before, inside in itertools.product(CHANGES, repeat=2):
+        CHANGES[before](session)
+        if before == "nothing":
+            service.retry(inside, place)
+        else:
+            with pytest.raises(InvalidUse, match="changes from before retry"):
+                service.retry(before + inside, place)
+        assert session.query(Order).delete() == (before == "nothing" != inside)
+        session.commit()
+
+
+@pytest.mark.parametrize("failure", ["vote", "lock"])
+@pytest.mark.parametrize("is_raw", [False, True])
+def test_a_commit_in_the_function_ends_retry_whatever_else_fails(shop, failure, is_raw):
+    session, service = shop
+
+    def place(tx):
+        tx.enlist(connection)
+        connection.execute(INSERT if is_raw else text(INSERT))
+        connection.commit()
+        if failure == "lock":
+            tx.lock("stock", "rug", timeout_seconds=0.01)
+        tx.on("stock").check("lamp", exists=True)
+
+    with closing(session.bind.raw_connection()) as raw, service.transaction() as holder:
+        holder.lock("stock", "rug")
+        connection = raw.driver_connection if is_raw else session
+        with pytest.raises((InvalidUse, TransactionAborted), match="committed"):
+            service.retry("order", place)
+    assert session.query(Order).count() == 1
+
+
+@dataclass
+class Receipt:
+    order: Order
+
+
+def test_any_result_is_recorded_after_a_flush(shop):
+    session, service = shop
+
+    def place(tx) -> Receipt:
+        tx.enlist(session)
+        session.add(order := Order())
+        order.id = 1 if tx.coordination_id == "duplicate" else None
+        return Receipt(order)
+
+    assert [service.retry("order", place).order.id for _ in range(2)] == [1, 1]
+    session.close()
+    with pytest.raises(TransactionAborted) as caught:
+        service.retry("duplicate", place, attempts=1)
+    assert isinstance(caught.value.__cause__, IntegrityError)

@@ -6,13 +6,17 @@ import json
 import random
 import string
 import subprocess
+import sys
 from collections.abc import Iterator
 from types import SimpleNamespace
 
+import httpx
 import pytest
 
 import suite
+from unanimity import PostgresStore
 from unanimity._values.credentials import masked_message
+from unanimity._values.errors import error_from_record, record_of_error
 from unanimity._values.tracebacks import Report, report_of
 from unanimity._views.masked import masked
 
@@ -129,3 +133,40 @@ def test_the_search_of_attributes_runs_no_property() -> None:
     spy = property(calls.append)
     lazy = type("Lazy", (), {"api_key": spy, "__dict__": spy})()
     assert report(lazy, "plain").message == "plain" and not calls
+
+
+def test_the_secrets_of_stores_and_of_the_environment_are_masked(monkeypatch, tmp_path) -> None:
+    monkeypatch.setenv("SHOP_API_KEY", "Zq7-variable")
+    monkeypatch.setenv("PWD", str(tmp_path))
+    PostgresStore(f"postgresql://ann:Zq7%2Furl@/shop?host={tmp_path}")
+    PostgresStore(f"host={tmp_path} password='Zq7 quoted'")
+    found = report(None, f"Zq7-variable Zq7/url Zq7 quoted {tmp_path}")
+    assert found.message == f"*** *** *** {tmp_path}"
+
+
+@pytest.mark.parametrize("name", ["object_key", "sort-key", "partitionKey", "page_token"])
+def test_a_program_reads_a_response_as_it_was_sent(name: str) -> None:
+    link = "https://ann@files.example/invoice-7?key=a&signature=abcdefg"
+    query = {name: "invoice-7", "key": "Zq7hunter"}
+    headers = {f"x-{name}": "invoice-7", "x-vendor-key": "Zq7vendor"}
+    request = httpx.Request("PUT", "https://files.example", params=query, headers=headers)
+    sent = httpx.Response(409, headers={"location": link}, json=[link], request=request)
+    record = record_of_error(httpx.HTTPStatusError("taken", request=request, response=sent))
+    response = error_from_record(record, Exception).response
+    assert response.json() == [response.headers["location"]] == [link] and "Zq7" not in repr(record)
+
+
+@pytest.mark.parametrize(
+    "holder", [dict, lambda it: [*it.values()], lambda it: SimpleNamespace(a=it)]
+)
+def test_the_search_does_not_grow_with_the_data(holder) -> None:
+    def count_calls(size: int) -> int:
+        held, events = holder({f"c{n}": {"name": "Ann"} for n in range(size)}), []
+        sys.setprofile(lambda *_: events.append(None))
+        try:
+            report(held, "declined")
+        finally:
+            sys.setprofile(None)
+        return len(events)
+
+    assert count_calls(30) >= count_calls(3_000)

@@ -1,0 +1,60 @@
+"""Nothing that stored code leaves in a session reaches the connection's next user."""
+
+import itertools
+
+import pytest
+
+from sql_databases import ROUTES, Database
+from unanimity import StoreError, TransactionAborted
+from waiting import until
+
+FUNCTIONS = {
+    "postgres": "LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_lock(7); "
+    "IF fails THEN RAISE 'failed'; END IF; RETURN 1; END $$",
+    "mysql": "NO SQL BEGIN SET @customer = GET_LOCK(DATABASE(), 60), time_zone = '+09:00'; "
+    "IF fails THEN SIGNAL SQLSTATE '45000'; END IF; RETURN 1; END",
+}
+LOCKS = {
+    "postgres": "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND objid = 7",
+    "mysql": "SELECT 1 WHERE IS_USED_LOCK(DATABASE())",
+}
+
+
+@pytest.mark.parametrize("kind", FUNCTIONS)
+async def test_locks_and_variables_end_with_their_transaction(kind, request):
+    database = Database(kind, request)
+    database.sql("CREATE TABLE t (n int)")
+    database.sql(f"CREATE FUNCTION claim(fails bool) RETURNS int {FUNCTIONS[kind]}")
+    uses = [("fetch", ""), *itertools.product(ROUTES, ("", "INSERT INTO t "))]
+    async with database.served() as served:
+        for (route, head), fails in itertools.product(uses, (False, True)):
+            text = f"{head}SELECT claim({fails})"
+            running = served.fetch(text) if route == "fetch" else served.execute(route, text)
+            if fails:
+                with pytest.raises((TransactionAborted, StoreError)):
+                    await running
+            else:
+                await running
+            await until(lambda: not database.sql(LOCKS[kind]), f"no lock after {route}: {text}")
+            if kind == "mysql":
+                left = "SELECT 1 WHERE @customer OR @@time_zone <> 'SYSTEM'"
+                await served.execute(route.replace("fetch", "step"), left, expect_rows=0)
+
+
+@pytest.mark.parametrize("kind", FUNCTIONS)
+async def test_temporary_objects_end_with_their_transaction(kind, request):
+    database = Database(kind, request)
+    database.sql("CREATE TABLE t (n int)")
+    body = {
+        "postgres": "LANGUAGE plpgsql AS $$ BEGIN CREATE TEMP TABLE cart (n int); "
+        "ASSERT NOT EXISTS (SELECT pg_listening_channels()); LISTEN news; "
+        "EXECUTE 'DECLARE c CURSOR WITH HOLD FOR SELECT 1'; RETURN pg_backend_pid(); END $$",
+        "mysql": "DETERMINISTIC BEGIN CREATE TEMPORARY TABLE cart (n int); "
+        "RETURN CONNECTION_ID(); END",
+    }
+    database.sql(f"CREATE FUNCTION bill() RETURNS int {body[kind]}")
+    async with database.served() as served:
+        for route in ("last_resource", "step") * 4:
+            await served.execute(route, "INSERT INTO t VALUES (bill())")
+        await served.execute("transaction", "DELETE FROM t WHERE n = 0")
+    assert len(database.sql("SELECT DISTINCT n FROM t")) <= 4, "connections are reused"

@@ -1,0 +1,202 @@
+"""A generated statement gives the result of a reference that needs no guess, or is rejected."""
+
+import itertools
+import random
+from datetime import datetime, timedelta, timezone
+from decimal import Decimal
+
+import pymysql
+import pytest
+
+import suite
+from sql_databases import DRIVER_ERRORS, ROUTES, Database
+from sql_grammar import FAMILIES, Grammar
+from unanimity import StoreError, TransactionAborted
+
+# Floats hold these exactly, and their text has a different order.
+DECIMALS = [Decimal(it) for it in ("-5", "2", "9", "9.50", "10", "20.00", "100.25")]
+MOMENTS = [datetime(2030, 6, 1, 9, tzinfo=timezone.utc) + timedelta(hours=it) for it in range(6)]
+ARITHMETIC = ("<V> + <V>", "<V>*-2", "abs(<V>)", "50")
+EXTREMES = ("GREATEST(<V>, <K>)", "LEAST(<K>, <V>)", "IF(<C>, <V>, <V>)")
+ALL = "SELECT * FROM t ORDER BY id"
+
+
+async def compare(database, grammar, types, values, plain):
+    """Run each statement with the driver and `plain` values, and then with the store."""
+    chance, rejected, differences, count = grammar.chance, [], [], suite.sized(gate=120, long=5_000)
+    for table, columns in FAMILIES.items():
+        declared = ", ".join(f"{name} {types[family]}" for name, family in columns.items())
+        database.sql(f"CREATE TABLE {table} (id integer PRIMARY KEY, {declared})")
+        for id in range(1, 7):
+            row = chance.choices([*map(plain, values), None], k=len(columns))
+            database.sql(f"INSERT INTO {table} VALUES ({id}{', ?' * len(row)})", row)
+    database.sql("CREATE TABLE original AS SELECT * FROM t")
+    compared = invalid = 0
+    async with database.served() as served:
+        while compared < count:
+            text = grammar.statement()
+            given, is_query = chance.choices(values, k=text.count("?")), text[0] in "SW"
+            database.sql("BEGIN")
+            try:
+                rows = database.sql(text, [*map(plain, given)])
+                expected = rows if is_query else database.sql(ALL)
+            except DRIVER_ERRORS:
+                invalid += 1
+                assert invalid < count / 10, text
+                continue
+            finally:
+                database.sql("ROLLBACK")
+            compared += 1
+            try:
+                if is_query:
+                    found = await served.fetch(text, given)
+                else:
+                    await served.execute(chance.choice(ROUTES), text, given)
+                    found = database.sql(ALL)
+                    database.sql("DELETE FROM t")
+                    database.sql("INSERT INTO t SELECT * FROM original")
+            except (StoreError, TransactionAborted) as error:
+                rejected.append(f"{text}: {error}")
+                assert database.sql(ALL) == database.sql("SELECT * FROM original ORDER BY id")
+                continue
+            if found != expected:
+                differences.append(f"{text} with {[*map(str, given)]}")
+    print(f"{count} statements, {len(differences)} different, {len(rejected)} rejected")
+    print(*sorted(differences, key=len)[:5], *sorted(rejected, key=len)[:3], sep="\n")
+    assert not differences and len(rejected) < count / 10
+
+
+async def test_sqlite_treats_decimals_like_floats(request):
+    values = (*ARITHMETIC, "? / 4", "max(<V>, <V>)", "min(<V>, <V>)", "iif(<C>, <V>, <V>)")
+    grammar = Grammar(random.Random(suite.seed()), False, "a", values, ("<V> IS NOT <V>",))
+    types = {"a": "decimal(10, 2)", "b": "text"}
+    await compare(Database("sqlite", request), grammar, types, DECIMALS, float)
+
+
+async def test_mysql_treats_decimals_like_literals(request):
+    grammar = Grammar(random.Random(suite.seed()), True, "a", ARITHMETIC + EXTREMES)
+    database = Database("mysql", request)
+    # MySQL does not accept a number for a JSON column.
+    other = "json" if "MariaDB" in database.driver.get_server_info() else "text"
+    await compare(database, grammar, {"a": "decimal(10, 2)", "b": other}, DECIMALS, Decimal)
+
+
+async def test_mysql_treats_instants_like_a_session_in_utc(request):
+    values = (*EXTREMES, "<V> + INTERVAL 1 HOUR", "DATE_SUB(<V>, INTERVAL 0 DAY)")
+    conditions = ("TIMESTAMPDIFF(HOUR, <V>, <V>) <O> 1",)
+    grammar = Grammar(random.Random(suite.seed()), True, "ab", values, conditions)
+    database = Database("mysql", request)
+    assert database.sql("SELECT NOW() <> UTC_TIMESTAMP() AS it") == [{"it": 1}]
+    database.sql("SET time_zone = '+00:00'")
+    types = {"a": "timestamp NULL", "b": "datetime"}
+    await compare(database, grammar, types, MOMENTS, lambda it: it.replace(tzinfo=None))
+
+
+@pytest.mark.parametrize(
+    ("kind", "columns", "value", "cure"),
+    [
+        ("sqlite", "a text, b real", Decimal(9), "CAST(? AS NUMERIC)"),
+        (
+            "mysql",
+            "a timestamp NULL, b datetime",
+            MOMENTS[0],
+            "CONVERT_TZ(?, '+00:00', @@time_zone)",
+        ),
+    ],
+)
+async def test_an_ambiguous_parameter_is_rejected_with_a_cure(kind, columns, value, cure, request):
+    database = Database(kind, request)
+    database.sql(f"CREATE TABLE t ({columns})")
+    async with database.served() as served:
+        for route in ROUTES:
+            await served.execute(route, "INSERT INTO t (a) VALUES (?)", [value])
+            for condition in ("COALESCE(a, b) >= COALESCE(?, b)", f"a = {'(' * 400}?{')' * 400}"):
+                with pytest.raises(TransactionAborted) as caught:
+                    await served.execute(route, f"DELETE FROM t WHERE {condition}", [value])
+                assert cure in str(caught.value)
+            statement = f"DELETE FROM t WHERE COALESCE(a, b) >= COALESCE({cure}, b)"
+            await served.execute(route, statement, [value], expect_rows=1)
+
+
+async def test_sqlite_finds_a_decimal_in_text_and_in_untyped_columns(request):
+    database = Database("sqlite", request)
+    database.sql("CREATE TABLE t (exact text, untyped)")
+    database.sql("CREATE VIEW v AS SELECT exact, untyped, untyped + 0 AS computed FROM t")
+    price, long = Decimal("9.50"), Decimal("12345678901234567890.10")
+    async with database.served() as served:
+        rows = [[it, it] for it in (price, long, long + 1)]
+        await served.execute("step", "INSERT INTO t VALUES (?, ?)", rows, many=True)
+        forms = ("{} = ?", "? = v.{}", "{} IN (?, -1)", "{} IS ?")
+        cases = [*itertools.product(forms, ("exact", "untyped"), (price, long))]
+        cases += [(it, "computed", price) for it in forms]
+        for form, column, value in [*cases, ("{} = COALESCE(?, '')", "exact", long)]:
+            found = await served.fetch(f"SELECT exact FROM v WHERE {form.format(column)}", [value])
+            assert found == [{"exact": str(value)}], (form, column)
+
+
+USES = (
+    "?",
+    "LEFT(?, 1)",
+    "COALESCE(?, {0})",
+    "CONCAT({0}, LEFT(?, 1))",
+    "UPPER(?)",
+    "HEX(LEFT(?, 1))",
+    "(SELECT ?)",
+    "IF(n, ?, NULL)",
+)
+PLACES = (
+    "UPDATE t SET {0} = {1}",
+    "UPDATE t SET n = 2 WHERE {0} = {1}",
+    "UPDATE t SET n = 2 WHERE {1} IN ({0}, 'x')",
+    "UPDATE t SET n = 2 WHERE ({0}, n) = ({1}, 1)",
+    "UPDATE t SET n = 2 WHERE HEX({0}) <> '' AND {1} = 'é'",
+    "UPDATE t SET n = LENGTH(LEFT({1}, 1))",
+    "INSERT INTO t ({0}, n) SELECT {1}, 2 FROM t",
+)
+# For each statement, whether its bytes act as text (t), as a binary string (b), or as either (.).
+# The server rejects the others (!).
+FROZEN = {
+    "MariaDB": (
+        "..ttbt..ttbt..tbbb..t..t..tt.t..t.....t.....t..!..tt.t..t.....t.....t..!"
+        "..tt.t..t.....t.....t..!tttttt..t...ttt...tttttttttttt.b....ttt...bbbttt"
+        "..ttbt..ttbt..tbbb..t..t"
+    ),
+    "MySQL": (
+        "..ttbt..ttb!..tbbb..t..t..tt.t..tt.!..t.....t..t..tt.t..tt.!..t.....t..t"
+        "..tt.t..tt.!..t.....t..ttttttt..tt.!ttt...tttttttttttttb.t.!ttt...bbbttt"
+        "..ttbt..ttb!..tbbb..t..t"
+    ),
+}
+
+
+async def test_the_type_of_bytes_in_mysql_is_frozen(request):
+    database = Database("mysql", request)
+    database.sql("CREATE TABLE t (a text, b blob, c text CHARACTER SET latin1, n int)")
+
+    def take_rows():
+        rows = database.sql("SELECT * FROM t ORDER BY n")
+        database.sql("DELETE FROM t")
+        database.sql("INSERT INTO t VALUES ('é', 'é', 'é', 1)")
+        return rows
+
+    def reference(statement):
+        try:
+            database.sql(statement)
+        except pymysql.Error:
+            return None
+        return take_rows()
+
+    take_rows()
+    found = ""
+    async with database.served() as served:
+        for place, use, column in itertools.product(PLACES, USES, "abc"):
+            statement = place.format(column, use.format(column))
+            text, binary = (reference(statement.replace("?", it)) for it in ("'É'", "_binary'É'"))
+            try:
+                await served.execute("last_resource", statement, ["É".encode()])
+            except TransactionAborted:
+                found += "!"
+            else:
+                rows = take_rows()
+                found += "?tb."[(rows == text) + 2 * (rows == binary)]
+    assert found == FROZEN["MariaDB" if "MariaDB" in database.driver.get_server_info() else "MySQL"]
