@@ -190,6 +190,7 @@ mod tests {
             ("SELECT ? FROM t WHERE j->>'$.a' = ? OR JSON_VALUE(j, '$.a') = ?", "- - -"),
             ("DELETE FROM t WHERE a NOT IN (?, ?) AND b BETWEEN ? AND ? AND ? = t.c", "a a b b c"),
             ("SELECT ? > ?, ? = f(a), a = -?", "- - - -"),
+            ("INSERT INTO t (a, b, c) VALUES (NEXT VALUE FOR s, 'x' 'y', ?)", "c"),
             ("?", "-"),
         ] {
             let name = |slot: Slot| slot.column.unwrap_or("-".to_owned());

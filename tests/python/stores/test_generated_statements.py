@@ -21,7 +21,7 @@ EXTREMES = ("GREATEST(<V>, <K>)", "LEAST(<K>, <V>)", "IF(<C>, <V>, <V>)")
 ALL = "SELECT * FROM t ORDER BY id"
 
 
-async def compare(database, grammar, types, values, plain):
+async def compare(database, grammar, types, values, plain, mark="?"):
     """Run each statement with the driver and `plain` values, and then with the store."""
     chance, rejected, differences, count = grammar.chance, [], [], suite.sized(gate=120, long=5_000)
     for table, columns in FAMILIES.items():
@@ -38,7 +38,7 @@ async def compare(database, grammar, types, values, plain):
             given, is_query = chance.choices(values, k=text.count("?")), text[0] in "SW"
             database.sql("BEGIN")
             try:
-                rows = database.sql(text, [*map(plain, given)])
+                rows = database.sql(text.replace("?", mark), [*map(plain, given)])
                 expected = rows if is_query else database.sql(ALL)
             except DRIVER_ERRORS:
                 invalid += 1
@@ -89,7 +89,9 @@ async def test_mysql_treats_instants_like_a_session_in_utc(request):
     assert database.sql("SELECT NOW() <> UTC_TIMESTAMP() AS it") == [{"it": 1}]
     database.sql("SET time_zone = '+00:00'")
     types = {"a": "timestamp NULL", "b": "datetime"}
-    await compare(database, grammar, types, MOMENTS, lambda it: it.replace(tzinfo=None))
+    # The server would compare some of the driver's literals as strings.
+    typed = "CAST(? AS DATETIME)"
+    await compare(database, grammar, types, MOMENTS, lambda it: it.replace(tzinfo=None), typed)
 
 
 @pytest.mark.parametrize(

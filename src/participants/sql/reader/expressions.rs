@@ -95,7 +95,17 @@ impl<T: Copy + Default + Ord> Reader<'_, T> {
             Kind::Placeholder => {
                 Source::Parameter(self.placeholders.partition_point(|it| *it < token.start))
             }
+            Kind::String if self.peek(0).kind == Kind::String => {
+                return self.expression(LEVELS.len());
+            }
             Kind::String => Source::Text,
+            _ if is("next previous")
+                && self.is(1, "for")
+                && self.eat("value")
+                && self.eat("for") =>
+            {
+                return self.expression(LEVELS.len());
+            }
             _ if is(". @") || is_prefix && self.peek(0).kind == Kind::String => {
                 return self.expression(LEVELS.len());
             }
