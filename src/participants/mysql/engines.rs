@@ -1,6 +1,6 @@
 //! Rejects statements that mention a table whose storage engine does not support XA.
 //!
-//! `MyISAM`, `Aria` and similar engines do not roll back. The list of such tables is refreshed once a
+//! `MyISAM`, `Aria` and similar engines do not roll back. Their list is refreshed once a
 //! minute. A statement is rejected even if it only reads such a table, or if it writes to a view of
 //! one. The writes of triggers and procedures are only reported, by `text::remains`.
 

@@ -241,7 +241,7 @@ async fn execute_each(
     }
 }
 
-/// Returns the slot, the strings and the time zone conversion of each placeholder. The statement and
+/// Returns the slot, the strings and the datetime cast of each placeholder. The statement and
 /// its tables are only read if a value depends on them.
 async fn contexts(
     session: &mut Session,

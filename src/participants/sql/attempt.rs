@@ -266,8 +266,8 @@ impl<D: Dialect> Attempt<'_, D> {
     /// Leases a connection. If this fails, nothing was sent, so the failure is definite.
     async fn lease(&self) -> Result<Lease<D>, String> {
         tokio::select! {
-                    () = self.guard.cancelled() => Err("it was aborted before it started".to_owned()),
-                    lease = self.store.lease_until(self.deadline) => lease,
+            () = self.guard.cancelled() => Err("it was aborted before it started".to_owned()),
+            lease = self.store.lease_until(self.deadline) => lease,
         }
     }
 

@@ -133,7 +133,7 @@ impl Values<'_> {
         self.0[*at].and_then(decimal)
     }
 
-    /// Returns the types of an operand: those of its columns and results, and those of its constants.
+    /// Returns the types of an operand: those of its columns and results, and of its constants.
     fn types(&self, operand: &Operand<u8>) -> (u8, u8) {
         operand.sources.iter().fold((0, 0), |(data, constants), source| match source {
             Source::Column(types) => (data | types, constants),

@@ -176,7 +176,7 @@ impl<'a, T: Copy + Default + Ord> Reader<'a, T> {
         !self.reading.is_partial && self.at < self.tokens.len() && self.peek(0).text != ")"
     }
 
-    /// Returns the offset of the next of these keywords in the current parentheses, or of their end.
+    /// Returns the offset of the next of these keywords in the current parentheses, or their end.
     fn find(&self, from: usize, words: &str) -> usize {
         let (mut depth, end) = (0, self.tokens.len().saturating_sub(self.at));
         let found = (from..end).find(|&it| {
