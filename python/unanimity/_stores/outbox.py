@@ -30,7 +30,10 @@ _INSERT = _COLUMNS + "(?, ?, ?, ?, ?, ?, ?)"
 _POSTGRES_INSERT = _COLUMNS + (
     "(CAST(? AS text), CAST(? AS text), "
     "CAST(CAST(? AS text) AS jsonb), CAST(CAST(? AS text) AS jsonb), CAST(? AS float8), "
-    "CAST(? AS text), CAST(CAST(? AS text) AS jsonb)) RETURNING 1"
+    "CAST(? AS text), CAST(CAST(? AS text) AS jsonb)) "
+    # Otherwise the request could run before its commit is on disk.
+    "RETURNING CASE WHEN current_setting('synchronous_commit') = 'off' "
+    "THEN set_config('synchronous_commit', 'on', true) END"
 )
 # The store class that serves a database's outbox, by SQLAlchemy dialect name.
 _STORES = {

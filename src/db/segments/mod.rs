@@ -15,6 +15,9 @@
 //!   records.
 //! - A failed sync is never retried, because the kernel may have dropped the dirty pages, and a
 //!   second call would succeed without writing them.
+//! - For the same reason, what a process merely finds is not known to be on disk. It writes such
+//!   records again before its next sync, and syncs the name of such a segment.
+//! - The log's path is durable before its first segment exists.
 //! - An unreadable record with nothing after it is treated as a torn write, and ends the log. If a
 //!   later segment exists, the log is corrupt and cannot be opened.
 
@@ -36,7 +39,7 @@ use std::time::Duration;
 pub use error::LogError;
 pub use frame::{Batch, Tag};
 pub use prepared::{PreparedSegment, SegmentPreparer};
-pub use segment::{SegmentSizes, make_folder};
+pub use segment::SegmentSizes;
 pub use spare::SpareJob;
 
 use frame::{Decoded, FRAME_BYTES, HEADER_BYTES};
@@ -45,7 +48,7 @@ use segment::Segment;
 use spare::SpareSegments;
 
 use crate::base::failpoint;
-use crate::base::system::sync_folder;
+use crate::base::system::{sync_folder, sync_parents};
 
 /// The factor by which each segment is larger than the previous one.
 const GROWTH: u64 = 4;
@@ -68,6 +71,8 @@ pub struct SegmentLog {
     /// Whether a write by this process failed, and may have left partial data.
     is_dirty: bool,
     is_synced: bool,
+    /// Where the frames of this segment begin that were read since the last sync.
+    found_from: Option<u64>,
     broken: Option<String>,
     next_bytes: u64,
     /// The size of the spare segment to preallocate. Set when a segment is half full.
@@ -90,7 +95,7 @@ impl SegmentLog {
         patience: Duration,
         after: impl FnOnce() -> Result<i64, E>,
     ) -> Result<Self, E> {
-        make_folder(folder, None).map_err(LogError::Io)?;
+        super::private::make_folder(folder, None).map_err(LogError::Io)?;
         let lock = FolderLock::open(&folder.join("lock")).map_err(LogError::Io)?;
         lock.acquire(patience)?;
         let after = after()?;
@@ -100,6 +105,7 @@ impl SegmentLog {
         let segment = match at {
             Some(segment) => segment,
             None => {
+                sync_parents(folder).map_err(LogError::Io)?;
                 Segment::create((folder, &lock), after + 1, &tag, &spares, (sizes.first, false))?
             }
         };
@@ -156,6 +162,7 @@ impl SegmentLog {
             writes: 0,
             is_dirty: false,
             is_synced: false,
+            found_from: None,
             broken: None,
             next_bytes: (sizes.first * GROWTH).min(sizes.most),
             spare_bytes: None,
@@ -246,11 +253,13 @@ impl SegmentLog {
                         each(position, payload)?;
                         self.tail = position;
                         self.is_synced = false;
+                        self.found_from.get_or_insert(self.offset);
                         taken += bytes;
                         self.offset += bytes as u64;
                     }
                     Decoded::Continued(next) if next == self.tail + 1 => {
                         self.is_full = true;
+                        self.found_from.get_or_insert(self.offset);
                         return Ok(());
                     }
                     Decoded::Incomplete(bytes) => break bytes,
@@ -293,6 +302,7 @@ impl SegmentLog {
         self.segment = next;
         self.offset = HEADER_BYTES as u64;
         self.is_full = false;
+        self.found_from = None;
         self.is_synced = false;
     }
 
@@ -449,7 +459,7 @@ impl SegmentLog {
             failpoint::hit("segment", "marked");
         }
         // Sync the entire segment before any record in the next one can count as durable.
-        self.segment.sync().map_err(|error| self.poison(&error))?;
+        self.sync_segment()?;
         failpoint::hit("segment", "full");
         Ok(())
     }
@@ -482,13 +492,23 @@ impl SegmentLog {
     pub fn sync(&mut self) -> Result<(), LogError> {
         self.check_usable()?;
         if !self.is_synced {
-            self.segment.sync().map_err(|error| self.poison(&error))?;
+            self.sync_segment()?;
             if self.is_removed() {
                 return Err(LogError::Removed(self.folder.clone()));
             }
             self.is_synced = true;
         }
         Ok(())
+    }
+
+    fn sync_segment(&mut self) -> Result<(), LogError> {
+        if let Some(from) = self.found_from {
+            let mark = if self.is_full { FRAME_BYTES as u64 } else { 0 };
+            self.segment.rewrite(from, self.offset + mark)?;
+            self.found_from = None;
+        }
+        self.segment.sync_name(&self.folder)?;
+        self.segment.sync().map_err(|error| self.poison(&error))
     }
 
     /// How often this process has started to write records. A failed write counts, because some

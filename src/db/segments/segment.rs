@@ -7,12 +7,11 @@ use std::io;
 use std::path::Path;
 
 use super::error::LogError;
-use super::frame::{self, HEADER_BYTES, Tag};
+use super::frame::{self, Decoded, FRAME_BYTES, HEADER_BYTES, Tag};
 use super::lock::FolderLock;
 use super::spare::{self, SpareSegments, ZeroedFile};
 use crate::base::failpoint;
-use crate::base::system::{FileExt as _, sync_folder};
-use crate::db::private;
+use crate::base::system::{FileExt as _, sync_folder, unless_missing};
 
 /// The size of each read.
 pub(super) const READ_BYTES: usize = 64 << 10;
@@ -33,6 +32,7 @@ pub(super) struct Segment {
     file: File,
     first: i64,
     bytes: u64,
+    is_name_synced: bool,
 }
 
 impl Segment {
@@ -51,7 +51,7 @@ impl Segment {
                 "{} unexpectedly starts at record {found}",
                 name(first)
             ))),
-            Some(_) => Ok(Self { file, first, bytes }),
+            Some(_) => Ok(Self { file, first, bytes, is_name_synced: false }),
         }
     }
 
@@ -111,6 +111,33 @@ impl Segment {
         self.file.sync_data()
     }
 
+    /// Syncs the folder once, because the segment's creator may have failed to.
+    pub(super) fn sync_name(&mut self, folder: &Path) -> io::Result<()> {
+        if !self.is_name_synced {
+            // The log itself reports a removed folder.
+            unless_missing(sync_folder(folder))?;
+            self.is_name_synced = true;
+        }
+        Ok(())
+    }
+
+    /// Writes complete frames again, so that the next sync covers them. This needs no lock, because
+    /// they never change.
+    pub(super) fn rewrite(&self, from: u64, to: u64) -> io::Result<()> {
+        let (length, mut frames) = (usize::try_from(to - from).map_err(io::Error::other)?, vec![]);
+        self.read(from, length, &mut frames)?;
+        let mut at = 0;
+        while at < length {
+            at += match frames.get(at..).map(frame::decode) {
+                Some(Decoded::Record { bytes, .. }) => bytes,
+                Some(Decoded::Continued(_)) => FRAME_BYTES,
+                // The kernel has evicted pages that it had failed to write.
+                _ => return Err(io::Error::other("records were lost after a failed sync")),
+            };
+        }
+        self.write(from, &frames)
+    }
+
     pub(super) fn is_zero_from(&self, at: u64) -> io::Result<bool> {
         let (mut at, mut buffer, zeros) = (at, Vec::new(), vec![0_u8; READ_BYTES]);
         loop {
@@ -157,7 +184,7 @@ pub(super) fn publish(
     temporary.rename(&folder.join(name(first)))?;
     failpoint::hit("segment", "named");
     sync_folder(folder)?;
-    Ok(Segment { file, first, bytes })
+    Ok(Segment { file, first, bytes, is_name_synced: true })
 }
 
 /// The file name of the segment that starts at `first`. Names sort in position order.
@@ -226,15 +253,4 @@ pub(super) fn remove_foreign_spares(folder: &Path) {
             let _ = fs::remove_file(entry.path());
         }
     }
-}
-
-/// Creates a log's folder and syncs its parent, so that the new entry survives a power failure.
-/// `model` is the file that the log belongs to.
-pub fn make_folder(folder: &Path, model: Option<&Path>) -> io::Result<()> {
-    if folder.is_dir() {
-        return Ok(());
-    }
-    private::make_folder(folder, model)?;
-    let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty());
-    sync_folder(parent.unwrap_or(Path::new(".")))
 }

@@ -307,6 +307,13 @@ pub(super) fn is_shared(file: &Path) -> bool {
     })
 }
 
+/// Whether it is certain that this file has only one connection, in any process.
+pub(super) fn is_opened_once(file: &Path) -> bool {
+    let status = CString::new(file.as_os_str().as_bytes()).ok().and_then(|it| status_at(&it).ok());
+    let used = status.and_then(|it| files().open.get(&(it.st_dev, it.st_ino)).map(|it| it.used));
+    used == Some(1) && !is_shared(file)
+}
+
 /// A SQLite file opened to inspect its raw bytes. Closing it does not release any locks.
 pub(super) struct InspectedFile(ManuallyDrop<File>);
 

@@ -29,6 +29,11 @@ pub(super) fn is_shared(_: &Path) -> bool {
     true
 }
 
+/// Always false, for the same reason.
+pub(super) fn is_opened_once(_: &Path) -> bool {
+    false
+}
+
 /// A no-op, because Windows has no fork.
 pub(super) struct Fork;
 

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, ErrorCode, MAIN_DB, OpenFlags, ffi};
 
-use self::files::InspectedFile;
+use self::files::{InspectedFile, is_opened_once};
 pub use self::fork::initialize;
 use self::migration::{JOURNAL, Schema};
 use super::DbError;
@@ -136,6 +136,15 @@ pub fn open_writer_of(
     connection.busy_timeout(options.busy_timeout).map_err(|e| open_error(&path, &e))?;
     migration::migrate(&mut connection, &path, schema)?;
     apply_settings(&connection, location, options).map_err(|e| open_error(&path, &e))?;
+    if let Location::File(file) = location {
+        wal::adopt(&connection, file).map_err(|error| {
+            let is_full = error.kind() == std::io::ErrorKind::StorageFull;
+            DbError::Open {
+                path,
+                reason: if is_full { DISK_FULL.into() } else { error.to_string() },
+            }
+        })?;
+    }
     Ok(connection)
 }
 
@@ -195,8 +204,8 @@ pub fn switch_to_wal(
 ) -> Result<String, rusqlite::Error> {
     let deadline = Instant::now() + patience;
     loop {
-        let switched =
-            connection.query_row("PRAGMA journal_mode=WAL", [], |row| row.get::<_, String>(0));
+        // The statement commits after its only row, and `query_row` would ignore that failing.
+        let switched = connection.query_one("PRAGMA journal_mode=WAL", [], |row| row.get(0));
         match switched {
             Ok(mode) => return Ok(mode),
             Err(error)
@@ -254,6 +263,10 @@ fn inspect_header(
     let path = file.display().to_string();
     let mut header = [0; HEADER_BYTES];
     let whole = opened.read_exact_at(&mut header, 0).is_ok();
+    if header == [0; HEADER_BYTES] && beside(file, "-journal").exists() {
+        // The power failed during the first commit, which SQLite rolls back.
+        return Ok(());
+    }
     if !header.starts_with(b"SQLite format 3\0") {
         let reason = "it is not a SQLite file; use a different file".to_owned();
         return Err(DbError::Foreign { path, reason });

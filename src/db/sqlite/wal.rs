@@ -13,7 +13,49 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
+
+use crate::base::system::{FileExt as _, unless_missing};
 use crate::db::identity::beside;
+
+const REWRITE_BYTES: usize = 256 << 10;
+
+/// Writes a connection's log again, and syncs it. After a failed sync, the log has pages that can
+/// be read but are not on disk, and a power failure would lose every commit behind them.
+pub fn rewrite(connection: &Connection, database: &Path) -> io::Result<()> {
+    let path = beside(&database.canonicalize()?, "-wal");
+    let _writing = Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(
+        |error| match error.sqlite_error_code() {
+            Some(ErrorCode::DatabaseBusy) => io::Error::new(io::ErrorKind::WouldBlock, error),
+            _ => io::Error::other(error),
+        },
+    )?;
+    let Some(file) = unless_missing(open(&path))? else { return Ok(()) };
+    let (mut buffer, mut at) = (vec![0; REWRITE_BYTES], 0);
+    loop {
+        let read = file.read_at(&mut buffer, at)?;
+        if read == 0 {
+            return file.sync_data();
+        }
+        file.write_all_at(&buffer[..read], at)?;
+        at += read as u64;
+    }
+}
+
+/// Calls [`rewrite`] if a process has left the log behind. The connection must have read the file.
+pub fn adopt(connection: &Connection, database: &Path) -> io::Result<()> {
+    let found = unless_missing(beside(&database.canonicalize()?, "-wal").metadata())?;
+    let is_left = found.is_some_and(|it| it.len() > 0) && super::is_opened_once(database);
+    match is_left.then(|| rewrite(connection, database)) {
+        // A process that has started in the meantime may hold the lock for a long time.
+        Some(Err(error)) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+        _ => Ok(()),
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).open(path)
+}
 
 /// The write-ahead log of a database file.
 #[derive(Debug)]
@@ -24,9 +66,11 @@ pub struct WriteAheadLog {
 }
 
 impl WriteAheadLog {
-    /// The log of `database`. It is opened on the first sync.
+    /// The log of `database`. It is opened early, because Linux reports the failure of another
+    /// sync only to the descriptors that were open then.
     pub fn of(database: &Path) -> Self {
-        Self { path: beside(database, "-wal"), file: None, broken: None }
+        let path = beside(database, "-wal");
+        Self { file: open(&path).ok(), path, broken: None }
     }
 
     /// Syncs all commits to disk. After a failure, all later calls fail too.
@@ -43,12 +87,12 @@ impl WriteAheadLog {
 
     /// Call this after reopening the database, because its log may now be a different file.
     pub fn reopen(&mut self) {
-        self.file = None;
+        self.file = open(&self.path).ok();
     }
 
     fn opened(&mut self) -> io::Result<&File> {
         if self.file.is_none() {
-            self.file = Some(OpenOptions::new().read(true).write(true).open(&self.path)?);
+            self.file = Some(open(&self.path)?);
         }
         Ok(self.file.as_ref().expect("the file was opened just above"))
     }

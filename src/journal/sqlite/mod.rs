@@ -99,7 +99,8 @@ use crate::base::sync::lock;
 use crate::db::identity::{RealPath, beside};
 use crate::db::instance::{self, Instances};
 use crate::db::private;
-use crate::db::segments::{self, Batch, LogError, SegmentLog, Tag};
+use crate::db::segments::{Batch, LogError, SegmentLog, Tag};
+use crate::db::sqlite::wal::WriteAheadLog;
 use crate::db::sqlite::{self as database, Location};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::request::CoordinationRequest;
@@ -358,13 +359,18 @@ impl Opening<'_> {
         if !folder.exists() && lacks_log(log::has_segments(&self.connection)?) {
             return Err(StorageError::LogMissing(folder.to_owned()));
         }
-        segments::make_folder(folder, Some(file)).map_err(LogError::Io)?;
+        private::make_folder(folder, Some(file)).map_err(LogError::Io)?;
         let mut loaded = None;
         let mut log = SegmentLog::open_locked(folder, self.tag(), sizes, patience, || {
             if lacks_log(log::has_segments(&self.connection)?) {
                 return Err(StorageError::LogMissing(folder.to_owned()));
             }
             origin::check(&self.connection, file, self.options.opens_partial_copies)?;
+            if SegmentLog::first(folder).is_none() {
+                // The first segment names the journal's id and continues its tables.
+                let synced = WriteAheadLog::of(file).sync();
+                synced.map_err(|error| StorageError::Sync(error.to_string()))?;
+            }
             let view = loaded.insert(View::load(&self.connection)?);
             Ok(view.tail())
         })?;

@@ -198,6 +198,7 @@ impl SqliteStore {
     fn open(&self, owner: Owner) -> Result<Attached, String> {
         let opened = open_writer(&self.path, self.foreign_keys, self.outbox.is_wanted);
         let (connection, foreign_keys) = opened.map_err(|error| error.to_string())?;
+        database::wal::adopt(&connection, &self.path).map_err(|error| error.to_string())?;
         let created_at = schema::created_at(&connection)?;
         // Canonicalize, so that all paths to the same file share one lock file.
         let path = self.path.canonicalize().map_err(|error| error.to_string())?;

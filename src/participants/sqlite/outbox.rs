@@ -8,8 +8,8 @@
 //! this polling.
 //!
 //! Invariants: a claim is only valid while its session's file is locked; nothing is written while
-//! there is nothing to claim; commits are not synced, because claims are void after a power
-//! failure, and a row that reappears is simply accepted again.
+//! there is nothing to claim; a claim is synced, and with it the earlier commits of its rows,
+//! which an application with `synchronous=NORMAL` has not synced.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -314,7 +314,7 @@ impl Claimant {
             insert.execute(params![row.position, self.owners.own().as_str()])?;
         }
         drop(insert);
-        transaction.commit()?;
+        transaction.commit().inspect_err(|_| self.repair_log())?;
         let next =
             rows.last().filter(|_| rows.len() == usize::from(BATCH_SIZE)).map(|row| row.position);
         Ok(ClaimedRows { rows, next })
@@ -352,7 +352,14 @@ impl Claimant {
             transaction.execute(text, params![reason, position])?;
         }
         run("DELETE FROM unanimity_outbox_claims WHERE position = ?", released)?;
-        transaction.commit()
+        transaction.commit().inspect_err(|_| self.repair_log())
+    }
+
+    /// A failed sync may have dropped the application's commits, which no later sync would write.
+    fn repair_log(&self) {
+        if let Err(error) = database::wal::rewrite(&self.connection, &self.path) {
+            tracing::error!(%error, "could not rewrite the write-ahead log after a failed commit");
+        }
     }
 }
 
@@ -365,8 +372,7 @@ impl Drop for Claimant {
 fn connect(path: &Path) -> rusqlite::Result<Connection> {
     let connection = database::connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.busy_timeout(SETTLE_TIMEOUT)?;
-    // Checkpoints must still sync, because they include other connections' commits.
-    connection.execute_batch("PRAGMA synchronous = NORMAL; PRAGMA fullfsync = ON")?;
+    connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON")?;
     set_up(&connection)?;
     Ok(connection)
 }

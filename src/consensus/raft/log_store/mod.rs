@@ -207,7 +207,8 @@ fn replay_log(log: &mut SegmentLog, folder: &Path) -> Result<LogContents, RaftEr
     {
         return Err(damaged(format!("record {torn} is unreadable, but later records exist")));
     }
-    log.settle().map_err(|error| RaftError::log(folder, error))?;
+    // The node is about to acknowledge these entries, which its last process may not have synced.
+    log.settle().and_then(|()| log.sync()).map_err(|error| RaftError::log(folder, error))?;
     contents.check_gaps().map_err(damaged)?;
     Ok(contents)
 }
