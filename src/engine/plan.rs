@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use crate::journal::OpenCoordination;
+use crate::journal::{OpenCoordination, Unrecorded};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::operation::Operation;
 use crate::model::request::{CoordinationRequest, CoordinationType};
@@ -276,7 +276,9 @@ impl Core {
                 store: store.clone(),
                 // If the store also lists other journals' transactions, unknown ones cannot be
                 // rolled back immediately, so this journal must record its own in advance.
-                lists_prepared: abilities.lists_prepared && found.is_some_and(|(.., own)| *own),
+                lists_prepared: abilities.lists_prepared
+                    && found.is_some_and(|(.., own)| *own)
+                    && self.ports.journal.unrecorded() != Unrecorded::Foreign,
                 single_writer: abilities.single_writer,
             }
         });

@@ -89,6 +89,17 @@ fn count_fitting<'a>(appends: impl Iterator<Item = &'a Append>, bytes_max: usize
     fitting.count().max(1)
 }
 
+/// What a journal knows about prepared transactions that have its id, but no record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unrecorded {
+    /// The journal may have lost their begin records.
+    Own,
+    /// The journal has lost no record, and may have been copied.
+    Doubtful,
+    /// The journal is a copy, so they belong to a twin. Its own begin records must be forced.
+    Foreign,
+}
+
 /// A record to write.
 #[derive(Clone, Debug)]
 pub struct Append {
@@ -572,6 +583,11 @@ pub trait Journal: Send + Sync {
 
     /// Whether this is the only live process that has the journal open.
     fn is_alone(&self) -> bool;
+
+    /// Whose prepared transaction it is if it has this journal's id, but no record.
+    fn unrecorded(&self) -> Unrecorded {
+        Unrecorded::Own
+    }
 
     /// The maximum size of a request, encoded as JSON.
     fn request_bytes_max(&self) -> usize {

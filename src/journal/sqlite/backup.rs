@@ -46,7 +46,10 @@ pub fn revive(file: &Path) -> std::result::Result<(), JournalError> {
 fn clear_backup_state(file: &Path) -> Result<()> {
     let mut connection = database::connect(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     let transaction = connection.transaction()?;
-    log::BACKUP.remove(&transaction)?;
+    // A restored journal replaces its original, and lacks the latest records.
+    for entry in [log::BACKUP, log::ORIGIN, log::COPIED, log::INTACT] {
+        entry.remove(&transaction)?;
+    }
     let last = event_table::last_position(&transaction)?.max(log::event_floor(&transaction)?);
     log::set_event_floor(&transaction, last + POSITIONS_GAP)?;
     let restore = clock::now().0;

@@ -261,6 +261,10 @@ pub(super) struct Meta(&'static str);
 pub(super) const BACKUP: Meta = Meta("backup");
 /// The file number and path of this journal's file, as recorded by `origin`.
 pub(super) const ORIGIN: Meta = Meta("origin");
+/// Set if this file was copied from a closed journal.
+pub(super) const COPIED: Meta = Meta("copied");
+/// Set until the journal's first crash: the instance that has opened it after its last clean close.
+pub(super) const INTACT: Meta = Meta("intact");
 /// The journal's new address, if it has moved.
 pub(super) const MOVED_TO: Meta = Meta("moved_to");
 /// Set for a new journal or a rewritten file, whose free space has no data from deleted rows.

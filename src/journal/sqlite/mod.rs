@@ -61,6 +61,7 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -92,7 +93,7 @@ use super::runs::Runs;
 use super::streams::Streams;
 use super::{
     AnswerSink, Append, BackupSummary, HistoryFilter, Journal, JournalError, JournalReply,
-    JournalStatus, Meter, OpenCoordination, Removable, StoredCoordination, WatchedRead,
+    JournalStatus, Meter, OpenCoordination, Removable, StoredCoordination, Unrecorded, WatchedRead,
 };
 use crate::base::clock::now;
 use crate::base::sync::lock;
@@ -120,6 +121,7 @@ pub struct SqliteJournal {
     /// Describes the missing records, if this is a copy without its log.
     missing: Option<String>,
     is_backup: bool,
+    unrecorded: Unrecorded,
     /// Whether workflow runs may be recorded.
     has_runs: Arc<AtomicBool>,
     doorbell: Mutex<Option<Doorbell>>,
@@ -155,6 +157,7 @@ impl SqliteJournal {
             Arc::new(Instances::join(file).map_err(|error| cannot_start(&path, &error))?);
         let queue = Arc::new(Queue::default());
         let deliveries = Arc::new(Deliveries::new(file.is_some(), &path));
+        let unrecorded = Cell::new(Unrecorded::Own);
         let opening = Opening {
             connection,
             location: &location,
@@ -163,8 +166,10 @@ impl SqliteJournal {
             cluster: &cluster,
             options,
             deliveries: &deliveries,
+            instances: &instances,
+            unrecorded: &unrecorded,
         };
-        let opened = opening.open(&queue, &instances);
+        let opened = opening.open(&queue);
         let writer = opened.map_err(|error| {
             instances.leave();
             error.at(&path)
@@ -194,6 +199,7 @@ impl SqliteJournal {
             instances,
             missing,
             is_backup,
+            unrecorded: unrecorded.get(),
             has_runs: Arc::default(),
             doorbell: Mutex::default(),
             writer: Mutex::new(Some(thread)),
@@ -288,10 +294,13 @@ struct Opening<'a> {
     cluster: &'a ClusterId,
     options: JournalOptions,
     deliveries: &'a Arc<Deliveries>,
+    instances: &'a Arc<Instances>,
+    /// Set when the log is opened.
+    unrecorded: &'a Cell<Unrecorded>,
 }
 
 impl Opening<'_> {
-    fn open(self, queue: &Arc<Queue>, instances: &Arc<Instances>) -> Result<Writer> {
+    fn open(self, queue: &Arc<Queue>) -> Result<Writer> {
         let mut partial_copy = None;
         let (view, log, reader) = match self.location {
             Location::Memory => (View::load(&self.connection)?, None, Reader::inline()),
@@ -323,7 +332,7 @@ impl Opening<'_> {
             queue: queue.clone(),
             options: self.options,
             path: self.path.to_owned(),
-            instances: instances.clone(),
+            instances: Arc::clone(self.instances),
             deliveries: Arc::clone(self.deliveries),
             reader,
             tables,
@@ -365,7 +374,13 @@ impl Opening<'_> {
             if lacks_log(log::has_segments(&self.connection)?) {
                 return Err(StorageError::LogMissing(folder.to_owned()));
             }
-            origin::check(&self.connection, file, self.options.opens_partial_copies)?;
+            let is_read_only = self.options.opens_partial_copies;
+            self.unrecorded.set(origin::check(
+                &self.connection,
+                file,
+                self.instances,
+                is_read_only,
+            )?);
             if SegmentLog::first(folder).is_none() {
                 // The first segment names the journal's id and continues its tables.
                 let synced = WriteAheadLog::of(file).sync();
@@ -426,6 +441,7 @@ fn cluster_id(connection: &mut Connection) -> Result<ClusterId> {
     } else {
         log::set_cluster(&transaction, &minted)?;
         log::OVERWRITTEN.set(&transaction, "1")?;
+        log::INTACT.set(&transaction, "")?;
         minted
     };
     transaction.commit()?;
@@ -526,6 +542,10 @@ impl Journal for SqliteJournal {
 
     fn is_alone(&self) -> bool {
         self.location == Location::Memory || self.instances.is_alone()
+    }
+
+    fn unrecorded(&self) -> Unrecorded {
+        self.unrecorded
     }
 
     fn probe(&self, reply: JournalReply<()>) {

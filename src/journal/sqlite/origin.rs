@@ -1,8 +1,11 @@
-//! Distinguishes a journal from a copy that was taken while the journal was in use.
+//! Distinguishes a journal from its copies.
 //!
-//! The open coordinations in such a copy are still running elsewhere, and a service that recovered
-//! them would undo that work. So each journal records its file's number (inode) and path. If both
-//! differ, the file is a copy. A file that was moved, or mounted elsewhere, keeps its number.
+//! The open coordinations in a copy of a live journal are still running elsewhere, and a service
+//! that recovered them would undo that work. So each journal records its file's number (inode) and
+//! path. If both differ, the file is rejected. A moved or remounted file keeps its number.
+//!
+//! A copy of a closed journal is accepted. It keeps the id, under which the stores have its data,
+//! so it sees the prepared transactions of its twins.
 
 use std::path::Path;
 
@@ -11,21 +14,56 @@ use rusqlite::Connection;
 use super::error::{Result, StorageError};
 use super::log;
 use crate::base::system;
+use crate::db::instance::{Instances, Liveness};
+use crate::journal::Unrecorded;
+use crate::model::ids::InstanceId;
 
-/// Rejects a copy unless it is opened read-only. Otherwise records the identity of the journal's
-/// file.
-pub(super) fn check(connection: &Connection, file: &Path, is_read_only: bool) -> Result<()> {
-    let Some(own) = Origin::of(file) else { return Ok(()) };
+/// Rejects the copy of a live journal unless it is opened read-only. Otherwise records the identity
+/// of the journal's file. The caller must hold the log lock.
+pub(super) fn check(
+    connection: &Connection,
+    file: &Path,
+    instances: &Instances,
+    is_read_only: bool,
+) -> Result<Unrecorded> {
+    let Some(own) = Origin::of(file) else { return Ok(Unrecorded::Own) };
     let recorded = log::ORIGIN.get(connection)?;
     if let Some(original) = own.original(connection, recorded.as_deref())? {
-        return if is_read_only { Ok(()) } else { Err(StorageError::IsCopy(original)) };
+        return if is_read_only {
+            Ok(Unrecorded::Foreign)
+        } else {
+            Err(StorageError::IsCopy(original))
+        };
     }
-    let text = format!("{} {}", own.number, own.path);
-    if recorded.as_ref() != Some(&text) {
-        // This fails on a full disk, which must not prevent opening the journal.
-        let _ = log::ORIGIN.set(connection, &text);
-    }
-    Ok(())
+    let was_closed = !log::has_segments(connection)?;
+    let number = recorded.as_deref().and_then(|text| text.split(' ').next());
+    let is_new_copy = was_closed && number.is_some_and(|number| number != own.number);
+    let opener = log::INTACT.get(connection)?;
+    let is_alive = |id: &str| {
+        InstanceId::new(id).is_ok_and(|id| matches!(instances.probe(&id), Liveness::Alive))
+    };
+    let is_intact = opener.as_deref().is_some_and(|id| was_closed || is_alive(id));
+    let record = || -> Result<()> {
+        if is_new_copy {
+            log::COPIED.set(connection, "1")?;
+        }
+        if is_intact && was_closed {
+            log::INTACT.set(connection, instances.own().as_str())?;
+        } else if !is_intact && opener.is_some() {
+            log::INTACT.remove(connection)?;
+        }
+        let text = format!("{} {}", own.number, own.path);
+        if recorded.as_ref() == Some(&text) { Ok(()) } else { log::ORIGIN.set(connection, &text) }
+    };
+    // A full disk must not prevent an operator from opening the journal.
+    record().or_else(|error| if is_new_copy && !is_read_only { Err(error) } else { Ok(()) })?;
+    Ok(if is_new_copy || log::COPIED.get(connection)?.is_some() {
+        Unrecorded::Foreign
+    } else if is_intact && recorded.is_some() {
+        Unrecorded::Doubtful
+    } else {
+        Unrecorded::Own
+    })
 }
 
 /// If `file` is a copy, returns the path of the original journal.
