@@ -48,6 +48,12 @@ pub(crate) fn revive_journal(py: Python<'_>, file: PathBuf) -> PyResult<()> {
     errors::detached(py, || journal::sqlite::revive(&file))
 }
 
+/// Replaces a journal file's table of operations with a view.
+#[pyfunction]
+pub(crate) fn make_operations_view(py: Python<'_>, file: PathBuf) -> PyResult<()> {
+    errors::detached(py, || journal::sqlite::make_operations_view(file.as_os_str()))
+}
+
 /// The schema changes for one part's PostgreSQL tables.
 fn changes_of(part: &str) -> PyResult<Vec<Change>> {
     match part {

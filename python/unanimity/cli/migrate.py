@@ -11,8 +11,8 @@ from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any
 
-from .._base.journal_address import shown_journal
-from .._exceptions import UnanimityError
+from .._base.journal_address import is_postgres_journal, shown_journal
+from .._exceptions import ConfigError, UnanimityError
 from .._views.text import text_table
 from .databases import databases_of
 from .journal import open_journal
@@ -26,6 +26,8 @@ def migrate_verb(arguments: Namespace) -> int:
     """Migrate the tables of the journal, locks, events and stores, or print the statements."""
     if arguments.print_sql:
         return _print_sql(arguments)
+    if arguments.operations_view:
+        _make_operations_view(arguments.journal)
     # Do this first, because opening the journal would make the same changes to idle tables.
     rows = list(_changes(arguments))
     if is_in_cluster(arguments.journal):
@@ -46,6 +48,16 @@ def migrate_verb(arguments: Namespace) -> int:
         for row in failures:
             warn(f"{row['part']}: {row['error']}")
     return 1 if failures else 0
+
+
+def _make_operations_view(journal: str) -> None:
+    from .._engine import make_operations_view
+
+    if is_postgres_journal(journal) or is_in_cluster(journal):
+        raise ConfigError("--operations-view applies only to a journal in a file; omit it")
+    # Opening rejects a path that is not a journal.
+    with open_journal(journal):
+        make_operations_view(journal)
 
 
 def _print_sql(arguments: Namespace) -> int:

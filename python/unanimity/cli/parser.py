@@ -650,6 +650,11 @@ def _add_maintenance(verbs: Verbs) -> None:
         "those of the stores",
     )
     migrate.add_argument(
+        "--operations-view",
+        action="store_true",
+        help="make a journal file faster for random ids; outer joins on its operations get slower",
+    )
+    migrate.add_argument(
         "--wait",
         type=seconds,
         default=60.0,

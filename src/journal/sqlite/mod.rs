@@ -76,6 +76,7 @@ use rusqlite::{Connection, TransactionBehavior};
 pub use self::backup::revive;
 pub use self::departure::Departure;
 pub use self::options::JournalOptions;
+pub use self::scattered_ids::make_operations_view;
 
 use self::ahead::Overlay;
 use self::committer::Committer;
@@ -347,7 +348,7 @@ impl Opening<'_> {
             backoff: None,
             worked_at: Instant::now(),
             behind_since: Instant::now(),
-            upgrade_tried_at: None,
+            has_warned_of_ids: false,
         })
     }
 

@@ -1,20 +1,36 @@
 //! Keeps the tables fast when ids do not arrive in order, as with `uuid4()`.
 //!
-//! Such an id changes a separate page in each B-tree that is ordered by id. Once that makes
-//! callers wait, the journal is upgraded to a schema with one such tree, and large batches share
-//! its pages. Invariant: the schema is upgraded only while no process of an older release has the
-//! journal open.
+//! Such an id changes a separate page in each B-tree that is ordered by id. An operator can
+//! upgrade the journal to a schema with one such tree, whose pages large batches share. That is
+//! never automatic, because it makes some queries of users slower. Invariant: the schema is
+//! upgraded only while no process of an older release has the journal open.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::ffi::OsStr;
 
-use super::operation_table;
-use super::table_writer::{Tables, Task};
+use super::table_writer::Tables;
 use super::writer::Writer;
+use super::{JournalOptions, ResolvedLocation, operation_table};
+use crate::db::instance::Instances;
+use crate::db::sqlite::{self as database, Location};
+use crate::journal::JournalError;
 use crate::model::ids::InstanceId;
 
-/// How long to wait before the next attempt, if the upgrade was not possible.
-const UPGRADE_INTERVAL: Duration = Duration::from_secs(10);
+/// Replaces the table of operations with a view. Services may be running. Blocks.
+pub fn make_operations_view(location: &OsStr) -> Result<(), JournalError> {
+    let ResolvedLocation { location, path, .. } = ResolvedLocation::of(location)?;
+    let failed = |reason: String| JournalError::Open { path: path.clone(), reason };
+    let Location::File(file) = &location else { return Err(failed("it is not a file".into())) };
+    let instances = Instances::observe(file).map_err(|error| failed(error.to_string()))?;
+    instances.others_alive().map_err(|error| failed(error.to_string()))?;
+    if instances.alive().iter().any(InstanceId::is_before_rosters) {
+        return Err(failed("an older release is using it; upgrade all services first".into()));
+    }
+    let options = JournalOptions::default();
+    let connection = database::open_writer(&location, &options.open_options())?;
+    let mut tables = Tables::new(connection, &location, &options);
+    let converted = operation_table::convert(tables.connection_mut());
+    converted.and_then(|_| tables.sync()).map_err(|error| error.at(&path))
+}
 
 impl Writer {
     /// The maximum records and bytes of the next batch for the tables.
@@ -30,38 +46,20 @@ impl Writer {
         usual
     }
 
-    /// Upgrades the schema if scattered ids have filled the backlog.
-    pub(super) fn upgrade_if_overloaded(&mut self) {
+    /// Recommends the upgrade once, if scattered ids have filled the backlog.
+    pub(super) fn warn_if_overloaded(&mut self) {
         let is_overloaded = self.view.backlog() > self.options.projection_backlog_max
             && self.log.is_some()
             && self.maintenance.error.is_none()
-            && self.upgrade_tried_at.is_none_or(|at| at.elapsed() >= UPGRADE_INTERVAL);
-        if !is_overloaded || !self.view.has_scattered_ids() || self.has_operations_view() {
-            return;
+            && !self.has_warned_of_ids;
+        if is_overloaded && self.view.has_scattered_ids() && !self.has_operations_view() {
+            self.has_warned_of_ids = true;
+            tracing::warn!(
+                journal = self.path,
+                "unordered ids are overloading the journal's tables, which delays requests; use \
+                 ascending ids, or run `unanimity migrate --operations-view`"
+            );
         }
-        self.upgrade_tried_at = Some(Instant::now());
-        let (instances, path) = (Arc::clone(&self.instances), self.path.clone());
-        let upgrade = move |tables: &mut Tables| {
-            // If the processes cannot be listed, one of them may be older.
-            let is_listed = instances.others_alive().is_ok();
-            if !is_listed || instances.alive().iter().any(InstanceId::is_before_rosters) {
-                return;
-            }
-            match tables.attempt(|tables| operation_table::convert(tables.connection_mut())) {
-                Ok(false) => {}
-                Ok(true) => tracing::warn!(
-                    journal = path,
-                    "upgraded the journal to schema version 7, because unordered ids overloaded \
-                     its tables; earlier releases cannot open it until you follow the downgrade \
-                     steps in the upgrade guide"
-                ),
-                Err(error) => tracing::warn!(
-                    error = %error.at(&path),
-                    "could not upgrade the journal's tables for unordered ids; will retry"
-                ),
-            }
-        };
-        self.tables.submit(Task::Change(Box::new(upgrade)), &self.queue);
     }
 
     fn has_operations_view(&self) -> bool {

@@ -1,6 +1,6 @@
 -- The journal, version 7: `coordination_operations` becomes a view with the same columns. As a table
 -- it has three B-trees ordered by id, so that a random id changes a different page in each. This step
--- is applied when such ids overload the tables, and only while no process of an older release has the
+-- is applied by an operator's command, and only while no process of an older release has the
 -- journal open. It rewrites no row.
 
 -- Without this setting, the views of users would follow the table to its new name.
@@ -13,15 +13,15 @@ PRAGMA legacy_alter_table = OFF;
 ALTER TABLE coordination_transactions ADD COLUMN operation_rows TEXT;
 
 CREATE VIEW coordination_operations AS
-SELECT json_extract(o.value, '$[0]') AS operation_id,
+SELECT CAST(json_extract(o.value, '$[0]') AS TEXT) AS operation_id,
        t.coordination_id,
-       json_extract(o.value, '$[1]') AS store_name,
-       json_extract(o.value, '$[2]') AS operation_type,
+       CAST(json_extract(o.value, '$[1]') AS TEXT) AS store_name,
+       CAST(json_extract(o.value, '$[2]') AS TEXT) AS operation_type,
        json_extract(t.operations, '$[' || o.key || ']') AS operation_data,
-       o.key AS sequence_number,
+       CAST(o.key AS INTEGER) AS sequence_number,
        json_extract(o.value, '$[3]') AS state,
-       json_extract(o.value, '$[4]') AS retry_count,
-       json_extract(o.value, '$[5]') AS max_retries,
+       CAST(json_extract(o.value, '$[4]') AS INTEGER) AS retry_count,
+       CAST(json_extract(o.value, '$[5]') AS INTEGER) AS max_retries,
        json_extract(o.value, '$[6]') AS error_message,
        t.created_at,
        json_extract(o.value, '$[7]') AS executed_at,

@@ -4,7 +4,7 @@ use rusqlite::types::Value as SqlValue;
 
 use super::*;
 use crate::db::lock_file::LockFile;
-use crate::journal::sqlite::operation_table;
+use crate::journal::sqlite::{make_operations_view, operation_table};
 
 /// Options with which the second record of a burst overloads the tables.
 fn overloaded() -> JournalOptions {
@@ -45,20 +45,15 @@ fn operations(path: &str) -> (Vec<String>, Vec<Vec<SqlValue>>) {
 }
 
 #[test]
-fn only_unordered_ids_that_overload_the_tables_upgrade_the_schema() {
-    let cases = [
-        (overloaded(), (0..30).collect::<Vec<_>>(), 5),
-        (JournalOptions::default(), (0..30).rev().collect(), 5),
-        (overloaded(), (0..30).rev().collect(), 7),
-    ];
-    for (options, numbers, expected) in cases {
-        let (_folder, path) = folder();
-        let client = Client::with(&path, options);
-        write(&client, numbers);
-        assert_eq!(schema(&client), expected);
-        assert_eq!(client.history(everything()).len(), 30);
-        assert_eq!(operations(&path).1.len(), 60);
-    }
+fn only_an_operator_upgrades_the_schema() {
+    let (_folder, path) = folder();
+    let client = Client::with(&path, overloaded());
+    write(&client, (30..60).rev());
+    assert_eq!(schema(&client), 5);
+    make_operations_view(path.as_ref()).unwrap();
+    write(&client, (0..30).rev());
+    assert_eq!(schema(&client), 7);
+    assert_eq!(operations(&path).1.len(), 120);
 }
 
 #[test]
@@ -69,7 +64,7 @@ fn the_schema_is_not_upgraded_while_an_older_release_has_the_journal_open() {
     let older = LockFile::open_with(&older, std::fs::File::options().write(true).create(true));
     let older = older.unwrap();
     older.try_lock().unwrap();
-    write(&client, (0..30).rev());
+    assert!(make_operations_view(path.as_ref()).unwrap_err().to_string().contains("older release"));
     assert_eq!(schema(&client), 5);
 }
 
