@@ -19,6 +19,9 @@ use super::postponed::Task;
 use super::standing::Lookup;
 use super::table::{Entry, SlotKey};
 
+pub(super) const NOT_WAITING: &str =
+    "it is not waiting for an operator; wait for it to finish, or abort it";
+
 /// Reports whether a command took effect.
 pub(super) type CommandReply = Reply<Result<bool, EngineError>>;
 
@@ -74,7 +77,7 @@ impl EngineState {
                 self.flush(core);
                 core.command_elsewhere(id, command);
             }
-            Lookup::Waiting(key) => self.withdraw(core, key, id, command),
+            Lookup::Waiting(key) => self.withdraw(core, key, command),
             Lookup::Beginning(key) => self.postpone(key, Task::Command(command), None),
             Lookup::Recorded(key) => {
                 let Some(entry) = self.table.get(key) else { return };
@@ -136,53 +139,15 @@ impl EngineState {
         };
         self.effects(core, key, effects);
     }
-
-    /// Handles a command for a request that has not started. An abort withdraws the request. The
-    /// request may be a repeat of a coordination in the journal, so the response comes from the
-    /// journal.
-    fn withdraw(&mut self, core: &Core, key: SlotKey, id: CoordinationId, command: Command) {
-        let Some(entry) = self.table.get_mut(key) else { return };
-        match command {
-            Command::Abort { reason, reply } => {
-                if entry.is_queued() {
-                    let message = format!("aborted on request: {reason}");
-                    self.abort_queued(core, key, "transaction.aborted.requested", message);
-                } else {
-                    self.step(core, key, Input::AbortRequested { reason: reason.clone() });
-                }
-                self.flush(core);
-                core.abort_elsewhere(&id, reason, true, reply);
-            }
-            Command::Resolve { decision, reason, waiter } => {
-                let input = Input::Resolved { decision, reason: reason.clone() };
-                let if_unknown = match entry.machine.step(core.clock.now(), input) {
-                    Ok(effects) => {
-                        let machine = &entry.machine;
-                        let result = core.result_of(
-                            machine.request(),
-                            machine.outcome(),
-                            machine.began_at(),
-                        );
-                        self.effects(core, key, effects);
-                        Ok(result)
-                    }
-                    Err(error) => Err(not_resolvable(&id, &error)),
-                };
-                self.flush(core);
-                core.resolve_elsewhere(id, (decision, reason), if_unknown, waiter);
-            }
-            Command::Redrive { .. } => core.command_elsewhere(id, command),
-        }
-    }
 }
 
 impl Core {
     /// Handles a command for a coordination that this process does not drive.
     pub(super) fn command_elsewhere(&self, id: CoordinationId, command: Command) {
         match command {
-            Command::Abort { reason, reply } => self.abort_elsewhere(&id, reason, false, reply),
+            Command::Abort { reason, reply } => self.abort_elsewhere(&id, reason, reply),
             Command::Resolve { decision, reason, waiter } => {
-                let if_unknown = Err(EngineError::NotFound { id: id.to_string() });
+                let if_unknown = EngineError::NotFound { id: id.to_string() };
                 self.resolve_elsewhere(id, (decision, reason), if_unknown, waiter);
             }
             Command::Redrive { operation_id, reason, reply } => {
@@ -203,10 +168,7 @@ pub(super) fn already_finished(id: &CoordinationId, outcome: &Outcome) -> Engine
 /// Explains why a state machine has rejected an operator's decision.
 pub(super) fn not_resolvable(id: &CoordinationId, error: &ProtocolError) -> EngineError {
     match error {
-        ProtocolError::Impossible { .. } => cannot_resolve(
-            id,
-            &"it is not waiting for an operator; wait for it to finish, or abort it",
-        ),
+        ProtocolError::Impossible { .. } => cannot_resolve(id, &NOT_WAITING),
         other => cannot_resolve(id, other),
     }
 }

@@ -9,7 +9,7 @@
 use crate::base::reply::Reply;
 use crate::journal::{Append, StoredCoordination};
 use crate::model::ids::CoordinationId;
-use crate::model::outcome::{CoordinationResult, Decision, TransactionState};
+use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::{Reason, Record};
 use crate::model::request::CoordinationType;
 
@@ -20,20 +20,18 @@ use super::queries::found_result;
 use super::{Found, Waiter};
 
 impl Core {
-    /// Requests an abort. Responds with whether the decision is abort, or with `if_unknown` if the
-    /// journal does not know the id.
+    /// Requests an abort. Responds with whether the decision is abort.
     pub(super) fn abort_elsewhere(
         &self,
         id: &CoordinationId,
         reason: String,
-        if_unknown: bool,
         reply: Reply<Result<bool, EngineError>>,
     ) {
         let (this, same_id) = (self.this.clone(), id.clone());
         let found = Reply::new(move |found: Result<Option<Found>, EngineError>| {
             let stored = match found {
                 Ok(Some(found)) => found.stored,
-                Ok(None) => return reply.send(Ok(if_unknown)),
+                Ok(None) => return reply.send(Ok(false)),
                 Err(error) => return reply.send(Err(error)),
             };
             match this.upgrade() {
@@ -54,14 +52,14 @@ impl Core {
         &self,
         id: CoordinationId,
         (decision, reason): (Decision, String),
-        if_unknown: Result<CoordinationResult, EngineError>,
+        if_unknown: EngineError,
         waiter: Waiter,
     ) {
         let (same_id, this) = (id.clone(), self.this.clone());
         let reply = Reply::new(move |found: Result<Option<Found>, EngineError>| {
             let stored = match found {
                 Ok(Some(found)) => found.stored,
-                Ok(None) => return waiter.send(if_unknown),
+                Ok(None) => return waiter.send(Err(if_unknown)),
                 Err(error) => return waiter.send(Err(error)),
             };
             if let Some(core) = this.upgrade().filter(|_| is_open_run(&stored)) {

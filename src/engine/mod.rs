@@ -94,6 +94,7 @@ mod standing;
 mod store_identities;
 mod table;
 pub mod whole_reads;
+mod withdrawal;
 
 pub use admission::too_large;
 pub use error::EngineError;

@@ -11,7 +11,7 @@
 
 use super::ids::{CoordinationId, StoreName};
 use super::queue::RunOptions;
-use super::request::{CoordinationRequest, CoordinationType, TIMEOUT_MAX};
+use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, TIMEOUT_MAX};
 use super::trace::is_trace_key;
 use super::value::Value;
 
@@ -76,6 +76,9 @@ pub const ERASURE_NOTE_KEY: &str = "unanimity_erasure";
 /// The field of an operation that has a message built from its other fields. It may contain times
 /// and trace ids, so it is ignored when a repeated request is compared.
 pub(super) const RENDERED_KEY: &str = "unanimity.rendered";
+
+/// The `metadata` key that marks a [`CoordinationRequest::withdrawn`] request.
+const WITHDRAWN_KEY: &str = "unanimity.withdrawn";
 
 /// The participant through which a transaction starts workflow runs and sends messages. It stages
 /// nothing: its commit reads the operations from the journal.
@@ -168,6 +171,26 @@ impl CoordinationRequest {
             let [store, key, Value::Bool(is_shared)] = parts.as_slice() else { return None };
             Some((StoreName::new(store.as_text()?).ok()?, key.as_text()?, *is_shared))
         })
+    }
+
+    /// What the journal records for a request that is aborted before it has begun. It is a
+    /// two-phase commit without operations, whatever the request's type, so its begin record alone
+    /// takes the id and can only lead to an abort.
+    #[must_use]
+    pub fn withdrawn(&self) -> Self {
+        let mut withdrawn = self.with_operations(Vec::new());
+        (withdrawn.kind, withdrawn.root) = (CoordinationType::TwoPhaseCommit, None);
+        withdrawn.consistency = ConsistencyLevel::Session;
+        if let Value::Map(notes) = &mut withdrawn.metadata {
+            notes.retain(|(key, _)| !is_internal_key(key.as_str()));
+            notes.push((WITHDRAWN_KEY.into(), Value::Bool(true)));
+        }
+        withdrawn
+    }
+
+    /// Whether this is the result of [`Self::withdrawn`].
+    pub fn is_withdrawn(&self) -> bool {
+        self.operations.is_empty() && self.metadata.get(WITHDRAWN_KEY).is_some()
     }
 
     /// Sets the last resource. Must be called before the begin record is written.
