@@ -249,7 +249,7 @@ impl LockManager for PostgresLockManager {
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
         self.inner.step(|state| {
             for lock_id in state.client.locks_of(requester) {
-                state.client.begin_release(&lock_id, requester);
+                state.client.begin_release(self.inner.now(), &lock_id, requester);
             }
             for wait in state.client.waits_of(requester) {
                 state.client.end(self.inner.now(), wait, EndReason::Abandoned);

@@ -256,7 +256,7 @@ impl SingleLocks for Inner {
         if self.is_closing() {
             return reply.send(Err(LockError::Closed));
         }
-        let may_be_held = self.state().client.begin_release(lock_id, requester);
+        let may_be_held = self.state().client.begin_release(self.now(), lock_id, requester);
         let Some((resource, ..)) = LockId::parse(lock_id.as_str()).filter(|_| may_be_held) else {
             return reply.send(Ok(false));
         };

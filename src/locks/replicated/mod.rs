@@ -27,6 +27,7 @@ use tokio::runtime::Handle;
 use self::farewell::Farewell;
 use self::shared::Shared;
 use self::state::PendingCommand;
+use super::acquire_many::SingleLocks;
 use super::client::{Wire, run_timer};
 use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownSignal};
@@ -38,8 +39,7 @@ use crate::base::reply::Lost;
 use crate::base::tasks::SpawnBoxed;
 use crate::cluster::ReplicatedLog;
 use crate::model::lock::LockMode;
-use crate::protocol::lock_client::Standing;
-use crate::protocol::replica::{Answer, Command, Replica};
+use crate::protocol::replica::Replica;
 
 /// How long closing waits for the cluster. After that, the releases continue in the background.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -105,6 +105,29 @@ async fn remind_of_orphaned(shared: Weak<Shared>) {
     }
 }
 
+impl SingleLocks for Shared {
+    fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
+        let first =
+            |granted: Result<Vec<Grant>, LockError>| granted?.pop().ok_or(LockError::Cancelled);
+        self.acquire(&[request], &[0], reply.from_answer(first))
+    }
+
+    fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
+        if !self.state().client.begin_release(self.now(), lock_id, requester) {
+            return reply.send(Ok(false));
+        }
+        self.enqueue(vec![PendingCommand::release(
+            lock_id.clone(),
+            requester.clone(),
+            Some(reply),
+        )]);
+    }
+
+    fn cancel_one(&self, wait: WaitId) {
+        self.cancel(wait);
+    }
+}
+
 impl LockManager for ReplicatedLockManager {
     fn is_shared(&self) -> bool {
         true
@@ -115,9 +138,7 @@ impl LockManager for ReplicatedLockManager {
     }
 
     fn acquire(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
-        let first =
-            |granted: Result<Vec<Grant>, LockError>| granted?.pop().ok_or(LockError::Cancelled);
-        self.shared.acquire(&[request], &[0], reply.from_answer(first))
+        self.shared.acquire_one(request, reply)
     }
 
     fn acquire_many(&self, requests: Vec<LockRequest>, reply: LockReply<Vec<Grant>>) -> WaitId {
@@ -140,11 +161,7 @@ impl LockManager for ReplicatedLockManager {
     }
 
     fn release(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
-        if !self.shared.state().client.begin_release(lock_id, requester) {
-            return reply.send(Ok(false));
-        }
-        let (lock_id, requester) = (lock_id.clone(), requester.clone());
-        self.shared.enqueue(vec![PendingCommand::release(lock_id, requester, Some(reply))]);
+        self.shared.release_one(lock_id, requester, reply);
     }
 
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
@@ -175,32 +192,14 @@ impl LockManager for ReplicatedLockManager {
         mode: LockMode,
         reply: LockReply<Option<Grant>>,
     ) {
-        if let Err(error) = downgrade::check(lock_id, mode) {
-            return reply.send(Err(error));
-        }
-        let standing = self.shared.state().client.standing(lock_id);
-        if standing == Some(Standing::Lost) {
-            return reply.send(Ok(None));
-        }
-        let (lock_id, requester) = (lock_id.clone(), requester.clone());
-        let command =
-            Command::Downgrade { lock_id: lock_id.clone(), requester: requester.clone(), mode };
-        let shared = Arc::clone(&self.shared);
-        self.shared.propose(vec![command], move |answers| {
-            let changed = answers.map(|mut answers| match answers.pop() {
-                Some(Answer::Granted(mut grants)) => grants.pop(),
-                _ => None,
-            });
-            if let Ok(Some(grant)) = &changed
-                && !shared.step(|state| state.client.downgraded(&lock_id, grant))
-                && standing.is_some()
-            {
-                // The lock was reported as lost in the meantime.
-                shared.release_unwanted(shared.state(), grant.as_ref());
-                return reply.send(Ok(None));
-            }
-            reply.send(changed);
-        });
+        // Unlike a single command, these two steps leave nothing behind if a response is lost.
+        let manager = Arc::clone(&self.shared) as _;
+        downgrade::acquire_then_release(
+            (&*self.shared, manager),
+            (lock_id, requester),
+            mode,
+            reply,
+        );
     }
 
     fn status(&self, resource: Option<ResourceId>, reply: LockReply<Vec<LockInfo>>) {

@@ -158,6 +158,8 @@ impl Shared {
         };
         let begun = self.step(|state| state.client.begin(self.now(), request.clone(), reply));
         let Some(id) = begun else { return NO_WAIT };
+        // The request must not overtake the cancellations and releases that wait for a retry.
+        self.send_pending();
         let command = Command::Acquire {
             wait: id,
             requester: request.requester,
@@ -466,10 +468,7 @@ impl Shared {
             Ok(answers) => {
                 for (pending, answer) in pending.into_iter().zip(answers) {
                     let Some(lock) = pending.released() else { continue };
-                    // Any process may release a lock, so this one need not list it.
-                    let is_unlisted = state.client.lock(lock.0).is_none();
-                    let is_released =
-                        answer == Answer::Yes || pending.may_be_applied && is_unlisted;
+                    let is_released = answer == Answer::Yes;
                     let is_done = state.client.released(lock, is_released, pending.may_be_applied);
                     replies.extend(pending.reply.map(|reply| (reply, Ok(is_done))));
                 }

@@ -548,3 +548,31 @@ fn a_grant_that_arrives_after_its_session_has_expired_is_not_reported() {
     world.cluster.send_held_answer();
     assert!(matches!(receive(&waiting), Err(LockError::Unavailable { .. })));
 }
+
+#[test]
+fn a_downgrade_whose_responses_are_lost_leaves_no_lock() {
+    let world = World::new();
+    let a = world.process("a");
+    for lost in 1..4 {
+        let held = a.take("r", "one").unwrap();
+        world.cluster.lose_answers(lost);
+        let (sender, changed) = channel();
+        let reply = Reply::new(move |it| sender.send(it).unwrap());
+        a.manager.downgrade(&held.lock_id, &requester("one"), LockMode::Shared, reply);
+        assert!(receive(&changed).is_err());
+        assert!(a.release(&held, "one"));
+        sleep(LEASE / 2);
+        assert!(a.states("r").is_empty());
+    }
+}
+
+#[test]
+fn a_repeated_release_does_not_hide_a_lost_lock() {
+    let world = World::new();
+    let a = world.process("a");
+    let held = a.take_for(LEASE / 10);
+    assert_eq!(receive(&a.events), "one lost: its lease expired");
+    sleep(LEASE / 10);
+    world.cluster.lose_answers(1);
+    assert!(!a.release(&held, "one"));
+}

@@ -32,6 +32,8 @@ pub struct Held<D> {
     lease_until: Option<Timestamp>,
     /// Whether the holder has been notified that the session is suspended.
     is_suspended: bool,
+    /// Whether it was valid by the local clock when its holder released it.
+    was_kept: bool,
 }
 
 /// What has become of a grant.
@@ -70,7 +72,10 @@ impl<R, G: AsRef<[Grant]>, D: Clone> LockClient<R, G, D> {
                 let release = Command::Release(grant.lock_id.clone(), request.requester.clone());
                 self.effects.push(Effect::Send(grant.resource.clone(), release));
             }
-            self.hold(grant, Held { request, standing, data, lease_until, is_suspended: false });
+            self.hold(
+                grant,
+                Held { request, standing, data, lease_until, is_suspended: false, was_kept: false },
+            );
         }
         let result = if is_abandoned { Err(LockError::Cancelled) } else { Ok(grants) };
         self.effects.extend(wait.reply.map(|reply| Effect::Reply(reply, result)));
@@ -126,23 +131,31 @@ impl<R, G, D> LockClient<R, G, D> {
 
     /// Records that a caller releases a lock. Returns false if the reply is false without asking
     /// the server. An unlisted lock may belong to another process, so it returns true.
-    pub fn begin_release(&mut self, lock_id: &LockId, requester: &RequesterId) -> bool {
+    pub fn begin_release(
+        &mut self,
+        now: Timestamp,
+        lock_id: &LockId,
+        requester: &RequesterId,
+    ) -> bool {
+        let is_valid = self.is_session_valid(now);
         let Some(held) = self.held.get_mut(lock_id) else { return true };
         if held.standing == Standing::Held && held.request.requester == *requester {
             held.standing = Standing::Releasing;
+            // After a pause of this process, a release can come before the tick.
+            held.was_kept = is_valid && held.lease_until.is_none_or(|until| now < until);
         }
         held.standing != Standing::Lost
     }
 
     /// Handles the response to a release, and returns the reply. If the release was resent, the
-    /// first attempt may have succeeded.
+    /// first attempt may have succeeded, so the local clock decides.
     pub fn released(
         &mut self,
         (lock_id, requester): (&LockId, &RequesterId),
         is_released: bool,
         is_resent: bool,
     ) -> bool {
-        let was_held = self.forget(lock_id, requester).is_some();
+        let was_held = self.forget(lock_id, requester).is_some_and(|held| held.was_kept);
         is_released || is_resent && was_held
     }
 
@@ -199,16 +212,6 @@ impl<R, G, D> LockClient<R, G, D> {
         self.leases.insert((from + lease, lock_id.clone()));
         self.reschedule(from + lease);
         self.held.get_mut(lock_id).map(|held| &mut held.data)
-    }
-
-    /// Replaces a lock with the grant from its atomic downgrade. Returns false if it is not listed
-    /// or was lost.
-    pub fn downgraded(&mut self, lock_id: &LockId, grant: &Grant) -> bool {
-        let is_lost = self.standing(lock_id) == Some(Standing::Lost);
-        let held = if is_lost { None } else { self.take_held(lock_id) };
-        let Some(held) = held else { return false };
-        self.hold(grant, Held { standing: Standing::Held, ..held });
-        true
     }
 
     /// The request for a held lock in another mode, with the rest of its lease. It does not wait.

@@ -71,7 +71,7 @@ fn an_expired_lease_is_reported_before_its_release_and_cannot_be_revived() {
     };
     assert_eq!(client.renewed(&lock, at(0), SECOND * 9), None);
     assert!(client.in_mode(at(1), (&lock, &ann()), LockMode::Shared).is_none());
-    assert!(!client.downgraded(&lock, &grant(2)) && !client.begin_release(&lock, &ann()));
+    assert!(!client.begin_release(at(1), &lock, &ann()));
 }
 
 #[test]
@@ -126,8 +126,17 @@ fn a_server_that_ends_waits_itself_gets_a_grace_period() {
 fn a_resent_release_succeeds_only_for_the_holder() {
     let mut client = client(BY_CLIENT);
     let lock = hold(&mut client, None);
+    client.begin_release(at(0), &lock, &ann());
     assert!(!client.released((&lock, &RequesterId::new("bob").unwrap()), false, true));
     assert!(client.released((&lock, &ann()), false, true));
+    assert!(!client.released((&lock, &ann()), false, true));
+}
+
+#[test]
+fn a_resent_release_does_not_hide_an_expired_lease() {
+    let mut client = client(BY_CLIENT);
+    let lock = hold(&mut client, Some(SECOND));
+    client.begin_release(at(2), &lock, &ann());
     assert!(!client.released((&lock, &ann()), false, true));
 }
 
@@ -182,7 +191,7 @@ impl World {
                 }
             }
             3 if self.used.remove(&lock).is_some() => {
-                assert!(self.client.begin_release(&lock, &ann()));
+                assert!(self.client.begin_release(now, &lock, &ann()));
                 self.commands.push_back(Command::Release(lock, ann()));
             }
             4 if self.server_waits.remove(&recent) => {
