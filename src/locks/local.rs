@@ -7,7 +7,7 @@
 //!
 //! Invariants: replies and listeners are never called while the mutex is held. The thread that runs
 //! a step delivers its effects, in the order in which the table produced them. Fencing tokens start
-//! at the wall-clock time in microseconds, so they increase across restarts.
+//! at the wall-clock time in microseconds, or above the limit that an earlier manager has stored.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
@@ -29,6 +29,11 @@ use crate::protocol::lock_table::{AcquireRequest, Answer, Effect, LockTable};
 /// The default limit on waiting requests.
 pub const WAITS_MAX: usize = 100_000;
 const DEADLOCKS_MAX: usize = 100;
+/// How many tokens one stored limit covers. The clock passes that many in a second.
+const RESERVED_TOKENS: u64 = 1_000_000;
+
+/// Stores a limit that no token has reached.
+type StoreLimit = Box<dyn Fn(u64) + Send>;
 
 /// A lock manager for a single process.
 pub struct LocalLockManager {
@@ -57,6 +62,8 @@ struct ManagerState {
     /// Newest first.
     deadlocks: VecDeque<Deadlock>,
     last_wait: u64,
+    /// The stored limit of the tokens.
+    limit: Option<(u64, StoreLimit)>,
     timer: Option<JoinHandle<()>>,
     /// When the timer thread is due to wake up, or `None` if it is sleeping until notified.
     sleeps_until: Option<Timestamp>,
@@ -84,6 +91,7 @@ impl LocalLockManager {
             listeners: Vec::new(),
             deadlocks: VecDeque::new(),
             last_wait: 0,
+            limit: None,
             timer: None,
             sleeps_until: None,
             is_closed: false,
@@ -98,6 +106,14 @@ impl LocalLockManager {
             has_no_threads: false.into(),
         });
         Self { shared, many: AcquireMany::default() }
+    }
+
+    /// Continues from a stored limit, so that tokens increase even if the clock was set back.
+    pub(super) fn continue_tokens(&self, limit: u64, store: StoreLimit) {
+        self.shared.step(|state, _, _| {
+            state.table.raise_tokens(limit);
+            state.limit = Some((limit, store));
+        });
     }
 
     /// Acquires a lock if it is available right now, ignoring the request's timeout. Otherwise
@@ -165,6 +181,11 @@ impl SharedManager {
         // Read the clock while holding the mutex, so that the table's time never goes backwards.
         let now = self.now();
         let answer = step(&mut state, now, &mut effects);
+        let next = state.table.next_token();
+        if let Some((limit, store)) = state.limit.as_mut().filter(|(limit, _)| next >= *limit) {
+            *limit = next + RESERVED_TOKENS;
+            store(*limit);
+        }
         // This does not allocate if there are no effects.
         let notifications = effects.into_iter().filter_map(|it| state.notification(it)).collect();
         self.schedule(&mut state);

@@ -1,22 +1,26 @@
-//! The rendezvous directory next to the journal. It contains a lock file, a socket and the server's
-//! record.
+//! The rendezvous directory next to the journal. It contains a lock file, a socket, the server's
+//! record and the limit of its fencing tokens.
 //!
 //! Invariants: the process that holds the lock file is the server, and loses the lock when it
 //! exits. Only the server modifies the socket and the record.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::system::{LocalListener, LocalStream, SocketFolder, is_stopped, unless_missing};
+use crate::base::system::{
+    LocalListener, LocalStream, SocketFolder, is_stopped, sync_folder, unless_missing,
+};
 use crate::db::identity::{RealPath, beside};
 use crate::db::lock_file::LockFile;
 use crate::db::{private, process};
+use crate::locks::local::LocalLockManager;
 
 const RECORD: &str = "locks.note";
+const TOKENS: &str = "locks.tokens";
 
 pub(super) struct LockDirectory {
     folder: PathBuf,
@@ -107,6 +111,28 @@ impl LockDirectory {
 
     pub(super) async fn connect(&self) -> io::Result<LocalStream> {
         LocalStream::connect(self.socket()).await
+    }
+
+    /// Makes the tokens of a new table higher than those of all earlier servers. A failing disk
+    /// leaves that to the clock, because recovery needs locks.
+    pub(super) fn continue_tokens(&self, table: &LocalLockManager) {
+        let warn = |error: io::Error| {
+            tracing::warn!(%error, "cannot keep the limit of fencing tokens; do not set the clock back");
+        };
+        let (folder, path) = (self.folder.clone(), self.folder.join(TOKENS));
+        let stored = unless_missing(fs::read_to_string(&path)).and_then(|text| {
+            text.map_or(Ok(0), |text| text.parse::<u64>().map_err(io::Error::other))
+        });
+        let store = move |limit: u64| -> io::Result<()> {
+            let draft = beside(&path, ".new");
+            let mut file = private::create(&draft, Some(&folder))?;
+            file.write_all(limit.to_string().as_bytes())?;
+            file.sync_data()?;
+            fs::rename(draft, &path)?;
+            sync_folder(&folder)
+        };
+        let stored = stored.map_err(warn).unwrap_or(0);
+        table.continue_tokens(stored, Box::new(move |limit| store(limit).unwrap_or_else(warn)));
     }
 
     /// Reads the record. A missing or unreadable record is treated as having no clients.

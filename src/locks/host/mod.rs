@@ -80,8 +80,7 @@ impl HostLockManager {
 }
 
 impl LockManager for HostLockManager {
-    /// A lock lasts as long as its process, so stores need no fencing tokens. A new server also
-    /// restarts the token sequence.
+    /// A lock lasts as long as its process, so stores need no fencing tokens.
     fn is_shared(&self) -> bool {
         false
     }

@@ -148,6 +148,7 @@ impl LockServer {
     ) -> Arc<Self> {
         let local =
             if detects { LocalLockManager::new() } else { LocalLockManager::without_detection() };
+        directory.continue_tokens(&local);
         let last = directory.read_record();
         let mut missing = last.live_clients(own);
         let has_others = !missing.is_empty();
