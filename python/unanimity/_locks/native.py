@@ -18,6 +18,7 @@ from asyncio import get_running_loop
 from collections.abc import Callable, Iterable
 from dataclasses import fields
 from threading import get_ident
+from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar
 
@@ -40,6 +41,8 @@ __all__ = ["Holding", "NativeLockManager", "positive"]
 
 _LOG = logger("unanimity.locks")
 _Answer = TypeVar("_Answer")
+# How long an unresponsive server may delay a cancellation.
+_WITHDRAWAL_SECONDS = 1
 
 LostCallback = Callable[[str, str, str], Any]
 SuspendedCallback = Callable[[str, str, float], Any]
@@ -68,6 +71,8 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         self._native: _engine.LockManager
         self._closed = False
         self._listeners = Listeners()
+        # The cancelled requests that the server may still have, with their requesters.
+        self._withdrawals: dict[asyncio.Future[None], str] = {}
 
     def _timing(self) -> dict[str, float | None]:
         """Return the settings for managers that have sessions."""
@@ -127,6 +132,30 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         """Return a result, awaiting it first if it is a future."""
         return await answer if asyncio.isfuture(answer) else answer
 
+    async def _await_grant(self, wait: _engine.LockWait[_Answer], requester_id: str) -> _Answer:
+        """Wait for a grant. If the wait is cancelled, withdraw the request."""
+        try:
+            return await wait.future
+        except BaseException as error:
+            done: asyncio.Future[None] = wait.future.get_loop().create_future()
+            if wait.give_up(done) and isinstance(error, asyncio.CancelledError):
+                self._withdrawals[done] = requester_id
+                done.add_done_callback(self._withdrawals.pop)
+                await asyncio.wait([done], timeout=_WITHDRAWAL_SECONDS)
+            raise
+
+    async def _after_withdrawals(self, requester_id: str, timeout: float | None) -> float | None:
+        """Wait until a requester's cancelled requests are gone, and return the remaining timeout.
+
+        Together with a new request, they could look like a deadlock.
+        """
+        own = [done for done, whose in self._withdrawals.items() if whose == requester_id]
+        if not own or not (timeout is None or (isinstance(timeout, (int, float)) and timeout > 0)):
+            return timeout
+        limit, began = min(filter(None, (timeout, self._wait_max)), default=None), monotonic()
+        await asyncio.wait(own, timeout=limit)
+        return None if limit is None else max(0, limit - (monotonic() - began))
+
     # ---- locking ----------------------------------------------------------------------------
 
     async def acquire_lock(
@@ -145,10 +174,12 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         """
         if not self._is_loop_running() or get_ident() != self._thread:
             self._attach_to_loop()
+        if self._withdrawals:
+            timeout_seconds = await self._after_withdrawals(requester_id, timeout_seconds)
         names = (resource_id, lock_type, requester_id)
         answer = self._native.acquire(names, timeout_seconds, lease_seconds)
         if isinstance(answer, _engine.LockWait):
-            return await _await_grant(answer)
+            return await self._await_grant(answer, requester_id)
         return answer
 
     async def release_lock(self, lock_id: str, requester_id: str) -> bool:
@@ -192,10 +223,14 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         """
         if not self._is_loop_running() or get_ident() != self._thread:
             self._attach_to_loop()
+        if self._withdrawals:
+            timeout_seconds = await self._after_withdrawals(requester_id, timeout_seconds)
         pairs = [(resource_id, lock_type) for resource_id, lock_type in wishes]
         try:
             answer = self._native.hold_many(pairs, requester_id, timeout_seconds, lease_seconds)
-            return await _await_grant(answer) if isinstance(answer, _engine.LockWait) else answer
+            if isinstance(answer, _engine.LockWait):
+                return await self._await_grant(answer, requester_id)
+            return answer
         except LockLost as error:
             error.hint = (
                 "none of the locks is held; call acquire_many() again, and make lease_seconds "
@@ -358,8 +393,12 @@ class Holding:
             )
         if not manager._is_loop_running() or get_ident() != manager._thread:
             manager._attach_to_loop()
-        answer = manager._native.hold(self._names, self._timeout, self._lease)
-        held = await _await_grant(answer) if isinstance(answer, _engine.LockWait) else answer
+        timeout = self._timeout
+        if manager._withdrawals:
+            timeout = await manager._after_withdrawals(self._names[2], timeout)
+        held = manager._native.hold(self._names, timeout, self._lease)
+        if isinstance(held, _engine.LockWait):
+            held = await manager._await_grant(held, self._names[2])
         self._held = held
         if is_lendable(self._names[1]):
             self.lent = LentLock(manager, held.resource_id)
@@ -419,15 +458,6 @@ class Holding:
     async def _release_when_unused(self, held: ActiveLock, lent: LentLock) -> bool:
         await lent.unused()
         return await self._release_held(held)
-
-
-async def _await_grant(wait: _engine.LockWait[_Answer]) -> _Answer:
-    """Wait for a grant. If the wait is cancelled, withdraw the request."""
-    try:
-        return await wait.future
-    except BaseException:
-        wait.give_up()
-        raise
 
 
 def _update_held(held: ActiveLock | None, changed: ActiveLock | None) -> ActiveLock | None:

@@ -313,7 +313,8 @@ impl LockManager {
         let event_loop = self.event_loop(py)?;
         let future = event_loop.create_future.bind(py).call0()?.unbind();
         wait.wait_in(&event_loop.bridge, future.clone_ref(py), id);
-        Ok(Py::new(py, LockWait { wait, future })?.into_any())
+        let bridge = Arc::clone(&event_loop.bridge);
+        Ok(Py::new(py, LockWait { wait, bridge, future })?.into_any())
     }
 
     /// Sends a request that needs no cancellation. Returns the result, converted by `make`, or a

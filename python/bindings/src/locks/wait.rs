@@ -61,16 +61,24 @@ enum WaitState {
     /// There is no result yet, and the caller has not started waiting.
     Pending,
     /// The caller is waiting.
-    Waited {
-        bridge: Arc<Shared>,
-        future: Py<PyAny>,
-        id: WaitId,
-    },
+    Waited { bridge: Arc<Shared>, future: Py<PyAny>, id: WaitId },
     /// The result has arrived, but has not been delivered.
     Answered(Answer),
     /// The result has been delivered, but the caller may still be cancelled before it resumes.
     Delivered(Option<Granted>),
-    Cancelled,
+    /// The caller has stopped waiting. The withdrawal is kept until the result arrives.
+    Cancelled(Option<Arc<Withdrawal>>),
+}
+
+/// Completes a future when it is dropped, which is when nothing is left of a cancelled request.
+struct Withdrawal(Arc<Shared>, Option<Py<PyAny>>);
+
+impl Drop for Withdrawal {
+    fn drop(&mut self) {
+        if let Some(future) = self.1.take() {
+            self.0.complete(future, Box::new(|py| Ok(py.None())));
+        }
+    }
 }
 
 pub(crate) struct Wait {
@@ -105,10 +113,10 @@ impl Wait {
     /// Receives the manager's result, on any thread.
     fn receive(self: Arc<Self>, answer: Answer) {
         let mut state = lock(&self.state);
-        match std::mem::replace(&mut *state, WaitState::Cancelled) {
-            WaitState::Cancelled => {
+        match std::mem::replace(&mut *state, WaitState::Cancelled(None)) {
+            WaitState::Cancelled(withdrawal) => {
                 drop(state);
-                self.release_grants(answer.ok());
+                self.release_grants(answer.ok(), withdrawal.as_ref());
             }
             WaitState::Waited { bridge, future, .. } => {
                 *state = WaitState::Answered(answer);
@@ -164,7 +172,7 @@ impl Wait {
                 Ok(made)
             }
             (Err(error), answer) => {
-                self.release_grants(answer.ok());
+                self.release_grants(answer.ok(), None);
                 Err(error)
             }
         }
@@ -172,7 +180,7 @@ impl Wait {
 
     /// Converts a result that was available immediately.
     pub(crate) fn made(&self, py: Python<'_>, answer: Answer) -> PyResult<Py<PyAny>> {
-        self.make(py, &answer).inspect_err(|_| self.release_grants(answer.ok()))
+        self.make(py, &answer).inspect_err(|_| self.release_grants(answer.ok(), None))
     }
 
     fn make(&self, py: Python<'_>, answer: &Answer) -> PyResult<Py<PyAny>> {
@@ -188,28 +196,30 @@ impl Wait {
 
     /// Called when the caller stops waiting. If `was_delivered` is set, a result that was already
     /// delivered is kept.
-    fn give_up(&self, was_delivered: bool) {
+    fn give_up(&self, was_delivered: bool, withdrawal: Option<&Arc<Withdrawal>>) {
         let mut state = lock(&self.state);
-        if was_delivered && matches!(*state, WaitState::Delivered(_)) {
+        if was_delivered && matches!(*state, WaitState::Delivered(_) | WaitState::Cancelled(_)) {
             return;
         }
-        match std::mem::replace(&mut *state, WaitState::Cancelled) {
+        match std::mem::replace(&mut *state, WaitState::Cancelled(None)) {
             WaitState::Waited { id, .. } => {
+                *state = WaitState::Cancelled(withdrawal.cloned());
                 drop(state);
                 self.manager.cancel(id);
             }
             WaitState::Answered(Ok(granted)) | WaitState::Delivered(Some(granted)) => {
                 drop(state);
-                self.release_grants(Some(granted));
+                self.release_grants(Some(granted), withdrawal);
             }
             _ => {}
         }
     }
 
-    fn release_grants(&self, granted: Option<Granted>) {
+    fn release_grants(&self, granted: Option<Granted>, withdrawal: Option<&Arc<Withdrawal>>) {
         for grant in granted.iter().flat_map(Granted::grants) {
-            let lock_id = grant.lock_id.clone();
+            let (lock_id, withdrawal) = (grant.lock_id.clone(), withdrawal.cloned());
             let callback = Reply::new(move |answer: Result<bool, LockError>| {
+                drop(withdrawal);
                 if let Err(error) = answer {
                     tracing::warn!(
                         "could not release lock {lock_id}, which was granted too late: {error}"
@@ -225,21 +235,25 @@ impl Wait {
 #[pyclass(frozen)]
 pub(crate) struct LockWait {
     pub(super) wait: Arc<Wait>,
+    pub(super) bridge: Arc<Shared>,
     #[pyo3(get)]
     pub(super) future: Py<PyAny>,
 }
 
 #[pymethods]
 impl LockWait {
-    /// Cancels the request, or releases its locks.
-    fn give_up(&self) {
-        self.wait.give_up(false);
+    /// Cancels the request, or releases its locks, and then completes `done`. Returns whether the
+    /// manager has yet to confirm that.
+    fn give_up(&self, done: Py<PyAny>) -> bool {
+        let withdrawal = Arc::new(Withdrawal(Arc::clone(&self.bridge), Some(done)));
+        self.wait.give_up(false, Some(&withdrawal));
+        Arc::into_inner(withdrawal).is_none()
     }
 }
 
 impl Drop for LockWait {
     fn drop(&mut self) {
         // A coroutine that was destroyed with its loop never calls `give_up`.
-        self.wait.give_up(true);
+        self.wait.give_up(true, None);
     }
 }
