@@ -18,7 +18,9 @@ from ._types import CoordinationRequest, CoordinationResult, Event, LockType
 __all__ = [
     "HELD_LOCKS_KEY",
     "HISTORY_KEY",
+    "POSTGRES_BARRIER",
     "READ_LOCKS_KEY",
+    "SQLITE_BARRIER",
     "RESULT_KEY",
     "RUN_KEY",
     "WORKFLOW_KEY",
@@ -130,6 +132,8 @@ __all__ = [
 HELD_LOCKS_KEY: str
 HISTORY_KEY: str
 LABELS_KEY: str
+POSTGRES_BARRIER: str
+SQLITE_BARRIER: str
 READ_LOCKS_KEY: str
 RESULT_KEY: str
 RUN_KEY: str

@@ -18,8 +18,9 @@ from collections.abc import Generator
 from types import TracebackType
 from typing import Any, Literal, Protocol
 
+from ._base.barriers import ENTERED
 from ._drivers.barrier import Driver, Query, driver_of
-from ._engine import values_from_json, values_to_json
+from ._engine import POSTGRES_BARRIER, SQLITE_BARRIER, values_from_json, values_to_json
 from ._exceptions import InvalidUse, Permanent, UnanimityError
 
 __all__ = ["AlreadyCompensated", "Barrier", "First", "barrier"]
@@ -151,6 +152,10 @@ class Barrier:
         self._work = work
         self._first: First | None = None
         self._written: str | None = None
+        call, rows = ENTERED.get((None, []))
+        is_of_call = call is not None and self._names[2:] == (call.transaction_id, call.operation_id)
+        self._rows_of_call: list[object] = rows if is_of_call else []
+        self._row: object = None
 
     def __enter__(self) -> First:
         self._driver.check(is_async=False)
@@ -164,6 +169,8 @@ class Barrier:
     ) -> None:
         if kind is None:
             self._driver.drive(self._leave())
+        else:
+            self._rows_of_call.remove(self._row)
 
     async def __aenter__(self) -> First:
         self._driver.check(is_async=True)
@@ -177,15 +184,18 @@ class Barrier:
     ) -> None:
         if kind is None:
             await self._driver.drive_async(self._leave())
+        else:
+            self._rows_of_call.remove(self._row)
 
     def _entered(self, found: tuple[bool, str | None]) -> First:
+        self._rows_of_call.append(self._row)
         self._first = First(*found)
         self._written = found[1]
         return self._first
 
     def _enter(self) -> Generator[Query, Any, tuple[bool, str | None]]:
         """Insert the row, or read the existing one. The primary key serializes concurrent calls."""
-        yield from _create(self._driver.is_postgres)
+        self._row = ((yield from _create(self._driver)), self._names, self._work)
         if next(_entry_count) % _PURGE_EVERY == 0:
             yield _purge(self._driver.is_postgres)
         if self._work == "execute":
@@ -194,6 +204,7 @@ class Barrier:
             recorded = yield from self._recorded_work()
             if recorded["execute"] is None or "compensate" in recorded:
                 raise AlreadyCompensated("already compensated")
+            self._check_not_second()
             return False, recorded["execute"]
         if (yield self._insert("execute", None)):
             # The operation never ran, so there is nothing to undo. A late attempt is now rejected.
@@ -202,7 +213,18 @@ class Barrier:
         if (yield self._insert("compensate", "null")):
             return True, "null"
         recorded = yield from self._recorded_work()
+        if recorded["execute"] is not None:
+            self._check_not_second()
         return False, recorded["compensate"]
+
+    def _check_not_second(self) -> None:
+        """Raise if the existing row belongs to an earlier block of the same call."""
+        if self._row in self._rows_of_call:
+            raise InvalidUse(
+                f"the operation '{self._names[3]}' has already entered a barrier with the scope "
+                f"{self._names[1]!r} in this database, so this block would be skipped as its "
+                'duplicate; give each block its own scope, as in barrier(..., scope="fee")'
+            )
 
     def _leave(self) -> Generator[Query, Any, None]:
         """Write the result, if one was set."""
@@ -256,7 +278,8 @@ def barrier(connection: Any, request: Named, work: Work = "execute", *, scope: s
         request: The `OperationRequest` that the store received.
         work: Pass "compensate" in the method that undoes the operation. The block's value is then
             falsy if the operation was never executed.
-        scope: Separates services that share a database and use the same ids.
+        scope: Separates several barriers of one step, or services that share a database and use
+            the same ids.
 
     Entering the block raises `AlreadyCompensated` if the operation arrives after its compensation,
     and `RuntimeError` if no transaction is open. Do not catch exceptions inside the transaction:
@@ -277,47 +300,27 @@ def barrier(connection: Any, request: Named, work: Work = "execute", *, scope: s
     return Barrier(connection, request, work, scope)
 
 
-_SQLITE_TABLE = """
-CREATE TABLE IF NOT EXISTS unanimity_barrier (
-    cluster_id TEXT NOT NULL,
-    store_name TEXT NOT NULL,
-    coordination_id TEXT NOT NULL,
-    operation_id TEXT NOT NULL,
-    work TEXT NOT NULL CHECK (work IN ('execute', 'compensate')),
-    result TEXT,
-    recorded_at TEXT NOT NULL,
-    PRIMARY KEY (cluster_id, store_name, coordination_id, operation_id, work)
-)"""
-
-# The native stores use the same table.
-_POSTGRES_TABLE = """
-CREATE TABLE IF NOT EXISTS unanimity_barrier (
-    cluster_id text COLLATE "C" NOT NULL,
-    store_name text COLLATE "C" NOT NULL,
-    coordination_id text COLLATE "C" NOT NULL,
-    operation_id text COLLATE "C" NOT NULL,
-    work text COLLATE "C" NOT NULL CHECK (work IN ('execute', 'compensate')),
-    result text,
-    recorded_at timestamptz NOT NULL DEFAULT now(),
-    PRIMARY KEY (cluster_id, store_name, coordination_id, operation_id, work)
-)"""
-_POSTGRES_INDEX = """
-CREATE INDEX IF NOT EXISTS unanimity_barrier_recorded_at
-    ON unanimity_barrier USING brin (recorded_at)"""
+_FIND_TABLE = Query(
+    "SELECT CAST(to_regclass('unanimity_barrier') AS oid), current_database(), "
+    "extract(epoch FROM pg_postmaster_start_time())",
+    reads=True,
+)
 
 
-def _create(is_postgres: bool) -> Generator[Query, Any, None]:
-    """Create the table if it does not exist."""
-    if not is_postgres:
-        yield Query(_SQLITE_TABLE)
-        return
-    rows = yield Query("SELECT to_regclass('unanimity_barrier') IS NOT NULL", reads=True)
-    if rows[0][0]:
-        return
-    # Concurrent CREATE statements would fail. The native stores take the same lock.
-    yield Query("SELECT pg_advisory_xact_lock(hashtext('unanimity_prepared'))", reads=True)
-    yield Query(_POSTGRES_TABLE)
-    yield Query(_POSTGRES_INDEX)
+def _create(driver: Driver) -> Generator[Query, Any, object]:
+    """Create the table if it does not exist. Returns what tells it from those of other databases."""
+    if not driver.is_postgres:
+        yield Query(SQLITE_BARRIER)
+        rows = yield Query("PRAGMA database_list", reads=True)
+        return rows[0][2] or driver.connection_id
+    rows = yield _FIND_TABLE
+    if rows[0][0] is None:
+        # Concurrent CREATE statements would fail. The native stores take the same lock.
+        yield Query("SELECT pg_advisory_xact_lock(hashtext('unanimity_prepared'))", reads=True)
+        for statement in filter(str.strip, POSTGRES_BARRIER.split(";")):
+            yield Query(statement)
+        rows = yield _FIND_TABLE
+    return tuple(rows[0])
 
 
 def _purge(is_postgres: bool) -> Query:

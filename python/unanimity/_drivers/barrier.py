@@ -49,6 +49,7 @@ class Driver:
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
+        self.connection_id = id(connection)
 
     def check(self, is_async: bool) -> None:
         """Raise if `with` and `async with` are mixed up, or if no transaction is open."""

@@ -362,6 +362,7 @@ class PythonStore:
     @classmethod
     def adapt(cls, name: str, store: object, drain: StepDrain | None = None) -> PythonStore:
         """Discover the methods that the object implements. `drain` tracks its steps."""
+        from .._base.barriers import tracking_barriers
         from .._runtime.one_at_a_time import OneAtATime
         from .._runtime.steps import CancellableSteps, as_step
         from .projection_check import with_position_check
@@ -380,6 +381,7 @@ class PythonStore:
             if method is not None:
                 method = method if is_async(method) else calls.wrap(method, identify)
                 if own != "apply_event":
+                    method = tracking_barriers(method)
                     method = method if drain is None else drain.wrap(method)
                 elif read := own_method(store, "projected_position"):
                     method = with_position_check(name, method, read)

@@ -17,6 +17,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
+from .._base.barriers import ENTERED
 from .._base.error_groups import members_of
 from .._exceptions import ConfigError
 from .._runtime import bridge
@@ -168,6 +169,8 @@ class StoreApp:
             arguments = argument_of(method, body)
         except (KeyError, TypeError, ValueError) as error:
             return 400, {"error": f"invalid {method} request: {error!r}"}
+        if method in ("execute", "compensate"):
+            ENTERED.set((arguments[0], []))
         try:
             answer = answer_body(method, await _call_method(function, *arguments))
             to_wire(answer)

@@ -40,6 +40,7 @@ use tokio::runtime::Handle;
 
 use self::lock::WriterLock;
 use self::queue::{Interrupter, Job, QueuedJob, Request};
+pub use self::schema::CREATE_BARRIER;
 use self::schema::Owner;
 use self::snapshot::SqliteSnapshot;
 use self::writer::{BUSY, Writer};

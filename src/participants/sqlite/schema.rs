@@ -35,7 +35,10 @@ const CREATE: &str = "
             CHECK (mode IN ('intent_shared', 'intent_exclusive', 'shared', 'exclusive')),
         token INTEGER NOT NULL,
         PRIMARY KEY (resource, mode)
-    ) WITHOUT ROWID;
+    ) WITHOUT ROWID;";
+
+/// Creates the table of barrier rows, which applications also write.
+pub const CREATE_BARRIER: &str = "
     CREATE TABLE IF NOT EXISTS unanimity_barrier (
         cluster_id TEXT NOT NULL,
         store_name TEXT NOT NULL,
@@ -106,6 +109,7 @@ pub(super) fn create(connection: &Connection, wanted: Option<bool>) -> rusqlite:
         .prepare("SELECT 1 FROM sqlite_schema WHERE name = 'unanimity_staged'")?
         .exists([])?;
     connection.execute_batch(CREATE)?;
+    connection.execute_batch(CREATE_BARRIER)?;
     connection.execute_batch(decide::CREATE)?;
     connection.execute_batch(foreign_keys::CREATE)?;
     // Another process may have written the setting first.
