@@ -264,7 +264,10 @@ class IdLock:
 
     def new_lock(self) -> ServiceLock:
         """Return a new object for the lock."""
-        return self._service.lock(self._name, timeout_seconds=None)
+        lock = self._service.lock(self._name, timeout_seconds=None)
+        # The next caller finds an unfinished attempt in the journal.
+        lock.covers = False
+        return lock
 
     async def __aenter__(self) -> IdLock:
         failures, backoff = count(1), Backoff(*_LOCK_SECONDS)

@@ -41,7 +41,7 @@ from .._exceptions import (
 )
 from .._locks import IDistributedLockManager
 from .._locks.journal import locks_of_journal, usable, warn_of_custom
-from .._locks.lent import is_any_lent, keep_until, lent_to
+from .._locks.lent import cover, is_any_lent, lent_to
 from .._locks.managers import LocalLockManager
 from .._observe.alert_watch import Watched, alert_watch_of
 from .._observe.alerting import LogAlerting
@@ -96,6 +96,7 @@ from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsReco
 from .refusals import Refusals
 from .rejections import RejectionEvents
 from .retries import Backoff, retry
+from .lock_holders import showing_wait
 from .service_locks import ServiceLock
 from .streams import EventStreams
 from .transaction import Transaction
@@ -582,12 +583,17 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
                 names = [it.resource_id for it in held]
                 request = replace(request, metadata={**request.metadata, HELD_LOCKS_KEY: names})
             future, active_id = self._submit(await self._ready(), request, decider)
+            ending = cover(request, held)
             try:
-                result = await (asyncio.shield(future) if held else future)
+                with showing_wait(self, request.coordination_id, is_submitted=True):
+                    result = await (future if ending is None else asyncio.shield(future))
             finally:
                 self._forget(active_id)
-                if held and not (future.done() and _is_over(future)):
-                    keep_until(held, self._until_end(future))
+                if ending is not None and future.done() and _is_over(future):
+                    ending.set_result(None)
+                elif ending is not None:
+                    end = ending.set_result
+                    run_later(self._until_end(future)).add_done_callback(lambda _: end(None))
             if not result.success:
                 await self._note_failure(result)
             return result
@@ -760,8 +766,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         same journal. With `shared=True`, other shared holders are allowed.
 
         Transactions use the same locks: "stock/lamp" is the lock for the key "lamp" in the store
-        "stock". Transactions inside the block do not wait for the block's own lock. Entering the
-        block can raise `LockTimeout`, `DeadlockDetected` or `LockError`.
+        "stock". Transactions inside the block do not wait for the block's own lock, and it is
+        held until they have finished, even if the block ends first. Entering the block
+        can raise `LockTimeout`, `DeadlockDetected` or `LockError`.
 
         Examples:
             >>> service = memory_service(["stock"])

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import warnings
-from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,7 @@ from .._locks.lent import LentLock
 from .._locks.native import NativeLockManager
 from .._runtime.cleanup import run_to_completion
 from .._types import LockType
+from .lock_holders import Hold, holds_in, note_hold, showing_wait
 
 if TYPE_CHECKING:
     from .service import ServiceCore
@@ -28,6 +30,20 @@ if TYPE_CHECKING:
 __all__ = ["KeyLocks", "ServiceLock"]
 
 _INTENTS = (LockType.INTENT_EXCLUSIVE, LockType.INTENT_SHARED)
+
+
+@dataclass
+class _Requester:
+    """The identity that the nested blocks of one task share."""
+
+    id: str = field(default_factory=mint)
+    kept: list[LentLock] = field(default_factory=list)
+    """The locks of blocks that have ended before their transactions."""
+
+    def id_for(self, name: str) -> str:
+        """A requester never waits for itself, so a kept lock must be requested under a new id."""
+        self.kept = [it for it in self.kept if it.endings]
+        return mint() if any(it.resource_id == name for it in self.kept) else self.id
 
 
 class ServiceLock:
@@ -38,7 +54,10 @@ class ServiceLock:
     ) -> None:
         """Set the name, the mode and the timeout of the lock."""
         self._service = service
-        self._names = (name, mode, mint())
+        self._names = (name, mode, "")
+        self._requester: _Requester | None = None
+        self.covers = True
+        """Whether the lock is kept for the block's transactions."""
         self._timeout = timeout
         self._holding: Any = None
         self._was_entered = self._is_in_use = False
@@ -70,40 +89,49 @@ class ServiceLock:
         try:
             return await self._acquire()
         except BaseException:
-            self._is_in_use = False
+            self._is_in_use, self._requester = False, None
             raise
 
     async def _acquire(self) -> ActiveLock:
         manager = await self._service._locks()
+        name, mode, _ = self._names
+        self._requester = self._requester or _Requester()
+        self._names = (name, mode, self._requester.id_for(name))
         if isinstance(manager, NativeLockManager):
             self._holding = manager.lock(*self._names, self._timeout)
         else:
             self._holding = _CustomManagerLock(manager, self._names, self._timeout)
         try:
-            held: ActiveLock = await self._holding.__aenter__()
+            with showing_wait(self._service, self._names[2]):
+                held: ActiveLock = await self._holding.__aenter__()
         except LockTimeout as error:
             self._service._refusals.note_lock(self._names[2], error, self._timeout)
             raise
+        if not self.covers:
+            self._holding.lent.withdraw()
         self.note_held_by(asyncio.current_task())
         return held
 
     def note_held_by(self, holder: object) -> None:
         """Note in the caller's context which task or thread holds the lock, or that none does."""
-        others = tuple(it for it in _held.get() if it[0] is not self)
-        _held.set(others if holder is None else (*others, (self, holder)))
+        note_hold(Hold(self, self._service, holder, self._names[2] if self.covers else None))
 
     def check_not_held_by(self, task: object) -> None:
-        """Raise if this task or thread already holds the lock, since it would wait forever."""
+        """Join the enclosing blocks of this task or thread. Raises if one has the same lock."""
         self._was_entered = True
         name, mode, _ = self._names
-        for other, holder in _held.get():
-            if holder is not task or other._names[0] != name or other._service is not self._service:
+        enclosing = None
+        for hold in holds_in(self._service):
+            other = hold.source
+            if hold.holder is not task or not isinstance(other, ServiceLock):
                 continue
-            if LockType.EXCLUSIVE in (mode, other._names[1]):
+            if other._names[0] == name and LockType.EXCLUSIVE in (mode, other._names[1]):
                 raise InvalidUse(
                     f"this task already holds the lock '{name}' in an enclosing block, so "
                     "acquiring it again would deadlock"
                 )
+            enclosing = other._requester or enclosing
+        self._requester = self._requester or enclosing
 
     async def __aexit__(
         self,
@@ -115,11 +143,9 @@ class ServiceLock:
         try:
             await self._holding.__aexit__(kind, error, trace)
         finally:
-            self._is_in_use = False
-
-
-_held: ContextVar[tuple[tuple[ServiceLock, object], ...]] = ContextVar("unanimity_held", default=())
-"""The locks held by enclosing blocks, each with the task that entered the block."""
+            if self._requester is not None and self.lent is not None:
+                self._requester.kept.append(self.lent)
+            self._is_in_use, self._requester = False, None
 
 
 class _CustomManagerLock:
@@ -133,23 +159,29 @@ class _CustomManagerLock:
     ) -> None:
         self._manager, self._names, self._timeout = manager, names, timeout
         self._held: ActiveLock | None = None
+        self.lent = LentLock(None, names[0])
 
     async def __aenter__(self) -> ActiveLock:
         self._held = await _acquired(self._manager, self._names, self._timeout)
+        self.lent.offer()
         return self._held
 
     async def __aexit__(self, *error: object) -> None:
         assert self._held is not None, "__aexit__ is only called after __aenter__"
-        held = self._held
-        await run_to_completion(self._manager.release_lock(held.lock_id, held.requester_id))
+        release = partial(self._manager.release_lock, self._held.lock_id, self._held.requester_id)
+        self.lent.end()
+        if self.lent.endings:
+            self.lent.release_later(self._held.lock_id, release)
+        else:
+            await run_to_completion(release())
 
 
 class KeyLocks:
     """The locks that a transaction acquires inside its block."""
 
-    def __init__(self, manager: IDistributedLockManager, requester_id: str) -> None:
+    def __init__(self, service: ServiceCore, requester_id: str) -> None:
         """Use the transaction's id as the requester id."""
-        self._manager = manager
+        self._service, self._manager = service, service._manager()
         self._requester_id = requester_id
         self._held: list[ActiveLock] = []
 
@@ -158,7 +190,9 @@ class KeyLocks:
         intent = LockType.INTENT_SHARED if mode is LockType.SHARED else LockType.INTENT_EXCLUSIVE
         wishes = [(store, intent), (_engine.resource_of_key(store, key), mode)]
         if isinstance(self._manager, NativeLockManager):
-            self._held += await self._manager.acquire_many(wishes, self._requester_id, timeout)
+            with showing_wait(self._service, self._requester_id):
+                self._held += await self._manager.acquire_many(wishes, self._requester_id, timeout)
+            note_hold(Hold(self, self._service, asyncio.current_task(), self._requester_id))
             return
         for resource_id, kind in wishes:
             names = (resource_id, kind, self._requester_id)
@@ -184,6 +218,7 @@ class KeyLocks:
     async def release(self) -> None:
         """Release the locks, even if the task is cancelled."""
         held, self._held = self._held, []
+        note_hold(Hold(self, self._service, None, None))
         if held:
             await run_to_completion(self._release(held))
 

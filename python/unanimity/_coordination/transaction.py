@@ -154,7 +154,8 @@ class Transaction:
             raise InvalidUse("lock() must be called inside the transaction's `with` block")
         name = name_in(self._service.stores, store)
         if self._locks is None:
-            self._locks = KeyLocks(await self._service._locks(), self.coordination_id)
+            await self._service._ready()
+            self._locks = self._locks or KeyLocks(self._service, self.coordination_id)
         mode = LockType.SHARED if shared else LockType.EXCLUSIVE
         try:
             await self._locks.take(name, checked_text(key, "key", None), mode, timeout_seconds)

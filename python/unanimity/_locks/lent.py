@@ -1,40 +1,44 @@
-"""Locks that a task lends to the transactions that it runs while holding them.
+"""The locks of blocks, which cover the transactions and sagas that start inside them.
 
-Without this, a program that locks a key, reads it and then changes it in a transaction would
-deadlock with itself. Invariants: a lock is lent to one transaction at a time, and is not released
-until that transaction finishes; another task can borrow it only if the holder started that task.
+Invariants: a lock is not released until these have finished, whatever its name. An exclusive lock
+that they need themselves is lent to one of them at a time, because they would otherwise wait for
+their own block. A task is inside a block if it has entered it, or was started in it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from contextvars import ContextVar
-from typing import Any
 
 from .._base.contexts import asynccontextmanager
+from .._base.log import logger
+from .._engine import RUN_KEY, WORKFLOW_KEY, resource_of_key
+from .._exceptions import LockError
 from .._runtime.cleanup import run_later
 from .._types import CoordinationRequest, LockType
 
-__all__ = ["LentLock", "is_any_lent", "is_lendable", "keep_until", "lent_to"]
+__all__ = ["LentLock", "cover", "is_any_lent", "is_lendable", "lent_to"]
 
+_LOG = logger("unanimity.locks")
 _lent: ContextVar[tuple[LentLock, ...]] = ContextVar("unanimity_lent_locks", default=())
 
 
 class LentLock:
-    """An exclusive lock that the task that created this object holds until `end`."""
+    """A lock that the task that created this object holds until `end`."""
 
     __slots__ = ("_is_over", "_use", "endings", "manager", "resource_id")
 
     def __init__(self, manager: object, resource_id: str) -> None:
-        """Store the lock's manager and resource."""
+        """`manager` is None for a lock that no transaction can borrow."""
         self.manager = manager
         self.resource_id = resource_id
         self._use = asyncio.Lock()
         self._is_over = False
-        self.endings: set[asyncio.Future[None]] = set()
-        """The ends of transactions that still rely on the lock, but whose callers have returned."""
+        self.endings: set[Future[None]] = set()
+        """The ends of transactions that rely on the lock. They may run on other event loops."""
 
     def offer(self) -> None:
         """Lend the lock to transactions that the current task or thread starts from now on."""
@@ -50,6 +54,23 @@ class LentLock:
         self._is_over = True
         self.withdraw()
         return self._use.locked()
+
+    def release_later(self, lock_id: str, release: Callable[[], Awaitable[bool]]) -> None:
+        """Release the lock after its transactions. A block that has timed out must not wait."""
+
+        async def after_endings() -> None:
+            for ending in [*self.endings]:
+                await asyncio.wrap_future(ending)
+            try:
+                if not await release():
+                    _LOG.warning(
+                        "lock %s was lost before a transaction of its block had finished", lock_id
+                    )
+            except LockError as error:
+                if error.code != "lock.closed":
+                    _LOG.warning("failed to release lock %s: %s", lock_id, error)
+
+        run_later(after_endings())
 
     async def unused(self) -> None:
         """Wait until no transaction is using the lock."""
@@ -82,18 +103,24 @@ async def lent_to(request: CoordinationRequest, manager: object) -> AsyncIterato
         yield held
 
 
-def keep_until(locks: list[LentLock], end: Coroutine[Any, Any, None]) -> None:
-    """Delay the release of locks until a transaction has finished."""
-    ending = run_later(end)
+def cover(request: CoordinationRequest, borrowed: list[LentLock]) -> Future[None] | None:
+    """Keep the locks of the enclosing blocks, if any, until the returned future has a result."""
+    metadata = request.metadata if isinstance(request.metadata, dict) else {}
+    # A workflow run is independent of its starter, and may last for years.
+    is_of_run = WORKFLOW_KEY in metadata or RUN_KEY in metadata
+    locks = {*borrowed, *(it for it in _lent.get() if not (it._is_over or is_of_run))}
+    if not locks:
+        return None
+    ending: Future[None] = Future()
+    ending.set_running_or_notify_cancel()
     for lock in locks:
         lock.endings.add(ending)
         ending.add_done_callback(lock.endings.discard)
+    return ending
 
 
 def _resources_of(request: CoordinationRequest) -> set[str]:
     """Return the names of the locks that a request takes: its stores and its keys."""
-    from .. import _engine
-
     if request.consistency_level != "strong":
         return set()
     needed: set[str] = set()
@@ -104,7 +131,7 @@ def _resources_of(request: CoordinationRequest) -> set[str]:
         key = operation.get("resource", operation.get("key"))
         needed.add(store)
         if isinstance(key, str):
-            needed.add(_engine.resource_of_key(store, key))
+            needed.add(resource_of_key(store, key))
     return needed
 
 

@@ -17,6 +17,7 @@ from abc import abstractmethod
 from asyncio import get_running_loop
 from collections.abc import Callable, Iterable
 from dataclasses import fields
+from functools import partial
 from threading import get_ident
 from time import monotonic
 from types import TracebackType
@@ -27,7 +28,7 @@ from .._base.log import logger
 from .._exceptions import ConfigError, InvalidRequest, LockError, LockLost
 from .._runtime.affinity import LoopBound
 from .._runtime.bridge import bridge_for_running_loop
-from .._runtime.cleanup import run_later, run_to_completion
+from .._runtime.cleanup import run_to_completion
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
 from .._types import LockType
@@ -400,9 +401,8 @@ class Holding:
         if isinstance(held, _engine.LockWait):
             held = await manager._await_grant(held, self._names[2])
         self._held = held
-        if is_lendable(self._names[1]):
-            self.lent = LentLock(manager, held.resource_id)
-            self.lent.offer()
+        self.lent = LentLock(manager if is_lendable(self._names[1]) else None, held.resource_id)
+        self.lent.offer()
         return held
 
     async def __aexit__(
@@ -429,12 +429,12 @@ class Holding:
         if self.lent is not None and self.lent.end():
             return await run_to_completion(self._release_when_unused(held, self.lent))
         if self.lent is not None and self.lent.endings and not self._manager._closed:
-            endings = [*self.lent.endings]
+            lent = self.lent
             try:
                 return await self._manager._held(held.lock_id) is not None
             finally:
-                # The block may be leaving because of a timeout, so it must not wait for them.
-                run_later(self._release_after(held, endings))
+                release = partial(self._manager.release_lock, held.lock_id, held.requester_id)
+                lent.release_later(held.lock_id, release)
         if self._manager._closed:
             # Closing the manager released all its locks, while the block was still running.
             return False
@@ -443,17 +443,6 @@ class Holding:
             return answer
         was_held: bool = await run_to_completion(answer)
         return was_held
-
-    async def _release_after(self, held: ActiveLock, endings: list[asyncio.Future[None]]) -> None:
-        await asyncio.wait(endings)
-        try:
-            manager = self._manager
-            if not (manager._closed or await manager.release_lock(held.lock_id, held.requester_id)):
-                _LOG.warning(
-                    "lock %s was lost before a transaction of its block had finished", held.lock_id
-                )
-        except LockError as error:
-            _LOG.warning("failed to release lock %s: %s", held.lock_id, error)
 
     async def _release_when_unused(self, held: ActiveLock, lent: LentLock) -> bool:
         await lent.unused()
