@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 
+from cli_process import run_json
 from suite import ROOT, SUPPORT
 from unanimity import CoordinationService
 from unanimity.stores import MemoryStore
@@ -51,3 +52,13 @@ async def test_a_journal_of_version_7_can_be_used_and_downgraded(journal):
     assert query(journal, OPERATIONS) == rows
     await write(journal, "later")
     assert query(journal, OPERATIONS)[:-1] == rows
+
+
+async def test_an_operator_makes_the_view_while_a_service_runs(tmp_path):
+    journal = tmp_path / "journal.db"
+    async with CoordinationService({"a": MemoryStore()}, journal=journal) as service:
+        assert run_json("migrate", "--operations-view", "--journal", str(journal))["schema"] == 7
+        async with service.transaction("7") as tx:
+            tx.on("a").put("key", 1)
+    as_text = "coordination_id = 7 AND sequence_number = '0' AND retry_count = '0'"
+    assert query(journal, f"SELECT count(*) FROM coordination_operations WHERE {as_text}") == [(1,)]

@@ -74,24 +74,6 @@ def test_a_thread_does_not_wait_for_its_own_lock():
             assert service.retry("pay", lambda _: 1) == 1
 
 
-async def test_an_abort_during_the_wait_for_a_lock_advises_the_same_id():
-    async def deposit():
-        async with service.transaction("first") as tx:
-            tx.on("bank").put("ann", 1)
-
-    async def is_aborted():
-        with suppress(InvalidRequest):
-            return await service.abort_coordination("first", "by an operator")
-
-    async with memory_service(["bank"]) as service:
-        outside = copy_context()
-        async with service.lock("bank/ann"):
-            waiting = outside.run(asyncio.create_task, deposit())
-            await until(is_aborted)
-            with pytest.raises(TransactionAborted, match=r"with the same id$"):
-                await waiting
-
-
 @pytest.mark.parametrize("is_lost", [False, True])
 async def test_a_block_that_leaves_a_transaction_running_reports_a_lost_lock(is_lost):
     async def deposit():

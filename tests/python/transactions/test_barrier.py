@@ -19,7 +19,7 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 
 from any_values import EXAMPLES, is_same
 from postgres_cluster import PostgresCluster
-from unanimity import OperationRequest, Permanent
+from unanimity import CoordinationService, OperationRequest, Participant, Permanent, Saga
 from unanimity.barrier import AlreadyCompensated, Work, barrier
 from unanimity.stores import PostgresStore, SqliteStore
 
@@ -462,3 +462,31 @@ def test_the_postgresql_table_matches_the_native_store(
         with psycopg.connect(dsn) as connection:
             found.append([connection.execute(query).fetchall() for query in queries])
     assert found[0] == found[1]
+
+
+@pytest.mark.parametrize("dialect", ["sqlite", "postgres"])
+async def test_a_second_barrier_is_never_taken_for_a_retry(dialect, request, tmp_path) -> None:
+    connect, places = sqlite3.connect, [tmp_path / "a.db", tmp_path / "b.db"]
+    if dialect == "postgres":
+        server = request.getfixturevalue("postgres")
+        connect, places = psycopg.connect, [server.dsn(server.create_database()) for _ in "ab"]
+    bank, seen = Participant("bank"), []
+
+    @bank.operation("charge")
+    def charge(request: OperationRequest) -> None:
+        for place, scope in request.operation["blocks"]:
+            with closing(connect(places[place])) as own, own, barrier(own, request, scope=scope) as it:
+                seen.append(bool(it))
+        if request.attempt == 1:
+            raise RuntimeError("the response is lost")
+
+    async def run(*blocks: list[Any]) -> Any:
+        saga = Saga(f"saga-{len(seen)}")
+        saga.step("bank", "charge", {"blocks": list(blocks)}, compensation=None, max_retries=1)
+        return await saga.run(service)
+
+    async with CoordinationService({"bank": bank}, journal="memory:") as service:
+        assert (await run([0, ""], [0, "fee"], [1, ""])).success
+        assert seen == [True] * 3 + [False] * 3
+        result = await run([0, ""], [0, ""])
+        assert not result.success and "its own scope" in result.error_message

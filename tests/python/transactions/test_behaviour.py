@@ -183,9 +183,9 @@ def test_an_abort_withdraws_a_request_that_waits_for_its_locks() -> None:
                 assert await service.abort_coordination("t1", "not now") is True
                 with pytest.raises(TransactionAborted):
                     await waiting
-            assert await service.describe("t1") is None
-            await put(service, due)
-            assert await rows.get("a") == 1
+            with pytest.raises(TransactionAborted, match="not now"):
+                await put(service, due)
+            assert await rows.get("a") is None
 
     asyncio.run(scenario())
 

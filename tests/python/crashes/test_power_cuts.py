@@ -1,0 +1,162 @@
+"""A power cut, even after a failed sync, splits no transaction and loses no acknowledged one."""
+
+import itertools
+import random
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+import suite
+from power_cut_program import opened
+from raft_cluster import RaftCluster
+from server_places import free_port
+from unanimity import JournalError
+from volatile_disk import PowerCut, VolatileDisk
+from waiting import until
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="platform: it needs LD_PRELOAD")
+KINDS = ["file", "outbox", pytest.param("cluster", marks=pytest.mark.long)]
+
+
+class Machine(VolatileDisk):
+    kind = "file"
+
+    def __init__(self, folder):
+        super().__init__(folder / "disk")
+        self.port, self.output = free_port(), folder / "output"
+
+    def python(self, *words):
+        with self.output.open("a") as output:
+            command = [*self.prefix, sys.executable, *map(str, words)]
+            return subprocess.run(command, stdout=output, timeout=120, check=False).returncode
+
+    def work(self, ids):
+        program = suite.SUPPORT / "power_cut_program.py"
+        return self.python(program, self.root, self.kind, self.port, *ids)
+
+    def moment(self):
+        return self.image(), self.output.read_text().split()
+
+    async def check(self, image, acknowledged, journal=None):
+        async def is_consistent():
+            rows = sorted(it["id"] for it in await stores["rows"].fetch("SELECT id FROM done"))
+            files = [id for id in "abcd" if await stores["files"].get_text(id) == id * 3000]
+            return rows == files and set(acknowledged) <= set(rows)
+
+        self.boot(image)
+        async with opened(self.root, self.kind, self.port, journal) as service:
+            stores = service.stores
+            await until(is_consistent, f"equal stores that have {acknowledged}")
+            for id in acknowledged:
+                assert (await service.wait_for(id)).success
+
+
+@pytest.fixture
+def machine(tmp_path):
+    with closing(Machine(tmp_path)) as machine:
+        yield machine
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_the_power_may_be_cut_before_any_sync(machine, kind):
+    moments, machine.kind = [], kind
+    machine.fails = lambda call, _: call == "sync" and moments.append(machine.moment())
+    assert machine.work("ab") == 0
+    moments = [it for it, _ in itertools.groupby([*moments, machine.moment()])]
+    first_segment = [it for it in moments if it[0].get("journal.db-log")][:1]
+    for moment in suite.sized(gate=[*first_segment, *moments[::-12]], long=moments):
+        await machine.check(*moment)
+
+
+@pytest.mark.parametrize(
+    ("kind", "pattern"),
+    [
+        ("file", "journal.db-log/*.log"),
+        pytest.param("file", "transactions.log/*.log", marks=pytest.mark.long),
+        pytest.param("file", "*-wal", marks=pytest.mark.long),
+        pytest.param("outbox", "rows.db-wal", marks=pytest.mark.long),
+        pytest.param("cluster", "log/*.log", marks=pytest.mark.long),
+    ],
+)
+async def test_a_restart_after_a_failed_sync_builds_on_nothing_unwritten(machine, kind, pattern):
+    def fails(call, path):
+        if has_failed:
+            has_failed.clear()
+            raise PowerCut  # Only the process ends, and the page cache stays.
+        if call == "sync" and path.match(pattern) and next(syncs) == number:
+            has_failed.append(True)
+        return has_failed
+
+    machine.kind = kind
+    for number in suite.sized(gate=[1], long=range(8)):  # noqa: B007
+        syncs, has_failed, machine.fails = itertools.count(), [], fails
+        machine.boot({})
+        machine.output.write_text("")
+        machine.work("ab")
+        machine.fails = lambda *_: False
+        assert machine.work("cd") == 0
+        await machine.check(*machine.moment())
+
+
+def test_a_store_does_not_ignore_a_full_disk_while_it_switches_to_wal(machine):
+    writes = itertools.count()
+    machine.fails = lambda call, path: (call, path.name) == ("write", "rows.db") and not next(writes)
+    is_started = machine.work("") == 0
+    with closing(sqlite3.connect(machine.root / "rows.db")) as file:
+        assert next(writes) > 0
+        assert not is_started or file.execute("PRAGMA journal_mode").fetchone() == ("wal",)
+
+
+@pytest.mark.long
+async def test_a_move_survives_a_power_cut_at_any_sync(machine, postgres):
+    def cut(call, _):
+        if call == "sync" and next(syncs) >= number:
+            raise PowerCut
+
+    assert machine.work("ab") == 0
+    before, acknowledged = machine.moment()
+    for number in itertools.count():
+        target, syncs = postgres.dsn(postgres.create_database()), itertools.count()
+        move = ["-m", "unanimity", "move", machine.root / "journal.db", target]
+        machine.boot(before)
+        machine.fails = cut
+        code = machine.python(*move)
+        machine.fails = lambda *_: False
+        machine.boot(machine.image())
+        assert code == 0 or (code, machine.python(*move)) == (137, 0)
+        await machine.check(machine.image(), acknowledged, target)
+        with pytest.raises(JournalError, match="moved"):
+            await machine.check(machine.image(), [])
+        if code == 0:
+            assert number > 0
+            break
+
+
+@pytest.mark.long
+def test_one_node_of_three_keeps_what_it_acknowledged_before_its_power_cut(machine, tmp_path):
+    chance, decided = random.Random(suite.seed()), []
+    cluster = RaftCluster(tmp_path, log_compaction_threshold=20)
+    victim = cluster.nodes["a"] = cluster.make("a", data_dir=str(machine.root / "of/a"))
+    victim.prefix = machine.prefix
+    with cluster:
+        for turn in range(6):
+            witness, absent = chance.sample(cluster.others(victim), 2)
+            cluster.make_leader(chance.choice([victim, witness]))
+            absent.kill()
+            flood = witness.begin("flood", f"load-{turn}", 20, 2)
+            for _ in range(chance.randint(1, 30)):
+                decided.append(f"decision-{len(decided)}")
+                assert witness.decide(decided[-1], "COMMIT", {})
+            victim.kill()
+            machine.boot(machine.image())
+            # Now only the victim's disk can tell the absent node about these decisions.
+            witness.kill()
+            flood.exception()
+            victim.start()
+            absent.start()
+            for id in decided:
+                assert absent.insist("read", id)["decision"] == "COMMIT"
+            witness.start()

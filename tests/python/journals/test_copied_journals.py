@@ -1,0 +1,44 @@
+"""Copies of a closed journal do not roll back each other's prepared transactions."""
+
+import asyncio
+import shutil
+
+import pytest
+
+from unanimity import CoordinationService, FileStore, MemoryStore
+from unanimity.testing import faults
+from waiting import until
+
+
+@pytest.mark.parametrize(("working", "starting"), ["ab", "oa", "ao"])
+async def test_a_starting_service_leaves_its_twins_work_alone(tmp_path, caplog, working, starting):
+    def service(name):
+        stores = {"files": FileStore(tmp_path / "files"), "slow": MemoryStore()}
+        recovery = {"orphan_interval_seconds": 0.01, "recovery_interval_seconds": 0.05}
+        config = {} if name == "o" else {"recovery": recovery}
+        return CoordinationService(stores, journal=tmp_path / name, config=config)
+
+    async def write():
+        async with first.transaction("order") as tx:
+            tx.on("files").put("key", "value")
+            tx.on("slow").put("key", "value")
+
+    async with service("o"):
+        pass
+    for name in "ab":
+        shutil.copy(tmp_path / "o", tmp_path / name)
+    first = service(working)
+    with faults(first) as injected:
+        held = injected.hold("prepare:slow")
+        async with first:
+            writing = asyncio.create_task(write())
+            await until(first.stores["files"].list_prepared_transactions)
+            for _ in range(2):
+                caplog.clear()
+                async with service(starting) as second:
+                    await second.recover()
+                    await until(lambda: starting == "o" or "prepared transaction" in caplog.text)
+                assert "rolling back" not in caplog.text
+            held.release()
+            await writing
+            assert await first.stores["files"].get_text("key") == "value"

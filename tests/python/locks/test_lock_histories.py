@@ -1,0 +1,83 @@
+"""Locks exclude each other, and none is left, while their processes are paused and killed."""
+
+import itertools
+import json
+import random
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+
+import suite
+from lock_backends import fresh, lock_ensemble, lock_server
+from server_places import free_ports
+from waiting import eventually
+
+
+def components(kind, request, folder):
+    """Return a class name, and its arguments for each of three processes."""
+    if kind == "postgres":
+        server = lock_server(request)
+        options = {"dsn": server.dsn(server.create_database()), "session_timeout_ms": 4000}
+        return "PostgresLockManager", [options] * 3
+    if kind == "zookeeper":
+        options = {"zookeeper_connection": lock_ensemble(request), "lock_root_path": f"/{fresh()}"}
+        return "ZooKeeperLockManager", [{**options, "session_timeout_ms": 4000}] * 3
+    nodes = [f"{id}=127.0.0.1:{port}" for id, port in zip("abc", free_ports(3), strict=True)]
+    common = {"cluster_nodes": nodes, "election_timeout_ms": 600, "heartbeat_interval_ms": 100}
+    options = [{"node_id": id, "data_dir": str(folder / id), **common} for id in "abc"]
+    return "RaftConsensusService" if kind == "raft" else "", options
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["host", "postgres", "zookeeper", "raft"])
+def test_a_history_with_faults_has_no_overlap_and_leaves_no_lock(kind, request, tmp_path):
+    seed, lives, workers = suite.seed(), itertools.count(), {}
+    chance, history, log = random.Random(seed), tmp_path / "history", tmp_path / "log"
+    component, options = components(kind, request, tmp_path)
+
+    def start(slot):
+        words = [f"{seed}-{next(lives)}", tmp_path / "j.db", component, json.dumps(options[slot])]
+        with history.open("a") as out, log.open("a") as errors:
+            program = [sys.executable, suite.SUPPORT / "lock_history_worker.py"]
+            workers[slot] = subprocess.Popen([*program, *words], stdout=out, stderr=errors)
+
+    def all_say(what):
+        assert all(it.poll() is None for it in workers.values()), log.read_text()
+        return all(f"{it.args[2]} {what}" in log.read_text() for it in workers.values())
+
+    def wait_for_work():
+        size = history.stat().st_size
+        eventually(lambda: all_say("is ready") and history.stat().st_size > size + 4000, "grants")
+
+    try:
+        for slot in range(3):
+            start(slot)
+        wait_for_work()
+        for _ in range(suite.sized(gate=4, long=20)):
+            slots = chance.sample(range(3), chance.randint(1, 2))
+            for slot in slots:
+                workers[slot].send_signal(signal.SIGSTOP)
+            time.sleep(chance.choice([0.2, 2, 6]))  # The length of the fault.
+            if chance.random() < 0.3:
+                workers[slots[0]].kill()
+                workers[slots[0]].wait()
+                start(slots[0])
+            for slot in slots:
+                workers[slot].send_signal(signal.SIGCONT)
+            wait_for_work()
+        for worker in workers.values():
+            worker.terminate()
+        eventually(lambda: all_say("sees no locks"), "an empty lock table")
+    finally:
+        for worker in workers.values():
+            worker.kill()
+            worker.wait()
+    spans = sorted(map(json.loads, history.read_text().splitlines()))
+    for _, of_resource in itertools.groupby(spans, lambda span: span[0]):
+        # In the order of their tokens, conflicting locks must follow each other.
+        for one, later in itertools.combinations(of_resource, 2):
+            assert one[1] < later[1]
+            assert one[2] == later[2] == "shared" or one[4] <= later[3], (one, later)
