@@ -62,7 +62,7 @@ pub(super) fn respond_from_journal(
     followers: Vec<Follower>,
     stored: &StoredCoordination,
 ) -> Vec<Follower> {
-    let is_same = stored.request.is_same_work(request);
+    let is_same = stored.request.is_withdrawn() || stored.request.is_same_work(request);
     // A `wait_for` caller submitted no request, so it cannot conflict.
     let (followers, others): (Vec<_>, Vec<_>) =
         followers.into_iter().partition(|follower| is_same || follower.until.is_none());
@@ -197,7 +197,8 @@ impl EngineState {
     /// Attaches a repeated request to the entry with its id, so that both have the same outcome.
     fn join(&mut self, core: &Core, key: SlotKey, submission: Submission) {
         let Some(entry) = self.table.get_mut(key) else { return };
-        if !entry.machine.request().is_same_work(&submission.request) {
+        let first = entry.machine.request();
+        if !first.is_withdrawn() && !first.is_same_work(&submission.request) {
             return self.conflict(core, key, submission);
         }
         let Submission { request, waiter, .. } = submission;

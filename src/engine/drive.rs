@@ -268,6 +268,9 @@ impl EngineState {
             }
             _ => None,
         };
+        // The sender of a command relies on its decision, even after a power failure.
+        let is_commanded = decision.is_some() && !entry.commands.is_empty();
+        let durability = if is_commanded { Durability::Forced } else { durability };
         let is_end = matches!(record, Record::End { .. });
         let is_begin = matches!(record, Record::Begin { .. });
         if is_begin {

@@ -3,12 +3,12 @@
 //! Invariant: a prepared transaction is rolled back as an orphan only if three conditions hold. The
 //! journal does not know it. The store can distinguish this journal's transactions from others. No
 //! live process can be about to record it, because either no other process has the journal open or
-//! the safety interval has passed.
+//! the safety interval has passed. Copies of a journal have one id: see [`Unrecorded`].
 
 use std::collections::{HashMap, HashSet};
 
 use crate::base::reply::Reply;
-use crate::journal::StoredCoordination;
+use crate::journal::{StoredCoordination, Unrecorded};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::time::Timestamp;
@@ -45,7 +45,12 @@ impl Orphans {
             // If the store also lists other journals' transactions, assume that an unknown one
             // belongs to another journal.
             let is_ours = core.ports.stores[store].2;
-            let is_unrecorded = is_ours && (has_waited || core.ports.journal.is_alone());
+            let is_unrecorded = is_ours
+                && match core.ports.journal.unrecorded() {
+                    Unrecorded::Own => has_waited || core.ports.journal.is_alone(),
+                    Unrecorded::Doubtful => has_waited,
+                    Unrecorded::Foreign => false,
+                };
             core.check_orphan(store, id, is_unrecorded, has_waited);
         }
     }
@@ -94,6 +99,20 @@ impl Core {
                         "rolling back an orphaned prepared transaction"
                     );
                     Decision::Abort
+                }
+                Ok(None)
+                    if has_waited && core.ports.journal.unrecorded() == Unrecorded::Foreign =>
+                {
+                    tracing::warn!(
+                        coordination = %same_id,
+                        store = %name,
+                        "leaving a prepared transaction to another copy of this journal; if no \
+                         other copy exists any more, run `unanimity backup` and `unanimity restore`"
+                    );
+                    // Warn again after another interval.
+                    return core.post_work(move |state, _| {
+                        state.orphans.0.remove(&(store, same_id));
+                    });
                 }
                 // The coordination has finished, but the transaction is still prepared. Either the
                 // store responded too late or the list predates the delivery, so deliver the

@@ -69,6 +69,7 @@ fn version() -> String {
 mod _engine {
     use pyo3::prelude::*;
     use unanimity::model::notes;
+    use unanimity::participants::{postgres, sqlite};
 
     #[pymodule_export]
     use crate::{
@@ -92,7 +93,8 @@ mod _engine {
         pictures::{draw_steps, draw_waits, wait_circles},
         private::{LockFile, make_private_file, make_private_folder, sync_folder},
         reader::{
-            JournalReader, migrate_postgres, postgres_ddl, restore_postgres_journal, revive_journal,
+            JournalReader, make_operations_view, migrate_postgres, postgres_ddl,
+            restore_postgres_journal, revive_journal,
         },
         rows::Rows,
         runtime::{leave_all_to_parent, shutdown},
@@ -136,6 +138,8 @@ mod _engine {
         module.add("ERASURE_NOTE_KEY", notes::ERASURE_NOTE_KEY)?;
         module.add("DRAFT_KEY", notes::DRAFT_KEY)?;
         module.add("RERUN_KEY", notes::RERUN_KEY)?;
+        module.add("POSTGRES_BARRIER", postgres::CREATE_BARRIER)?;
+        module.add("SQLITE_BARRIER", sqlite::CREATE_BARRIER)?;
         crate::workflows::add_constants(module)?;
         crate::runtime::register(module)
     }

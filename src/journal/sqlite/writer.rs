@@ -71,8 +71,8 @@ pub(super) struct Writer {
     pub(super) worked_at: Instant,
     /// When the tables fell behind the log, or when the last table update started.
     pub(super) behind_since: Instant,
-    /// When this process last tried to upgrade the schema because of the load.
-    pub(super) upgrade_tried_at: Option<Instant>,
+    /// Whether this process has reported that unordered ids overload the tables.
+    pub(super) has_warned_of_ids: bool,
     /// The temporary log folder, if this is a copy of a journal without its log.
     pub(super) partial_copy: Option<PathBuf>,
     /// The position of the last event reported to the listener.
@@ -140,7 +140,7 @@ impl Writer {
         let is_next =
             self.log.is_some() && self.behind_since.elapsed() >= self.options.projection_interval;
         self.advance(self.is_overdue() || is_idle || is_next);
-        self.upgrade_if_overloaded();
+        self.warn_if_overloaded();
         // Backpressure: if callers append faster than the tables can be updated, wait here.
         while self.is_far_behind() && self.maintenance.is_busy() {
             self.wait_for_results();

@@ -31,6 +31,8 @@ mod step;
 mod transaction;
 mod values;
 
+pub use self::step::CREATE as CREATE_BARRIER;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;

@@ -31,7 +31,7 @@ use super::{Lease, Postgres, StepAttempt};
 pub(super) const TABLE: &str = "unanimity_barrier";
 
 /// Rows are inserted in time order, so a small BRIN index is enough to find the old ones.
-pub(super) const CREATE: &str = r#"
+pub const CREATE: &str = r#"
 CREATE TABLE IF NOT EXISTS unanimity_barrier (
     cluster_id text COLLATE "C" NOT NULL,
     store_name text COLLATE "C" NOT NULL,

@@ -23,7 +23,7 @@ def components(kind, request, folder):
         options = {"dsn": server.dsn(server.create_database()), "session_timeout_ms": 4000}
         return "PostgresLockManager", [options] * 3
     if kind == "zookeeper":
-        options = {"zookeeper_connection": lock_ensemble(request), "lock_root_path": f"/{fresh()}"}
+        options = {"zk_connection_string": lock_ensemble(request), "lock_root_path": f"/{fresh()}"}
         return "ZooKeeperLockManager", [{**options, "session_timeout_ms": 4000}] * 3
     nodes = [f"{id}=127.0.0.1:{port}" for id, port in zip("abc", free_ports(3), strict=True)]
     common = {"cluster_nodes": nodes, "election_timeout_ms": 600, "heartbeat_interval_ms": 100}
