@@ -893,7 +893,7 @@ WORKLOADS = (
         note="Each transaction changes two `MemoryStore`s, without locks. The journal is filled "
         "with the given count of transactions whose ids come from `uuid4()`, and the rate is that "
         "of the last fifth. Another fifth with ascending ids follows. The slowdown is the ratio "
-        "of the two rates.",
+        "of the two rates. The file has schema 7.",
     ),
     Workload(
         "workflow-lists",

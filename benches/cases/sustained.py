@@ -18,6 +18,7 @@ from journals import service_for
 from measure import Case, Row, main, percentiles
 
 from unanimity import CoordinationService
+from unanimity._engine import make_operations_view
 from unanimity.stores import MemoryStore
 
 
@@ -44,6 +45,8 @@ async def sustained(journal: str, case: Case) -> Row:
     fifth = max(1, case.count // 5)
     stores = {"left": MemoryStore("left"), "right": MemoryStore("right")}
     async with service_for(replace(case, journal=journal), stores) as service:
+        if journal == "file":
+            make_operations_view(service._journal)
         for _ in range(5):
             row = await _phase(service, case.callers, (str(uuid.uuid4()) for _ in range(fifth)))
         ordered = await _phase(service, case.callers, (f"z{it:035}" for it in range(fifth)))
