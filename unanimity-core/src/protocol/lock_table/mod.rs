@@ -184,11 +184,6 @@ impl LockTable {
         self.next_token
     }
 
-    /// A token that is higher than all that have been granted.
-    pub fn next_token(&self) -> u64 {
-        self.next_token
-    }
-
     /// Raises the next token to at least `least`.
     pub fn raise_tokens(&mut self, least: u64) {
         self.next_token = self.next_token.max(least);
