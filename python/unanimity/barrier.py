@@ -153,7 +153,10 @@ class Barrier:
         self._first: First | None = None
         self._written: str | None = None
         call, rows = ENTERED.get((None, []))
-        is_of_call = call is not None and self._names[2:] == (call.transaction_id, call.operation_id)
+        is_of_call = call is not None and self._names[2:] == (
+            call.transaction_id,
+            call.operation_id,
+        )
         self._rows_of_call: list[object] = rows if is_of_call else []
         self._row: object = None
 
@@ -308,7 +311,7 @@ _FIND_TABLE = Query(
 
 
 def _create(driver: Driver) -> Generator[Query, Any, object]:
-    """Create the table if it does not exist. Returns what tells it from those of other databases."""
+    """Create the table if it does not exist. Returns its identity among all databases."""
     if not driver.is_postgres:
         yield Query(SQLITE_BARRIER)
         rows = yield Query("PRAGMA database_list", reads=True)

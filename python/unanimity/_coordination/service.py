@@ -91,12 +91,12 @@ from .builders import (
 from .closing import close_parts, close_stores, finish_later, warn_of_unclosed
 from .inspection import ServiceInspection
 from .internals import Internals
+from .lock_holders import showing_wait
 from .pending_rows import flush_async
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
 from .refusals import Refusals
 from .rejections import RejectionEvents
 from .retries import Backoff, retry
-from .lock_holders import showing_wait
 from .service_locks import ServiceLock
 from .streams import EventStreams
 from .transaction import Transaction

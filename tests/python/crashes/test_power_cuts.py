@@ -103,7 +103,9 @@ async def test_a_restart_after_a_failed_sync_builds_on_nothing_unwritten(machine
 
 def test_a_store_does_not_ignore_a_full_disk_while_it_switches_to_wal(machine):
     writes = itertools.count()
-    machine.fails = lambda call, path: (call, path.name) == ("write", "rows.db") and not next(writes)
+    machine.fails = lambda call, path: (
+        (call, path.name) == ("write", "rows.db") and not next(writes)
+    )
     is_started = machine.work("") == 0
     with closing(sqlite3.connect(machine.root / "rows.db")) as file:
         assert next(writes) > 0

@@ -5,15 +5,20 @@ import shutil
 
 import pytest
 
-from unanimity import CoordinationService, FileStore, MemoryStore
-from unanimity.testing import faults
+from ledger import Ledger
+from unanimity import CoordinationService, FileStore
 from waiting import until
 
 
 @pytest.mark.parametrize(("working", "starting"), ["ab", "oa", "ao"])
 async def test_a_starting_service_leaves_its_twins_work_alone(tmp_path, caplog, working, starting):
+    class Slow(Ledger):
+        async def prepare_transaction(self, request):
+            await may_vote.wait()
+            return await super().prepare_transaction(request)
+
     def service(name):
-        stores = {"files": FileStore(tmp_path / "files"), "slow": MemoryStore()}
+        stores = {"files": FileStore(tmp_path / "files"), "slow": Slow("slow")}
         recovery = {"orphan_interval_seconds": 0.01, "recovery_interval_seconds": 0.05}
         config = {} if name == "o" else {"recovery": recovery}
         return CoordinationService(stores, journal=tmp_path / name, config=config)
@@ -21,24 +26,22 @@ async def test_a_starting_service_leaves_its_twins_work_alone(tmp_path, caplog, 
     async def write():
         async with first.transaction("order") as tx:
             tx.on("files").put("key", "value")
-            tx.on("slow").put("key", "value")
+            tx.add("slow", "put", key="key", value=1)
 
     async with service("o"):
         pass
     for name in "ab":
         shutil.copy(tmp_path / "o", tmp_path / name)
-    first = service(working)
-    with faults(first) as injected:
-        held = injected.hold("prepare:slow")
-        async with first:
-            writing = asyncio.create_task(write())
-            await until(first.stores["files"].list_prepared_transactions)
-            for _ in range(2):
-                caplog.clear()
-                async with service(starting) as second:
-                    await second.recover()
-                    await until(lambda: starting == "o" or "prepared transaction" in caplog.text)
-                assert "rolling back" not in caplog.text
-            held.release()
-            await writing
-            assert await first.stores["files"].get_text("key") == "value"
+    may_vote = asyncio.Event()
+    async with service(working) as first:
+        writing = asyncio.create_task(write())
+        await until(first.stores["files"].list_prepared_transactions)
+        for _ in range(2):
+            caplog.clear()
+            async with service(starting) as second:
+                await second.recover()
+                await until(lambda: starting == "o" or "prepared transaction" in caplog.text)
+            assert "rolling back" not in caplog.text
+        may_vote.set()
+        await writing
+        assert await first.stores["files"].get_text("key") == "value"

@@ -13,6 +13,7 @@ from unanimity import (
     DeadlockDetected,
     LocalLockManager,
     LockTimeout,
+    MemoryStore,
     Participant,
     Saga,
     TransactionAborted,
@@ -111,7 +112,9 @@ async def test_a_deadlock_of_two_tasks_has_one_victim_however_they_lock(kind, re
     ways = [(block, block), (block, write), (block, key_lock), (key_lock, block)]
     async with (
         make_manager(kind, request) as locks,
-        memory_service(["bank"], lock_manager=locks) as service,
+        CoordinationService(
+            {"bank": MemoryStore()}, journal="memory:", lock_manager=locks
+        ) as service,
     ):
         assert await asyncio.gather(*(cross(*it) for it in ways)) == [["deadlock", "done"]] * 4
 

@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from stat import S_ISDIR
 
 PAGE = 4096
 Image = dict[str, "bytes | Image"]
@@ -79,7 +80,7 @@ class VolatileDisk:
         """Return a file's number, and prevent its reuse."""
         pin = os.open(path, os.O_PATH)
         inode = os.fstat(pin).st_ino
-        self._stored.setdefault(inode, {} if os.path.isdir(pin) else b"")
+        self._stored.setdefault(inode, {} if S_ISDIR(os.fstat(pin).st_mode) else b"")
         if self._pins.setdefault(inode, pin) != pin:
             os.close(pin)
         return inode

@@ -475,7 +475,11 @@ async def test_a_second_barrier_is_never_taken_for_a_retry(dialect, request, tmp
     @bank.operation("charge")
     def charge(request: OperationRequest) -> None:
         for place, scope in request.operation["blocks"]:
-            with closing(connect(places[place])) as own, own, barrier(own, request, scope=scope) as it:
+            with (
+                closing(connect(places[place])) as own,
+                own,
+                barrier(own, request, scope=scope) as it,
+            ):
                 seen.append(bool(it))
         if request.attempt == 1:
             raise RuntimeError("the response is lost")
