@@ -68,14 +68,19 @@ impl StagingArea {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 created => {
                     drop(created?);
-                    disk::overwrite(&own.join(CREATED), now().0.to_string().as_bytes())?;
+                    // Written in place, a power failure could leave zeros instead of the time.
+                    let draft = own.join(CREATED).with_extension("new");
+                    disk::overwrite(&draft, now().0.to_string().as_bytes())?;
+                    disk::rename(&draft, &own.join(CREATED))?;
                 }
             }
         }
         let created_at = read_creation(&own.join(CREATED))?;
         for component in folder.split('/').chain([STAGED]) {
-            own.push(component);
-            make_folder(&own)?;
+            let inner = own.join(component);
+            // An earlier process may have created the folder, and failed to sync it.
+            if inner.is_dir() { disk::sync_folder(&own) } else { make_folder(&inner) }?;
+            own = inner;
         }
         Ok(Self { root, folder, store: store.clone(), created_at })
     }

@@ -76,6 +76,7 @@ async def test_the_power_may_be_cut_before_any_sync(machine, kind):
     [
         ("file", "journal.db-log/*.log"),
         pytest.param("file", "transactions.log/*.log", marks=pytest.mark.long),
+        ("file", "created*"),
         pytest.param("file", "*-wal", marks=pytest.mark.long),
         pytest.param("outbox", "rows.db-wal", marks=pytest.mark.long),
         pytest.param("cluster", "log/*.log", marks=pytest.mark.long),
@@ -91,7 +92,7 @@ async def test_a_restart_after_a_failed_sync_builds_on_nothing_unwritten(machine
         return has_failed
 
     machine.kind = kind
-    for number in suite.sized(gate=[1], long=range(8)):  # noqa: B007
+    for number in suite.sized(gate=[0], long=range(8)):  # noqa: B007
         syncs, has_failed, machine.fails = itertools.count(), [], fails
         machine.boot({})
         machine.output.write_text("")
