@@ -37,13 +37,18 @@ pub fn unless_missing<T>(result: std::io::Result<T>) -> std::io::Result<Option<T
 
 /// Makes the path of a folder durable, by syncing its parents within the same file system.
 pub fn sync_parents(folder: &std::path::Path) -> std::io::Result<()> {
+    use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
     let folder = folder.canonicalize()?;
     let device = |path: &std::path::Path| stat(path).ok().map(|found| found.id.device);
     let own = device(folder.as_path());
     for parent in folder.ancestors().skip(1).take_while(|parent| device(parent) == own) {
         match sync_folder(parent) {
-            // This process has created nothing in a folder that it may not open.
-            Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => break,
+            // This process has created nothing in a folder that it cannot open or sync at all.
+            Err(error)
+                if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | InvalidInput) =>
+            {
+                break;
+            }
             synced => synced?,
         }
     }
