@@ -10,6 +10,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
+from .._base.workflow_names import waiting_words
 from .mismatch import ReplayMismatch
 
 __all__ = ["RECEIVE_PATCH", "Mailbox", "Message"]
@@ -58,6 +59,11 @@ class Mailbox:
         if self.unmatched:
             calls = (it.removeprefix(RECEIVE_PATCH).split(" ", 2) for it in self.unmatched)
             number, position, topic = min(calls, key=lambda it: (int(it[0]), it))
+            if self.awaited and topic not in self.awaited:
+                raise ReplayMismatch(
+                    f"recorded: the run {waiting_words([topic], None)}; the current code "
+                    f"{waiting_words(sorted(self.awaited), None)}"
+                )
             raise ReplayMismatch(
                 f"recorded: receive({topic!r}), as call {number} on that topic; the code does not "
                 "make it at that point"

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from .._values.credentials import masked_message
 from .._values.tracebacks import location_in, stack_text
 from .call_sites import stack_at
+from .causes import is_mistake
 from .mailbox import RECEIVE_PATCH, Message
 from .mismatch import ReplayMismatch
 from .run import Call, Run
@@ -110,9 +111,16 @@ def _replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterato
             f"the run has published {count} values, but the code continues as new after "
             f"{len(run.published)}"
         )
-    if run.used_mailbox is not None:
+    # A bug suspends the run too, and is the more useful report.
+    if run.used_mailbox is not None and not _has_bug(run):
         run.used_mailbox.check_matched()
     _check_undone(run, [it for it in recorded if it.is_compensation])
+
+
+def _has_bug(run: Run) -> bool:
+    task = run.task
+    error = task.exception() if task is not None and task.done() and not task.cancelled() else None
+    return error is not None and is_mistake(error)
 
 
 def _check_undone(run: Run, compensations: list[RecordedCall]) -> None:
