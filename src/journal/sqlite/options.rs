@@ -40,9 +40,6 @@ pub struct JournalOptions {
     pub projection_chunk: usize,
     /// The maximum bytes of log per batch, unless a single record is larger. Default 8 MiB.
     pub projection_chunk_bytes: usize,
-    /// How long closing the journal may spend updating the tables. Any remaining records stay in
-    /// the log. Default 500 ms.
-    pub closing_wait_max: Duration,
     /// The number of finished coordinations that retention removes per batch. Default 500.
     pub retention_batch_size: usize,
     /// The maximum back-off between retries while the journal cannot write. Default 1 s.
@@ -76,7 +73,6 @@ impl Default for JournalOptions {
             projection_backlog_bytes_max: 256 << 20,
             projection_chunk: 2_000,
             projection_chunk_bytes: 8 << 20,
-            closing_wait_max: Duration::from_millis(500),
             retention_batch_size: 500,
             retry_wait_max: Duration::from_secs(1),
             pool: ConnectionPool::default(),

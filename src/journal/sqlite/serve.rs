@@ -268,15 +268,13 @@ impl Writer {
         }
     }
 
-    /// Applies all remaining records to the tables, for at most `closing_wait_max`.
+    /// Applies all remaining records to the tables, unless that fails, which is logged.
     pub(super) fn project_all(&mut self) {
-        let deadline = Instant::now() + self.options.closing_wait_max;
         loop {
             while self.maintenance.is_busy() {
                 self.wait_for_results();
             }
-            let is_stuck = self.maintenance.error.is_some() || Instant::now() >= deadline;
-            if self.view.backlog() == 0 || is_stuck {
+            if self.view.backlog() == 0 || self.maintenance.error.is_some() {
                 return;
             }
             self.project_batch();

@@ -448,10 +448,9 @@ impl Writer {
     pub(super) fn finish(&mut self) {
         let error = self.backoff.as_ref().map_or(JournalError::Closed, |b| b.error.clone());
         self.fail_batch(&error);
-        // If other processes have the journal open, leave the table updates to them instead of
-        // contending for the lock.
-        let is_alone = self.instances.is_alone();
-        if is_alone && self.backoff.is_none() && self.catch_up().is_ok() {
+        // A process that has written cannot leave this to the others, which may be closing too.
+        let is_due = self.instances.is_alone() || self.queue.meter.read().batches.sum > 0;
+        if is_due && self.log.is_some() && self.backoff.is_none() && self.catch_up().is_ok() {
             self.project_all();
         }
         self.reader.close();

@@ -38,8 +38,6 @@ fn small() -> JournalOptions {
         segments: SegmentSizes { first: 4 << 10, most: 16 << 10, total: None },
         projection_due: 20,
         projection_chunk: 15,
-        // Long enough to reach the last step even on a busy machine.
-        closing_wait_max: Duration::from_secs(60),
         ..JournalOptions::default()
     }
 }
