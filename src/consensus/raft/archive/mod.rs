@@ -6,7 +6,7 @@
 //! Invariants:
 //! - A checkpoint is written in a single transaction, which is durable once committed.
 //! - A failed read stops the node, because its replica may have missed data.
-//! - Once a node is closed, its archive changes no file, although the connections may outlive it.
+//! - Once a node is closed, its archive has no file open, although it may still be referenced.
 //! - A dropped node may still be writing a checkpoint while its successor starts. That write fails,
 //!   because the successor has read an earlier checkpoint and applies the log from there.
 
@@ -147,7 +147,7 @@ impl NodeArchive {
         Ok(Self { path, start, writing: reader()?, rows: reader()?, lists: reader()?, failure })
     }
 
-    /// Waits for a running write, and rejects later ones. Reads remain possible. Blocks.
+    /// Waits for a running write, and closes the file. Later reads and writes fail. Blocks.
     ///
     /// Without this, SQLite would rewrite and delete files when the last reference is dropped, by
     /// which time the directory may be in the middle of being copied.
@@ -155,10 +155,14 @@ impl NodeArchive {
         for connection in [&self.writing, &self.rows, &self.lists] {
             lock(connection).set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         }
-        let connection = lock(&self.writing);
+        for connection in [&self.rows, &self.lists] {
+            *lock(connection) = Connection::open_in_memory()?;
+        }
+        let empty = Connection::open_in_memory()?;
+        let connection = std::mem::replace(&mut *lock(&self.writing), empty);
         // If a reader prevents the checkpoint, the write-ahead log stays, as after a crash.
         connection.busy_timeout(Duration::ZERO)?;
-        connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE); PRAGMA query_only=ON")
+        connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
     }
 
     /// Adds rows from a backup to the checkpoint at `entry`. The node must not be running. Blocks.
@@ -213,9 +217,13 @@ impl NodeArchive {
         connection: &Mutex<Connection>,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> T {
-        read(&lock(connection)).unwrap_or_else(|error| {
+        let connection = lock(connection);
+        read(&connection).unwrap_or_else(|error| {
             let reason = self.describe(&error);
-            tracing::error!(%reason, "could not read this node's archive; stopping the node");
+            // A sealed archive has no file, and its node has stopped already.
+            if connection.path() != Some("") {
+                tracing::error!(%reason, "could not read this node's archive; stopping the node");
+            }
             let _ = self.failure.set(reason);
             T::default()
         })

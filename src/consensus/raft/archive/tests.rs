@@ -239,7 +239,7 @@ fn a_sealed_archive_changes_no_file() {
     archive.seal().unwrap();
     let sealed = files();
     assert!(archive.write(&replica, &checkpoint_of(&replica), true).is_err());
-    assert!(archive.checkpoint().unwrap().is_some());
+    assert!(archive.checkpoint().is_err());
     drop(archive);
     assert_eq!(files(), sealed);
     assert!(NodeArchive::open(folder.path()).unwrap().checkpoint().unwrap().is_some());
