@@ -23,12 +23,16 @@
 #[cfg(test)]
 pub(crate) mod memory;
 
-use std::sync::Arc;
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::base::reply::{Lost, Reply};
-use crate::model::ids::{ClusterId, InstanceId};
+use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
 use crate::protocol::replica::{Answer, Command, Effect, MoveState, MoveStep, Replica, Rules};
+
+/// The open coordinations that the journals of a process have given to engines, with their epochs.
+pub type Adoptions = Arc<Mutex<HashSet<(CoordinationId, u32)>>>;
 
 /// Why a cluster request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -150,8 +154,11 @@ pub trait ReplicatedLog: Send + Sync {
         self.rules() >= Rules::LEFT_LOCKS
     }
 
-    /// Notes that this process has opened a journal.
-    fn journal_opened(&self) {}
+    /// Notes that this process has opened a journal. Its open journals share the instance, and so
+    /// must share their adoptions.
+    fn journal_opened(&self) -> Adoptions {
+        Adoptions::default()
+    }
 
     /// Notes that this process has closed a journal with this identity (duty 7).
     fn journal_closed(&self, _journal: &ClusterId) {}

@@ -140,7 +140,7 @@ impl Core {
 impl EngineState {
     pub(super) fn submit(&mut self, core: &Core, mut submission: Submission) {
         // The steps that are being drained may still use the service.
-        if self.closing.is_some() && !submission.is_nested {
+        if self.is_closing && !submission.is_nested {
             return submission.waiter.send(Err(EngineError::Closed));
         }
         match self.table.lookup(&submission.request.id) {

@@ -142,6 +142,8 @@ pub(super) struct Core {
     /// When this process resumes looking for ownerless coordinations.
     pub(super) adopts_from: AtomicI64,
     pub(super) is_closing: AtomicBool,
+    /// Whether the drain is over, so that no more calls start.
+    pub(super) is_stopped: AtomicBool,
     pub(super) closed: AtomicBool,
     /// Whether the journal saves memory by suspending workflow runs.
     pub(super) keeps_sleepers: AtomicBool,
@@ -176,6 +178,7 @@ impl Core {
             timer: Notify::new(),
             adopts_from: AtomicI64::new(0),
             is_closing: AtomicBool::new(false),
+            is_stopped: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             keeps_sleepers: AtomicBool::new(false),
             clock: Clock::start(),

@@ -42,6 +42,7 @@ use super::whole_reads::EndedHere;
 
 /// The state protected by the core's lock.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct EngineState {
     pub(super) table: Table,
     pub(super) permits: Permits,
@@ -79,6 +80,8 @@ pub(super) struct EngineState {
     pub(super) closing: Option<Reply<Result<(), EngineError>>>,
     /// Remains true after `closing` has been responded to.
     pub(super) is_closing: bool,
+    /// Whether the drain is over.
+    pub(super) is_stopped: bool,
     /// Whether the engine is closing and nothing is running any more.
     pub(super) is_idle: bool,
 }
@@ -107,7 +110,11 @@ impl EngineState {
                     }
                 }
             }
-            Message::MachineInput { key, input } => self.machine_input(core, key, input),
+            Message::MachineInput { key, input } => {
+                if self.call_ends(core, key, &input) {
+                    self.machine_input(core, key, input);
+                }
+            }
             Message::LocksAnswered { key, requester, result } => {
                 self.locks_answered(core, key, &requester, result);
             }
@@ -304,6 +311,10 @@ impl EngineState {
     }
 
     fn execute_effect(&mut self, core: &Core, key: SlotKey, effect: Effect) {
+        let is_call = matches!(effect, Effect::Call { .. } | Effect::Execute { .. });
+        if is_call && !self.call_starts(core, key, &effect) {
+            return;
+        }
         match effect {
             Effect::Call { participant, call, timeout } => {
                 self.call_store(core, key, participant, call, timeout);
@@ -456,7 +467,7 @@ impl EngineState {
         self.probe_stores(core);
         self.bypass_parked(core);
         self.offer_held(core);
-        self.release_idle_runs(core);
+        self.release_idle_work(core);
         self.read_owners(core);
         self.followers.query(core);
         self.senders.expire(core.clock.now());

@@ -445,16 +445,23 @@ impl EngineState {
         }
         let keeps_orphaned = manager.keeps_orphaned();
         let has_superseded = |grant: &Grant| manager.has_superseded(&grant.lock_id);
-        // An entry that is still waiting for a permit has not started anything.
-        let is_released = |entry: &&Entry| {
-            !keeps_orphaned
-                || entry.locks.granted.is_some() && !entry.locks.grants.iter().any(has_superseded)
+        let give_up = |id: &CoordinationId, grants: &[Grant], is_unused: bool| {
+            let requester = RequesterId::from(id);
+            if is_unused || !keeps_orphaned {
+                return release_grants(manager.as_ref(), &requester, grants);
+            }
+            for grant in grants {
+                manager.leave_behind(&grant.lock_id, &requester);
+            }
         };
-        for entry in self.table.entries().filter(is_released) {
-            release_grants(manager.as_ref(), &RequesterId::from(entry.id()), &entry.locks.grants);
+        for entry in self.table.entries() {
+            let grants = &entry.locks.grants;
+            // An entry that is still waiting for a permit has not started anything.
+            let is_unused = entry.locks.granted.is_some() && !grants.iter().any(has_superseded);
+            give_up(entry.id(), grants, is_unused);
         }
-        for (id, grants) in self.followers.take_locks().filter(|_| !keeps_orphaned) {
-            release_grants(manager.as_ref(), &RequesterId::from(id), &grants);
+        for (id, grants) in self.followers.take_locks() {
+            give_up(id, &grants, false);
         }
     }
 }

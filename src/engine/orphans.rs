@@ -68,6 +68,7 @@ impl Core {
                 Ok(ids) => core.post_work(move |state, core| {
                     state.orphans.listed(core, &state.table, store, ids);
                 }),
+                Err(_) if core.is_stopped() => {}
                 Err(error) => tracing::warn!(
                     store = %name,
                     %error,

@@ -127,6 +127,9 @@ impl EngineState {
 impl Core {
     /// Adopts the open coordinations of dead processes. `report` receives the results.
     pub(super) fn recover(&self, report: Collector) {
+        if self.is_stopped() {
+            return report.fail(EngineError::Closed);
+        }
         self.with_runs_enabled(|core| core.adopt_orphans(report));
     }
 

@@ -1,33 +1,83 @@
-//! Closes the engine: rejects new requests, waits for running coordinations, and closes the
-//! journal.
+//! Closes the engine in three stages.
+//!
+//! 1. [`Coordinator::close`] rejects new requests, and lets running coordinations continue.
+//! 2. [`Coordinator::stop`] starts no more calls, except for the requests of running attempts, and
+//!    hands over each coordination that has no call in flight.
+//! 3. [`Coordinator::shut_down`] closes the journal, and gives up the locks and the stores.
 //!
 //! Invariants: a coordination that does not finish in time stays in the journal, and the next
-//! process adopts it. While steps are being drained, all other runs are handed over. Stores are
-//! closed after the last call to them.
+//! process adopts it. A call that fails after the second stage has no outcome, as in a crash.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use crate::base::reply::Reply;
+use crate::model::outcome::Acknowledgement;
 use crate::model::request::CoordinationType;
-use crate::participants::Participant;
+use crate::model::step::{StepAnswer, TransientCause};
 use crate::protocol::workflow::RunInput;
+use crate::protocol::{Effect, Input};
 
 use super::Coordinator;
 use super::core::{Core, Message};
 use super::drive::EngineState;
 use super::error::EngineError;
-use super::table::Entry;
+use super::table::{Entry, SlotKey};
 
 impl Core {
     /// Whether a step that is being drained may be waiting for this request.
     pub(super) fn is_drained(&self, entry: &Entry) -> bool {
         entry.is_nested && self.attempts_running() > 0
     }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.is_stopped.load(Ordering::SeqCst)
+    }
+
+    /// Whether this coordination is left to the next process.
+    fn gives_up(&self, entry: &Entry) -> bool {
+        self.is_stopped()
+            && (!entry.is_nested || entry.attachment.as_ref().is_some_and(|it| it.is_gone()))
+    }
 }
 
 impl EngineState {
+    /// Counts a call to a store. Returns false instead if it must not be made.
+    pub(super) fn call_starts(&mut self, core: &Core, key: SlotKey, effect: &Effect) -> bool {
+        let Some(entry) = self.table.get_mut(key) else { return false };
+        if !core.gives_up(entry) {
+            entry.calls += 1;
+            return true;
+        }
+        if let Effect::Execute { step, work, attempt, .. } = *effect {
+            // Its intent is on disk, so the next process would assume that it may have run.
+            let message = "not called, because the service was closed".to_owned();
+            let answer = StepAnswer::Transient { message, cause: TransientCause::Paused };
+            entry.calls += 1;
+            core.post_input(key, Input::StepAnswered { step, work, attempt, answer });
+        }
+        false
+    }
+
+    /// Counts the end of a call, if this input is one. Returns whether the machine may receive it.
+    pub(super) fn call_ends(&mut self, core: &Core, key: SlotKey, input: &Input) -> bool {
+        let is_certain = match input {
+            Input::StepAnswered { answer, .. } => matches!(
+                answer.plain(),
+                StepAnswer::Done { .. }
+                    | StepAnswer::Failed { retryable: false, .. }
+                    | StepAnswer::Transient { cause: TransientCause::Paused, .. }
+            ),
+            Input::Acknowledged { answer, .. } => matches!(answer, Acknowledgement::Done),
+            Input::Voted { .. } => false,
+            _ => return true,
+        };
+        let Some(entry) = self.table.get_mut(key) else { return true };
+        entry.calls = entry.calls.saturating_sub(1);
+        is_certain || !core.gives_up(entry)
+    }
+
     pub(super) fn close(&mut self, core: &Core, reply: Reply<Result<(), EngineError>>) {
         for key in self.queued_keys() {
             if self.table.get(key).is_some_and(|entry| core.is_drained(entry)) {
@@ -37,7 +87,8 @@ impl EngineState {
             self.abort_queued(core, key, "transaction.aborted.closed", message);
         }
         self.abort_lock_waits(core);
-        if !core.is_closing.swap(true, Ordering::SeqCst) && core.attempts_running() > 0 {
+        let is_working = self.table.entries().any(|entry| !entry.machine.is_quiet());
+        if !core.is_closing.swap(true, Ordering::SeqCst) && is_working {
             core.register();
         }
         self.step_all_runs(core, &RunInput::Closing);
@@ -47,9 +98,30 @@ impl EngineState {
     }
 
     /// Lets other processes continue what does not have to wait for the steps that are running.
-    pub(super) fn release_idle_runs(&mut self, core: &Core) {
-        if self.is_closing && core.attempts_running() > 0 && core.shares_runs() {
+    pub(super) fn release_idle_work(&mut self, core: &Core) {
+        let is_due = core.is_stopped() || self.is_closing && core.attempts_running() > 0;
+        if is_due && core.shares_runs() {
             self.hand_over_runs(core, |_| true);
+        }
+        if core.is_stopped() {
+            self.hand_over_all(core, |state, key, entry| {
+                // In another process, it would overtake an earlier operation on its key.
+                let keys = entry.queued_keys.as_deref().unwrap_or_default();
+                entry.machine.run().is_none()
+                    && entry.calls == 0
+                    && core.gives_up(entry)
+                    && !state.key_order.has_predecessor(key, keys)
+            });
+        }
+    }
+
+    fn hand_over_all(&mut self, core: &Core, is_chosen: impl Fn(&Self, SlotKey, &Entry) -> bool) {
+        let free = self.table.entries().filter(|entry| entry.pending_record.is_none());
+        let chosen = free.filter_map(|entry| {
+            self.table.recorded(entry.id()).filter(|key| is_chosen(self, *key, entry))
+        });
+        for key in chosen.collect::<Vec<_>>() {
+            self.hand_over(core, key);
         }
     }
 
@@ -63,6 +135,9 @@ impl EngineState {
             if entry.machine.run().is_some() {
                 // A run resumes in the next process, so only its running calls are awaited.
                 return !entry.machine.is_quiet() || entry.pending_record.is_some();
+            }
+            if self.is_stopped {
+                return entry.pending_record.is_some();
             }
             let request = entry.machine.request();
             // Projections continue independently of the coordination that appended the events.
@@ -90,9 +165,23 @@ impl EngineState {
 
 impl Coordinator {
     /// Rejects new requests and responds once the engine is idle. The caller must limit the wait,
-    /// and [`Coordinator::shut_down`] stops the engine regardless.
+    /// and [`Coordinator::shut_down`] stops the engine regardless. After [`Coordinator::stop`], it
+    /// waits only for the journal to record the last outcomes.
     pub fn close(&self, reply: Reply<Result<(), EngineError>>) {
         self.core.post(Message::Close(reply));
+    }
+
+    /// Starts no more calls, and ends the wait of [`Coordinator::close`].
+    pub fn stop(&self) {
+        self.core.unsubscribe_from_sagas();
+        if !self.core.is_stopped.swap(true, Ordering::SeqCst) {
+            self.core.post_work(|state, _| {
+                state.is_stopped = true;
+                if let Some(reply) = state.closing.take() {
+                    reply.send(Ok(()));
+                }
+            });
+        }
     }
 
     /// The number of attempts of steps that have not ended. Shutting down would release their runs.
@@ -110,18 +199,31 @@ impl Coordinator {
         self.core.attendance.wanted.notify_one();
         // A task that registers later sees that the engine is closed.
         self.core.signals.appended.notify_waiters();
-        self.core.unsubscribe_from_sagas();
+        self.stop();
     }
 
     /// Stops the engine: the journal flushes its queue, waiting callers receive
     /// [`EngineError::Closed`], and the stores are closed. This call blocks.
     pub fn shut_down(&self) {
-        self.shut_down_beside(&[]);
+        self.shut_down_without_stores();
+        for (_, store, _) in &self.core.ports.stores {
+            store.close();
+        }
     }
 
-    /// Like [`Self::shut_down`], but leaves the stores open that one of these engines still uses.
-    pub fn shut_down_beside(&self, others: &[&Self]) {
+    /// Like [`Self::shut_down`], for a caller that shares the stores, and closes them itself.
+    pub fn shut_down_without_stores(&self) {
         self.halt();
+        if self.core.ports.journal.instance_outlives_close() {
+            // Another service may keep the instance alive, so nobody would adopt its work.
+            let (sender, handed_over) = mpsc::channel::<()>();
+            self.core.post_work(move |state, core| {
+                state.hand_over_all(core, |_, _, _| true);
+                state.flush(core);
+                drop(sender);
+            });
+            let _ = handed_over.recv_timeout(Self::CLOSE_WAIT);
+        }
         self.core.deregister();
         self.core.ports.journal.close();
         self.core.post_work(|state, core| {
@@ -129,16 +231,6 @@ impl Coordinator {
             state.fail_callers(&EngineError::Closed);
         });
         self.core.close_own_bus();
-        for (_, store, _) in &self.core.ports.stores {
-            if !others.iter().any(|other| other.uses(store)) {
-                store.close();
-            }
-        }
-    }
-
-    fn uses(&self, store: &Arc<dyn Participant>) -> bool {
-        !self.core.closed.load(Ordering::SeqCst)
-            && self.core.ports.stores.iter().any(|(_, own, _)| Arc::ptr_eq(own, store))
     }
 
     /// The default timeout for closing. It is shorter than the 10 seconds after which `docker stop`

@@ -110,6 +110,8 @@ pub(super) struct Entry {
     /// Whether a step of another coordination is waiting for this one, in which case it needs no
     /// permit.
     pub(super) is_nested: bool,
+    /// The number of calls to stores that are in flight.
+    pub(super) calls: u32,
     /// The permit state.
     pub(super) permit: Permit,
     /// Whether the state machine has been started and reported to observers.
@@ -145,6 +147,7 @@ impl Entry {
             locks: HeldLocks::default(),
             queued_keys: None,
             is_nested: false,
+            calls: 0,
             permit: Permit::None,
             is_begun: false,
             is_commit_unsent: false,

@@ -150,6 +150,10 @@ pub trait LockManager: Send + Sync {
     /// started. Locks of live sessions are not affected.
     fn release_orphaned(&self, _requester: &RequesterId) {}
 
+    /// Orphans a coordination's lock, because its engine has shut down while this manager stays
+    /// open. Needless if [`LockManager::release_all`] also reaches the locks of other sessions.
+    fn leave_behind(&self, _lock_id: &LockId, _requester: &RequesterId) {}
+
     /// Looks for orphaned locks in the background, even if no request is waiting for them.
     fn find_orphaned(&self) {}
 

@@ -134,6 +134,11 @@ pub trait Caller: Any + Send + Sync {
 
     /// Learns that a `check`, or the `expect_rows` of a statement, has failed during prepare.
     fn take_failed_check(&self, _operation: &str) {}
+
+    /// Whether the attempt that made this request is known to have ended during a shutdown.
+    fn is_gone(&self) -> bool {
+        false
+    }
 }
 
 /// See [`Caller`].
@@ -471,7 +476,7 @@ pub trait Participant: Send + Sync {
     /// [`Participant::execute`] still responds, and the operation is only compensated after that.
     fn cancel(&self, _id: &CoordinationId, _operation: &str) {}
 
-    /// Applies an event. Only called if the store supports event sourcing.
+    /// Applies an event, and enforces its timeout. Only called for event sourcing.
     fn apply_event(&self, call: EventCall, reply: Reply<StepAnswer>) {
         let message = format!("store '{}' cannot apply events", call.store);
         reply.send(StepAnswer::Failed { message, retryable: false });

@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use pyo3::exceptions::PyOSError;
 use pyo3::prelude::*;
@@ -61,7 +61,8 @@ impl Queue {
 
 pub(crate) struct Shared {
     queue: Mutex<Queue>,
-    wake: WakeSignal,
+    /// `None` once the loop has closed, which a service that is still referenced may outlive.
+    wake: RwLock<Option<WakeSignal>>,
     /// Whether log records are pending. They have a separate queue.
     has_logs: AtomicBool,
     /// The engines that call through this bridge. They are shut down with the loop.
@@ -71,6 +72,11 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
+    fn with_wake<T: Default>(&self, action: impl FnOnce(&WakeSignal) -> T) -> T {
+        let wake = self.wake.read().unwrap_or_else(PoisonError::into_inner);
+        wake.as_ref().map(action).unwrap_or_default()
+    }
+
     pub(crate) fn push(&self, item: Item) {
         let mut queue = lock(&self.queue);
         if queue.closed {
@@ -83,7 +89,7 @@ impl Shared {
         let announce = !std::mem::replace(&mut queue.awake, true);
         drop(queue);
         if announce {
-            self.wake.send();
+            self.with_wake(WakeSignal::send);
         }
     }
 
@@ -127,7 +133,7 @@ impl Shared {
             let mut queue = lock(&self.queue);
             if !queue.closed && !std::mem::replace(&mut queue.awake, true) {
                 drop(queue);
-                self.wake.send();
+                self.with_wake(WakeSignal::send);
             }
         }
     }
@@ -149,7 +155,7 @@ impl Bridge {
         })?;
         let shared = Arc::new(Shared {
             queue: Mutex::new(Queue::default()),
-            wake,
+            wake: RwLock::new(Some(wake)),
             has_logs: AtomicBool::new(false),
             engines: Mutex::new(Vec::new()),
             subscriptions: Mutex::new(Vec::new()),
@@ -160,13 +166,13 @@ impl Bridge {
 
     /// The file descriptor that the loop polls.
     fn fileno(&self) -> i32 {
-        self.shared.wake.fileno()
+        self.shared.with_wake(WakeSignal::fileno)
     }
 
     /// Called when the descriptor is readable. Completes futures up to the first store call, and
     /// returns true if a runner must take over.
     fn woken(&self, py: Python<'_>) -> PyResult<bool> {
-        self.shared.wake.clear();
+        self.shared.with_wake(WakeSignal::clear);
         self.deliver_logs(py)?;
         loop {
             let mut queue = lock(&self.shared.queue);
@@ -235,7 +241,7 @@ impl Bridge {
     /// Called when a runner has exited, possibly because it was cancelled before it took a call.
     fn runner_ended(&self) {
         if self.runner_suspends() {
-            self.shared.wake.send();
+            self.shared.with_wake(WakeSignal::send);
         }
     }
 
@@ -252,6 +258,14 @@ impl Bridge {
         })
     }
 
+    /// Reports that a closing service has cancelled a call, or has not started it.
+    fn interrupted(&self, py: Python<'_>, token: u64) -> PyResult<()> {
+        self.deliver_answer(py, token, |call| {
+            call.interrupted();
+            Ok(())
+        })
+    }
+
     /// Called when the loop has closed. Nothing more is delivered, and the engines that used the
     /// loop close their journals, so that other processes can take over their coordinations.
     fn close(&self, py: Python<'_>) {
@@ -260,6 +274,7 @@ impl Bridge {
             queue.closed = true;
             std::mem::take(&mut queue.items)
         };
+        *self.shared.wake.write().unwrap_or_else(PoisonError::into_inner) = None;
         let abandoned = std::mem::take(&mut *lock(&self.pending));
         let engines = std::mem::take(&mut *lock(&self.shared.engines));
         let unanswered = (items, abandoned);
@@ -281,7 +296,7 @@ impl Bridge {
         std::mem::forget(unanswered);
         for engine in working {
             // Without the thread, the journal is closed at exit.
-            drop(runtime::spawn("unanimity-close", move || engine.shut_down_after_threads()));
+            drop(runtime::spawn("unanimity-close", move || engine.finish()));
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -45,6 +45,7 @@ pub(crate) struct Caller {
     pub(crate) results: Mutex<BTreeMap<String, Value>>,
     /// The ids of the operations whose checks have failed.
     pub(crate) failed_checks: Mutex<Vec<String>>,
+    is_gone: AtomicBool,
 }
 
 impl participants::Caller for Caller {
@@ -55,12 +56,16 @@ impl participants::Caller for Caller {
     fn take_failed_check(&self, operation: &str) {
         lock(&self.failed_checks).push(operation.to_owned());
     }
+
+    fn is_gone(&self) -> bool {
+        self.is_gone.load(Ordering::SeqCst)
+    }
 }
 
 impl Caller {
     pub(crate) fn new(context: Py<PyAny>, operations: Vec<Py<PyAny>>) -> Self {
-        let (cause, results, failed_checks) = Default::default();
-        Self { context, operations, cause, results, failed_checks }
+        let (cause, results, failed_checks, is_gone) = Default::default();
+        Self { context, operations, cause, results, failed_checks, is_gone }
     }
 
     pub(crate) fn of(attachment: Option<&Attachment>) -> Option<&Self> {
@@ -476,6 +481,17 @@ impl PendingCall {
             CallReply::Callback(callback) => callback(Ok(answer)),
         }
         Ok(())
+    }
+
+    /// Leaves the call without an outcome, and its coordination to the next process.
+    pub(crate) fn interrupted(self) {
+        if let Some(caller) = Caller::of(self.attachment.as_ref()) {
+            caller.is_gone.store(true, Ordering::SeqCst);
+        }
+        // Any other reply reports a lost response when it is dropped.
+        if let CallReply::Callback(callback) = self.reply {
+            callback(Err("the service was closed".to_owned()));
+        }
     }
 
     /// Logs and traces the exception through Python.

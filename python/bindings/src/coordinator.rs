@@ -142,6 +142,9 @@ impl Coordinator {
             .into_iter()
             .map(|(name, store)| start::named_store(&shared, &name, &store, traces.as_ref()))
             .collect::<PyResult<Vec<_>>>()?;
+        let native =
+            stores.iter().filter_map(|(_, it)| crate::stores::participant(&it).transpose());
+        let native_stores = native.collect::<PyResult<_>>()?;
         let workers: Option<usize> = start::number(config, "coordination_worker_threads")?;
         let decider = consensus::decider_of(&shared, consensus.as_ref(), journal.is_none())?;
         let tally = Arc::new(Tally::new(named.iter().map(|(name, ..)| name.clone())));
@@ -158,6 +161,7 @@ impl Coordinator {
             journal_options: start::journal_options(config)?,
             options: start::options(config)?,
             stores: named,
+            native_stores,
             decider,
             locks: locks::port_of(&shared, lock_manager.as_ref())?,
             event_bus: durable_bus.map(|bus| bus.port()),
@@ -511,23 +515,36 @@ impl Coordinator {
         self.engine.ask(py, future, make, |engine, reply| engine.journal_status(reply))
     }
 
-    /// Waits up to `timeout` seconds for running coordinations, and for as long as steps are
-    /// running. Then closes the journal.
-    #[pyo3(signature = (future, timeout))]
-    fn close(&self, py: Python<'_>, future: Py<PyAny>, timeout: Option<f64>) -> PyResult<()> {
+    /// Rejects new requests, waits up to `timeout` seconds for running coordinations, and stops.
+    /// With `closes`, it continues like `close`, even if the event loop never runs again.
+    fn drain(&self, py: Python<'_>, future: Py<PyAny>, timeout: f64, closes: bool) -> PyResult<()> {
         let engine = Arc::clone(self.engine.get(py)?);
-        let wait = timeout.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+        let wait = Duration::try_from_secs_f64(timeout).unwrap_or_default();
         let reply = reply_to_future::<(), EngineError>(&self.engine.bridge, future, none);
-        let (closed, idle) = reply::channel();
-        engine.close(closed);
+        let (drained, idle) = reply::channel();
+        engine.close(drained);
         runtime::spawn("unanimity-close", move || {
-            // Shut down even after a timeout. The next process finishes the remaining work.
-            let _ = idle.recv_timeout(wait.unwrap_or(engine::Coordinator::CLOSE_WAIT));
-            if engine.wait_for_steps() {
-                // Let the journal record their outcomes.
-                let _ = idle.recv_timeout(Duration::from_millis(200));
+            // Stop even after a timeout. The next process finishes the remaining work.
+            let _ = idle.recv_timeout(wait);
+            engine.stop();
+            reply.send(Ok(()));
+            if closes {
+                engine.finish();
             }
-            engine.shut_down();
+        })
+    }
+
+    /// Ends the wait of `drain`.
+    fn stop(&self, py: Python<'_>) -> PyResult<()> {
+        self.engine.get(py).map(|engine| engine.stop())
+    }
+
+    /// Closes the journal of a stopped engine, and releases its locks and native stores.
+    fn close(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        let engine = Arc::clone(self.engine.get(py)?);
+        let reply = reply_to_future::<(), EngineError>(&self.engine.bridge, future, none);
+        runtime::spawn("unanimity-close", move || {
+            engine.finish();
             reply.send(Ok(()));
         })
     }
@@ -536,7 +553,7 @@ impl Coordinator {
 /// Whether this context belongs to a step that is still running, so that a coordination requested
 /// in it is nested.
 fn is_in_step(context: &Bound<'_, PyAny>) -> PyResult<bool> {
-    static CURRENT: Class = Class::new("unanimity._runtime.steps", "CURRENT");
+    static CURRENT: Class = Class::new("unanimity._runtime.attempt", "CURRENT");
     let py = context.py();
     let step = context.call_method1(intern!(py, "get"), (CURRENT.get(py)?,))?;
     Ok(!step.is_none() && !step.getattr(intern!(py, "is_over"))?.is_truthy()?)

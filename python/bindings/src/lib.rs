@@ -43,6 +43,7 @@ mod snapshots;
 mod start;
 mod step_threads;
 mod store_kinds;
+mod store_lease;
 mod stores;
 mod streams;
 mod traces;

@@ -15,6 +15,7 @@ use std::time::Duration;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use tokio::runtime::{Builder, Handle, Runtime};
+use unanimity::base::reply;
 use unanimity::base::sync::lock;
 use unanimity::db::{lock_file, process};
 use unanimity::engine;
@@ -23,7 +24,7 @@ use unanimity::locks::{LockManager, ShutdownSignal};
 
 use crate::consensus::Node;
 use crate::step_threads::StepThreads;
-use crate::workflows::has_step_threads;
+use crate::store_lease::StoreLease;
 use crate::{errors, logging};
 
 struct ProcessRuntime {
@@ -53,6 +54,9 @@ const SHUTDOWN_WAIT: Duration = Duration::from_secs(3);
 /// How long to wait at exit for buses. In-flight handlers no longer have a loop to finish on.
 const BUSES_WAIT: Duration = Duration::from_secs(2);
 
+/// How long a closing engine waits for its journal to record the last outcomes.
+const RECORDING_WAIT: Duration = Duration::from_secs(1);
+
 /// The number of forks between the process that loaded the module and this one.
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
@@ -64,7 +68,8 @@ const WORKERS: usize = 1;
 pub(crate) struct Engine {
     coordinator: engine::Coordinator,
     step_threads: StepThreads,
-    ended: Mutex<bool>,
+    /// `None` once the engine has shut down.
+    leases: Mutex<Option<Vec<StoreLease>>>,
     pid: u32,
 }
 
@@ -73,9 +78,10 @@ impl Engine {
     pub(crate) fn started(
         coordinator: engine::Coordinator,
         step_threads: StepThreads,
+        leases: Vec<StoreLease>,
     ) -> Arc<Self> {
-        let pid = std::process::id();
-        let engine = Arc::new(Self { coordinator, step_threads, ended: Mutex::new(false), pid });
+        let (pid, leases) = (std::process::id(), Mutex::new(Some(leases)));
+        let engine = Arc::new(Self { coordinator, step_threads, leases, pid });
         lock(&OPEN).push(Arc::clone(&engine));
         engine
     }
@@ -85,41 +91,34 @@ impl Engine {
         self.pid == std::process::id()
     }
 
-    /// Whether a thread is working for a step. If not, none starts for a saga from now on.
+    /// Whether a thread is working for an attempt. Closing the journal would let another process
+    /// repeat or compensate it concurrently.
     pub(crate) fn waits_for_thread(&self) -> bool {
-        has_step_threads() && self.attempts_running() > 0 || !self.step_threads.seal()
+        self.step_threads.is_working()
     }
 
-    /// Blocks while steps are running. Closing the journal would let another process repeat or
-    /// compensate them concurrently. Returns whether there were any.
-    pub(crate) fn wait_for_steps(&self) -> bool {
-        self.wait_while(|| self.attempts_running() > 0 || !self.step_threads.seal())
-    }
-
-    /// Shuts down once no thread is working for a step. Its loop has closed, so it only waits.
-    pub(crate) fn shut_down_after_threads(&self) {
-        self.wait_while(|| self.waits_for_thread());
-        self.shut_down();
-    }
-
-    fn wait_while(&self, is_busy: impl Fn() -> bool) -> bool {
-        let was_busy = is_busy();
-        while is_busy() && !*lock(&self.ended) {
+    /// Shuts down a stopped engine, once its threads have ended and their outcomes are recorded.
+    /// Blocks.
+    pub(crate) fn finish(&self) {
+        while self.waits_for_thread() {
             thread::sleep(Duration::from_millis(10));
         }
-        was_busy
+        let (reply, recorded) = reply::channel();
+        self.close(reply);
+        // After a timeout, the next process repeats what was not recorded.
+        let _ = recorded.recv_timeout(RECORDING_WAIT);
+        self.shut_down();
     }
 
     /// Shuts down the engine, or waits for a concurrent shutdown. Blocks.
     pub(crate) fn shut_down(&self) {
-        let mut ended = lock(&self.ended);
+        let mut leases = lock(&self.leases);
         // In a forked child, this would wait for threads that do not exist.
-        if !std::mem::replace(&mut *ended, true) && self.is_of_this_process() {
-            let open = lock(&OPEN).clone();
-            let here = open.iter().filter(|it| it.is_of_this_process());
-            self.coordinator.shut_down_beside(&here.map(|it| &it.coordinator).collect::<Vec<_>>());
+        if let Some(leases) = leases.take_if(|_| self.is_of_this_process()) {
+            self.coordinator.shut_down_without_stores();
+            leases.into_iter().for_each(StoreLease::release);
         }
-        drop(ended);
+        drop(leases);
         let own = std::ptr::from_ref(self);
         let closed: Vec<_> =
             lock(&OPEN).extract_if(.., |open| std::ptr::eq(Arc::as_ptr(open), own)).collect();

@@ -28,6 +28,7 @@ use crate::ports::{PythonAlerting, PythonListeners};
 use crate::python_store::PythonStore;
 use crate::runtime::Engine;
 use crate::step_threads::StepThreads;
+use crate::store_lease::{SharedStore, StoreLease};
 use crate::traces::Traces;
 use crate::{errors, stores};
 
@@ -41,6 +42,7 @@ pub(crate) struct StartArguments {
     pub(crate) journal_options: JournalOptions,
     pub(crate) options: Options,
     pub(crate) stores: Vec<engine::NamedStore>,
+    pub(crate) native_stores: Vec<SharedStore>,
     pub(crate) decider: Decider,
     pub(crate) locks: Arc<dyn LockManager>,
     pub(crate) event_bus: Option<Arc<dyn EventBus>>,
@@ -57,6 +59,7 @@ pub(crate) fn start_engine(
     bridge: &Shared,
     (slot, is_cancelled): (&OnceLock<Arc<Engine>>, &AtomicBool),
 ) -> Result<RecoveryReport, EngineError> {
+    let leases = arguments.native_stores.into_iter().map(StoreLease::take).collect();
     let (location, settings) = (arguments.journal, arguments.journal_options);
     let open = || journal::open(&location, settings, false);
     let is_kept_by_cluster = matches!(arguments.decider, Decider::Cluster(_));
@@ -102,7 +105,7 @@ pub(crate) fn start_engine(
             if let Some(cluster) = cluster {
                 coordinator.publish_partitions_of(&*cluster);
             }
-            Engine::started(coordinator, arguments.step_threads)
+            Engine::started(coordinator, arguments.step_threads, leases)
         }
         Err(error) => {
             closing.close();
@@ -140,7 +143,7 @@ pub(crate) fn named_store(
         errors::config(store.py(), message)
     })?;
     Ok(match stores::participant(store)? {
-        Some(native) => (name, native, true),
+        Some(native) => (name, native.store, true),
         None => {
             let is_exclusive = store.getattr("list_is_exclusive")?.is_truthy()?;
             let adapted = PythonStore::adapt(bridge, store, traces.cloned())?;

@@ -26,6 +26,7 @@ use crate::bridge::{Bridge, Shared};
 use crate::convert::{from_value, to_value, value_or};
 use crate::futures::{none, plain};
 use crate::snapshots::RowSnapshot;
+use crate::store_lease::SharedStore;
 use crate::{errors, runtime, store_kinds};
 
 /// A built-in store. A method that this kind of store does not support raises an error.
@@ -34,6 +35,7 @@ pub(crate) struct NativeStore {
     store: Arc<dyn Participant>,
     name: String,
     attached: Mutex<bool>,
+    leases: Arc<Mutex<usize>>,
     /// The process that opened the store and owns its threads.
     opened_in: OnceLock<u32>,
 }
@@ -49,7 +51,8 @@ impl NativeStore {
         settings: &Bound<'_, PyDict>,
     ) -> PyResult<Self> {
         let store = store_kinds::make(py, kind, &name, settings)?;
-        Ok(Self { store, name, attached: Mutex::new(false), opened_in: OnceLock::new() })
+        let (attached, leases, opened_in) = Default::default();
+        Ok(Self { store, name, attached, leases, opened_in })
     }
 
     #[expect(clippy::too_many_arguments, reason = "the Python method's parameters")]
@@ -472,13 +475,13 @@ pub(crate) fn parameters(py: Python<'_>, given: &Bound<'_, PyAny>) -> PyResult<V
 }
 
 /// Returns a native store's participant, or `None` for any other object.
-pub(crate) fn participant(store: &Bound<'_, PyAny>) -> PyResult<Option<Arc<dyn Participant>>> {
+pub(crate) fn participant(store: &Bound<'_, PyAny>) -> PyResult<Option<SharedStore>> {
     let Ok(native) = store.cast::<NativeStore>() else { return Ok(None) };
     let native = native.get();
     native.check_process(store.py())?;
     // Prevent a later read from attaching the store to another journal.
     *lock(&native.attached) = true;
-    Ok(Some(Arc::clone(&native.store)))
+    Ok(Some(SharedStore { store: Arc::clone(&native.store), leases: Arc::clone(&native.leases) }))
 }
 
 /// Lists the prepared transactions in a file store's folder, without attaching the store.

@@ -22,8 +22,9 @@ from .._config.node_directory import create_default, default_directory, is_memor
 from .._exceptions import ConfigError, ServiceClosed
 from .._observe.prometheus import EngineMetrics
 from .._runtime.bridge import call_engine
-from .._runtime.cleanup import run_later, run_to_completion
+from .._runtime.cleanup import run_to_completion
 from .._runtime.resource import AsyncResource
+from .._stores.in_use import close_after_services
 from . import IConsensusService
 from .views import ClusterStatus
 
@@ -152,7 +153,6 @@ class RaftConsensusService(AsyncResource, IConsensusService):
             None if listen is None else checked_text(listen, "listen"),
         )
         self._closed = False
-        self._needed_until: list[asyncio.Future[None]] = []
         self._engine_metrics = EngineMetrics(self._native)
 
     # ---- lifecycle --------------------------------------------------------------------------
@@ -181,15 +181,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
             return
         self._closed = True
         self._engine_metrics.close()
-        loop = asyncio.get_running_loop()
-        if needed := [it for it in self._needed_until if it.get_loop() is loop and not it.done()]:
-            run_later(self._stop_after(needed))
-            return
-        await run_to_completion(call_engine(self._native.close))
-
-    async def _stop_after(self, futures: list[asyncio.Future[None]]) -> None:
-        await asyncio.wait(futures)
-        await call_engine(self._native.close)
+        await run_to_completion(close_after_services(self, lambda: call_engine(self._native.close)))
 
     async def _call(
         self,

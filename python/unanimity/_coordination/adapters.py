@@ -6,8 +6,7 @@ the argument and says which values are valid.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +20,7 @@ from .._types import CoordinationRequest, CoordinationType
 if TYPE_CHECKING:
     from .. import _engine
     from .._events import IEventBus
-    from .._runtime.step_drain import StepDrain
+    from .._runtime.attempt import AttemptGroup
 
 _STORE_METHODS = (
     "prepare_transaction",
@@ -74,14 +73,19 @@ def _is_unchanged(given: object, base: type, methods: Iterable[str]) -> bool:
     return all(getattr(own, name) is getattr(base, name) for name in methods)
 
 
-def store_for_engine(name: str, store: object, drain: StepDrain | None = None) -> object:
+def store_for_engine(
+    name: str,
+    store: object,
+    group: AttemptGroup | None = None,
+    abort: Callable[[str, str], None] | None = None,
+) -> object:
     """Return the native object of a built-in store, or an adapter for any other object."""
     if isinstance(store, IStorageStore) and hasattr(store, "_native"):
         from ..stores import NativeStore
 
         if _is_unchanged(store, NativeStore, _STORE_METHODS):
             return store._native
-    return PythonStore.adapt(name, store, drain)
+    return PythonStore.adapt(name, store, group, abort)
 
 
 def _check_methods(given: object, what: str, methods: Iterable[str]) -> None:
@@ -127,12 +131,6 @@ async def start_consensus(service: object) -> None:
     if isinstance(service, IConsensusService) and hasattr(service, "for_service"):
         await service.start()  # type: ignore[attr-defined]
         await service._admitted()  # type: ignore[attr-defined]
-
-
-def keep_node_open(service: object, until: asyncio.Future[None]) -> None:
-    """Make a built-in node put off closing until this future is done."""
-    if isinstance(service, IConsensusService) and hasattr(service, "_needed_until"):
-        service._needed_until.append(until)
 
 
 def event_bus_for_engine(bus: IEventBus | None) -> _engine.EventBus | None:

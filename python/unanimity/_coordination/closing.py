@@ -1,83 +1,196 @@
-"""Closes each store and component of a service once, even if closing another one raises.
+"""The shutdown of a service, which has one order and one deadline.
 
-By this point the engine has shut down and closed the native stores. Invariant: a store that is
-shared with another service in this process stays open until that service is closed too.
+1. Drain: reject new work, and let running work continue until the deadline.
+2. Stop: start nothing, cancel the attempts, and hand over all work that has none.
+3. Once the last attempt has ended, close the journal, and release the locks and native stores.
+4. Close the components that the service has built, and the stores that no other service uses.
+
+An attempt that outlasts the deadline postpones stages 3 and 4, but not the return of `close()`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import warnings
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
 from .._base.log import logger
 from .._base.timeouts import with_timeout
+from .._exceptions import ServiceClosed
 from .._runtime import bridge
-from .._runtime.cleanup import run_later
+from .._runtime.cleanup import run_later, run_to_completion
 from .._runtime.threads import NoThread
-from .._stores import PythonStore
-from .._stores.in_use import live_services, unregister
+from .._stores import PythonStore, is_async, own_method
+from .._stores.in_use import release_leases
 from .adapters import store_for_engine
 
 if TYPE_CHECKING:
+    from .._engine import Coordinator
     from .service import ServiceCore
 
-__all__ = ["close_parts", "close_stores", "finish_later", "warn_of_unclosed"]
+__all__ = ["Shutdown"]
 
 _LOG = logger("unanimity")
+# How long `close` waits for cancelled attempts after the deadline.
+_CLEANUP_SECONDS = 1.0
 # The timeout for closing one store.
 _CLOSE_TIMEOUT_SECONDS = 30.0
 
 
-def warn_of_unclosed(service: ServiceCore) -> None:
+class Shutdown:
+    """The progress of one service's shutdown. Each future completes with a stage."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, seconds: float) -> None:
+        """Prepare a shutdown that drains for this long."""
+        self._loop, self._seconds = loop, seconds
+        self._coordinator: Coordinator | None = None
+        self._task: asyncio.Future[None] | None = None
+        self._hurried, self._stopped, self._attempts_ended, self._journal_closed = (
+            loop.create_future() for _ in range(4)
+        )
+        self.was_cut_short = False
+        """Whether attempts were still running at the deadline."""
+
+    async def close(self, service: ServiceCore) -> None:
+        """Begin the shutdown or join it. A cancellation moves the deadline to now."""
+        if self._loop is not asyncio.get_running_loop():
+            return
+        if self._task is None:
+            self._task = asyncio.ensure_future(self._run(service))
+        elif self._task.done():
+            return
+        await run_to_completion(self._task, self._hurry)
+
+    def abandon(self, service: ServiceCore) -> None:
+        """Shut down a service that is being garbage collected, from any thread.
+
+        Python stores stay open, because the program cannot know when this happens.
+        """
+        assert service._coordinator is not None, "the service has been started"
+        service._coordinator.cancel_start()
+        _close_observers(service)
+        if not service._has_failed_start():
+            # There is no engine yet if the start has not come that far.
+            with suppress(ServiceClosed):
+                self._drain(service, needs_loop=bool(service._attempts.running))
+            _warn_of_unclosed(service)
+
+    async def wait_for_journal(self) -> asyncio.Future[None] | None:
+        """Wait until the journal is closed. If an attempt postpones that, return its future."""
+        closed, task = self._journal_closed, self._task
+        if task is None or self._loop is not asyncio.get_running_loop():
+            return None
+        await asyncio.wait([closed, task], return_when=asyncio.FIRST_COMPLETED)
+        return None if closed.done() else closed
+
+    def _hurry(self) -> None:
+        if not self._hurried.done():
+            self._hurried.set_result(None)
+        if self._coordinator is not None:
+            self._coordinator.stop()
+
+    def _drain(self, service: ServiceCore, *, needs_loop: bool = True) -> None:
+        """Run stages 1 to 3. They are callbacks, which no cancellation of tasks can skip."""
+        coordinator, attempts = service._coordinator, service._attempts
+        assert coordinator is not None, "the service has been started"
+
+        def close_journal() -> None:
+            self._attempts_ended.set_result(None)
+            if needs_loop:
+                coordinator.close(self._journal_closed)
+
+        if service._workflows is not None:
+            service._workflows.stop()
+        self._stopped.add_done_callback(lambda _: attempts.stop(close_journal), context=Context())
+        seconds = 0 if self._hurried.done() else self._seconds
+        coordinator.drain(self._stopped, seconds, not needs_loop)
+        self._coordinator = coordinator
+
+    async def _run(self, service: ServiceCore) -> None:
+        try:
+            if service._started is not None and service._coordinator is not None:
+                service._coordinator.cancel_start()
+                await asyncio.wait([service._started])
+                if not service._has_failed_start():
+                    self._drain(service)
+                    await asyncio.wait(
+                        [self._attempts_ended, self._hurried],
+                        timeout=self._seconds,
+                        return_when=asyncio.FIRST_COMPLETED,
+                    )
+        finally:
+            await run_to_completion(self._finish(service))
+
+    async def _finish(self, service: ServiceCore) -> None:
+        if self._coordinator is None:
+            self._journal_closed.set_result(None)
+        elif not self._attempts_ended.done():
+            self.was_cut_short = bool(service._attempts.running)
+            self._hurry()
+            await asyncio.wait([self._stopped])
+            await asyncio.wait([self._attempts_ended], timeout=_CLEANUP_SECONDS)
+        if self._coordinator is None or self._attempts_ended.done():
+            return await self._release(service)
+        self.was_cut_short = True
+        if service._journal_location() is not None:
+            _LOG.warning(
+                "the service has a call that is still running and cannot be cancelled; no other "
+                "process takes over its work until it ends or this process exits"
+            )
+        run_later(self._release(service))
+
+    async def _release(self, service: ServiceCore) -> None:
+        async with AsyncExitStack() as stack:
+            stack.callback(_close_observers, service)
+            # If the loop ends first, the stores stay open, because a thread is still using them.
+            await asyncio.wait([self._journal_closed])
+            stack.push_async_callback(_close_stores, service)
+            for part in (*service._owned_parts, service._rejections, service._workflows):
+                if part is not None:
+                    stack.push_async_callback(part.close)
+            self._journal_closed.result()
+
+
+def _close_observers(service: ServiceCore) -> None:
+    for observer in (service._tracing, service._engine_metrics, service._endpoint):
+        if observer is not None:
+            observer.close()
+
+
+def _warn_of_unclosed(service: ServiceCore) -> None:
     """Emit a ResourceWarning, as Python does for an unclosed file."""
     warnings.warn(
         f"a service with {', '.join(map(repr, service.stores)) or 'no stores'} was never closed; "
         "use `async with`, or call close(), which also waits for running coordinations",
         ResourceWarning,
-        stacklevel=3,
+        stacklevel=4,
         source=service,
     )
 
 
-async def close_parts(parts: list[Any]) -> None:
-    """Close the components that a service created, in reverse order. Raises the first error."""
-    errors = []
-    while parts:
-        part = parts.pop()
-        if part is not None:
-            try:
-                await part.close()
-            except Exception as error:
-                errors.append(error)
-    if errors:
-        raise errors[0]
+async def _close_stores(service: ServiceCore) -> None:
+    """Release the leases, and close the Python stores that have none left."""
+    in_use = release_leases(service)
+    unused = {id(it): (name, it) for name, it in service.stores.items() if id(it) not in in_use}
+    await asyncio.gather(*(_close_store(*named) for named in unused.values()))
+    if service._loop is not None and id(service._loop) not in in_use:
+        bridge.end_idle_threads()
 
 
-async def close_stores(service: ServiceCore) -> None:
-    """Close the stores that are implemented in Python, logging any exceptions."""
-    unregister(service)
-    in_use = {id(store) for other in live_services() for store in other.stores.values()}
-    closing: dict[int, PythonStore] = {}
-    for name, store in service.stores.items():
-        adapted = store_for_engine(name, store)
-        if isinstance(adapted, PythonStore) and id(store) not in in_use:
-            closing[id(store)] = adapted
-    await asyncio.gather(*map(_close_store, closing.values()))
-
-
-async def _close_store(store: PythonStore) -> None:
-    if "close" not in store.methods:
+async def _close_store(name: str, store: object) -> None:
+    close = own_method(store, "close")
+    if close is None or not isinstance(store_for_engine(name, store), PythonStore):
         return
-    close, is_async = store.methods["close"]
     try:
-        ended = close() if is_async else _close_in_thread(close)
+        ended = close() if is_async(close) else _close_in_thread(close)
         await with_timeout(ended, _CLOSE_TIMEOUT_SECONDS)
     except Exception as error:
         message = "store '%s': close() raised %s: %s"
-        extra = {"store": store.name, "coordination_id": None, "code": None}
-        _LOG.error(message, store.name, type(error).__name__, error, exc_info=error, extra=extra)
+        extra = {"store": name, "coordination_id": None, "code": None}
+        _LOG.error(message, name, type(error).__name__, error, exc_info=error, extra=extra)
 
 
 async def _close_in_thread(close: Callable[[], Any]) -> None:
@@ -85,12 +198,3 @@ async def _close_in_thread(close: Callable[[], Any]) -> None:
         await bridge.in_thread(close)
     except NoThread:
         close()
-
-
-def finish_later(rest: Coroutine[Any, Any, None]) -> None:
-    """Finish closing a service in the background, once its last step has finished."""
-    _LOG.warning(
-        "the service has a step that is still running and cannot be cancelled; no other process "
-        "takes over its saga or run until it ends or this process exits"
-    )
-    run_later(rest)

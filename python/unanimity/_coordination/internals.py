@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from .._history.records import CoordinationRecord
     from .._locks import IDistributedLockManager
     from .._observe.tracing import Tracing
+    from .._runtime.attempt import AttemptGroup
     from .._types import CoordinationRequest, CoordinationResult
     from .protocols import ControlEndpoint, WorkflowHost
     from .service import ServiceCore
@@ -61,7 +62,12 @@ class Internals:
     @property
     def was_cut_short(self) -> bool:
         """Whether steps were still running when the drain time ended."""
-        return self._service._was_cut_short
+        return self._service._shutdown is not None and self._service._shutdown.was_cut_short
+
+    @property
+    def attempts(self) -> AttemptGroup:
+        """The running calls of user code."""
+        return self._service._attempts
 
     @property
     def is_journal_in_cluster(self) -> bool:

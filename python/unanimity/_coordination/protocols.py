@@ -58,6 +58,8 @@ class WorkflowHost(Protocol):
     """Runs the workflows of a service."""
 
     settings: dict[str, float]
+    is_closing: bool
+    """Once this is set, no step starts, and no failure counts."""
 
     @property
     def stores(self) -> Mapping[str, Any]:
@@ -91,13 +93,6 @@ class WorkflowHost(Protocol):
 
     def keep_only(self, queues: Iterable[str], /) -> None:
         """Execute only the workflows that use one of these queues. Called before the start."""
-
-    @property
-    def has_running_steps(self) -> bool:
-        """Whether an attempt of a step can still have effects."""
-
-    def cancel_steps(self) -> None:
-        """Cancel the steps that remain at the end of the drain time."""
 
     async def close(self) -> None:
         """Release all resources. Called after the engine has closed."""

@@ -18,6 +18,7 @@ from inspect import isawaitable
 from threading import get_ident
 from time import time
 from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import ref
 
 from .. import _engine
 from .._base.arguments import checked_text
@@ -47,15 +48,13 @@ from .._observe.alert_watch import Watched, alert_watch_of
 from .._observe.alerting import LogAlerting
 from .._observe.prometheus import EngineMetrics, metrics_for_service, reads_engine
 from .._runtime.affinity import LoopBound
+from .._runtime.attempt import CURRENT, AttemptGroup
 from .._runtime.blocking import async_of
 from .._runtime.bridge import bridge_for_running_loop
-from .._runtime.cleanup import run_later, run_to_completion
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
-from .._runtime.step_drain import StepDrain
-from .._runtime.steps import is_awaited_by_close, is_in_attempt
 from .._stores import IStorageStore
-from .._stores.in_use import register
+from .._stores.in_use import take_leases
 from .._stores.operations import FieldCheck
 from .._types import (
     CoordinationContext,
@@ -72,7 +71,6 @@ from .adapters import (
     consensus_for_engine,
     converted_request,
     event_bus_for_engine,
-    keep_node_open,
     lock_manager_for_engine,
     start_consensus,
     start_node_of,
@@ -88,7 +86,7 @@ from .builders import (
     lock_manager_of,
     tracing_of,
 )
-from .closing import close_parts, close_stores, finish_later, warn_of_unclosed
+from .closing import Shutdown
 from .inspection import ServiceInspection
 from .internals import Internals
 from .lock_holders import showing_wait
@@ -117,10 +115,6 @@ _Made = TypeVar("_Made")
 _REDRIVE_BATCH_SIZE = 256
 _ENDING = (TransactionState.COMMITTING, TransactionState.ABORTING)
 _DRAIN_SECONDS_MAX = 365 * 86_400
-# How long `close` waits for cancelled steps to clean up.
-_CLEANUP_SECONDS = 1.0
-_RECORDING_SECONDS = 0.2
-_POLL_SECONDS = 0.01
 _OUTAGE_SECONDS = (0.1, 2.0)
 
 
@@ -181,10 +175,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         self._build_from_config(node_id)
         self._default_timeout = self._settings.pop("default_transaction_timeout_seconds", 300)
         self._drain_seconds = self._settings.pop("drain_seconds", 8)
-        # While the service is draining: a future that ends the wait when it is completed.
-        self._hurried: asyncio.Future[None] | None = None
-        self._steps = StepDrain()
-        self._is_hurried = self._was_cut_short = False
+        self._attempts = AttemptGroup()
         if node_id is not None:
             self._settings["node_id"] = checked_text(node_id, "node_id")
         self._coordinator: _engine.Coordinator | None = None
@@ -192,7 +183,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         self._endpoint: ControlEndpoint | None = None
         self._is_journal_in_cluster = False
         self._started: asyncio.Future[None] | None = None
-        self._closed = False
+        self._shutdown: Shutdown | None = None
         watched = Watched(
             lambda it: it._coordinator,
             lambda it: it._journal_location(),
@@ -203,6 +194,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         self._refusals = Refusals()
         self._draft_layers: dict[str, Any] = {}
         self._rejections = RejectionEvents()
+        take_leases(self)
 
     def _build_from_config(self, node_id: str | None) -> None:
         """Build the configured components that were not passed to the constructor."""
@@ -237,9 +229,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
     async def close(self, timeout: float | None = None) -> None:
         """Take no new work, wait up to `timeout` seconds for running work, and close the service.
 
-        The default is `timeouts.drain_seconds`. After that time, async steps are cancelled. A
-        step that is still running keeps its saga, or its run and its slot, until it ends or the
-        process exits, and the service finishes closing in the background.
+        The default is `timeouts.drain_seconds`. After that time, nothing starts, and async calls
+        are cancelled. A call that is running in a thread keeps its work until it ends or the
+        process exits, and the service finishes closing in the background. Concurrent calls of this
+        method wait for the same drain.
 
         Unfinished work stays in the journal, and is resumed by another process or the next start.
         The stores are closed too, unless another service in this process uses them.
@@ -247,133 +240,37 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         If this call is cancelled, it stops waiting for coordinations, but still closes everything
         before it returns.
         """
-        if self._closed:
-            return
-        if self._started is not None:
+        if self._shutdown is None and self._started is not None:
             self._check_affinity()
-        self._closed = True
-        self._disable_fast_check()
-        if self._watch is not None:
-            self._watch.stop()
-        await run_to_completion(
-            self._close(self._started, self._coordinator, timeout), self._stop_waiting
-        )
+        shutdown = self._shutdown or self._begin_shutdown(asyncio.get_running_loop(), timeout)
+        await shutdown.close(self)
 
     def __del__(self) -> None:
         """Release the files and threads of a service that was never closed."""
         # The constructor may have raised.
-        if getattr(self, "_started", None) is not None and self._is_open_here():
-            if not self._has_failed_start():
-                warn_of_unclosed(self)
-            self._closed = True
-            self._abandon()
+        if getattr(self, "_started", None) is not None and self._loop and self._is_open_here():
+            self._begin_shutdown(self._loop, None).abandon(self)
 
-    def _abandon(self) -> None:
-        """Start closing what needs no event loop. The collector may call this from any thread."""
-        coordinator, loop = self._coordinator, self._loop
-        assert coordinator is not None and loop is not None, "the service has been started"
+    def _begin_shutdown(self, loop: asyncio.AbstractEventLoop, timeout: float | None) -> Shutdown:
+        seconds = self._drain_seconds if timeout is None or not timeout >= 0 else timeout
+        self._shutdown = Shutdown(loop, min(seconds, _DRAIN_SECONDS_MAX))
+        self._disable_fast_check()
         if self._watch is not None:
             self._watch.stop()
-        if self._tracing is not None:
-            self._tracing.close()
-        self._engine_metrics.close()
-        if self._endpoint is not None:
-            self._endpoint.close()
-        # This waits for running coordinations in a background thread, and the next service resumes
-        # any that remain. There is no engine to close if startup failed or never got that far.
-        coordinator.cancel_start()
-        with suppress(ServiceClosed):
-            coordinator.close(_unobserved_future(loop), self._drain_seconds)
+        return self._shutdown
 
-    async def _close(
-        self,
-        started: asyncio.Future[None] | None,
-        coordinator: _engine.Coordinator | None,
-        timeout: float | None,
-    ) -> None:
-        closed = None
-        try:
-            if started is not None and coordinator is not None:
-                coordinator.cancel_start()
-                await asyncio.wait([started])
-                if started.exception() is None:
-                    closed = await self._drain(coordinator, timeout)
-        finally:
-            if closed is not None and self._has_running_steps():
-                keep_node_open(self.consensus, closed)
-                finish_later(self._close_parts(closed))
-            else:
-                await self._close_parts(closed)
+    @property
+    def _closed(self) -> bool:
+        return self._shutdown is not None
 
-    async def _drain(
-        self, coordinator: _engine.Coordinator, timeout: float | None
-    ) -> asyncio.Future[None]:
-        """Begin to close the engine, and wait for the steps. The future completes once it has."""
-        loop, workflows = asyncio.get_running_loop(), self._workflows
-        seconds = self._drain_seconds if timeout is None or not timeout >= 0 else timeout
-        seconds = 0 if self._is_hurried else min(seconds, _DRAIN_SECONDS_MAX)
-        closed: asyncio.Future[None] = loop.create_future()
-        if workflows is not None:
-            workflows.stop()
-        # The engine closes once it is idle, or when `_close_after_steps` tells it to.
-        coordinator.close(closed, _DRAIN_SECONDS_MAX)
-        self._hurried = loop.create_future()
-        await asyncio.wait(
-            [closed, self._hurried], timeout=seconds, return_when=asyncio.FIRST_COMPLETED
-        )
-        self._was_cut_short = self._has_running_steps()
-        if workflows is not None:
-            workflows.cancel_steps()
-        await asyncio.wait(
-            [run_later(self._close_after_steps(coordinator, closed))], timeout=_CLEANUP_SECONDS
-        )
-        return closed
+    def _leased(self) -> list[object]:
+        """Return the objects that must stay open for this service."""
+        if self._loop is not None and (self._loop.is_closed() or self._pid != os.getpid()):
+            return []
+        return [*self.stores.values(), self.consensus, self.lock_manager, self._loop]
 
-    def _has_running_steps(self) -> bool:
-        return self._steps.is_running or self._has_running_attempts()
-
-    def _has_running_attempts(self) -> bool:
-        return self._workflows is not None and self._workflows.has_running_steps
-
-    async def _close_after_steps(
-        self, coordinator: _engine.Coordinator, closed: asyncio.Future[None]
-    ) -> None:
-        """Close the engine as soon as no step can have an effect afterwards."""
-        # Sagas continue in the meantime, because a step that is being drained may wait for one.
-        while not closed.done() and (self._steps.hold_threads() or self._has_running_attempts()):
-            await asyncio.sleep(_POLL_SECONDS)
-            if not self._steps.hold_threads():
-                # A step may be about to return the result of its thread.
-                await asyncio.sleep(_POLL_SECONDS)
-        self._steps.cancel(closed)
-        while not closed.done() and self._steps.is_running:
-            await asyncio.sleep(_POLL_SECONDS)
-        if not closed.done():
-            # The last steps to end still need their outcomes recorded.
-            seconds = _RECORDING_SECONDS if self._was_cut_short else 0
-            coordinator.close(_unobserved_future(asyncio.get_running_loop()), seconds)
-
-    async def _close_parts(self, closed: asyncio.Future[None] | None) -> None:
-        try:
-            if closed is not None:
-                await closed
-            if self._tracing is not None:
-                self._tracing.close()
-            if self._workflows is not None:
-                await self._workflows.close()
-            self._engine_metrics.close()
-            await self._rejections.close()
-            await close_parts(self._owned_parts)
-        finally:
-            if self._endpoint is not None:
-                self._endpoint.close()
-            await close_stores(self)
-
-    def _stop_waiting(self) -> None:
-        """Make a running close() stop waiting for coordinations."""
-        self._is_hurried = True
-        if self._hurried is not None and not self._hurried.done():
-            self._hurried.set_result(None)
+    async def _wait_if_closing(self) -> asyncio.Future[None] | None:
+        return None if self._shutdown is None else await self._shutdown.wait_for_journal()
 
     def _is_live(self) -> bool:
         """Whether the service may still call its stores."""
@@ -392,9 +289,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
 
     async def _ready(self) -> _engine.Coordinator:
         """Start the coordinator if necessary and return it. Checks the event loop and process."""
-        # A step or a participant that is being drained may still use the service.
-        is_drained = is_awaited_by_close() or (self._hurried is not None and is_in_attempt())
-        if self._closed and not is_drained:
+        # The attempts that a closing service is waiting for may still use it.
+        if self._closed and not self._attempts.has(CURRENT.get()):
             raise ServiceClosed("the service is closed; create a new CoordinationService")
         if self._started is None:
             if self._endpoint is None:
@@ -432,11 +328,17 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         loop = asyncio.get_running_loop()
         self._pid = os.getpid()
         self._loop = loop
-        self._steps = steps = StepDrain()
-        native = {name: store_for_engine(name, it, steps) for name, it in self.stores.items()}
+        group, this = self._attempts, ref(self)
+
+        def abort(coordination_id: str, reason: str) -> None:
+            if (service := this()) is not None and not group.is_stopped:
+                service._abort_soon(coordination_id, reason)
+
+        native = {
+            name: store_for_engine(name, it, group, abort) for name, it in self.stores.items()
+        }
         if self._workflows is not None:
             native |= self._workflows.for_engine()
-        register(self)
         consensus = consensus_for_engine(self.consensus)
         is_node = isinstance(consensus, _engine.RaftNode)
         self._is_journal_in_cluster = is_node and not self._is_journal_given
@@ -459,7 +361,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             alerting=self.alerting,
             is_measured=is_measured,
             tracer=None if self._tracing is None else self._tracing.native,
-            step_threads=steps.threads,
+            step_threads=group.threads,
         )
         self._engine_metrics.source = self._coordinator
         if self._workflows is not None:

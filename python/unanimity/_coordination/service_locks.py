@@ -20,6 +20,7 @@ from .._exceptions import DeadlockDetected, InvalidUse, LockError, LockLost, Loc
 from .._locks import ActiveLock, IDistributedLockManager, LockAcquisitionResult
 from .._locks.lent import LentLock
 from .._locks.native import NativeLockManager
+from .._runtime.attempt import join_threads
 from .._runtime.cleanup import run_to_completion
 from .._types import LockType
 from .lock_holders import Hold, holds_in, note_hold, showing_wait
@@ -220,7 +221,10 @@ class KeyLocks:
         held, self._held = self._held, []
         note_hold(Hold(self, self._service, None, None))
         if held:
-            await run_to_completion(self._release(held))
+            try:
+                await join_threads()
+            finally:
+                await run_to_completion(self._release(held))
 
     async def _release(self, held: list[ActiveLock]) -> None:
         for lock in reversed(held):

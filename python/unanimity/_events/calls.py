@@ -9,18 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from .._runtime.attempt import UserCode
+from .._runtime.bridge import run_attempt
 from .._runtime.exits import is_for_program
 from .._stores.errors import report_store_error
 from .crossing import Crossing
 
 __all__ = ["HandlerCalls", "SubscriberGone"]
-
-# How long to wait for a cancelled handler to finish before starting the next attempt.
-_CLEANUP_SECONDS = 10.0
 
 
 class SubscriberGone(Exception):
@@ -30,9 +28,7 @@ class SubscriberGone(Exception):
 class HandlerCalls:
     """A handler with its event loop and its timeout."""
 
-    def __init__(
-        self, handler: Callable[[Any], Awaitable[Any]], name: str, timeout_seconds: float
-    ) -> None:
+    def __init__(self, handler: UserCode, name: str, timeout_seconds: float) -> None:
         """Wrap an async handler. Must be called on the subscriber's event loop."""
         self._handler = handler
         self._name = name
@@ -67,20 +63,8 @@ class HandlerCalls:
         return answer.result()
 
     async def _attempt(self, event: dict[str, Any]) -> str | None:
-        handling = asyncio.ensure_future(self._handle(event))
         try:
-            done, _ = await asyncio.wait({handling}, timeout=self._timeout)
-            if done:
-                return handling.result()
-            handling.cancel()
-            await asyncio.wait({handling}, timeout=_CLEANUP_SECONDS)
-        finally:
-            handling.cancel()
-        return f"{self._name}: no response within {self._timeout:g} s"
-
-    async def _handle(self, event: dict[str, Any]) -> str | None:
-        try:
-            await self._handler(event)
+            await run_attempt(self._handler, event, self._timeout)
         except asyncio.CancelledError:
             raise
         except BaseException as error:

@@ -27,6 +27,7 @@ from .. import _engine
 from .._base.log import logger
 from .._exceptions import ConfigError, InvalidRequest, LockError, LockLost
 from .._runtime.affinity import LoopBound
+from .._runtime.attempt import join_threads
 from .._runtime.bridge import bridge_for_running_loop
 from .._runtime.cleanup import run_to_completion
 from .._runtime.portions import taken
@@ -414,7 +415,10 @@ class Holding:
         held, self._held = self._held, None
         assert held is not None, "__aenter__ runs before __aexit__"
         try:
-            was_held = await self._release_held(held)
+            try:
+                await join_threads()
+            finally:
+                was_held = await self._release_held(held)
         except LockError as release_error:
             if error is None:
                 raise

@@ -18,7 +18,7 @@ from opentelemetry.util.types import Attributes
 
 from .._base.formatting import enum_value
 from .._base.workflow_names import WORKFLOW_KEY
-from .._runtime.steps import CALL_SPAN
+from .._runtime.attempt import CALL_SPAN
 from .._types import CoordinationRequest, CoordinationResult
 
 # An observation from the engine: act, coordination_id, start and end in nanoseconds, ending, code,

@@ -26,10 +26,10 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from .. import _engine
 from .._base.log import logger
 from .._base.weak import live_members
+from .attempt import CURRENT, Attempt, Interrupted, UserCode, is_loop_ending
 from .django_connections import call_like_request, uses_django
 from .exits import is_for_program
 from .portions import PORTION_SECONDS
-from .steps import CURRENT, Attempt, RunningStep, may_cancel, waiting_for_thread
 from .system import watch
 from .threads import Threads
 
@@ -46,8 +46,6 @@ _SYNC_THREADS_MAX = 16
 # A pool has a name, and the number of threads that it may have in addition to the usual ones.
 _Pool = tuple[str, int]
 _STORES, _STEPS = ("unanimity.stores", 0), ("unanimity.steps", 0)
-# A call with a timeout this long, such as a workflow run, needs no timer.
-_NEVER_SECONDS = 100 * 365 * 86_400
 
 # The loop keeps its runners alive through its reader callback, and drops them when it is closed. A
 # strong reference here would leak every loop.
@@ -96,9 +94,7 @@ async def call_engine(
 
 async def in_thread(function: Callable[..., Any], *arguments: Any) -> Any:
     """Run a synchronous function in the store thread pool, in a copy of the current context."""
-    runners = _own_runners()
-    with waiting_for_thread():
-        return await runners.in_thread(function, arguments, {}, copy_context())
+    return await _own_runners().in_thread(function, arguments, {})
 
 
 async def in_step_thread(function: Callable[..., Any], *arguments: Any) -> Any:
@@ -107,28 +103,44 @@ async def in_step_thread(function: Callable[..., Any], *arguments: Any) -> Any:
     Steps and handlers have a separate pool, because they may wait for transactions whose stores
     need threads too. The steps of a queue with a limit have another, which is large enough for it.
     """
-    step, pool = CURRENT.get(), _STEPS
+    attempt = CURRENT.get()
+    pool = _STEPS if attempt is None or attempt.is_over else attempt.queue or _STEPS
     if uses_django():
         function, arguments = call_like_request, (function, *arguments)
-    if isinstance(step, RunningStep) and step.attempt is not None and not step.is_over:
-        function, arguments = _call_in_attempt, (step, function, *arguments)
-        pool = step.queue or pool
-    elif isinstance(step, RunningStep) and step.service_threads is not None:
-        function, arguments = _call_counted, (step.service_threads, function, *arguments)
-    return await _own_runners().in_thread(function, arguments, {}, copy_context(), pool)
+    return await _own_runners().in_thread(function, arguments, {}, pool)
 
 
-def _call_in_attempt(step: RunningStep, function: Callable[..., Any], *arguments: Any) -> Any:
-    return _call_counted(step.attempt if step.may_use_thread() else None, function, *arguments)
-
-
-def _call_counted(threads: Attempt | None, function: Callable[..., Any], *arguments: Any) -> Any:
-    if threads is None or not threads.thread_starts():
-        raise InterruptedError("the step was cancelled before it got a thread")
+async def run_attempt(code: UserCode, argument: Any, timeout: float) -> None:
+    """Make an attempt of an async function as a runner does, but in the current task."""
+    attempt, ended = Attempt(), asyncio.Event()
+    attempt.task = _current_task()
     try:
-        return function(*arguments)
-    finally:
-        threads.thread_ends()
+        call = (0, code, (argument,), None, copy_context(), True, timeout)
+        is_suspended, rest = _own_runners().begin(attempt, call, lambda: None)
+        if is_suspended:
+            await rest
+    except BaseException as error:
+        attempt.has_failed = True
+        failure: BaseException | None = error
+    else:
+        failure = None
+    attempt.end(lambda *_: ended.set(), 0, None)
+    if isinstance(failure, Exception | None):
+        await ended.wait()
+    if failure is not None:
+        raise failure
+
+
+def end_idle_threads() -> None:
+    """Let the idle threads of the running loop's pools exit."""
+    for executor in _own_runners()._executors.values():
+        executor.end_idle()
+
+
+def _current_task() -> asyncio.Task[Any]:
+    task = asyncio.current_task()
+    assert task is not None, "the caller is a coroutine"
+    return task
 
 
 def _own_runners() -> Runners:
@@ -180,9 +192,12 @@ class Runners:
         task.add_done_callback(self._runner_ended, context=self._context)
 
     def _new_task(self) -> asyncio.Task[None]:
+        runner = self._runner()
+        # Python would warn of a coroutine that the last iteration of its loop has not started.
+        runner.send(None)
         # Bypass the loop's task factory. An eager factory would run this runner nested inside the
         # one that is about to suspend, recursing once per call.
-        task = asyncio.Task(self._runner(), loop=self._loop, name="unanimity-runner")
+        task = asyncio.Task(runner, loop=self._loop, name="unanimity-runner")
         # It is not an error if an idle runner is still pending when the loop is discarded.
         with contextlib.suppress(AttributeError):
             task._log_destroy_pending = False  # type: ignore[attr-defined]
@@ -199,8 +214,10 @@ class Runners:
     async def _runner(self) -> None:
         """Execute calls sequentially. Exits when enough other runners are idle.
 
-        While a store is suspended, its call costs only this frame and a `_SuspendedCall`.
+        While a store is suspended, its call costs only this frame and an `Attempt`.
         """
+        await asyncio.sleep(0)
+        task, suspends, respond = _current_task(), self.suspends, self.bridge.answer
         next_call, until = self.bridge.next_call, monotonic() + PORTION_SECONDS
         wakeup: asyncio.Future[None] | None = None
         try:
@@ -214,24 +231,20 @@ class Runners:
                     await wakeup
                     until = monotonic() + PORTION_SECONDS
                     continue
-                token = call[0]
+                token, attempt = call[0], Attempt()
+                attempt.task = task
                 try:
-                    answer = self._begin(*call)
+                    is_suspended, answer = self.begin(attempt, call, suspends)
                     del call
-                    if type(answer) is _SuspendedCall:
+                    if is_suspended:
                         answer = await answer
-                except (asyncio.CancelledError, GeneratorExit) as error:
-                    # These terminate the runner too.
-                    self.bridge.raised(token, error)
-                    raise
-                except (KeyboardInterrupt, SystemExit) as error:
-                    self.bridge.raised(token, error)
-                    if is_for_program(error):
-                        raise
                 except BaseException as error:
-                    self.bridge.raised(token, error)
+                    attempt.has_failed = True
+                    attempt.end(self._raised, token, error)
+                    if _ends_runner(error):
+                        raise
                 else:
-                    self.bridge.answer(token, answer)
+                    attempt.end(respond, token, answer)
                 # An idle runner must not keep the last result alive.
                 answer = None
                 if monotonic() >= until:
@@ -246,22 +259,27 @@ class Runners:
                 wakeup.cancel()
             raise
 
-    def _begin(
-        self,
-        _token: int,
-        method: Callable[..., Any],
-        arguments: tuple[Any, ...],
-        keywords: dict[str, Any] | None,
-        context: Context | None,
-        is_async: bool,
-        timeout: float,
-    ) -> Any:
-        """Run a call until it first suspends. Returns its result, or a `_SuspendedCall`."""
+    def _raised(self, token: int, error: BaseException) -> None:
+        if type(error) is Interrupted:
+            self.bridge.interrupted(token)
+        # Otherwise the call stays without an outcome, like all others of this loop.
+        elif not is_loop_ending(error):
+            self.bridge.raised(token, error)
+
+    def begin(
+        self, attempt: Attempt, call: tuple[Any, ...], suspends: Callable[[], None]
+    ) -> tuple[bool, Any]:
+        """Run a call until it suspends. Returns whether it has, and an awaitable or its result."""
+        _, method, arguments, keywords, context, is_async, timeout = call
+        # The report of an error finds the input in these frames, to name it and mask its secrets.
+        given = arguments[0] if arguments else None
         # Each call gets its own copy, so that variables set by one store do not leak to the
         # coordination's other stores or to the caller. After recovery there is no caller context.
         context = Context() if context is None else context.copy()
+        if type(method) is UserCode:
+            method = attempt.enter(method, context)
         if not is_async:
-            started = self.in_thread(method, arguments, keywords, context)
+            started = self.in_thread(method, arguments, keywords)
         elif keywords is None:
             started = context.run(method, *arguments)
         else:
@@ -270,23 +288,21 @@ class Runners:
         try:
             waited_for = context.run(coroutine.send, None)
         except StopIteration as stop:
-            return stop.value
-        return _SuspendedCall(self, coroutine, waited_for, context, timeout)
+            return False, stop.value
+        return True, attempt.resume(coroutine, waited_for, context, timeout, suspends, given)
 
     async def in_thread(
         self,
         method: Callable[..., Any],
         arguments: tuple[Any, ...],
         keywords: dict[str, Any] | None,
-        context: Context,
         pool: _Pool = _STORES,
     ) -> Any:
         """Run a synchronous method in a thread. If it returns an awaitable, await that too."""
         # A context cannot be entered twice, and the loop's side of the call is using this one.
-        inner = context.copy()
-        answer = await self._loop.run_in_executor(
-            self._threads(pool), inner.run, _call_sync, method, arguments, keywords or {}
-        )
+        run, attempt = copy_context().run, CURRENT.get()
+        thread = self._threads(pool).submit(run, _call_sync, method, arguments, keywords or {})
+        answer = await (attempt.wait_for_function if attempt else asyncio.wrap_future)(thread)
         return await answer if hasattr(answer, "__await__") else answer
 
     def allow_threads(self, threads: int) -> None:
@@ -314,11 +330,11 @@ class Runners:
         if self.bridge.runner_suspends():
             self._start_runner()
 
-    def call_timeout(self, timeout: float, called_in: Context) -> _CallTimeout:
-        """Start the timeout for the call that is running in the current task and `called_in`."""
-        task = asyncio.current_task(self._loop)
-        assert task is not None, "a runner is a task"
-        return _CallTimeout(self._loop, task, timeout, (self._context, called_in))
+
+def _ends_runner(error: BaseException) -> bool:
+    if isinstance(error, (KeyboardInterrupt, SystemExit)):
+        return is_for_program(error)
+    return isinstance(error, (asyncio.CancelledError, GeneratorExit))
 
 
 def _was_cancelled() -> bool:
@@ -347,83 +363,6 @@ def _call_sync(
             f"the method raised {error!r}, which is treated as a failed call instead of exiting "
             "the program"
         ) from error
-
-
-class _SuspendedCall:
-    """A suspended coroutine, which is resumed in its own context and under its own timeout."""
-
-    __slots__ = ("_context", "_coroutine", "_runners", "_timeout", "_waited_for")
-
-    def __init__(
-        self,
-        runners: Runners,
-        coroutine: Coroutine[Any, Any, Any],
-        waited_for: Any,
-        context: Context,
-        timeout: float,
-    ) -> None:
-        self._runners = runners
-        self._coroutine = coroutine
-        self._waited_for = waited_for
-        self._context = context
-        self._timeout = timeout
-
-    def __await__(self) -> Generator[Any, Any, Any]:
-        """Run the coroutine until it finishes or times out."""
-        coroutine, waited_for = self._coroutine, self._waited_for
-        call_timeout = self._runners.call_timeout(self._timeout, self._context)
-        try:
-            while True:
-                self._runners.suspends()
-                try:
-                    sent = yield waited_for
-                except BaseException as error:
-                    waited_for = self._context.run(coroutine.throw, error)
-                else:
-                    waited_for = self._context.run(coroutine.send, sent)
-        except StopIteration as stop:
-            return stop.value
-        except asyncio.CancelledError as error:
-            if not call_timeout.expired:
-                raise
-            detail = error.args[0] if error.args else "it was cancelled"
-            message = f"no response within {self._timeout:g} s; {detail}"
-            raise TimeoutError(message) from error
-        finally:
-            call_timeout.clear()
-
-
-class _CallTimeout:
-    """Cancels a runner's task when its current call times out."""
-
-    __slots__ = ("_called_in", "_has_cancelled", "_task", "_timer", "expired")
-
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        task: asyncio.Task[Any],
-        timeout: float,
-        contexts: tuple[Context, Context],
-    ) -> None:
-        self._task = task
-        context, self._called_in = contexts
-        self._timer = None
-        if timeout < _NEVER_SECONDS:
-            self._timer = loop.call_later(timeout, self._expire, context=context)
-        self.expired = self._has_cancelled = False
-
-    def _expire(self) -> None:
-        self.expired = True
-        self._has_cancelled = may_cancel(self._called_in, self._task)
-        if self._has_cancelled:
-            self._task.cancel()
-
-    def clear(self) -> None:
-        """Clear the timeout, so that it does not cancel the runner's next call."""
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._has_cancelled and hasattr(self._task, "uncancel"):
-            self._task.uncancel()
 
 
 def _coroutine_of(started: Any) -> Coroutine[Any, Any, Any]:

@@ -148,6 +148,13 @@ class Threads(Executor):
             self._in_flight -= 1
             self._idle.notify_all()
 
+    def end_idle(self) -> None:
+        """Let the idle threads exit. Later calls start new ones, which is impossible at exit."""
+        with self._lock:
+            while self._started > self._in_flight and threading.main_thread().is_alive():
+                self._started -= 1
+                self._calls.put(None)
+
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls and shut down the threads. `wait` is ignored."""
         with self._lock:

@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import inspect
 from abc import ABC
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._engine import EarlierResults, NativeStore
 from .._types import Event as Event
 
 if TYPE_CHECKING:
-    from .._runtime.step_drain import StepDrain
+    from .._runtime.attempt import AttemptGroup
 
 _MISSING = "__unanimity_missing__"
 _Method = TypeVar("_Method", bound=Callable[..., Any])
@@ -346,7 +347,7 @@ class PythonStore:
     """Adapts any Python object to the engine's store interface."""
 
     name: str
-    methods: dict[str, tuple[Callable[..., Any], bool]]
+    methods: dict[str, tuple[object, bool]]
     """The `IStorageStore` methods that the object implements, each with whether it is async."""
     cancel: Callable[[str, str], None]
     compensable: set[str]
@@ -360,36 +361,42 @@ class PythonStore:
     """If the store stands for a workflow: the object that runs its code."""
 
     @classmethod
-    def adapt(cls, name: str, store: object, drain: StepDrain | None = None) -> PythonStore:
-        """Discover the methods that the object implements. `drain` tracks its steps."""
+    def adapt(
+        cls,
+        name: str,
+        store: object,
+        group: AttemptGroup | None = None,
+        abort: Callable[[str, str], None] | None = None,
+    ) -> PythonStore:
+        """Discover the methods that the object implements. Their calls are attempts of `group`."""
         from .._base.barriers import tracking_barriers
-        from .._runtime.one_at_a_time import OneAtATime
-        from .._runtime.steps import CancellableSteps, as_step
+        from .._runtime.attempt import AttemptGroup, UserCode
+        from .._runtime.bridge import in_step_thread
         from .projection_check import with_position_check
+        from .running_steps import RunningSteps
         from .upcasting import with_latest_events
 
-        found = {own: own_method(store, own) for own in _METHODS}
-        found["apply_event"] = with_latest_events(found["apply_event"])
-        running, steps, events = CancellableSteps(), OneAtATime(), OneAtATime()
-        # Calls to a synchronous method for the same step or projection must never overlap.
-        for own, wrap, calls, identify in (
-            ("execute_operation", running.wrap, steps, identify_step("execute")),
-            ("compensate_operation", as_step, steps, identify_step("compensate")),
-            ("apply_event", as_step, events, lambda event: (None, event.global_position)),
-        ):
-            method = found[own]
-            if method is not None:
-                method = method if is_async(method) else calls.wrap(method, identify)
-                if own != "apply_event":
-                    method = tracking_barriers(method)
-                    method = method if drain is None else drain.wrap(method)
-                elif read := own_method(store, "projected_position"):
-                    method = with_position_check(name, method, read)
-                found[own] = wrap(method)
+        given = {own: own_method(store, own) for own in _METHODS}
+        given["apply_event"] = with_latest_events(given["apply_event"])
+        found = {own: method for own, method in given.items() if method is not None}
+        for own in found.keys() & {"execute_operation", "compensate_operation", "apply_event"}:
+            if not is_async(found[own]):
+                found[own] = partial(in_step_thread, found[own])
+            if own != "apply_event":
+                found[own] = tracking_barriers(found[own])
+        if "apply_event" in found and (read := own_method(store, "projected_position")):
+            found["apply_event"] = with_position_check(name, found["apply_event"], read)
+        steps = RunningSteps(abort)
+        if "execute_operation" in found:
+            found["execute_operation"] = partial(steps.execute, found["execute_operation"])
+        group = group or AttemptGroup()
         return cls(
             name,
-            {own: (call, is_async(call)) for own, call in found.items() if call is not None},
-            running.cancel,
+            {
+                own: (UserCode(call, group, f"store '{name}': {own}()"), is_async(call))
+                for own, call in found.items()
+            },
+            steps.cancel,
             compensable=_types_in(store, "compensable_operations") or set(),
             compensation_types=_types_in(store, "compensation_types"),
             list_is_exclusive=getattr(store, "prepared_list_is_exclusive", False) is True,
@@ -400,11 +407,6 @@ class PythonStore:
                 and not store.is_volatile
             ),
         )
-
-
-def identify_step(work: str) -> Callable[[OperationRequest], tuple[Hashable, Hashable]]:
-    """Identify a step's calls, so that it is not compensated while it is still executing."""
-    return lambda request: ((request.transaction_id, request.operation_id), work)
 
 
 def _types_in(store: object, attribute: str) -> set[str] | None:

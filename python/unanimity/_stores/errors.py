@@ -14,7 +14,7 @@ from .._base.error_groups import members_of
 from .._base.log import logger
 from .._base.outages import is_outage
 from .._exceptions import Permanent
-from .._runtime.steps import CALL_SPAN, AbandonedStep
+from .._runtime.attempt import CALL_SPAN, AbandonedStep
 from .._values.tracebacks import Report, held_by_package, report_of
 
 __all__ = ["is_permanent", "report_store_error"]

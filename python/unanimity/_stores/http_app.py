@@ -162,6 +162,9 @@ class StoreApp:
         return await asyncio.shield(running)
 
     async def _call_store(self, method: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+        if method == "compensate" and (step := self._running.get(key_of("execute", body))):
+            # The caller has stopped waiting for the step, but its attempt has not ended.
+            await asyncio.wait([step])
         function = own_method(self.store, METHODS[method])
         if function is None:
             return 501, {"error": f"the store does not implement {METHODS[method]}()"}

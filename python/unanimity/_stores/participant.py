@@ -22,12 +22,10 @@ from . import (
     OperationResult,
     PrepareResult,
     UnknownOperationResult,
-    identify_step,
     is_async,
 )
 
 if TYPE_CHECKING:
-    from .._runtime.one_at_a_time import OneAtATime
     from .step_functions import StepFunction
 
 __all__ = ["Participant", "ParticipantOperation"]
@@ -57,8 +55,7 @@ class ParticipantOperation:
         self.participant = participant
         self.type = type
         self.handler = handler
-        self.run = participant._awaitable(handler, "execute")
-        self.run_as_compensation = participant._awaitable(handler, "compensate")
+        self.run = self.run_as_compensation = _awaitable(handler)
         self.undo: Handler | None = None
         """The async function that undoes the operation, or None if none is registered."""
         update_wrapper(self, handler)
@@ -80,7 +77,7 @@ class ParticipantOperation:
                 f"participant '{self.participant.store_name}': the operation '{self.type}' "
                 f"already has a compensation: {_name_of(self.undo)}()"
             )
-        self.undo = self.participant._awaitable(handler, "compensate")
+        self.undo = _awaitable(handler)
         return handler
 
     def __repr__(self) -> str:
@@ -121,7 +118,6 @@ class Participant(IStorageStore):
         """Create a participant with no operations. `name` is used in messages."""
         self.store_name = _checked_name(name, "name")
         self._operations: dict[str, ParticipantOperation] = {}
-        self._calls: OneAtATime | None = None
 
     @property
     def operations(self) -> dict[str, ParticipantOperation]:
@@ -202,7 +198,7 @@ class Participant(IStorageStore):
             if found is None:
                 return self._unknown(f"operation {undoing.get('type')!r} to compensate with")
             request = replace(request, operation=undoing)
-            return self._result_of(await found.run_as_compensation(request))
+            return self._result_of(await found.run(request))
         type = request.operation["type"]
         found = self._operations.get(type)
         if found is None or found.undo is None:
@@ -211,21 +207,6 @@ class Participant(IStorageStore):
             # compensation.
             return unknown if found is None else OperationResult(**vars(unknown))
         return self._result_of(await found.undo(request))
-
-    def _awaitable(self, handler: Handler, work: str) -> Handler:
-        """Make a handler async. A sync one runs in a thread, and never overlaps with its undo."""
-        if is_async(handler):
-            return handler
-
-        async def run(request: OperationRequest) -> Any:
-            if self._calls is None:
-                # Imported lazily, because declaring operations does not require asyncio.
-                from .._runtime.one_at_a_time import OneAtATime
-
-                self._calls = OneAtATime()
-            return await self._calls.wrap(handler, identify_step(work))(request)
-
-        return update_wrapper(run, handler)
 
     def _result_of(self, result: Any) -> OperationResult:
         # The other result types also have a status, which must not be ignored.
@@ -240,6 +221,20 @@ class Participant(IStorageStore):
 
     def __repr__(self) -> str:
         return f"Participant({self.store_name!r}, operations={sorted(self._operations)})"
+
+
+def _awaitable(handler: Handler) -> Handler:
+    """Make a handler async. A synchronous one runs in a thread."""
+    if is_async(handler):
+        return handler
+
+    async def run(request: OperationRequest) -> Any:
+        # Imported lazily, because declaring operations does not require asyncio.
+        from .._runtime.bridge import in_step_thread
+
+        return await in_step_thread(handler, request)
+
+    return update_wrapper(run, handler)
 
 
 def _checked_name(name: object, what: str) -> str:

@@ -13,7 +13,7 @@ from .._base.error_groups import members_of
 from .._base.outages import is_outage
 from .._coordination.attempts import COMMITTED_BEFORE, is_misuse
 from .._exceptions import ConfigError, InvalidUse, ServiceClosed, UnanimityError
-from .._runtime.executors import is_loop_ending
+from .._runtime.attempt import is_loop_ending
 
 __all__ = [
     "ABANDONED",

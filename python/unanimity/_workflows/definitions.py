@@ -34,7 +34,6 @@ from .._base.workflow_names import store_name
 from .._engine import LABELS_KEY, OPTIONS_KEY, Policy
 from .._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .._runtime.bridge import in_step_thread
-from .._runtime.steps import waiting_for_thread
 from .._stores import is_async
 from .._values import module_of
 from .._values.annotations import signature_of
@@ -373,8 +372,7 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
         if is_async(compensation):
             await compensation(**given)
         else:
-            with waiting_for_thread():
-                await in_step_thread(partial(compensation, **given))
+            await in_step_thread(partial(compensation, **given))
 
     def __repr__(self) -> str:
         return f"<step {self.name}>"

@@ -15,7 +15,6 @@ from .._base.arguments import NAME_MAX, checked_text
 from .._base.workflow_names import INBOX_STORE
 from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, check_request
 from .._exceptions import InvalidRequest
-from .._runtime.steps import awaited_by_close
 from .._stores import (
     AbortResult,
     CommitResult,
@@ -56,14 +55,12 @@ class Inbox(IStorageStore):
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
         """Deliver a message that is stored in the format of an earlier release."""
-        with awaited_by_close():
-            await forward(self._workflows, request.operation)
+        await forward(self._workflows, request.operation)
         return OperationResult(self.store_name, "SUCCESS")
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
         """Check that every run can be started, and every message sent."""
-        with awaited_by_close():
-            problem = await self._problem_of(request.operations)
+        problem = await self._problem_of(request.operations)
         if problem is not None:
             return PrepareResult(self.store_name, "ABORT", problem)
         return PrepareResult(self.store_name, "COMMIT")
@@ -88,8 +85,7 @@ class Inbox(IStorageStore):
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
         """Apply the recorded operations. This is idempotent: the record determines all ids."""
-        with awaited_by_close():
-            await self._apply(transaction_id)
+        await self._apply(transaction_id)
         return CommitResult(self.store_name, "SUCCESS")
 
     async def _apply(self, transaction_id: str) -> None:

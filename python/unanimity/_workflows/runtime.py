@@ -33,8 +33,8 @@ from .._engine import (
     values_to_json,
 )
 from .._exceptions import ConfigError, InvalidRequest, UnanimityError
+from .._runtime.attempt import CURRENT, Attempt
 from .._runtime.cleanup import run_to_completion
-from .._runtime.steps import CURRENT
 from .._stores import PythonStore
 from .._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
 from .causes import is_interruption
@@ -85,22 +85,9 @@ def _start_in(
     return operation["workflow"], operation["arguments"], operation["run"], metadata
 
 
-class _AlwaysRunning:
-    """Marks requests as coming from a step, so that they need no concurrency slot."""
-
-    is_over = False
-
-    def waiting_for_thread(self) -> contextlib.AbstractContextManager[None]:
-        """Do nothing, because there is no step whose cancellation could be delayed."""
-        return contextlib.nullcontext()
-
-    def may_time_out(self, task: object) -> bool:
-        """Allow the timeout of every call."""
-        return True
-
-
+# Marks requests as coming from an attempt, so that they need no concurrency slot.
 _OF_RUNS = Context()
-_OF_RUNS.run(CURRENT.set, _AlwaysRunning())  # type: ignore[arg-type]
+_OF_RUNS.run(CURRENT.set, Attempt())
 
 
 class Workflows:
@@ -169,7 +156,9 @@ class Workflows:
         # Through this participant, the engine manages the runs of all other workflows.
         self._stand_in = WorkflowStore(RemoteWorkflow(workflows_in([OTHER_WORKFLOWS])[0]), self)
         return {
-            name: it.for_engine() if isinstance(it, WorkflowStore) else PythonStore.adapt(name, it)
+            name: it.for_engine()
+            if isinstance(it, WorkflowStore)
+            else PythonStore.adapt(name, it, self.internals.attempts)
             for name, it in {**self.stores, OTHER_WORKFLOWS: self._stand_in}.items()
         }
 
@@ -536,16 +525,6 @@ class Workflows:
     def _workers(self) -> list[Worker]:
         stores = (*self.stores.values(), self._stand_in)
         return [it.worker for it in stores if isinstance(it, WorkflowStore)]
-
-    @property
-    def has_running_steps(self) -> bool:
-        """Whether an attempt of a step can still have effects."""
-        return hasattr(self, "runs") and self.runs.attempts_running() > 0
-
-    def cancel_steps(self) -> None:
-        """Cancel the steps that remain at the end of the drain time."""
-        for worker in self._workers():
-            worker.cancel_calls()
 
     async def close(self) -> None:
         """Release all resources after the engine has closed."""

@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING, Any
 from .._base.error_groups import members_of
 from .._base.outages import is_outage, may_have_succeeded
 from .._exceptions import InvalidRequest, Permanent
+from .._runtime.attempt import CURRENT, is_loop_ending
 from .._runtime.bridge import in_step_thread
-from .._runtime.executors import is_loop_ending
 from .._runtime.exits import is_for_program
-from .._runtime.steps import CURRENT, waiting_for_thread
 from .causes import is_mistake
 from .definitions import StepFunction
 from .failures import CallFailure
@@ -123,8 +122,7 @@ async def _limited(step: StepFunction[..., Any], args: list[Any], kwargs: dict[s
     else:
         # A thread cannot be interrupted, and nothing may follow before it has finished. A coroutine
         # that a lambda returns can be, so the list keeps it from being awaited as part of the call.
-        with waiting_for_thread():
-            (work,) = await in_step_thread(lambda: [step.function(*args, **kwargs)])
+        (work,) = await in_step_thread(lambda: [step.function(*args, **kwargs)])
         if not isawaitable(work):
             return work
     seconds = step.options.timeout_seconds
@@ -143,6 +141,8 @@ async def _limited(step: StepFunction[..., Any], args: list[Any], kwargs: dict[s
 
 
 def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exception) -> None:
+    if (attempt := CURRENT.get()) is not None:
+        attempt.has_failed = True
     if is_loop_ending(error):
         return None
     workflows, is_compensation = worker.workflows, task.is_compensation

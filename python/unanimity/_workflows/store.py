@@ -39,7 +39,8 @@ class WorkflowStore(IStorageStore):
 
     def for_engine(self) -> PythonStore:
         """Return the adapter of the participant."""
-        return replace(PythonStore.adapt(self.store_name, self), worker=self.worker)
+        group = self.worker.workflows.internals.attempts
+        return replace(PythonStore.adapt(self.store_name, self, group), worker=self.worker)
 
     # ---- the sagas in which an earlier release ran steps -------------------------------------
 

@@ -14,7 +14,6 @@ from functools import cache, partial, wraps
 from threading import Thread, local
 from typing import Any
 
-from .._runtime.executors import watch_executors
 from .run import Run, run_here
 from .variables import keep_from_steps
 
@@ -40,7 +39,6 @@ def check_thread(step: str) -> None:
 @cache
 def watch_threads() -> None:
     """Install the wrappers, once."""
-    watch_executors()
     start: Callable[..., None] = Thread.start
     submit: Callable[..., Any] = ThreadPoolExecutor.submit
 

@@ -20,6 +20,7 @@ from .._coordination.internals import Internals, TransactionInternals
 from .._coordination.pending_rows import flush, flush_async
 from .._coordination.retries import Backoff
 from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
+from .._runtime.attempt import join_threads
 from .._runtime.bridge import in_step_thread
 from .._runtime.cleanup import run_to_completion
 from .._stores import is_async
@@ -199,7 +200,13 @@ async def _attempt(
         return await _attempt_in_thread(tx, function, record, abort)
     try:
         async with tx:
-            if await flush_async(tx, result := await function(tx)):
+            try:
+                is_flushed = await flush_async(tx, result := await function(tx))
+            except (Exception, asyncio.CancelledError):
+                await join_threads(has_failed=True)
+                raise
+            await join_threads()
+            if is_flushed:
                 record(tx, result)
     except asyncio.CancelledError:
         abort()

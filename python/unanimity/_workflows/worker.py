@@ -10,13 +10,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 from weakref import proxy
 
 from .._base.forks import cached_property
 from .._exceptions import InvalidRequest
+from .._runtime.attempt import CURRENT, Attempt, UserCode
 from .._runtime.django_connections import await_like_request, uses_django
-from .._runtime.steps import CURRENT, RunningStep
 from .causes import is_interruption
 from .children import work_on_child
 from .cleanup_code import has_cleanup
@@ -63,8 +63,8 @@ class Worker:
         self.outages: dict[tuple[str, type], float] = {}
         """When the outage of each step may be logged again."""
         self._drivers: dict[int, Driver] = {}
-        # The tasks of each run, by call, each with its kind.
-        self._running: dict[int, dict[int, tuple[RunningStep, str]]] = {}
+        # The tasks of each run, by call.
+        self._running: dict[int, dict[int, tuple[Attempt, Task]]] = {}
         self._isolated: dict[tuple[int, int], Isolation] = {}
 
     @property
@@ -144,27 +144,24 @@ class Worker:
         """Drop all functions, and interrupt the transactions, which may be waiting for a store."""
         for driver in list(self._drivers.values()):
             driver.evict()
-        for step, kind in self._tasks():
-            if kind != "step":
-                step.cancel()
-            elif self._is_synchronous(cast("Task", step.attempt)):
-                step.withdraw()
+        for attempt, task in [it for tasks in self._running.values() for it in tasks.values()]:
+            if task.kind != "step" or task.purpose == "isolate":
+                attempt.cancel()
+            elif self._is_synchronous(task):
+                attempt.withdraw()
 
     def _is_synchronous(self, task: Task) -> bool:
         target = self.target_of(task)
         return isinstance(target, StepFunction) and not (target.is_async or task.is_compensation)
 
-    def cancel_calls(self) -> None:
-        """Cancel the tasks of calls. One that is waiting for a thread continues until that ends."""
-        for step, _ in self._tasks():
-            step.cancel_after_executor()
-
-    def _tasks(self) -> list[tuple[RunningStep, str]]:
-        return [task for tasks in self._running.values() for task in tasks.values()]
-
     # ---- calls ---------------------------------------------------------------------------------
 
-    async def work(self, task: Task) -> None:
+    @property
+    def work(self) -> UserCode:
+        """The function that the engine calls with each task."""
+        return UserCode(self._work, self.workflows.internals.attempts, self.workflow.name)
+
+    async def _work(self, task: Task) -> None:
         """Work on a call, and respond."""
         token, call, kind = task.token, task.call, task.kind
         if task.purpose == "isolate":
@@ -173,9 +170,10 @@ class Worker:
             handler = _HANDLERS[kind]  # type: ignore[assignment]
         if self.workflows.is_closing:
             return
-        step = RunningStep(task)
+        attempt = CURRENT.get()
+        assert attempt is not None, "the engine calls this as user code"
         tasks = self._running.setdefault(token, {})
-        tasks[call] = step, kind
+        tasks[call] = attempt, task
         # Each task has its own context.
         driver = self._drivers.get(token)
         # A compensation may run without the function, so it never gets the function's variables.
@@ -185,7 +183,6 @@ class Worker:
             and not (task.is_compensation or kind == "child")
         ):
             set_variables(driver.variables.get(task.path, []))
-        CURRENT.set(step)
         CURRENT_KEY.set(key_of(*task.key))
         CURRENT_TASK.set((self.workflows, task))
         UNSTARTED.set({})
@@ -198,13 +195,12 @@ class Worker:
                 with tracing.call_of_run(task):
                     await work
         except asyncio.CancelledError:
-            if not step.end():
+            if not attempt.is_cancelled:
                 raise
         except Exception as error:
             self._failed(task, error)
         finally:
-            step.end()
-            if tasks.get(call, (None,))[0] is step:
+            if tasks.get(call, (None,))[0] is attempt:
                 del tasks[call]
 
     def _failed(self, task: Task, error: Exception) -> None:

@@ -16,11 +16,13 @@ import socket
 import sys
 import threading
 import weakref
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 from .._base.log import logger
 from .._control.handler import Handler, handler_of_service, restart_reason
 from .._coordination.internals import Internals
+from .._coordination.protocols import WorkflowHost
 from .._exceptions import UnanimityError
 from .._runtime.blocking import Blocking, async_of
 from .._runtime.http_server import HttpServer, Pending, Request, Response
@@ -63,6 +65,7 @@ class _Process:
         self._channel.set_inheritable(False)
         self._handler: Handler | None = None
         self._drain_seconds = 0.0
+        self._workflows: WorkflowHost | None = None
         self._is_stopping = self.has_started = False
 
     def _report(self, word: object) -> None:
@@ -86,6 +89,9 @@ class _Process:
         # A terminal or systemd signals every process, and the supervisor then does so again.
         if not self._is_stopping:
             self._is_stopping = True
+            if self._workflows is not None:
+                # The same signal may end a step's child process before the drain begins.
+                self._workflows.is_closing = True
             timer = threading.Timer(self._drain_seconds + _EXIT_SECONDS, os._exit, [1])
             timer.daemon = True
             timer.start()
@@ -104,8 +110,8 @@ class _Process:
         service, seconds = async_of(loaded), settings["drain_seconds"]
         _choose_workflows(service, settings["service"], settings["queue"])
         self._drain_seconds = service.config.timeouts.drain_seconds if seconds is None else seconds
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._stop)
+        self._workflows = Internals(service).workflows
+        _handle_stop_signals(self._stop)
         if isinstance(loaded, Blocking):
             return wait_for(loaded._loop_source.loop(), self._serve(service))
         return asyncio.run(self._serve(service))
@@ -133,6 +139,32 @@ class _Process:
                 stream.flush()
             os._exit(code)
         return code
+
+
+def _handle_stop_signals(handler: Callable[..., None]) -> None:
+    """Handle SIGTERM and SIGINT in this process, but not in those that its steps fork."""
+    usual: dict[int, Any] = {
+        signal.SIGTERM: signal.SIG_DFL,
+        signal.SIGINT: signal.default_int_handler,
+    }
+    forking = threading.local()
+
+    def block() -> None:
+        # Python discards a signal that reaches a child before its hooks have run.
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, usual)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    def reset() -> None:
+        for number, action in usual.items():
+            if signal.getsignal(number) is handler:
+                signal.signal(number, action)
+        unblock()
+
+    for number in usual:
+        signal.signal(number, handler)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
 
 
 def _choose_workflows(service: CoordinationService, name: str, queues: list[str] | None) -> None:

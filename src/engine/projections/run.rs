@@ -117,7 +117,7 @@ impl Projector {
     }
 
     fn is_running(&self) -> bool {
-        Core::running(&self.core).is_some()
+        self.core.upgrade().is_some_and(|core| !core.is_stopped())
     }
 
     fn streams(&self) -> Result<&dyn Streams, JournalError> {
@@ -213,7 +213,7 @@ impl Projector {
             let applied = self.apply(&event).await;
             let Some(projection) = &mut self.owned else { return Ok(()) };
             match applied {
-                Applied::Ended => return Err(JournalError::Closed),
+                Applied::Ended => return self.write().await.and(Err(JournalError::Closed)),
                 Applied::Done => {
                     projection.position = event.position;
                     self.owned.iter().for_each(|projection| self.notify_moved(projection));
@@ -338,11 +338,16 @@ impl Projector {
         };
         let started_at = self.core.upgrade().and_then(|core| core.event_started_at());
         let applied = answer_of(|reply| self.participant.apply_event(call, reply));
-        let answer = tokio::time::timeout(self.timeout, applied).await;
+        tokio::pin!(applied);
+        let answer = if let Ok(answer) = tokio::time::timeout(self.timeout, &mut applied).await {
+            answer
+        } else {
+            // Only the store can end the call, and another must not overlap it.
+            let message = format!("the store did not respond within {:?}", self.timeout);
+            self.signals.note_error(&self.store, &message);
+            applied.await
+        };
         failpoint::hit("after_apply", self.store.as_str());
-        let answer = answer.unwrap_or_else(|_| StepAnswer::Unknown {
-            message: format!("the store did not respond within {:?}", self.timeout),
-        });
         if let (Some(started_at), Some(core)) = (started_at, self.core.upgrade()) {
             core.observe_event(event, &self.store, attempt, started_at, &answer);
         }

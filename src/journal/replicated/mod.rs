@@ -60,7 +60,9 @@ pub struct ReplicatedJournal {
     /// The identity of the cluster.
     cluster: ClusterId,
     /// Open coordinations that [`Journal::adopt`] has returned, with their epochs.
-    returned: Arc<Mutex<HashSet<(CoordinationId, u32)>>>,
+    returned: cluster::Adoptions,
+    /// The stores for which this journal has adopted. Another on the same node may have others.
+    stores: Arc<Mutex<HashSet<StoreName>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -76,18 +78,19 @@ impl ReplicatedJournal {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Self, JournalError> {
         let inner = Inner::new(log);
-        let returned = Arc::default();
+        let stores = Arc::default();
         #[cfg(test)]
         if crate::base::simulated::is_on() {
             tokio::spawn(queue::run_simulated(Arc::downgrade(&inner)));
             let cluster = inner.log.cluster().clone();
-            return Ok(Self { inner, cluster, returned, thread: Mutex::default() });
+            let (returned, thread) = Default::default();
+            return Ok(Self { inner, cluster, returned, stores, thread });
         }
         identity::wait_while_behind(&*inner.log, is_cancelled);
         let cluster = wait_for_identity(&inner, is_cancelled)?;
         let thread = Mutex::new(Some(inner.start()?));
-        inner.log.journal_opened();
-        Ok(Self { inner, cluster, returned, thread })
+        let returned = inner.log.journal_opened();
+        Ok(Self { inner, cluster, returned, stores, thread })
     }
 
     /// Like `query`, but runs on a separate thread, for queries that may read much of the archive.
@@ -200,7 +203,7 @@ fn history(replica: &Replica, filter: &HistoryFilter) -> Vec<StoredCoordination>
 /// proposals whose response was lost.
 fn adopted(
     replica: &Replica,
-    own: &InstanceId,
+    (own, stores): (&InstanceId, &HashSet<StoreName>),
     returned: &mut HashSet<(CoordinationId, u32)>,
 ) -> Vec<OpenCoordination> {
     let mut still_open = HashSet::new();
@@ -212,6 +215,10 @@ fn adopted(
             continue;
         }
         let key = (it.request.id.clone(), it.epoch);
+        let has_stores = it.request.stores.iter().all(|store| stores.contains(store));
+        if !has_stores && it.request.needs_stores_here() && !returned.contains(&key) {
+            continue;
+        }
         if !returned.contains(&key)
             && let Some(stored) = fold_records(it)
         {
@@ -236,6 +243,8 @@ impl ReplicatedJournal {
         reply: JournalReply<Vec<OpenCoordination>>,
     ) {
         let (inner, returned) = (Arc::clone(&self.inner), Arc::clone(&self.returned));
+        let known = Arc::clone(&self.stores);
+        lock(&known).extend(stores.iter().cloned());
         // Without a session, another process could immediately adopt the same coordinations.
         let adopt = Command::Adopt { stores, at: self.keeps_sleepers().then_some(due_by) };
         let commands = vec![Command::KeepAlive { lease: SESSION }, adopt];
@@ -251,7 +260,8 @@ impl ReplicatedJournal {
                     let mut found = Ok(Vec::new());
                     inner.log.read_local(&mut |replica| {
                         found = cluster::query(Ok(replica), |replica| {
-                            adopted(replica, inner.log.instance(), &mut lock(&returned))
+                            let known = lock(&known);
+                            adopted(replica, (inner.log.instance(), &known), &mut lock(&returned))
                         });
                     });
                     found

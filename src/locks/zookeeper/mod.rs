@@ -302,6 +302,17 @@ impl LockManager for ZooKeeperLockManager {
         self.shared.release_orphaned(requester);
     }
 
+    fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {
+        let held = table::take(&mut self.shared.state(), lock_id, requester);
+        let Some(held) = held else { return };
+        self.shared.remember_paths(requester, held.persistent.iter().cloned().collect());
+        // If the deletion fails, the audit removes the node, whose tag it no longer knows.
+        self.shared.state().wire.tags.remove(&held.tag);
+        self.shared.handle.spawn_boxed(async move {
+            let _ = held.session.until_ended(held.session.delete(&held.path)).await;
+        });
+    }
+
     fn keeps_orphaned(&self) -> bool {
         true
     }

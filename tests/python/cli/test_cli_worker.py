@@ -95,6 +95,39 @@ def test_a_worker_exits_after_the_drain_time_despite_a_thread(site, web, tmp_pat
     assert started.result(PATIENCE) == "first version"
 
 
+WITH_CHILDREN = """
+import multiprocessing, os, subprocess, time
+from unanimity import CoordinationService, durable
+
+@durable.step(max_retries=0)
+def work(forks):
+    if not forks:
+        subprocess.run("echo $$ > begun; exec sleep 60", shell=True, check=True)
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[10])
+    child.start()
+    child.terminate()
+    child.join()
+    return child.exitcode
+
+@durable.workflow
+async def ingest(forks):
+    return await work(forks)
+
+service = CoordinationService({}, journal=os.environ["JOURNAL"], workflows=[ingest])
+"""
+
+
+def test_sigterm_ends_the_children_of_steps_and_fails_no_run(site, web, tmp_path: Path) -> None:
+    (tmp_path / "worker.py").write_text(WITH_CHILDREN)
+    worker = site.worker(tmp_path)
+    code = web.start_workflow(INGEST, True).result(PATIENCE)
+    started = web.start_workflow(INGEST, False)
+    eventually(lambda: begun(tmp_path))
+    os.killpg(worker.process.pid, signal.SIGTERM)
+    assert worker.process.wait(PATIENCE) == 0
+    assert (code, started.describe().state == "failed") == (-signal.SIGTERM, False)
+
+
 @pytest.mark.long
 def test_reload_loads_changed_code(site, web, tmp_path: Path) -> None:
     site.worker(tmp_path, "--reload").until_ready()

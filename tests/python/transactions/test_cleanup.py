@@ -27,7 +27,6 @@ _ELSEWHERE = {
     "_coordination/enlist.py": {"connection.discard()", "self._roll_back()"},
     "_events/__init__.py": {"end()"},
     "_locks/native.py": {"self._release_held(held)"},
-    "_coordination/service.py": {"close_stores(self)", "self._close_parts(closed)"},
     # `gather` passes a cancellation on to its task, and still waits for it.
     "_base/timeouts.py": {"asyncio.gather(task, return_exceptions=True)"},
     "_runtime/cleanup.py": {"_wait_uncancellable(task)"},
@@ -58,7 +57,6 @@ _MAY_END = {
 _SHARED_WAITS = {
     "_coordination/service.py",
     "_events/relay.py",
-    "_runtime/one_at_a_time.py",
     "_stores/http_app.py",
 }
 
@@ -103,7 +101,7 @@ def _is_checked(wait: str) -> bool:
     call = ast.parse(wait, mode="eval").body
     assert isinstance(call, ast.Call), wait
     name = ast.unparse(call.func).rpartition(".")[2]
-    return name == "run_to_completion" or name in _ENDS
+    return name in ("run_to_completion", "join_threads") or name in _ENDS
 
 
 def test_every_await_in_cleanup_code_runs_to_completion() -> None:

@@ -471,7 +471,7 @@ async def test_closing_keeps_the_run_of_an_async_step_that_awaits_a_thread(tmp_p
     await service.start_workflow(job, id="job")
     await until(lambda: log)
     await service.close(0)
-    is_kept = service._workflows.has_running_steps
+    is_kept = service._workflows.runs.attempts_running() == 1
     gate.set()
     async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[job]) as other:
         await other.get_workflow("job").result()

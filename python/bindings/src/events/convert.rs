@@ -14,14 +14,13 @@ use unanimity::model::value::Value;
 
 use super::subscription::PythonHandler;
 use crate::bridge::Shared;
-use crate::call::{HANDLER, Method, is_async};
+use crate::call::{HANDLER, Method};
 use crate::convert::{Class, from_value, value_or};
 use crate::errors;
 use crate::settings::time;
 
-/// How long after a handler's timeout its response is considered lost. The loop cancels the handler
-/// on time unless it is busy.
-const LOOP_MARGIN: Duration = Duration::from_secs(10);
+/// The loop enforces a handler's timeout, and responds only when the attempt has ended.
+const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 
 fn invalid(py: Python<'_>, message: &str) -> PyErr {
     errors::exception(py, "InvalidRequest", message, &[("code", "events.invalid")])
@@ -81,15 +80,12 @@ pub(super) fn subscribe_request(
     (attempts_max, in_flight_max, seconds): (u32, usize, f64),
 ) -> PyResult<SubscribeRequest> {
     let py = handler.py();
-    let is_async = is_async(handler)?;
-    let name = handler.getattr("__qualname__");
-    let function = name.or_else(|_| handler.get_type().getattr("__qualname__"))?;
+    let function = handler.getattr("__qualname__")?;
     let owner = format!("{function}, subscribed to {:?}", kind.as_deref().unwrap_or("*"));
-    let method = Method::new(event_loop, handler.clone().unbind(), is_async, &owner, HANDLER);
+    let method = Method::new(event_loop, handler.clone().unbind(), true, &owner, HANDLER);
     let timeout = time(py, seconds)?;
     let handler = Arc::new(PythonHandler { method, timeout });
-    let timeout = timeout.saturating_add(LOOP_MARGIN);
-    Ok(SubscribeRequest { kind, group, handler, attempts_max, in_flight_max, timeout })
+    Ok(SubscribeRequest { kind, group, handler, attempts_max, in_flight_max, timeout: NO_TIMEOUT })
 }
 
 /// Converts parked events to tuples for `ParkedEvent.from_engine`.

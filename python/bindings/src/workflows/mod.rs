@@ -23,7 +23,7 @@ use pyo3::prelude::*;
 pub(crate) use self::history::text_of_log;
 pub(crate) use self::queries::{Runs, filter_of, row_of};
 pub(crate) use self::values::body_of;
-pub(crate) use self::worker::{PythonWorker, has_step_threads};
+pub(crate) use self::worker::PythonWorker;
 
 pub(crate) fn add_constants(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("CANCEL_TOPIC", values::CANCEL_TOPIC)?;

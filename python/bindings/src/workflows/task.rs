@@ -1,7 +1,5 @@
 //! A request to work on one call of a run, as a Python object.
 
-use std::sync::Arc;
-
 use pyo3::prelude::*;
 use unanimity::model::time::Timestamp;
 use unanimity::participants::workflows::DrivenRun;
@@ -13,30 +11,19 @@ use super::values::{
 };
 use super::worker::ReplyOnce;
 use crate::convert::from_value;
-use crate::errors;
 
-/// Only the first response counts. Without one, the task was interrupted.
+/// Only the first response counts, and is sent when the attempt ends. Without one, the task was
+/// interrupted.
 #[pyclass(frozen)]
 pub(crate) struct Task {
     pub(super) run: DrivenRun,
     #[expect(clippy::struct_field_names, reason = "it is the engine's form of the same request")]
     pub(super) task: workflow::Task,
-    pub(super) reply: Arc<ReplyOnce<TaskAnswer>>,
+    pub(super) reply: ReplyOnce<TaskAnswer>,
 }
 
 #[pymethods]
 impl Task {
-    fn thread_starts(&self) -> bool {
-        self.reply.thread_starts()
-    }
-
-    fn thread_ends(&self, py: Python<'_>) -> PyResult<()> {
-        errors::guarded(py, || {
-            self.reply.thread_ends();
-            Ok(())
-        })
-    }
-
     #[getter]
     fn token(&self) -> u64 {
         self.run.token

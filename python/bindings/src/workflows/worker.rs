@@ -1,6 +1,5 @@
 //! Passes the requests of a run's state machine to the worker in Python, in order.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,69 +23,23 @@ use crate::once::intern;
 /// Steps enforce their own timeouts.
 const NO_TIMEOUT: Duration = Duration::from_secs(1 << 40);
 
-/// The number of threads in this process that are working for a task.
-static THREADS: AtomicUsize = AtomicUsize::new(0);
-
-/// Whether a synchronous step is running, which only the end of the process can stop.
-pub(crate) fn has_step_threads() -> bool {
-    THREADS.load(Ordering::SeqCst) > 0
-}
-
-struct ReplyState<T: Lost> {
-    reply: Option<Reply<T>>,
-    /// The first response, while it waits for `threads`.
-    answer: Option<T>,
-    threads: usize,
-}
-
-/// A reply that is sent at most once, and not while a thread is working for its request.
-pub(super) struct ReplyOnce<T: Lost>(Mutex<ReplyState<T>>);
+/// A reply that is sent at most once.
+pub(super) struct ReplyOnce<T: Lost>(Mutex<Option<Reply<T>>>);
 
 impl<T: Lost> ReplyOnce<T> {
     fn new(reply: Reply<T>) -> Self {
-        Self(Mutex::new(ReplyState { reply: Some(reply), answer: None, threads: 0 }))
-    }
-
-    /// Delays the reply until [`Self::thread_ends`]. Returns false if there is a response already.
-    pub(super) fn thread_starts(&self) -> bool {
-        let mut state = lock(&self.0);
-        let is_open = state.reply.is_some() && state.answer.is_none();
-        state.threads += usize::from(is_open);
-        THREADS.fetch_add(usize::from(is_open), Ordering::SeqCst);
-        is_open
-    }
-
-    pub(super) fn thread_ends(&self) {
-        THREADS.fetch_sub(1, Ordering::SeqCst);
-        self.update(|state| state.threads -= 1);
+        Self(Mutex::new(Some(reply)))
     }
 
     /// Sends the response of Python code.
     pub(super) fn respond(&self, py: Python<'_>, answer: T) -> PyResult<()> {
+        let reply = lock(&self.0).take();
         errors::guarded(py, || {
-            self.send(answer);
+            if let Some(reply) = reply {
+                reply.send(answer);
+            }
             Ok(())
         })
-    }
-
-    fn send(&self, answer: T) {
-        self.update(|state| {
-            if state.reply.is_some() {
-                state.answer.get_or_insert(answer);
-            }
-        });
-    }
-
-    fn update(&self, change: impl FnOnce(&mut ReplyState<T>)) {
-        let mut state = lock(&self.0);
-        change(&mut state);
-        if state.threads == 0
-            && let Some(answer) = state.answer.take()
-            && let Some(reply) = state.reply.take()
-        {
-            drop(state);
-            reply.send(answer);
-        }
     }
 }
 
@@ -156,12 +109,17 @@ impl WorkflowWorker for PythonWorker {
     }
 
     fn work(&self, run: DrivenRun, task: workflow::Task, reply: Reply<TaskAnswer>) {
-        let reply = Arc::new(ReplyOnce::new(reply));
+        // The engine gets the response only when the attempt has ended, with its threads.
+        let response = Arc::new(Mutex::new(None));
+        let slot = Arc::clone(&response);
+        let keep = ReplyOnce::new(Reply::new(move |answer| *lock(&slot) = Some(answer)));
         let attachment = run.attachment.clone();
-        let task = Task { run, task, reply: Arc::clone(&reply) };
+        let task = Task { run, task, reply: keep };
         let argument = Argument::Made(Box::new(|py| Ok((task,).into_pyobject(py)?.unbind())));
-        // A traceback may keep the task alive, so its reply cannot wait for the drop.
-        let reply = CallReply::Callback(Box::new(move |_| reply.send(TaskAnswer::Interrupted)));
+        let reply = CallReply::Callback(Box::new(move |_| {
+            let answer = lock(&response).take();
+            reply.send(answer.unwrap_or(TaskAnswer::Interrupted));
+        }));
         self.work.call_for(attachment, argument, NO_TIMEOUT, reply);
     }
 

@@ -78,8 +78,8 @@ impl ReplicatedLog for RaftNode {
         self.inner.rules()
     }
 
-    fn journal_opened(&self) {
-        self.inner.journal_opened();
+    fn journal_opened(&self) -> cluster::Adoptions {
+        self.inner.journal_opened()
     }
 
     fn journal_closed(&self, journal: &ClusterId) {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use super::{Call, Inner};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
-use crate::cluster::ClusterError;
+use crate::cluster::{Adoptions, ClusterError};
 use crate::consensus::raft::state_machine::PendingCall;
 use crate::model::ids::ClusterId;
 use crate::protocol::replica::{Answer, Command, Rules};
@@ -18,6 +18,7 @@ use crate::protocol::replica::{Answer, Command, Rules};
 pub(in crate::consensus::raft) struct Retirement {
     /// The number of open journals. They share the node's instance.
     journals: Mutex<usize>,
+    adoptions: Adoptions,
     /// The identity of the journal whose retirement must be proposed again.
     failed: Arc<Mutex<Option<ClusterId>>>,
 }
@@ -42,8 +43,9 @@ impl Retirement {
 }
 
 impl Inner {
-    pub(super) fn journal_opened(&self) {
+    pub(super) fn journal_opened(&self) -> Adoptions {
         *lock(&self.retirement.journals) += 1;
+        Arc::clone(&self.retirement.adoptions)
     }
 
     pub(super) fn journal_closed(&self, journal: &ClusterId) {

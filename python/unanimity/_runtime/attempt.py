@@ -1,0 +1,321 @@
+"""Runs one call of user code, of any kind, and reports its end.
+
+An attempt has ended only when its function and the threads that it awaits have ended. The engine
+gets no response before that, so it neither retries, compensates, unlocks nor hands over the call.
+
+Invariants: an attempt is cancelled at most once, so that it can clean up; a synchronous function
+that has begun is not cancelled, and its result is used.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import types
+from collections.abc import Callable, Coroutine, Generator
+from concurrent.futures import Future
+from contextlib import suppress
+from contextvars import Context, ContextVar
+from functools import partial
+from typing import Any
+from weakref import WeakSet
+
+from .._base.error_groups import members_of
+from .._base.log import logger
+from .._engine import StepThreads
+from .cleanup import run_to_completion
+from .loop_thread import waiting_thread
+from .thread_hooks import watch_threads
+
+__all__ = [
+    "CALL_SPAN",
+    "CURRENT",
+    "AbandonedStep",
+    "Attempt",
+    "AttemptGroup",
+    "Interrupted",
+    "UserCode",
+    "is_loop_ending",
+    "join_threads",
+]
+
+_LOG = logger("unanimity")
+# A call with a timeout this long, such as a workflow's step, needs no timer.
+_NEVER_SECONDS = 100 * 365 * 86_400
+# The loop iterations in which a thread's result can reach its attempt through nested tasks.
+_RESULT_ITERATIONS = 16
+
+# The engine reads this variable from the context of each request.
+CURRENT: ContextVar[Attempt | None] = ContextVar("unanimity_attempt", default=None)
+CALL_SPAN: ContextVar[Any] = ContextVar("unanimity_call_span", default=None)
+"""The span of the current call of a store, if it is traced."""
+
+
+class AbandonedStep(Exception):
+    """An attempt was cancelled because its saga or its run no longer needs it."""
+
+
+class Interrupted(Exception):
+    """A closing service has cancelled an attempt, or has not started it. It has no outcome."""
+
+
+class UserCode:
+    """Marks a function for the engine, so that its calls are the attempts of a group."""
+
+    def __init__(self, function: Callable[..., Any], group: AttemptGroup, name: str) -> None:
+        """Wrap a function, which has this name in messages."""
+        self.function, self.group, self.__qualname__ = function, group, name
+        watch_threads(_note_thread)
+
+
+class AttemptGroup:
+    """The attempts of one service, or of one event handler."""
+
+    def __init__(self) -> None:
+        """Start with no attempts."""
+        self.threads = StepThreads()
+        """Keeps the journal open while threads are working, even after the loop has closed."""
+        self.running: set[Attempt] = set()
+        self.is_stopped = False
+        self._when_idle: Callable[[], None] | None = None
+        self._nested: dict[Attempt, list[Attempt]] = {}
+
+    def has(self, attempt: Attempt | None) -> bool:
+        """Whether this is one of the group's attempts, and has not ended."""
+        return attempt is not None and attempt.group is self and not attempt.is_over
+
+    def stop(self, when_idle: Callable[[], None]) -> None:
+        """Interrupt the attempts and start no more, except those that a running one requests."""
+        self.is_stopped, self._when_idle = True, when_idle
+        for attempt in list(self.running):
+            self._add(attempt)
+        self._report_if_idle()
+
+    def _add(self, attempt: Attempt) -> None:
+        self.running.add(attempt)
+        if self.is_stopped:
+            if attempt.parent is not None and self.has(attempt.parent):
+                self._nested.setdefault(attempt.parent, []).append(attempt)
+            else:
+                attempt.interrupt()
+
+    def _remove(self, attempt: Attempt) -> None:
+        self.running.discard(attempt)
+        if self.is_stopped and not attempt.loop.is_closed():
+            for nested in self._nested.pop(attempt, ()):
+                nested.interrupt()
+            self._report_if_idle()
+
+    def _report_if_idle(self) -> None:
+        if not self.running and (report := self._when_idle) is not None:
+            self._when_idle = None
+            report()
+
+
+class Attempt:
+    """One call. The object outlives it if a task that the call has started has its context."""
+
+    # Most calls never suspend, and set few of these.
+    task: asyncio.Task[Any]
+    group: AttemptGroup | None = None
+    parent: Attempt | None = None
+    """The attempt that has requested this one's coordination."""
+    queue: tuple[str, int] | None = None
+    """The name and the limit of a queue that decides how many threads such steps need."""
+    on_overrun: Callable[[], object] | None = None
+    """Called if the timeout cannot cancel the function, because that is synchronous."""
+    is_over = has_failed = is_cancelled = _has_returned = False
+    _name = ""
+    # Creates the error that replaces the cancellation.
+    _reason: Callable[[], Exception] | None = None
+    # The unfinished functions in executors, each with the future through which it is awaited.
+    _threads: dict[Future[Any], asyncio.Future[Any]] | None = None
+    # The tasks that have started them.
+    _starters: WeakSet[asyncio.Task[Any]]
+    # The synchronous function that the attempt's own task is waiting for.
+    _function: Future[Any] | None = None
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop of the attempt."""
+        return self.task.get_loop()
+
+    def enter(self, code: UserCode, context: Context) -> Callable[..., Any]:
+        """Become the current attempt of a context, and return the function to call in it."""
+        group, parent = code.group, context.get(CURRENT)
+        if group.is_stopped and not group.has(parent):
+            raise Interrupted
+        self.group, self.parent, self._name = group, parent, code.__qualname__
+        context.run(CURRENT.set, self)
+        return code.function
+
+    @types.coroutine
+    def resume(
+        self,
+        coroutine: Coroutine[Any, Any, Any],
+        waited_for: Any,
+        context: Context,
+        timeout: float,
+        suspends: Callable[[], None],
+        _given: object,
+    ) -> Generator[Any, Any, Any]:
+        """Run a suspended coroutine in its context until it finishes. `_given` is its input."""
+        timer = None
+        if timeout < _NEVER_SECONDS:
+            timer = self.loop.call_later(timeout, self._time_out, timeout)
+        if self.group is not None:
+            self.group._add(self)
+        try:
+            while True:
+                suspends()
+                try:
+                    sent = yield waited_for
+                except BaseException as error:
+                    waited_for = context.run(coroutine.throw, error)
+                else:
+                    waited_for = context.run(coroutine.send, sent)
+        except StopIteration as stop:
+            return stop.value
+        except asyncio.CancelledError as error:
+            if self._reason is None or not self.is_cancelled:
+                raise
+            raise self._reason() from error
+        finally:
+            if timer is not None:
+                timer.cancel()
+            # The task goes on to other calls.
+            if self.is_cancelled and hasattr(self.task, "uncancel"):
+                self.task.uncancel()
+
+    def end(self, respond: Callable[[int, Any], None], token: int, outcome: Any) -> None:
+        """Called when the function has finished. Responds as soon as its threads have too."""
+        self._has_returned, group = True, self.group
+        if self._threads and group is not None:
+            if awaited := self._awaited_threads():
+                group.running.add(self)
+                return self._after(awaited, partial(self.end, respond, token, outcome))
+            for thread in self._threads.copy():
+                self._forget(thread)
+        self.is_over, self.parent, self.on_overrun = True, None, None
+        try:
+            respond(token, outcome)
+        finally:
+            if group is not None and group.running:
+                group._remove(self)
+
+    # ---- cancellation --------------------------------------------------------------------------
+
+    def cancel(self, reason: Callable[[], Exception] = AbandonedStep) -> None:
+        """Cancel the function, as soon as it is not a synchronous one that has begun."""
+        self._reason = self._reason or reason
+        is_due = not (self._has_returned or self.is_cancelled)
+        if is_due and (self._function is None or self._function.cancel()):
+            self.is_cancelled = True
+            self.task.cancel()
+
+    def withdraw(self) -> None:
+        """Cancel a synchronous function if it is still waiting for a thread."""
+        if self._function is not None and self._function.cancel():
+            self.cancel(Interrupted)
+
+    def interrupt(self) -> None:
+        """Cancel the function for a shutdown, unless it returns the result of its threads."""
+        threads = dict(self._threads or {})
+        if [thread for thread in threads if thread.cancel()]:
+            self.cancel(Interrupted)
+        self._after([*threads.values()], partial(self._interrupt_in, _RESULT_ITERATIONS))
+
+    def _interrupt_in(self, iterations: int) -> None:
+        if iterations and self._threads is not None:
+            self.loop.call_soon(self._interrupt_in, iterations - 1)
+        else:
+            self.cancel(Interrupted)
+
+    def _time_out(self, seconds: float) -> None:
+        message = f"no response within {seconds:g} s"
+        self.cancel(partial(TimeoutError, f"{message}; it was cancelled"))
+        if self._threads:
+            _LOG.warning("%s: %s; waiting for its thread to end", self._name, message)
+        if self.on_overrun is not None and not self.is_cancelled:
+            self.on_overrun()
+
+    # ---- threads -------------------------------------------------------------------------------
+
+    async def wait_for_function(self, thread: Future[Any]) -> Any:
+        """Return the result of a synchronous function, and defer a cancellation until then."""
+        is_own = not self._has_returned and self.group and self.task is asyncio.current_task()
+        if not is_own or self._reason:
+            return await asyncio.wrap_future(thread)
+        self._function = thread
+        try:
+            return await asyncio.wrap_future(thread)
+        finally:
+            self._function = None
+            self._repeat_cancellation()
+
+    def _repeat_cancellation(self) -> None:
+        # At the next suspension, because a task that cancels itself could affect its next call.
+        if self._reason is not None and not self.loop.is_closed():
+            self.loop.call_soon(self.cancel)
+
+    def _note(self, thread: Future[Any], waiter: asyncio.Future[Any]) -> None:
+        if self.group is None or self._has_returned or waiter.get_loop() is not self.loop:
+            return
+        if self._threads is None:
+            self._threads, self._starters = {}, WeakSet()
+        if (task := asyncio.current_task(self.loop)) is not None and waiting_thread() is None:
+            self._starters.add(task)
+        if thread not in self._threads:
+            self.group.threads.thread_starts()
+            self._threads[thread] = waiter
+            thread.add_done_callback(self._forget)
+
+    def _forget(self, thread: Future[Any]) -> None:
+        """Stop counting a thread. Any thread may call this, repeatedly."""
+        if self.group and self._threads and self._threads.pop(thread, None) is not None:
+            self.group.threads.thread_ends()
+
+    def _awaited_threads(self) -> list[Any]:
+        """Return the running threads, except those that a success leaves in the background."""
+        is_all = self.has_failed or self.is_cancelled
+        threads = dict(self._threads or {}).items()
+        return [it for it, waiter in threads if not it.done() and (is_all or waiter.cancelled())]
+
+    def _after(self, futures: list[Any], then: Callable[[], object]) -> None:
+        """Call `then` on the loop once the futures are done. No cancellation can prevent this."""
+
+        def done(_: object) -> None:
+            # If the loop has closed, the engine waits for the group's threads.
+            with suppress(RuntimeError):
+                self.loop.call_soon_threadsafe(self._after, futures, then)
+
+        if futures:
+            futures.pop().add_done_callback(done)
+        else:
+            then()
+
+
+async def join_threads(*, has_failed: bool = False) -> None:
+    """Wait for the threads that the current attempt has awaited, before it releases a lock."""
+    if (attempt := CURRENT.get()) is None or not attempt._threads:
+        return
+    attempt.has_failed |= has_failed
+    task = asyncio.current_task()
+    # Any other task may be working for one of these threads, which would wait for it.
+    is_own = task is attempt.task or task in attempt._starters
+    if is_own and (threads := attempt._awaited_threads()):
+        ended = asyncio.Event()
+        attempt._after(threads, ended.set)
+        await run_to_completion(ended.wait())
+
+
+def _note_thread(thread: Future[Any], waiter: asyncio.Future[Any]) -> None:
+    if (attempt := CURRENT.get()) is not None:
+        attempt._note(thread, waiter)
+
+
+def is_loop_ending(error: BaseException) -> bool:
+    """Whether a call has failed only because `asyncio.run` is shutting down its threads."""
+    return any(
+        type(it) is RuntimeError and it.args == ("Executor shutdown has been called",)
+        for it in members_of(error)
+    )

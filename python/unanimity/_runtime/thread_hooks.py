@@ -1,0 +1,72 @@
+"""Reports each function that a coroutine awaits in another thread or process.
+
+Neither asyncio nor anyio has a hook for this, so one function of each is wrapped. Invariant: the
+wrappers change nothing else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+from .._exceptions import ConfigError
+
+__all__ = ["watch_threads"]
+
+# Receives the function's future, and one that is cancelled if its caller stops waiting.
+_Note = Callable[[Future[Any], asyncio.Future[Any]], None]
+
+
+def watch_threads(note: _Note) -> None:
+    """Install the wrappers, once."""
+    _watch_asyncio(note)
+    if "anyio" in sys.modules:
+        _watch_anyio(note)
+
+
+@cache
+def _watch_asyncio(note: _Note) -> None:
+    # `to_thread`, `run_in_executor` and `wrap_future` all call this function, also with uvloop.
+    futures: Any = asyncio.futures
+    if (chain := getattr(futures, "_chain_future", None)) is None:
+        raise ConfigError("this version of asyncio is not supported; upgrade unanimity")
+
+    def chain_and_note(source: Any, destination: Any) -> None:
+        chain(source, destination)
+        if isinstance(source, Future) and asyncio.isfuture(destination):
+            note(source, destination)
+
+    futures._chain_future = chain_and_note
+
+
+@cache
+def _watch_anyio(note: _Note) -> None:
+    module = import_module("anyio._backends._asyncio")
+    # In anyio 3, the module is the backend.
+    backend: Any = getattr(module, "AsyncIOBackend", module)
+    run = backend.run_sync_in_worker_thread
+
+    async def run_and_note(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        thread: Future[None] = Future()
+
+        def call(*arguments: Any) -> Any:
+            if not thread.set_running_or_notify_cancel():
+                raise InterruptedError("the call was cancelled before it got a thread")
+            try:
+                return function(*arguments)
+            finally:
+                thread.set_result(None)
+
+        note(thread, waiter := asyncio.get_running_loop().create_future())
+        try:
+            return await run(call, *args, **kwargs)
+        finally:
+            thread.cancel()
+            waiter.cancel()
+
+    backend.run_sync_in_worker_thread = staticmethod(run_and_note)
