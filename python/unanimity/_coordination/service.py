@@ -51,6 +51,7 @@ from .._runtime.affinity import LoopBound
 from .._runtime.attempt import CURRENT, AttemptGroup
 from .._runtime.blocking import async_of
 from .._runtime.bridge import bridge_for_running_loop
+from .._runtime.cleanup import run_later
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
 from .._stores import IStorageStore
