@@ -570,6 +570,8 @@ class Activation:
     @property
     def options(self) -> str | None: ...
     def origin(self) -> dict[str, Any] | None: ...
+    # In a rerun, "schedule" also has the digest of an equal one of these, and `is_in_handler`.
+    def earlier_calls(self) -> list[list[Any]]: ...
     def jobs(self) -> list[tuple[Any, ...]]: ...
     def waiting(
         self,
@@ -739,9 +741,9 @@ def children_in(run_id: str, text: str) -> list[str]: ...
 def plan_rerun(
     run: tuple[str, int, dict[str, Any] | None],
     text: str,
-    error: str,
+    error: dict[str, Any] | None,
     children: dict[str, dict[str, Any]],
-    from_step: str | None,
+    answers: tuple[str | None, list[str], list[str]] | None,
 ) -> dict[str, Any]: ...
 def slot_stalls(
     queues: list[str],

@@ -204,10 +204,18 @@ def _field(label: str, name: str, **attributes: object) -> Markup:
     return tag("label", label, tag("input", name=name, autocomplete="off", **attributes))
 
 
+def _answers() -> list[Markup]:
+    return [
+        _field("From step (optional)", "from_step"),
+        _field("Keep (optional, comma-separated)", "keep"),
+        _field("Allow (optional, comma-separated)", "allow"),
+    ]
+
+
 def plan_rerun(run_id: str) -> Markup:
     """Create the button that leads to the plan of a rerun."""
     explanation = "Shows which steps a rerun would reuse and which would run. Nothing starts yet."
-    inputs = _field("New run ID (optional)", "new_id"), _field("From step (optional)", "from_step")
+    inputs = _field("New run ID (optional)", "new_id"), *_answers()
     return action("Plan a rerun", explanation, "plan-rerun", inputs=inputs, id=run_id)
 
 
@@ -217,7 +225,7 @@ def count_runs(kind: str, filters: Mapping[str, str]) -> Markup:
     since = f"{'Finished' if kind == 'rerun' else 'Started'} since (UTC, optional)"
     inputs = [_field(since, "since", type="datetime-local", step="1")]
     if kind == "rerun":
-        inputs.append(_field("From step (optional)", "from_step"))
+        inputs += _answers()
         box = tag("input", type="checkbox", name="cancelled")
         inputs.append(tag("label", "Only cancelled and aborted runs", box))
     words, fields = f"{kind.capitalize()} all…", {"bulk": kind, **filters}

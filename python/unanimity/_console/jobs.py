@@ -20,7 +20,7 @@ from .._exceptions import InvalidRequest, UnanimityError
 from .._runtime.http_server import Response
 from .._runtime.threads import Threads
 from .._workflows.bulk import BulkResult, Selection
-from .._workflows.reruns import RerunPlan
+from .._workflows.reruns import Answers, RerunPlan, note_on_cleanup
 from .actions import action, actions
 from .coordinations import parse_time
 from .frame import Frame, notice, page, section
@@ -107,18 +107,18 @@ class Jobs:
 
     def plan_rerun(self, source: Source, values: Mapping[str, str], _: str) -> _Next:
         """Show the plan of a rerun."""
-        chosen = values["id"], values.get("new_id"), values.get("from_step")
+        chosen = values["id"], values.get("new_id"), _answers_in(values)
 
         def confirm(reason: str) -> _Next:
             id = source.operator().rerun(*chosen, reason)
             return url_of("/run", id=id), "The rerun was started"
 
-        job = Job("Rerun", [("run", link_to_run(chosen[0])), ("from step", chosen[2])], confirm)
+        job = Job("Rerun", [("run", link_to_run(chosen[0])), *_facts_of(chosen[2])], confirm)
         return self._start(job, lambda: source.operator().plan_rerun(*chosen))
 
     def count_runs(self, source: Source, values: Mapping[str, str], _: str) -> _Next:
         """Show what a bulk action would do to the runs that match a filter of the run list."""
-        kind, from_step = values["bulk"], values.get("from_step")
+        kind, answers = values["bulk"], _answers_in(values)
         workflow, state, label = (values.get(name, "") for name in FILTERS)
         since, now = parse_time("since", values.get("since", "")), datetime.now(timezone.utc)
         states = states_for(kind, state) if state else None
@@ -132,7 +132,7 @@ class Jobs:
             ("workflow", selection.workflow),
             ("state", ", ".join(selection.states_for(kind))),
             *(("label", label), ("since", since and moment(since)), ("until", moment(now))),
-            ("from step", from_step),
+            *_facts_of(answers),
         ]
 
         def start(reason: str, confirm: Callable[[str], _Next] | None = None) -> _Next:
@@ -140,7 +140,7 @@ class Jobs:
             return self._start(
                 job,
                 lambda: source.operator().change_runs(
-                    kind, selection, reason, from_step, dry_run, job.report
+                    kind, selection, reason, answers, dry_run, job.report
                 ),
             )
 
@@ -158,6 +158,16 @@ class Jobs:
         job.is_stopped = True
         wait([job.outcome], _WAIT_SECONDS)
         return url_of("/job", job=values["job"]), ""
+
+
+def _answers_in(values: Mapping[str, str]) -> Answers:
+    lists = (map(str.strip, values.get(it, "").split(",")) for it in ("keep", "allow"))
+    return Answers(values.get("from_step"), *(filter(None, it) for it in lists))
+
+
+def _facts_of(answers: Answers) -> list[tuple[str, object]]:
+    keep, allow = ", ".join(answers.keep), ", ".join(answers.allow)
+    return [("from step", answers.from_step), ("keep", keep), ("allow", allow)]
 
 
 def one(context: PageContext, frame: Frame) -> Response:
@@ -194,6 +204,8 @@ def _confirmation(preview: _Outcome, key: str) -> list[Markup]:
         explanation = "Acts on the runs that still match. You can stop it and repeat it."
     else:
         return []
+    if preview.cleanup:
+        explanation += f" Note that {note_on_cleanup(preview.cleanup)}."
     return [action(words, explanation, "confirm-job", "first", job=key)]
 
 

@@ -20,7 +20,7 @@ from .._workflows.dispatchers import QueueChange, QueueSummary
 from .._workflows.listing import reject_dispatcher
 from .._workflows.queue_handle import QueueHandle
 from .._workflows.queues import Queue
-from .._workflows.reruns import PlannedStep, RerunPlan
+from .._workflows.reruns import Answers, PlannedStep, RerunPlan
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
@@ -81,15 +81,17 @@ async def _change_runs(
     action: str,
     selection: dict[str, Any],
     reason: str,
-    from_step: str | None,
     dry_run: bool,
+    **answers: Any,
 ) -> dict[str, Any]:
     def progress(result: bulk.BulkResult) -> None:
         report(asdict(result))
 
     chosen = bulk.Selection(**selection)
     if action == "rerun":
-        return asdict(await bulk.rerun_all(workflows, chosen, from_step, dry_run, progress))
+        return asdict(
+            await bulk.rerun_all(workflows, chosen, Answers(**answers), dry_run, progress)
+        )
     if action not in bulk.STATES:
         raise InvalidRequest(f"action must be one of {', '.join(bulk.STATES)}, got {action!r}")
     change = bulk.cancel_all if action == "cancel" else bulk.retry_all
@@ -158,16 +160,17 @@ class Operator:
         changes = tuple(QueueChange(**it) for it in found["changes"])
         return QueueSummary(**{**found, "changes": changes})
 
-    def plan_rerun(self, run_id: str, id: str | None, from_step: str | None) -> RerunPlan:
+    def plan_rerun(self, run_id: str, id: str | None, answers: Answers) -> RerunPlan:
         """Return what `rerun` would do."""
-        options = {"id": id, "from_step": from_step, "dry_run": True}
+        options = {"id": id, **answers.given(), "dry_run": True}
         found = self._call("rerun", {"run_id": run_id, "reason": "", **options})
         steps = tuple(PlannedStep(**it) for it in found["steps"])
-        return RerunPlan(run_id, found["id"], steps, tuple(found["dropped_messages"]))
+        names = (tuple(found.get(it, ())) for it in ("dropped_messages", "cleanup"))
+        return RerunPlan(run_id, found["id"], steps, *names)
 
-    def rerun(self, run_id: str, id: str | None, from_step: str | None, reason: str) -> str:
+    def rerun(self, run_id: str, id: str | None, answers: Answers, reason: str) -> str:
         """Run a finished run again, and return the id of the rerun."""
-        arguments = {"run_id": run_id, "reason": reason, "id": id, "from_step": from_step}
+        arguments = {"run_id": run_id, "reason": reason, "id": id, **answers.given()}
         return str(self._call("rerun", arguments)["id"])
 
     def change_runs(
@@ -175,7 +178,7 @@ class Operator:
         action: str,
         selection: bulk.Selection,
         reason: str,
-        from_step: str | None,
+        answers: Answers,
         dry_run: bool,
         progress: bulk.Progress,
     ) -> bulk.BulkResult:
@@ -183,7 +186,7 @@ class Operator:
         arguments = {"action": action, "selection": asdict(selection), "reason": reason}
         found = self._call(
             "change_runs",
-            {**arguments, "from_step": from_step, "dry_run": dry_run},
+            {**arguments, **answers.given(), "dry_run": dry_run},
             lambda it: progress(bulk.BulkResult(**it)),
         )
         return bulk.BulkResult(**found)

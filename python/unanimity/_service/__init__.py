@@ -300,6 +300,8 @@ class CoordinationService(AuditedService, ICoordinationService):
         since: datetime | None = None,
         until: datetime | None = None,
         from_step: str | None = None,
+        keep: Iterable[str] = (),
+        allow: Iterable[str] = (),
         dry_run: bool = False,
         progress: Callable[[BulkResult], object] | None = None,
     ) -> BulkResult:
@@ -310,9 +312,11 @@ class CoordinationService(AuditedService, ICoordinationService):
         so is one that was cancelled, replaced or aborted. The state "cancelled" selects those.
         """
         from .._workflows.bulk import Selection, rerun_all
+        from .._workflows.reruns import Answers
 
         selection = Selection(workflow, state, labels, since, until)
-        return await rerun_all(self._runs(), selection, from_step, dry_run, progress)
+        answers = Answers(from_step, keep, allow)
+        return await rerun_all(self._runs(), selection, answers, dry_run, progress)
 
     async def schedule(
         self,

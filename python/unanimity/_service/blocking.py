@@ -532,17 +532,37 @@ class WorkflowRun(Blocking, async_class=_WorkflowRun):
         *,
         id: str | None = None,
         from_step: str | None = None,
+        keep: Iterable[str] = (),
+        allow: Iterable[str] = (),
         dry_run: Literal[False] = False,
     ) -> WorkflowRun: ...
     @overload
     def rerun(
-        self, *, id: str | None = None, from_step: str | None = None, dry_run: Literal[True]
+        self,
+        *,
+        id: str | None = None,
+        from_step: str | None = None,
+        keep: Iterable[str] = (),
+        allow: Iterable[str] = (),
+        dry_run: Literal[True],
     ) -> RerunPlan: ...
     def rerun(
-        self, *, id: str | None = None, from_step: str | None = None, dry_run: bool = False
+        self,
+        *,
+        id: str | None = None,
+        from_step: str | None = None,
+        keep: Iterable[str] = (),
+        allow: Iterable[str] = (),
+        dry_run: bool = False,
     ) -> WorkflowRun | RerunPlan:
         """Run this finished run again, like `unanimity.durable.WorkflowRun.rerun`."""
-        options = {"id": id, "from_step": from_step, "dry_run": dry_run}
+        options = {
+            "id": id,
+            "from_step": from_step,
+            "keep": keep,
+            "allow": allow,
+            "dry_run": dry_run,
+        }
         return cast("WorkflowRun | RerunPlan", self._wait("rerun", (), options))
 
 

@@ -27,7 +27,7 @@ from .._exceptions import InvalidRequest
 from .._runtime.cleanup import run_to_completion
 from .cancellations import has_cancellation, was_ended_on_purpose
 from .listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter, summary_of
-from .reruns import find_link, finished_run, plan_of, rerun
+from .reruns import Answers, find_link, finished_run, note_on_cleanup, plan_of, rerun
 
 if TYPE_CHECKING:
     from .._history.records import CoordinationRecord
@@ -69,7 +69,7 @@ class BulkResult:
     retried or rerun, `skipped` needed no action, and `failed` could not be changed. `errors` has
     the reasons for the first 20 of those, by run id. `note` explains a result that might
     mislead, such as that of a misspelled workflow name. A run counts as cancelled once it has the
-    request, even if it completes because it is past its pivot.
+    request, even if it completes because it is past its pivot. `cleanup` is as in a `RerunPlan`.
 
     Examples:
         >>> service = memory_service(workflows=[])
@@ -85,12 +85,14 @@ class BulkResult:
     failed: int = 0
     errors: dict[str, str] = field(default_factory=dict, hash=False)
     note: str | None = None
+    cleanup: list[str] = field(default_factory=list, hash=False)
 
     def __str__(self) -> str:
         done = {"cancel": "cancelled", "retry": "retried", "rerun": "rerun"}[self.action]
         parts = [f"{self.changed:,} {'would be ' * self.is_dry_run}{done}"]
         parts += [f"{n:,} {it}" for it in ("skipped", "failed") if (n := getattr(self, it))]
         note = "" if self.note is None else f"; {self.note}"
+        note += f"; {note_on_cleanup(self.cleanup)}" if self.cleanup else ""
         return f"{count_of(self.matched, 'run')} matched: {', '.join(parts)}{note}"
 
 
@@ -394,14 +396,13 @@ async def _descends_from_same_call(
 async def rerun_all(
     workflows: Workflows,
     selection: Selection,
-    from_step: str | None,
+    answers: Answers,
     dry_run: bool,
     progress: Progress | None,
 ) -> BulkResult:
     """Rerun the finished runs of a selection that have no rerun yet."""
     chosen = selection.filter_for("rerun")
-    if from_step is not None:
-        checked_text(from_step, "from_step")
+    from_step, cleanup = answers.from_step, set[str]()
     if not dry_run:
         await workflows.require_current_release("run runs again")
     latest, repeats, has_cancelled = 0, 0, "cancelled" in selection.states_for("rerun")
@@ -423,8 +424,11 @@ async def rerun_all(
             repeats += 1
             return False
         if dry_run:
-            await plan_of(workflows, run, None, from_step)
-        return dry_run or (await rerun(workflows, run, None, from_step, at))[1]
+            cleanup.update((await plan_of(workflows, run, None, answers)).cleanup)
+            return True
+        started, is_new = await rerun(workflows, run, None, answers, at)
+        cleanup.update(started["cleanup"])
+        return is_new
 
     result = await _apply(
         workflows, selection, chosen, BulkResult("rerun", dry_run, 0), rerun_one, progress
@@ -433,4 +437,4 @@ async def rerun_all(
         f"{count_of(repeats, 'skipped run is a rerun', 'skipped runs are reruns')} of another "
         "match; to include such runs, choose a `since` after their originals have finished"
     )
-    return replace(result, note=note) if repeats else result
+    return replace(result, note=note if repeats else result.note, cleanup=sorted(cleanup))

@@ -44,7 +44,8 @@ async def was_ended_on_purpose(internals: Internals, run: CoordinationRecord) ->
         # Its cleanup may have raised another error.
         return True
     if (aborted := history.aborted()) is not None:
-        return bool(aborted.get("cause") != "deadlock")
+        # A rerun that has stopped itself has an error.
+        return "stopped" in aborted and aborted.get("cause") != "deadlock"
     # The runs of earlier releases may have no history.
     error = (await outcome_of(internals.describe, run)).get("error", {})
     return run.code == "transaction.aborted.requested" or error.get("type") == _CANCELLED

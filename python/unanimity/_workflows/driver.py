@@ -206,7 +206,11 @@ class Driver:
         if self._has_cleanup:
             run.has_cleanup = True
         if (origin := activation.origin()) is not None:
-            run.origin = origin
+            run.origin, run.earlier_calls = origin, {}
+            for target, path, digest, recorded in activation.earlier_calls():
+                if recorded is not None:
+                    of_step = run.earlier_calls.setdefault(target["name"], {})
+                    of_step.setdefault(path, (digest, recorded))
         self._is_new = job[0] == "start" or not (job[1].events() or job[1].calls())
         options = activation.options
         if job[0] != "start":
@@ -387,9 +391,9 @@ class Driver:
             if not (call.is_started or call.future.done()):
                 call.is_started, work = True, call.work
                 self._offer(call)
-                commands.append(
-                    ("schedule", call.call_path, work.policy, call.arguments, work.undoing)
-                )
+                command = ("schedule", call.call_path, work.policy, call.arguments, work.undoing)
+                in_rerun = () if run.origin is None else (run.same_as(call), call.is_in_handler)
+                commands.append(command + in_rerun)
                 # The history has them now, and stores what calls share only once.
                 call.arguments = None
         if run.has_deferred_cancel and run.awaits_pivot:

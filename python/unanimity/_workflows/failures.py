@@ -17,6 +17,7 @@ from .._values.credentials import secrets_in_value, secrets_masked_in
 from .._values.frame_secrets import secrets_in_frames
 from .._values.tracebacks import RemoteTraceback, Report, is_own, linked_errors, report_of
 from .call_sites import frames_at
+from .endings import ending_of
 from .errors import WorkflowCancelled
 from .run import Call, Run
 from .values import error_from_record, record_of_error
@@ -104,7 +105,7 @@ def record_of_failed_run(
     driver: Driver, activation: Activation, run: Run, error: BaseException
 ) -> dict[str, Any]:
     """Log and trace the error that ends a function, and return its record."""
-    record = record_of_error(error)
+    record = {**record_of_error(error), "unanimity.ending": ending_of(run, error, _call_of)}
     if isinstance(error, WorkflowCancelled) and error.__traceback__ is None:
         return record
     report = _report(driver, activation, error)

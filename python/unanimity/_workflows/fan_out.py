@@ -17,11 +17,11 @@ from .._values.capture import Arguments
 from .causes import is_journal_outage, is_mistake
 from .closure_fingerprints import digest_of
 from .closures import call_closure
-from .definitions import StepFunction, WorkflowFunction
+from .definitions import StepFunction, StepOptions, WorkflowFunction
 from .identity import is_part_of
 from .keys import CURRENT_KEY, CURRENT_TASK
 from .retries import RetryAfter
-from .run import current_run
+from .run import Collected, current_run
 from .texts import limited_text
 from .transactions import TransactionFunction
 from .turns import awaited
@@ -101,6 +101,9 @@ async def map_calls(
                 if not keeps_errors or is_mistake(error):
                     raise
                 results[index] = error
+                if (task := run.loop.current_task()) in run.handlers:
+                    # The item ends with this error, although its task continues.
+                    run.handlers[Collected(error)] = run.handlers.pop(task)
 
     tasks = [asyncio.ensure_future(work()) for _ in results[:window]]
     try:
@@ -113,7 +116,7 @@ async def map_calls(
                 task.cancel()
             await asyncio.gather(*others, return_exceptions=True)
             # A step starts only when every abandoned call has been stopped and compensated.
-            await call_closure("unanimity.settle", _nothing)
+            await call_closure("unanimity.settle", _nothing, StepOptions(is_read_only=True))
         raise
     return results
 
@@ -145,7 +148,7 @@ class ChildRun(Generic[_Result]):
     def __init__(self, id: str, task: asyncio.Future[_Result]) -> None:
         """Keep the child's id. Handles are created by `durable.start_child`."""
         self.id = id
-        self._task = task
+        self._task, self._is_found = task, False
 
     def result(self) -> Coroutine[Any, Any, _Result]:
         """Wait for the child's result or error. A timeout does not cancel the child."""
@@ -157,6 +160,7 @@ class ChildRun(Generic[_Result]):
 
         async def send() -> bool:
             workflows = CURRENT_TASK.get()[0]
+            await self._until_started()
             with _retrying_outages():
                 return not self._task.done() and await workflows.deliver(
                     self.id, topic, value, str(CURRENT_KEY.get())
@@ -171,10 +175,16 @@ class ChildRun(Generic[_Result]):
         reason = limited_text(reason, "reason")[:TEXT_MAX]
 
         async def cancel() -> bool:
+            await self._until_started()
             with _retrying_outages():
                 return not self._task.done() and await CURRENT_TASK.get()[0].cancel(self.id, reason)
 
         return call_closure("unanimity.cancel", cancel)
+
+    async def _until_started(self) -> None:
+        """Wait for the child, which a rerun may start long after it has returned the handle."""
+        if not (self._is_found or self._task.done()):
+            await self._is_own()
 
     async def _is_own(self) -> bool:
         """Wait until the id is in the journal. Returns whether it is a child of this run."""
@@ -183,6 +193,7 @@ class ChildRun(Generic[_Result]):
             with _retrying_outages():
                 record = await workflows.internals.describe(self.id)
             if record is not None:
+                self._is_found = True
                 return is_part_of(record, task)
             if self._task.done():
                 return True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast, overload
 
@@ -19,7 +19,7 @@ from .describing import describe_in
 from .description import WorkflowDescription
 from .errors import WorkflowCancelled
 from .legacy import outcome_of
-from .reruns import RerunPlan, finished_run, plan_of, rerun
+from .reruns import Answers, RerunPlan, finished_run, plan_of, rerun
 from .streams import StreamItem
 from .values import error_from_record
 
@@ -176,34 +176,51 @@ class WorkflowRun(Generic[_Result]):
         *,
         id: str | None = None,
         from_step: str | None = None,
+        keep: Iterable[str] = (),
+        allow: Iterable[str] = (),
         dry_run: Literal[False] = False,
     ) -> WorkflowRun[_Result]: ...
     @overload
     async def rerun(
-        self, *, id: str | None = None, from_step: str | None = None, dry_run: Literal[True]
+        self,
+        *,
+        id: str | None = None,
+        from_step: str | None = None,
+        keep: Iterable[str] = (),
+        allow: Iterable[str] = (),
+        dry_run: Literal[True],
     ) -> RerunPlan: ...
     async def rerun(
-        self, *, id: str | None = None, from_step: str | None = None, dry_run: bool = False
+        self,
+        *,
+        id: str | None = None,
+        from_step: str | None = None,
+        keep: Iterable[str] = (),
+        allow: Iterable[str] = (),
+        dry_run: bool = False,
     ) -> WorkflowRun[_Result] | RerunPlan:
         """Run this finished run again, as a new run that reuses the results that still hold.
 
-        A call that was compensated runs again with a new idempotency key, and so do the calls that
-        followed it. A transaction that is still in effect never commits a second time. A run has
-        at most one rerun, so repeating this call returns the same one.
+        It retries failures and makes new changes only after it has reached every effect of this
+        run. If it cannot, it fails with a `StepFailed` that says how to continue. A run has at most
+        one rerun, so repeating this call returns the same one.
 
         Args:
             id: The id of the new run. By default, it is derived from this run's.
             from_step: The name of a step that runs again although it has completed, with the
                 calls that followed it.
+            keep: The steps whose recorded calls are still right, even if their arguments have
+                changed, and the topics whose messages still hold.
+            allow: The steps whose calls need not wait or be reached. Changed calls get new keys.
             dry_run: Change nothing, and return what would be reused and what would run.
         """
-        workflows = self._workflows
+        workflows, answers = self._workflows, Answers(from_step, keep, allow)
         run = await finished_run(workflows, self.id)
         if dry_run:
-            return await plan_of(workflows, run, id, from_step)
+            return await plan_of(workflows, run, id, answers)
         await workflows.require_current_release("run a run again")
-        new_id, _ = await rerun(workflows, run, id, from_step, workflows.runs.time())
-        return WorkflowRun(workflows, new_id)
+        started, _ = await rerun(workflows, run, id, answers, workflows.runs.time())
+        return WorkflowRun(workflows, started["id"])
 
     def __repr__(self) -> str:
         return f"WorkflowRun({self.id!r})"

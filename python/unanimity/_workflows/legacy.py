@@ -21,7 +21,7 @@ from .._coordination.attempts import ANSWER_KEY, attempt_id
 from .._engine import HISTORY_KEY, RETRY_TOPIC, Policy, RunHistory
 from .._types import CoordinationType, TransactionState
 from .definitions import may_have_compensation
-from .errors import WorkflowCancelled
+from .errors import StepFailed, WorkflowCancelled
 
 if TYPE_CHECKING:
     from .._history.records import CoordinationRecord
@@ -209,6 +209,9 @@ async def outcome_of(describe: Describe, record: CoordinationRecord) -> dict[str
     """Return the outcome of a finished run in either format, or of a step in the old one."""
     result = record.steps[0].result if record.steps else None
     if isinstance(result, dict):
+        if "unanimity.stopped" in result.get("error", ()):
+            # The engine has written this record, without the attributes of its class.
+            return {"error": {**result["error"], "state": vars(StepFailed())}}
         return result
     if WORKFLOW_KEY in record.metadata:
         noted = await describe(f"{record.coordination_id}//end")

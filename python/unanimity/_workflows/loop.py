@@ -56,7 +56,19 @@ class RunTask(asyncio.Task[Any]):
     derived from the run id and the task's sequence number.
     """
 
-    __slots__ = ("_hash", "branch", "calls", "children", "groups", "is_eager", "path", "scopes")
+    __slots__ = (
+        *(
+            "_hash",
+            "branch",
+            "calls",
+            "children",
+            "groups",
+            "handler",
+            "is_eager",
+            "path",
+            "scopes",
+        ),
+    )
 
     _hash: int
     branch: str
@@ -66,6 +78,8 @@ class RunTask(asyncio.Task[Any]):
     calls: int
     groups: WeakSet[Any] | None
     """The instances of `asyncio.TaskGroup` that this task has entered."""
+    handler: tuple[RunTask, BaseException] | None
+    """The task that has started this code while handling an error, and that error."""
     is_eager: bool
     """Whether the task started synchronously, inside the task that created it."""
     scopes: tuple[RunTask | VirtualTask, ...]
@@ -78,6 +92,7 @@ class RunTask(asyncio.Task[Any]):
         parent = loop.current_task()
         run = loop.run_of_workflow
         self.scopes, self.groups = (), None
+        self.handler = None if parent is None else parent.handling()
         is_inline = by_wait_for and loop.has_other_numbering
         if not is_inline:
             run.last_hash += 1
@@ -97,6 +112,11 @@ class RunTask(asyncio.Task[Any]):
 
     def __hash__(self) -> int:
         return self._hash
+
+    def handling(self) -> tuple[RunTask, BaseException] | None:
+        """Like `handler`, for the code that this task is running now."""
+        error = sys.exc_info()[1]
+        return self.handler or (None if error is None else (self, error))
 
     def cancel(self, msg: Any = None) -> bool:
         """Cancel the task. Once the run is cancelled, no `TaskGroup` can suppress that."""

@@ -8,7 +8,7 @@ it had left undone.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import count
@@ -24,7 +24,6 @@ from .._engine import (
     LABELS_KEY,
     OPTIONS_KEY,
     RERUN_KEY,
-    RESUMPTION_TOPIC,
     children_in,
     plan_rerun,
 )
@@ -39,18 +38,50 @@ if TYPE_CHECKING:
     from .._history.records import CoordinationRecord
     from .runtime import Workflows
 
-__all__ = ["PlannedStep", "RerunPlan", "find_link", "finished_run", "plan_of", "rerun"]
+__all__ = [
+    "Answers",
+    "PlannedStep",
+    "RerunPlan",
+    "find_link",
+    "finished_run",
+    "note_on_cleanup",
+    "plan_of",
+    "rerun",
+]
 
 _logger = logger("unanimity.workflows")
 
 _ATTEMPTS = 5
 _REASONS = {
-    "repeated": "it did not complete, and keeps its idempotency key if it has the same arguments",
+    "reused": "its result still holds",
+    "repeated": "it did not complete, and keeps its idempotency key",
     "rejected": "it was rejected",
     "compensated": "it was compensated",
     "chosen": "it is from_step",
     "dependent": "it followed a call that runs again",
 }
+
+
+class Answers:
+    """What an operator has decided about a rerun."""
+
+    def __init__(
+        self, from_step: str | None = None, keep: Iterable[str] = (), allow: Iterable[str] = ()
+    ) -> None:
+        """Check the arguments of `WorkflowRun.rerun`."""
+        if isinstance(keep, str) or isinstance(allow, str):
+            raise TypeError("keep and allow must be lists of names, got a str")
+        self.from_step = (
+            None if from_step is None else checked_text(from_step, "from_step", NAME_MAX)
+        )
+        self.keep = sorted({checked_text(it, "a name in keep") for it in keep})
+        self.allow = sorted({checked_text(it, "a name in allow") for it in allow})
+        if both := [it for it in self.keep if it in (from_step, *self.allow)]:
+            raise InvalidRequest(f"'{both[0]}' is in keep, so it cannot be in allow or from_step")
+
+    def given(self) -> dict[str, Any]:
+        """Return the keyword arguments. Earlier releases know only `from_step`."""
+        return {name: it for name, it in vars(self).items() if it or name == "from_step"}
 
 
 @dataclass(frozen=True)
@@ -75,7 +106,8 @@ class RerunPlan(Printed):
 
     `id` is the id that the rerun would get. `steps` has the calls of the original, in order; calls
     that it never made run too. `dropped_messages` has the topics of the messages that would not be
-    delivered again, because they may be responses to calls that run again.
+    delivered again, because they may be responses to calls that run again. `cleanup` names the
+    changes that the original made while handling its error, which the rerun does not undo.
 
     Examples:
         >>> from unanimity import durable
@@ -95,6 +127,7 @@ class RerunPlan(Printed):
     id: str
     steps: tuple[PlannedStep, ...]
     dropped_messages: tuple[str, ...] = ()
+    cleanup: tuple[str, ...] = ()
 
     @property
     def reused(self) -> tuple[str, ...]:
@@ -117,7 +150,15 @@ class RerunPlan(Printed):
         facts: list[tuple[str, object]] = [("run", self.run_id), ("rerun", self.id)]
         if self.dropped_messages:
             facts.append(("dropped messages", ", ".join(self.dropped_messages)))
+        if self.cleanup:
+            facts.append(("cleanup", note_on_cleanup(self.cleanup)))
         return View("", self, (Facts(facts), self._table()))
+
+
+def note_on_cleanup(names: Iterable[str]) -> str:
+    """Warn that a rerun does not know what the cleanup of its original has undone."""
+    shown = ", ".join(f"{it}()" for it in names)
+    return f"{shown} cleaned up after the error; if that undid a step, name the step in from_step"
 
 
 def _link_id(run: CoordinationRecord) -> str:
@@ -153,7 +194,7 @@ async def finished_run(workflows: Workflows, run_id: str) -> CoordinationRecord:
 
 
 async def _inheritance(
-    workflows: Workflows, run: CoordinationRecord, from_step: str | None = None
+    workflows: Workflows, run: CoordinationRecord, answers: Answers | None = None
 ) -> dict[str, Any]:
     internals, run_id, started = (
         workflows.internals,
@@ -172,16 +213,12 @@ async def _inheritance(
                 child = await internals.describe(child_id) or child
             children[child_id] = await _inheritance(workflows, child)
     error = (await outcome_of(internals.describe, run)).get("error")
-    # An error that was being handled when another was raised has not caused that one.
-    causes = str((error or {}).get("traceback")).rpartition("During handling of the above")[2]
-    quoted = "" if error is None else f"{run.error_message}\n{causes}"
+    given = None if answers is None else (answers.from_step, answers.keep, answers.allow)
     original = (run_id, started, run.metadata.get(RERUN_KEY))
-    return plan_rerun(original, records, quoted, children, from_step)
+    return plan_rerun(original, records, error, children, given)
 
 
-def _new_id(run: CoordinationRecord, id: str | None, from_step: str | None) -> str:
-    if from_step is not None:
-        checked_text(from_step, "from_step", NAME_MAX)
+def _new_id(run: CoordinationRecord, id: str | None) -> str:
     return id_of_rerun(run.coordination_id, _link_id(run)) if id is None else checked_new_id(id)
 
 
@@ -198,65 +235,50 @@ async def _check_unused(workflows: Workflows, id: str) -> None:
         raise InvalidRequest(f"the id '{id}' is already in use; give the rerun another")
 
 
-def _repeats_effect(call: dict[str, Any]) -> bool:
-    is_change = not call["target"].get("is_read_only") and "child" not in call
-    return call["fate"] in ("dependent", "chosen") and is_change
+def _is_reused(call: dict[str, Any]) -> bool:
+    return call["fate"] == "reused" or "is_handled" in call
 
 
-def _all_calls(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
+def _cleanup_in(plan: dict[str, Any]) -> Iterator[str]:
     for call in plan["calls"]:
-        yield call
-        if "child" in call and call["fate"] != "reused":
-            yield from _all_calls(call["child"])
-
-
-def _warn_of_consequences(id: str, plan: dict[str, Any]) -> None:
-    """Log what an operator who has not seen the plan would not expect."""
-    names = {it["target"]["name"] for it in _all_calls(plan) if _repeats_effect(it)}
-    if shown := ", ".join(f"{it}()" for it in sorted(names) if not it.startswith("unanimity.")):
-        _logger.warning("the run %s may repeat these completed calls with new keys: %s", id, shown)
-    if topics := sorted({*plan["dropped_topics"]} - {RESUMPTION_TOPIC}):
-        _logger.warning(
-            "the run %s does not get the messages of its original on the topics %s; send them "
-            "again if they still apply",
-            *(id, ", ".join(map(repr, topics))),
-        )
+        is_change = call["fate"] in ("reused", "repeated") and "is_read_only" not in call["target"]
+        if is_change and "is_cleanup" in call:
+            yield call["target"]["name"]
+        elif call["child"] and not _is_reused(call):
+            yield from _cleanup_in(call["child"])
 
 
 def _planned(call: dict[str, Any]) -> PlannedStep:
-    target, is_reused = call["target"], call["fate"] == "reused"
-    if _repeats_effect(call):
-        reason = f"{_REASONS[call['fate']]}; it was not undone, and gets a new idempotency key"
-    elif not is_reused:
-        reason = _REASONS[call["fate"]]
-    elif "returned" not in call["completion"]:
+    target, fate, reason = call["target"], call["fate"], _REASONS[call["fate"]]
+    if "is_handled" in call:
         reason = "the workflow has handled its error, so it fails again"
-    elif call.get("is_cleanup") and not target.get("is_read_only"):
-        reason = "it has cleaned up after the error; if it undid a step, name that as from_step"
-    elif call.get("may_differ"):
-        reason = "it is still in effect; the rerun may fail here if it passes a new time or id"
-    else:
-        reason = "it is still in effect" if call.get("is_lasting") else "its result still holds"
-    if not is_reused and "child" in call:
-        reused = sum(it["fate"] == "reused" for it in call["child"]["calls"])
+    elif call["child"] and fate != "reused":
+        reused = sum(map(_is_reused, call["child"]["calls"]))
         reason = f"{reason.partition(', and keeps')[0]}; it reuses {reused} of its own results"
-    return PlannedStep(target["name"], target["kind"], is_reused, reason)
+    elif fate in ("dependent", "chosen") and "is_read_only" not in target:
+        reason += "; it was not undone, and gets a new idempotency key"
+    elif fate == "reused" and "is_cleanup" in call:
+        reason = "it has cleaned up after the error, and need not be reached"
+    elif "is_lasting" in call:
+        reason = "it is still in effect"
+    return PlannedStep(target["name"], target["kind"], _is_reused(call), reason)
+
+
+def _plan(id: str, plan: dict[str, Any]) -> RerunPlan:
+    steps = tuple(it for it in map(_planned, plan["calls"]) if not it.name.startswith("unanimity."))
+    cleanup = sorted({it for it in _cleanup_in(plan) if not it.startswith("unanimity.")})
+    return RerunPlan(plan["of"], id, steps, tuple(plan["dropped_topics"]), tuple(cleanup))
 
 
 async def plan_of(
-    workflows: Workflows, run: CoordinationRecord, id: str | None, from_step: str | None
+    workflows: Workflows, run: CoordinationRecord, id: str | None, answers: Answers
 ) -> RerunPlan:
     """Return what `rerun` would do, and change nothing."""
-    new_id = _new_id(run, id, from_step)
+    new_id = _new_id(run, id)
     if (link := await find_link(workflows.internals.describe, run)) is not None:
         raise _was_rerun(run, link.metadata[ANSWER_KEY])
     await _check_unused(workflows, new_id)
-    plan = await _inheritance(workflows, run, from_step)
-    steps = [
-        _planned(it) for it in plan["calls"] if not it["target"]["name"].startswith("unanimity.")
-    ]
-    dropped = tuple(it for it in plan["dropped_topics"] if it != RESUMPTION_TOPIC)
-    return RerunPlan(run.coordination_id, new_id, tuple(steps), dropped)
+    return _plan(new_id, await _inheritance(workflows, run, answers))
 
 
 def _start_of(run: CoordinationRecord, id: str, at: int) -> dict[str, Any]:
@@ -279,33 +301,36 @@ def _start_of(run: CoordinationRecord, id: str, at: int) -> dict[str, Any]:
 
 
 async def rerun(
-    workflows: Workflows, run: CoordinationRecord, id: str | None, from_step: str | None, at: int
-) -> tuple[str, bool]:
-    """Start the rerun of a run at this time. Returns its id, and whether this call started it."""
-    new_id = _new_id(run, id, from_step)
+    workflows: Workflows, run: CoordinationRecord, id: str | None, answers: Answers, at: int
+) -> tuple[dict[str, Any], bool]:
+    """Start a rerun at this time. Returns its "id" and "cleanup", and whether this call did so."""
+    new_id = _new_id(run, id)
     marks = {ORIGINAL_KEY: run.coordination_id, INCARNATION_KEY: run.metadata[WORKFLOW_KEY]}
     tries = Attempts(workflows.service, _link_id(run), _ATTEMPTS, {"metadata": marks})
 
     async def attempt() -> None:
-        inheritance = await _inheritance(workflows, run, from_step)
+        inheritance = await _inheritance(workflows, run, answers)
         if await workflows.internals.describe(new_id) is not None:
             # Another caller may just have started it.
             await tries.read_earlier()
             if tries.is_committed:
                 return
             await _check_unused(workflows, new_id)
+        cleanup = list(_plan(new_id, inheritance).cleanup)
         async with tries.transaction() as tx:
             start = {**_start_of(run, new_id, at), "rerun": inheritance}
             TransactionInternals(tx).add(INBOX_STORE, "start", start)
-            tries.record(tx, {"id": new_id, "incarnation": start["at"], "from_step": from_step})
-        _warn_of_consequences(new_id, inheritance)
+            link = {"id": new_id, "incarnation": start["at"], "cleanup": cleanup}
+            tries.record(tx, link | answers.given())
+        if cleanup:
+            _logger.warning("in the original of the run %s, %s", new_id, note_on_cleanup(cleanup))
 
     await tries.read_earlier()
     await tries.run(attempt)
     answer = tries.answer
-    if id not in (None, answer["id"]) or from_step not in (None, answer["from_step"]):
+    if any(it and it != answer.get(name) for name, it in {"id": id, **answers.given()}.items()):
         raise _was_rerun(run, answer)
     if tries.is_committed and (link := await find_link(workflows.internals.describe, run)):
         # Another caller may still be recording the run.
         await workflows.internals.end_of(link.coordination_id)
-    return answer["id"], not tries.is_committed
+    return {"id": answer["id"], "cleanup": answer.get("cleanup", [])}, not tries.is_committed

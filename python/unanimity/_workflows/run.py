@@ -16,6 +16,7 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
+from itertools import islice
 from math import inf
 from queue import SimpleQueue
 from types import CoroutineType
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
 
     from .definitions import StepOptions, WorkflowFunction
 
-__all__ = ["SHARED_PRIMITIVE", "Call", "CallWork", "Run", "current_run", "run_here"]
+__all__ = ["SHARED_PRIMITIVE", "Call", "CallWork", "Collected", "Run", "current_run", "run_here"]
 
 _logger = logger("unanimity.workflows")
 
@@ -57,6 +58,8 @@ SHARED_PRIMITIVE = (
 # Finished tasks are pruned when the list reaches this length.
 _TASKS_KEPT = 64
 _SETTLING_ROUNDS = 3
+# With how many calls in other positions a rerun compares a call by its types.
+_COMPARED_MAX = 32
 _REFUSED_WITHOUT_YIELD = 10_000
 # The errors of calls that were ended from outside.
 _ERROR_OF_CAUSE: dict[str | None, type[Exception]] = {
@@ -112,6 +115,15 @@ class Call:
     """Whether the call may need compensation."""
     error: dict[str, Any] | None = None
     """The record of its error. `failures` finds it through the frame of `Run.call`."""
+    failed_at: float = 0
+    is_in_handler: bool = False
+
+
+@dataclass(eq=False)
+class Collected:
+    """An item of `durable.map` that has ended with an error."""
+
+    error: BaseException
 
 
 class Run:
@@ -125,7 +137,7 @@ class Run:
         *("id", "is_replaying", "is_in_turn", "is_leaving", "is_past_pivot", "last_hash", "left"),
         *("loop", "new", "now", "on_thread", "open_calls", "patches", "roots", "stores", "task"),
         *("new_patches", "threads_working", "to_undo", "traced", "trouble", "workflow"),
-        *("published", "used_mailbox", "used_timers"),
+        *("published", "used_mailbox", "used_timers", "handlers"),
     )
     _has_warned = False
     _refused_calls = 0
@@ -136,6 +148,9 @@ class Run:
     """Whether the function has code that must run if it is cancelled."""
     origin: dict[str, Any] | None = None
     """For a rerun: the `arguments`, `seed` and `taken_ids` that it inherits."""
+    earlier_calls: dict[str, dict[str, tuple[str, Any]]]
+    """For a rerun: the digests and arguments of the original's calls, by name and path."""
+    cancelled_at: float | None = None
     _seed: tuple[str, int] | None = None
     has_failed_before = False
     """Whether the history shows that an earlier execution has reported the function's error."""
@@ -195,6 +210,8 @@ class Run:
         self.cut_off: list[Call] = []
         """Calls that the function has abandoned before they finished."""
         self.to_undo: list[Call] = []
+        self.handlers: dict[RunTask | Collected, list[tuple[BaseException, float, str]]] = {}
+        """The latest calls of each task, if made in an error handler: error, time and path."""
         self.patches: dict[str, bool] = {}
         self.new_patches: list[str] = []
         """The patches that apply, and are not recorded yet."""
@@ -307,6 +324,16 @@ class Run:
                 self._random.setstate(RunRandom(f"{run_id} {number}").getstate())
                 self._random.is_unique = True
 
+    def same_as(self, call: Call) -> str:
+        """Return the digest of the original's arguments that a replay would accept for a call."""
+        # A closure accepts any arguments.
+        is_closure = getattr(call.work, "module", None) == ""
+        left = {} if is_closure or self.generation else self.earlier_calls.get(call.name, {})
+        for path in (call.call_path, *islice(left, _COMPARED_MAX)):
+            if path in left and call.work.accepts(left[path][1], call.arguments):
+                return left.pop(path)[0]
+        return ""
+
     def child_id(self, chosen: str) -> str:
         """Return the id for a child. In a rerun, the original's child may have the chosen one."""
         if self.origin is None or self.generation or chosen not in self.origin["taken_ids"]:
@@ -363,7 +390,7 @@ class Run:
             self._finished.append(call)
             call.has_effect = not (has_failed and (options.is_transaction or "refused" in recorded))
         if has_failed:
-            call.error = recorded["error"]
+            call.error, call.failed_at = recorded["error"], self.now
             return self._deliver_error(call, error_from_record(recorded["error"], stable_sets=True))
         if options.is_pivot:
             self._pass_pivot()
@@ -423,6 +450,7 @@ class Run:
             self._cancel_after_pivot = reason
         else:
             self.cancelled_because, self.has_deferred_cancel = reason, False
+            self.cancelled_at = self.now
             self.task.cancel(reason)
 
     def deliver_time(self, at: int) -> None:
@@ -492,6 +520,7 @@ class Run:
         self.is_leaving = True
         self.task = self.on_thread = self.deliver_if_next = None
         self._tasks.clear()
+        self.handlers.clear()
         del self.loop
 
     # ---- what the function does ------------------------------------------------------------------
@@ -572,6 +601,11 @@ class Run:
             call_path, name, arguments, options, future, work, blocks, current_variables() or None
         )
         self.open_calls += 1
+        if task is not None and (handler := task.handling()) is not None:
+            call.is_in_handler = True
+            self.handlers.setdefault(handler[0], []).append((handler[1], self.now, call_path))
+        elif task is not None and self.handlers:
+            self.handlers.pop(task, None)
         if (
             self.deliver_if_next is not None
             and not self.threads_working

@@ -49,10 +49,11 @@ class Leaving(BaseException):
 
 @dataclass(frozen=True)
 class _Wanted:
-    """The call that the thread is waiting for, and a copy of the thread's context."""
+    """The call that the thread is waiting for, its context, and the error that it is handling."""
 
     begin: Callable[[], Any]
     context: Context
+    error: BaseException | None
 
 
 @dataclass(frozen=True)
@@ -107,7 +108,7 @@ class _Turns:
         if not self._waiting.acquire(blocking=False):
             self._run.reject(_CONCURRENT)
         try:
-            self._hand_over(_Wanted(begin, copy_context()))
+            self._hand_over(_Wanted(begin, copy_context(), sys.exc_info()[1]))
             answer = self._answers.get()
         finally:
             self._waiting.release()
@@ -152,6 +153,9 @@ class _Turns:
 
     async def _answer_to(self, wanted: _Wanted) -> _Over:
         tokens = [it.set(value) for it, value in wanted.context.items() if it is not TURNS]
+        task = self._run.loop.current_task()
+        assert task is not None, "the function has a task"
+        task.handler = None if wanted.error is None else (task, wanted.error)
         try:
             return _Over(await wanted.begin())
         except (Exception, asyncio.CancelledError) as error:
@@ -159,6 +163,7 @@ class _Turns:
                 raise
             return _Over(error=error)
         finally:
+            task.handler = None
             for token in tokens:
                 token.var.reset(token)
 

@@ -6,8 +6,10 @@ repeated.
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
-from contextlib import ExitStack
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 
 from .._base.formatting import count_of, plain
@@ -15,6 +17,7 @@ from .._base.users import user_name
 from .._control.operating import LIMITS, Operator, check_override
 from .._exceptions import InvalidRequest
 from .._workflows.bulk import BulkResult, Selection
+from .._workflows.reruns import Answers, note_on_cleanup
 from .journal import parse_time
 from .output import UsageError, print_json, report, say, warn
 from .progress import Progress
@@ -49,16 +52,43 @@ def queue_verb(arguments: Namespace) -> int:
     return 0
 
 
+def _answers(arguments: Namespace) -> Answers:
+    return Answers(arguments.from_step, arguments.keep, arguments.allow)
+
+
+def _can_ask(arguments: Namespace) -> bool:
+    return sys.stdin.isatty() and sys.stderr.isatty() and not (arguments.json or arguments.dry_run)
+
+
+def _confirm(cleanup: Sequence[str]) -> None:
+    """Ask before a rerun that may reuse a step which the original's cleanup has undone."""
+    if cleanup:
+        warn(f"{note_on_cleanup(cleanup)}. Rerun without that? [y/N]")
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            raise InvalidRequest("no rerun was started")
+
+
 def rerun_verb(arguments: Namespace) -> int:
     """Run a finished run again, or print the plan."""
-    operator, chosen = _operator(arguments), (arguments.run, arguments.id, arguments.from_step)
+    operator, chosen = _operator(arguments), (arguments.run, arguments.id, _answers(arguments))
     if arguments.dry_run:
         plan = operator.plan_rerun(*chosen)
         report(arguments, plan, f"nothing was changed; without --dry-run:\n{plan.to_text()}")
         return 0
-    id = operator.rerun(*chosen, signed_reason(None))
-    text = f"the rerun of {plain(arguments.run)} is {plain(id)}"
-    report(arguments, {"run_id": arguments.run, "id": id}, text)
+    cleanup: Sequence[str] = ()
+    # A run that has its rerun has no plan. Any other error is raised again below.
+    with suppress(InvalidRequest):
+        cleanup = operator.plan_rerun(*chosen).cleanup
+    if _can_ask(arguments):
+        _confirm(cleanup)
+    id = _operator(arguments).rerun(*chosen, signed_reason(None))
+    text, found = (
+        f"the rerun of {plain(arguments.run)} is {plain(id)}",
+        {"run_id": arguments.run, "id": id},
+    )
+    if cleanup:
+        text, found["cleanup"] = f"{text}; {plain(note_on_cleanup(cleanup))}", cleanup
+    report(arguments, found, text)
     return 0
 
 
@@ -75,6 +105,9 @@ def _selection(action: str, arguments: Namespace) -> Selection:
 def _change_runs(action: str, arguments: Namespace) -> int:
     """Act on all runs that match. Returns 1 if any could not be changed."""
     selection, reason = _selection(action, arguments), signed_reason(arguments.reason)
+    if action == "rerun" and _can_ask(arguments):
+        chosen = action, selection, reason, _answers(arguments)
+        _confirm(_operator(arguments).change_runs(*chosen, True, lambda _: None).cleanup)
     bar: Progress | None = None
     with ExitStack() as stack:
 
@@ -88,7 +121,7 @@ def _change_runs(action: str, arguments: Namespace) -> int:
             bar.step_to(result.changed + result.skipped + result.failed)
 
         result = _operator(arguments).change_runs(
-            action, selection, reason, arguments.from_step, arguments.dry_run, show
+            action, selection, reason, _answers(arguments), arguments.dry_run, show
         )
         show(result)
     if arguments.json:

@@ -412,7 +412,7 @@ def _add_reruns_and_bulk_actions(verbs: Verbs) -> None:
     )
     rerun.add_argument("run", metavar="RUN", help="the id of the finished run")
     rerun.add_argument("--id", metavar="ID", help="the id of the new run (default: from RUN)")
-    _add_from_step(rerun)
+    _add_answers(rerun)
     _add_dry_run(
         rerun, "print which steps would be reused and which would run, without starting the rerun"
     )
@@ -424,19 +424,26 @@ def _add_reruns_and_bulk_actions(verbs: Verbs) -> None:
         about = f"{action} the {which} workflow runs that match; exits with 1 if it cannot for some"
         verb = _add_journal_command(verbs, f"{action}-all", about, example)
         _add_run_filter(verb)
-        verb.set_defaults(reason=None, from_step=None)
+        verb.set_defaults(reason=None, from_step=None, keep=[], allow=[])
         if action == "rerun":
-            _add_from_step(verb)
+            _add_answers(verb)
         else:
             _add_reason(verb, is_needed=False)
 
 
-def _add_from_step(verb: argparse.ArgumentParser) -> None:
+def _add_answers(verb: argparse.ArgumentParser) -> None:
     verb.add_argument(
         "--from-step",
         metavar="STEP",
         help="run this step again even if it has completed, and the calls that followed it",
     )
+    for name, about in (
+        ("--keep", "reuse this step's calls even with other arguments, or this topic's messages"),
+        ("--allow", "let this step's calls run early, change or be left out"),
+    ):
+        verb.add_argument(
+            name, metavar="NAME", action="append", default=[], help=f"{about}; can be repeated"
+        )
 
 
 def _add_run_filter(verb: argparse.ArgumentParser) -> None:

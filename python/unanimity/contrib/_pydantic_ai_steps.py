@@ -171,7 +171,7 @@ class StepBackend(JournalCallableOperationBackend[_Config]):
         """Set the options for model requests, and for all other operations."""
         default = _Config(others)
         config = RoleBasedOperationConfig(
-            model=_Config(model),
+            model=_Config(replace(model, is_read_only=True)),
             event=default,
             capability=default,
             tool=default,

@@ -243,3 +243,23 @@ async def test_commands_mask_the_credentials_of_a_run_and_resume_its_workflow(tm
         for words in (["list"], ["show", "run//0"], ["abort", "run", "--reason", "a test"]):
             shown = str(await command(incident, *words, "--json"))
             assert "***" in shown and "topsecret9" not in shown
+
+
+async def test_a_rerun_takes_answers_and_asks_about_cleanup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    incident = Incident(str(tmp_path / "journal.db"), None)
+    async with incident.worker() as service:
+        await incident.start(service, incident.reworded, "failed", "a", "b")
+    assert "report() cleaned up" in await command(incident, "rerun", "a", "--keep=note")
+    monkeypatch.setattr("unanimity.cli.operating._can_ask", lambda _: True)
+    monkeypatch.setattr("sys.stdin", StringIO("n\ny\n"))
+    assert "no rerun was started" in await command(incident, "rerun", "b", code=1)
+    said = await command(incident, "rerun-all", "--state=failed", "--allow=note")
+    assert "[y/N]" in said and "1 rerun, 1 skipped; report() cleaned up" in said
+    incident.is_fixed = True
+    async with incident.worker() as service:
+        for id in "ab":
+            again = await service.get_workflow(id).rerun()
+            await again.result(30)
+            assert (await again.describe()).steps[0].is_reused == (id == "a")

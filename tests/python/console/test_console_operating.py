@@ -199,3 +199,22 @@ def test_a_read_only_token_can_neither_preview_nor_act(tmp_path: Path) -> None:
             assert status == 200 and "/act/" not in page
         for path in ("/act/pause-queue", "/act/plan-rerun", "/act/count-runs", "/api/begin_work"):
             assert get(running.url + path, b"", Authorization=f"Bearer {token}")[0] == 403
+
+
+async def test_a_rerun_takes_answers_and_names_the_cleanup(incident: Incident) -> None:
+    async with incident.worker() as service, tab_of(incident) as tab:
+        await incident.start(service, incident.reworded, "failed", "a", "b")
+        incident.is_fixed = True
+        await tab.open("/run?id=a")
+        await tab.press("Plan a rerun", keep="other, note")
+        assert "report() cleaned up" in await tab.finish()
+        await tab.press("Start the rerun")
+        await tab.open("/workflows?state=failed")
+        await tab.press("Rerun all", allow="note")
+        assert "report() cleaned up" in await tab.finish()
+        await tab.press("Rerun 1 run")
+        await tab.finish()
+        for id in "ab":
+            again = await service.get_workflow(id).rerun()
+            await again.result(30)
+            assert (await again.describe()).steps[0].is_reused == (id == "a")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 import threading
 from collections import deque
@@ -36,7 +37,7 @@ from unanimity.contrib.pydantic_ai import UnanimityDurability
 from unanimity.testing import memory_service
 
 
-async def rerun_of(work: Any, calls: list[Any]) -> Any:
+async def rerun_of(work: Any, calls: list[Any], changed_tool: str | None = None) -> Any:
     """Fail after `work(False)`, and return the result of `work(True)` in a rerun.
 
     Afterwards, `calls` has only the entries of the rerun.
@@ -57,7 +58,13 @@ async def rerun_of(work: Any, calls: list[Any]) -> Any:
         assert calls
         is_fixed = True
         calls.clear()
-        return await (await run.rerun()).result(30)
+        run = await run.rerun()
+        if changed_tool:
+            with pytest.raises(durable.StepFailed, match=changed_tool) as stop:
+                await run.result(30)
+            assert not calls
+            run = await run.rerun(allow=re.findall(r"allow=\['(.*?)'", str(stop.value)))
+        return await run.result(30)
 
 
 def echoing(calls: list[Any], model_name: str = "echo", instructions: str = "Be brief.") -> Agent:
@@ -95,7 +102,7 @@ async def test_a_changed_request_is_sent_again(agent_options: Any, run_options: 
 
 
 @pytest.mark.parametrize("changed", ["arguments", "deps"])
-async def test_a_changed_tool_call_is_made_again(changed: str) -> None:
+async def test_a_changed_tool_call_is_made_again_if_allowed(changed: str) -> None:
     calls: list[Any] = []
 
     async def greet(ctx: RunContext[dict[str, str]], word: str) -> str:
@@ -116,7 +123,7 @@ async def test_a_changed_tool_call_is_made_again(changed: str) -> None:
                 if Agent.is_model_request_node(node) and run.usage.requests:
                     return node.request.parts[0].content
 
-    assert await rerun_of(work, calls) == ("hi bob" if changed == "deps" else "bye ann")
+    assert await rerun_of(work, calls, "greet") == ("hi bob" if changed == "deps" else "bye ann")
 
 
 class Search(BaseModel):
@@ -264,5 +271,6 @@ async def test_arguments_without_a_json_form_match_only_if_they_are_known_to_be_
     async def work(is_fixed: bool) -> str:
         return (await agent.run(str(new_cents if is_fixed else 5))).output
 
-    assert await rerun_of(work, calls) == "done"
-    assert calls == ([] if is_comparable and new_cents == 5 else ["pay"])
+    is_same = is_comparable and new_cents == 5
+    assert await rerun_of(work, calls, None if is_same else "pay") == "done"
+    assert calls == ([] if is_same else ["pay"])

@@ -51,7 +51,22 @@ class Incident:
             await store()
             return name
 
-        self.ingest, self.tally = ingest, tally
+        @durable.step
+        async def note(text: str) -> None: ...
+
+        @durable.step
+        async def report() -> None: ...
+
+        @durable.workflow
+        async def reworded(name: str) -> None:
+            await note("new" if self.is_fixed else "old")
+            try:
+                await store()
+            except ValueError:
+                await report()
+                raise
+
+        self.ingest, self.tally, self.reworded = ingest, tally, reworded
 
     def _service(self, workflows: list[Any]) -> CoordinationService:
         if self._port is None:
@@ -60,7 +75,7 @@ class Incident:
 
     def worker(self) -> CoordinationService:
         """Create a service that executes the workflows."""
-        return self._service([self.ingest, self.tally])
+        return self._service([self.ingest, self.tally, self.reworded])
 
     @asynccontextmanager
     async def without_worker(self) -> AsyncIterator[None]:

@@ -39,7 +39,7 @@ async def rerun_with(before, after):
         with pytest.raises(ValueError, match="broken"):
             await run.result(30)
         closures.append(after)
-        rerun = await run.rerun()
+        rerun = await run.rerun(allow=["show"])
         result, [step] = await rerun.result(30), (await rerun.describe()).steps
         assert step.arguments == {}
         return result, step.is_reused

@@ -1,6 +1,7 @@
 """A finished run runs again, and reuses the results that still hold."""
 
 import asyncio
+import re
 from collections import Counter
 from contextlib import nullcontext, suppress
 from dataclasses import make_dataclass
@@ -21,6 +22,7 @@ from unanimity import (
     sync,
 )
 from unanimity._coordination.internals import Internals
+from unanimity._workflows import driver
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import on_journal as on_journal
@@ -61,6 +63,16 @@ async def failed(service, workflow, *args, id="first"):
     with pytest.raises(Exception, match="broken"):
         await run.result(30)
     return run
+
+
+async def answered(run, **answer):
+    """Rerun a run, which must stop and propose this answer, and then give it."""
+    ((option, value),) = answer.items()
+    with pytest.raises(
+        (durable.StepFailed, InvalidRequest), match=re.escape(f"{option}={value!r}")
+    ):
+        await (run := await run.rerun()).result(30)
+    return await run.rerun(**answer)
 
 
 async def count_in(tx, store: str, step: int = 1) -> int:
@@ -416,7 +428,10 @@ async def test_an_error_in_the_function_repeats_no_step(tmp_path, error):
         await shows(run, "failed")
     world.fix()
     async with release(True) as service:
-        assert await (await service.get_workflow("first").rerun()).result(30) == "think#1store#1"
+        assert (
+            await (await answered(service.get_workflow("first"), allow=["validate"])).result(30)
+            == "think#1store#1"
+        )
     assert world.since_fix == ["validate"]
 
 
@@ -439,10 +454,9 @@ async def test_a_further_call_of_a_step_in_effect_does_not_repeat_it(is_moved):
     async with memory_service(workflows=[order]) as service:
         run = await failed(service, order)
         world.fix()
-        with pytest.raises(
-            durable.StepFailed, match="from_step" if is_moved else "taken the position"
-        ):
+        with pytest.raises(durable.StepFailed, match="from_step"):
             await (await run.rerun()).result(30)
+    assert not world.since_fix
 
 
 async def test_the_rerun_repeats_times_random_values_and_messages_but_not_expired_timeouts():
@@ -490,8 +504,8 @@ async def test_a_compensated_call_gets_new_random_values_and_a_new_response():
         await run.send("answer", "old")
         await shows(run, "failed")
         world.fix()
-        assert (await run.rerun(dry_run=True)).dropped_messages == ("answer",)
-        again = await run.rerun()
+        assert (await run.rerun(from_step="ask", dry_run=True)).dropped_messages == ("answer",)
+        again = await answered(run, from_step="ask")
         await shows(again, "'answer'")
         await again.send("answer", "new")
         assert await again.result(30) == "new"
@@ -815,7 +829,7 @@ async def test_a_child_with_other_arguments_keeps_its_keys_or_is_not_called(is_n
         world.fix()
         run = await run.rerun()
         if broken == "close":
-            with pytest.raises(durable.StepFailed, match="from_step='shipping', which repeats"):
+            with pytest.raises(durable.StepFailed, match="from_step='shipping'"):
                 await run.result(30)
         else:
             await run.result(30)
@@ -868,7 +882,7 @@ async def test_a_rerun_does_not_repeat_a_compensable_step_that_is_in_effect():
     assert not world.since_fix
 
 
-async def test_a_rerun_in_which_an_added_call_has_taken_a_key_cannot_be_rerun():
+async def test_an_added_call_does_not_take_the_key_of_a_completed_one():
     world = World("close")
     pay, close = world.step("pay"), world.step("close")
 
@@ -881,16 +895,13 @@ async def test_a_rerun_in_which_an_added_call_has_taken_a_key_cannot_be_rerun():
     async with memory_service(workflows=[order]) as service:
         run = await failed(service, order)
         world.fix()
-        run = await run.rerun()
-        with pytest.raises(durable.StepFailed, match="has taken the position"):
-            await run.result(30)
-        with pytest.raises(InvalidRequest, match="unknown which of them is in effect"):
-            await run.rerun()
+        await (await answered(run, allow=["pay"])).result(30)
+    assert world.since_fix == ["pay", "close"] and len(set(world.keys["pay"])) == 2
 
 
 @pytest.mark.parametrize(
     ("before", "after", "key"),
-    [("x", "y", "the same"), ("ax", "ay", "a new"), ("ax", "axy", None)],
+    [("x", "y", "the same"), ("ax", "axy", None)],
 )
 async def test_a_rerun_warns_of_a_call_that_may_be_for_another_item(caplog, before, after, key):
     world = World(("pay", "x"))
@@ -970,11 +981,12 @@ async def test_the_fallback_of_a_compensated_step_is_not_repeated(options, has_r
         run = await run.rerun(from_step="mail")
         await run.result(30)
         assert world.since_fix == ["reserve", "undo reserve"] * has_reservation + ["mail"]
-        await (await run.rerun(from_step="card")).result(30)
+        with pytest.raises(durable.StepFailed, match="voucher") if options else nullcontext():
+            await (await run.rerun(from_step="card")).result(30)
     assert len(set(world.keys["card"])) == 2
 
 
-async def test_a_rerun_warns_of_repeated_effects_and_dropped_messages(caplog):
+async def test_a_rerun_asks_about_the_steps_and_messages_before_a_compensation():
     world = World("ship")
     reserve, ask, ship = world.step("reserve", undone=True), world.step("ask"), world.step("ship")
 
@@ -989,8 +1001,9 @@ async def test_a_rerun_warns_of_repeated_effects_and_dropped_messages(caplog):
         await until(lambda: "ask" in world.calls)
         await run.send("approval")
         await shows(run, "failed")
-        await run.rerun()
-    assert "with new keys: ask()\n" in caplog.text and "topics 'approval'; send" in caplog.text
+        world.fix()
+        await (await answered(run, keep=["approval", "ask"])).result(30)
+    assert world.since_fix == ["reserve", "ship"]
 
 
 @pytest.mark.parametrize("has_timeout", [True, False])
@@ -1017,7 +1030,7 @@ async def test_a_handled_timeout_expires_again_after_an_added_step(has_timeout):
         run = await failed(service, order)
         world.fix()
         with nullcontext() if has_timeout else pytest.raises(durable.StepFailed):
-            await (await run.rerun()).result(30)
+            await (await answered(run, allow=["check"])).result(30)
     assert world.since_fix == ["check"] + ["close"] * has_timeout
 
 
@@ -1093,7 +1106,7 @@ async def test_a_rerun_warns_of_an_effect_that_it_has_not_reached(caplog):
         run = await failed(service, order)
         world.fix()
         await (await run.rerun()).result(30)
-    await until(lambda: "their effects must be undone: voucher()\n" in caplog.text)
+    await until(lambda: "voucher() cleaned up after the error" in caplog.text)
 
 
 @pytest.mark.parametrize("option", ["pivot", "undone"])
@@ -1113,15 +1126,15 @@ async def test_a_step_keeps_its_key_if_the_fix_declares_that_it_lasts(option, is
         run = await failed(service, order)
         world.fix()
         steps[0] = world.step("pay", **{option: True})
-        with pytest.raises(durable.StepFailed) if is_changed else nullcontext():
-            await (await run.rerun()).result(30)
-    assert len(set(world.keys["pay"])) == 1
+        await (await answered(run, keep=["pay"])).result(30)
+    assert world.since_fix == ["hold", "ship"]
 
 
-async def test_a_rejected_step_keeps_its_key_if_an_earlier_attempt_may_have_had_an_effect():
-    errors, keys = [Permanent("the account is broken"), ValueError("no response")], []
+@pytest.mark.parametrize("error", [ValueError, ConnectionResetError])
+async def test_a_rejected_step_keeps_its_key_if_an_earlier_attempt_may_have_had_an_effect(error):
+    errors, keys = [Permanent("the account is broken"), error("no response")], []
 
-    @durable.step(max_retries=1)
+    @durable.step(backoff=durable.Backoff(first_seconds=0.01))
     async def pay() -> None:
         keys.append(durable.idempotency_key())
         if errors:
@@ -1205,7 +1218,7 @@ async def test_a_closure_is_recognized_by_the_ids_in_its_record(caplog, record, 
     async with memory_service(workflows=[batch]) as service:
         run = await failed(service, batch)
         is_broken = False
-        await (await run.rerun()).result(30)
+        await (await (answered(run, allow=["pay"]) if is_known else run.rerun())).result(30)
     if not is_known:
         await until(lambda: "key of the call in the same position" in caplog.text)
     else:
@@ -1253,7 +1266,7 @@ async def test_a_branch_that_a_fix_has_moved_gets_no_new_key(rows, is_in_doubt):
     async with memory_service(workflows=[batch]) as service:
         run = await failed(service, batch)
         world.fix()
-        with nullcontext() if is_in_doubt else pytest.raises(durable.StepFailed):
+        with pytest.raises(durable.StepFailed):
             await (await run.rerun()).result(30)
     assert sum(map(len, keys.values())) == len(set().union(*keys.values())) == len(keys)
 
@@ -1295,7 +1308,7 @@ async def test_no_item_is_paid_twice_however_often_fixes_change_the_order(unit, 
 
 
 @pytest.mark.parametrize("is_moved", [False, True])
-async def test_a_call_of_a_child_is_repeated_by_its_parent_only_beyond_the_failure(is_moved):
+async def test_a_call_of_a_child_is_not_repeated_by_its_parent(is_moved):
     world = World("close")
     pay, close = world.step("pay"), world.step("close")
 
@@ -1314,9 +1327,9 @@ async def test_a_call_of_a_child_is_repeated_by_its_parent_only_beyond_the_failu
     async with memory_service(workflows=[order, payment]) as service:
         run = await failed(service, order)
         world.fix()
-        with pytest.raises(durable.StepFailed, match="has moved") if is_moved else nullcontext():
+        with pytest.raises(durable.StepFailed, match="has moved"):
             await (await run.rerun()).result(30)
-    assert world.since_fix == ([] if is_moved else ["close", "pay"])
+    assert world.since_fix == ([] if is_moved else ["close"])
 
 
 @pytest.mark.parametrize("broken", ["ship", "close"])
@@ -1347,8 +1360,8 @@ async def test_a_forwarded_message_that_no_longer_holds_is_replaced(broken):
     async with memory_service(workflows=[order, shipping, carrier]) as service:
         run = await failed(service, order)
         world.fix()
-        assert "book#2" in await (await run.rerun()).result(5)
-    assert sorted(world.since_fix) == ["book", "close", "ship"]
+        assert "book#3" in await (await answered(run, allow=["unanimity.send"])).result(5)
+    assert sorted(world.since_fix) == ["book", "book", "close", "ship", "undo book"]
 
 
 @pytest.mark.parametrize("fixed", ["zab", "AB"])
@@ -1398,10 +1411,10 @@ async def test_one_of_several_changed_children_neither_repeats_nor_takes_a_key(i
         run = await failed(service, order)
         world.fix()
         run = await run.rerun()
-        with pytest.raises(durable.StepFailed, match=r"pay\(\) was not called") as stopped:
+        with pytest.raises(durable.StepFailed, match="from_step='payment'"):
             await run.result(30)
         assert not world.since_fix
-        if "from_step naming the child" in str(stopped.value):
+        if items[0] == "free":
             await (await run.rerun(from_step="payment")).result(30)
             assert world.since_fix == ["pay"]
 
@@ -1474,7 +1487,7 @@ async def test_a_changed_item_of_a_gather_neither_takes_nor_loses_a_key(is_in_ch
         world.fix()
         with pytest.raises(durable.StepFailed, match="was not called"):
             await (await run.rerun()).result(30)
-    assert world.since_fix == ([] if is_in_child else ["pay"])
+    assert not world.since_fix
 
 
 @pytest.mark.parametrize("id", [None, "chosen", "{}-child"])
@@ -1523,7 +1536,7 @@ async def test_a_child_that_failed_before_its_siblings_had_started_runs_again():
     async with memory_service(workflows=[order, payment]) as service:
         run = await failed(service, order)
         world.fix()
-        await (await run.rerun()).result(30)
+        await (await answered(run, allow=["payment"])).result(30)
     assert world.since_fix == ["pay"]
 
 
@@ -1551,12 +1564,8 @@ async def test_a_child_does_not_use_a_message_that_no_longer_holds(change, broke
     async with memory_service(workflows=[order, shipping]) as service:
         run = await failed(service, order)
         world.fix()
-        run = await run.rerun()
-        if change == "fix":
-            with pytest.raises(durable.StepFailed, match=r"from_step='unanimity\.send'"):
-                await run.result(30)
-            run = await run.rerun(from_step="unanimity.send")
-        assert ("False" if change == "fix" else "book#2") in await run.result(30)
+        run = await answered(run, from_step="unanimity.send")
+        assert ("False" if change == "fix" else "book#3") in await run.result(30)
     assert len(set(world.keys["pay"])) == 1
 
 
@@ -1712,7 +1721,7 @@ async def test_a_call_in_doubt_keeps_its_random_id_after_a_compensated_step():
     assert len(set(world.keys["pay"])) == 1
 
 
-@pytest.mark.parametrize("fixed", ["ac", "acb"])
+@pytest.mark.parametrize("fixed", ["ac", "acb", "aB"])
 async def test_no_item_gets_the_key_of_another_that_has_failed(fixed):
     world = World(("pay", "b"))
     pay = world.step("pay")
@@ -1725,7 +1734,7 @@ async def test_no_item_gets_the_key_of_another_that_has_failed(fixed):
     async with memory_service(workflows=[batch]) as service:
         run = await failed(service, batch)
         world.fix()
-        await (await run.rerun()).result(30)
+        await (await answered(run, allow=["pay"])).result(30)
     assert len(set(world.keys["pay"])) == 3
 
 
@@ -1746,6 +1755,7 @@ async def test_a_call_runs_again_once_its_failed_cleanup_has_completed():
         world.fix()
         run = await run.rerun()
         await shows(run, "failed")
+        assert "followed its error: mail()" in (await run.describe()).message
         await (await run.rerun()).result(30)
     assert world.since_fix == ["mail", "pay"]
 
@@ -1868,8 +1878,7 @@ async def test_no_notice_of_a_success_gets_the_key_of_a_failure_in_a_branch(plac
     async with memory_service(workflows=[order]) as service:
         run = await failed(service, order)
         is_down = False
-        with suppress(*[durable.StepFailed] * (place == "in each branch")):
-            await (await run.rerun()).result(30)
+        await (await run.rerun()).result(30)
 
 
 @pytest.mark.parametrize("is_reported", [False, True])
@@ -2165,7 +2174,8 @@ async def test_a_branch_that_overtakes_another_is_not_mistaken_for_it(is_transac
         run = await failed(service, order)
         world.fix()
         gates["a"].clear()
-        await (await run.rerun()).result(10)
+        # One branch waits inside a step for a change in the other, which must not be held back.
+        await (await run.rerun(allow=["count_in", "ship"])).result(10)
         if is_transaction:
             assert await STORES["rows"].get("count") == ord("a") + ord("b")
         else:
@@ -2192,6 +2202,126 @@ async def test_restored_arguments_do_not_repeat_a_call_that_replaced_a_rejected_
         for amount in (20, 10):
             amounts.append(amount)
             run = await run.rerun()
-            with pytest.raises(ValueError, match="broken"):
+            with pytest.raises(ValueError if amount == 20 else durable.StepFailed):
                 await run.result(30)
     assert len(keys) == 1
+
+
+@pytest.mark.parametrize("is_in_child", [False, True])
+async def test_no_workflow_sees_a_stop_and_one_answer_serves_all_runs(is_in_child):
+    world = World("ship")
+    pay, invoice, ship = (world.step(it) for it in ("pay", "invoice", "ship"))
+
+    async def work() -> None:
+        await pay("old" if world.broken else "new")
+        await ship()
+
+    child = durable.workflow(work)
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            await (child() if is_in_child else work())
+        except durable.StepFailed:
+            await invoice()
+
+    async with memory_service(workflows=[order, child]) as service:
+        runs = [await failed(service, order, id=id) for id in "ab"]
+        world.fix()
+        runs = [await it.rerun() for it in runs]
+        for run in runs:
+            with pytest.raises(durable.StepFailed, match=f"rerun {run.id} --keep pay") as stop:
+                await run.result(30)
+        assert not world.since_fix and stop.value.code == "workflow.step_failed"
+        assert (await service.rerun_workflows(order, keep=["pay"])).changed == 2
+        for run in runs:
+            await (await run.rerun()).result(30)
+        with pytest.raises(InvalidRequest, match="already been run again"):
+            await run.rerun(allow=["pay"])
+        with pytest.raises(InvalidRequest, match="cannot be in allow"):
+            await run.rerun(keep=["pay"], allow=["pay"])
+        with pytest.raises(TypeError, match="lists of names"):
+            await run.rerun(keep="pay")
+    assert world.since_fix == ["ship", "ship"]
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+async def test_an_added_optional_parameter_changes_no_call(read_only):
+    world, paid = World("ship"), []
+    check, ship = world.step("check", read_only=True), world.step("ship")
+    step = durable.step(name="pay", read_only=read_only)
+    steps = [step(lambda item: paid.append(item))]
+
+    @durable.workflow
+    async def order() -> None:
+        if not world.broken:
+            await check()
+        for item in range(40):
+            await steps[0](item)
+        await ship()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        steps[0] = step(lambda item, tip=0: paid.append(item))
+        await (await run.rerun()).result(30)
+    assert paid == list(range(40))
+
+
+@pytest.mark.parametrize("how", ["thread", "task", "cancellation", "unrecorded"])
+async def test_cleanup_is_named_and_need_not_be_reached(how, monkeypatch):
+    world = World("ship")
+    ship, mark = world.step("ship"), world.step("mark")
+    if how == "unrecorded":
+        record = driver.record_of_failed_run
+
+        def as_earlier_releases(*arguments):
+            return {key: it for key, it in record(*arguments).items() if key != "unanimity.ending"}
+
+        monkeypatch.setattr(driver, "record_of_failed_run", as_earlier_releases)
+
+    def in_thread() -> None:
+        try:
+            ship()
+        except ValueError:
+            mark()
+            raise
+
+    async def in_task() -> None:
+        try:
+            await (durable.receive("go") if how == "cancellation" and world.broken else ship())
+        except BaseException:
+            await (asyncio.gather(mark(1), mark(2)) if how == "task" else mark())
+            raise
+
+    order = durable.workflow(in_thread if how == "thread" else in_task)
+    async with memory_service(workflows=[order]) as service:
+        run = await service.start_workflow(order)
+        if how == "cancellation":
+            await shows(run, "'go'")
+            await run.cancel()
+        await shows(run, "failed")
+        world.fix()
+        assert (await run.rerun(dry_run=True)).cleanup == ("mark",)
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["ship"]
+
+
+async def test_a_call_that_a_child_has_reached_again_has_not_moved():
+    world = World("notify")
+    notify = world.step("notify")
+
+    @durable.workflow
+    async def child() -> None:
+        await notify()
+
+    @durable.workflow
+    async def order() -> None:
+        await child()
+        await notify()
+
+    async with memory_service(workflows=[order, child]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["notify"] * 2 and len(set(world.keys["notify"])) == 2

@@ -22,7 +22,8 @@ pub const HISTORY_VERSION: u32 = 2;
 /// The version for remote starts, whose arguments and options earlier releases would misread.
 pub const HISTORY_VERSION_REMOTE: u32 = 3;
 /// The version for reruns, whose reused calls earlier releases would make or compensate.
-pub const HISTORY_VERSION_RERUN: u32 = 4;
+/// Reruns of version 4 made changes before they had reached the effects of their originals.
+pub const HISTORY_VERSION_RERUN: u32 = 5;
 
 /// Identifies a call within its run. Numbers increase in the order in which calls are scheduled.
 pub type CallNumber = u32;

@@ -3,11 +3,12 @@
 //! It is part of the rerun's request, so the rerun is created by one record, and needs nothing of
 //! the original afterwards. Invariant: a call's position in [`Inheritance::calls`] never changes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::history::{CallKind, Completion, Key, StoreIdentities, Target};
+use super::history::{Completion, Key, StoreIdentities, Target};
 use super::ids::CoordinationId;
 use super::notes::RERUN_KEY;
 use super::request::CoordinationRequest;
@@ -17,14 +18,30 @@ use super::value::{Text, Value};
 
 /// The topic of the message that moves a rerun's function from the original's time to the present.
 pub const RESUMPTION_TOPIC: &str = "unanimity.rerun";
+/// The field of a run's error that says which calls have caused it, and which were its cleanup.
+pub const ENDING_KEY: &str = "unanimity.ending";
+/// The patch in the history of a rerun that has stopped, and a field of its error.
+pub const STOP_MARK: &str = "unanimity.stopped";
+/// The steps with which a run awaits the start of a child, sends it a message, and cancels it.
+pub(crate) const START: &str = "unanimity.start_child";
+pub(crate) const SEND: &str = "unanimity.send";
+pub(crate) const CANCEL: &str = "unanimity.cancel";
+
+/// The names of steps, or topics.
+pub type Names = BTreeSet<Text>;
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
 
 /// What a rerun does with a call of the original.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fate {
     /// Its outcome is reused.
     Reused,
     /// It runs again with its idempotency key, because it may have had an effect.
+    #[default]
     Repeated,
     /// It was rejected, so it runs again with a new key, like those below.
     Rejected,
@@ -48,20 +65,9 @@ impl Fate {
     }
 }
 
-/// What happens if the function makes a call with other arguments than the original did.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum IfChanged {
-    /// It is an unrelated call.
-    Ignore,
-    /// It runs in place of the original's call.
-    Replace,
-    /// It fails, because it might repeat an effect.
-    Fail,
-}
-
 /// A call of the original.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct EarlierCall {
     /// The position in the function.
@@ -70,46 +76,71 @@ pub struct EarlierCall {
     pub target: Arc<Target>,
     /// The digest of the arguments.
     pub digest: Text,
-    /// The digests of the other arguments with which earlier runs may have had an effect with its
-    /// key. They may have been those of other items.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// The arguments, for the worker to read with the current types, unless they are too large.
+    pub arguments: Option<Value>,
+    /// The digests of the other arguments with which earlier runs have used its key.
     pub former_digests: Vec<Text>,
-    /// For a cleanup: the digest of the words in its arguments. Until something fails in the rerun,
-    /// a call with other words is unrelated.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub wording: Option<Text>,
-    /// The idempotency key.
-    pub key: Key,
+    /// The idempotency key. Every stored call has one.
+    pub key: Option<Key>,
     /// When it was first made with that key. A later message may be a response to it.
-    #[serde(default)]
     pub made_at: Timestamp,
+    /// The number of events that the function had received when it made the call.
+    pub made: usize,
+    /// How many of those were timers.
+    pub timers: usize,
+    /// The position of the event with which the function stopped waiting for it.
+    pub ended: usize,
     /// What happens if the function makes the same call.
     pub fate: Fate,
-    /// What happens otherwise.
-    pub if_changed: IfChanged,
-    /// The outcome, with [`Fate::Reused`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Version 4 needs this field to read a request.
+    pub if_changed: Text,
+    /// The outcome, unless it is a result that no longer holds.
     pub completion: Option<Completion>,
     /// The values that it has published, each with its stream.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<(Text, Value)>,
     /// Whether its effect lasts, whatever happens to the calls before it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "is_default")]
     pub is_lasting: bool,
     /// Whether it has not succeeded, and the function had stopped waiting for it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "is_default")]
     pub is_abandoned: bool,
-    /// Whether the function has made it because the run was failing or was cancelled.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether its failure has ended the run.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_fatal: bool,
+    /// Whether the function has made it while handling the error that ended the run.
+    #[serde(skip_serializing_if = "is_default")]
     pub is_cleanup: bool,
-    /// Whether it is in effect, and has a time or an id that may be another one in the rerun.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub may_differ: bool,
+    /// Whether that was not recorded, and it has merely followed that error.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_presumed: bool,
+    /// Whether it was made between another call and its compensation.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_stale: bool,
+    /// Whether an earlier rerun has been allowed to leave it out.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_skipped: bool,
+    /// Whether `from_step` has named it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_chosen: bool,
+    /// Whether `from_step` has named it or a call before it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_free: bool,
+    /// Whether it is a completed change whose result version 4 has dropped.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_lost: bool,
+    /// Whether the rerun must reach it before it makes any change.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_required: bool,
+    /// Whether it fails again, because the function needed its error to make a change.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_handled: bool,
+    /// Whether it keeps its key even with other arguments.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_correctable: bool,
     /// Whether it is a closure that can be recognized only while the script is followed.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "is_default")]
     pub needs_script: bool,
     /// For a child: what it inherits if it runs again.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub child: Option<Box<Inheritance>>,
 }
 
@@ -162,11 +193,11 @@ pub struct Inheritance {
     /// The time up to which the timers of the function count as elapsed after the script.
     pub script_end: Timestamp,
     /// Whether the function keeps the random values of the seed after the script.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub keeps_seed: bool,
     /// The calls, except for compensations.
     pub calls: Vec<EarlierCall>,
-    /// For a child: the calls that its parent has skipped. A fix may have moved them here.
+    /// For a child: the effects of other children. A fix may have moved them here.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub elsewhere: Vec<ForeignCall>,
     /// The messages that the function receives again.
@@ -176,24 +207,50 @@ pub struct Inheritance {
     /// The values that earlier generations have published, each with its stream.
     pub published: Vec<(Text, Value)>,
     /// The ids that the function has chosen for children that run again.
-    pub taken_ids: Vec<CoordinationId>,
+    pub taken_ids: BTreeSet<CoordinationId>,
     /// The stores that the results belong to.
     pub stores: StoreIdentities,
-}
-
-impl EarlierCall {
-    /// Whether its outcome is a result.
-    pub fn has_returned(&self) -> bool {
-        matches!(self.completion, Some(Completion::Returned(_)))
-    }
-
-    /// Whether it is a call of a function that is not a declared step.
-    pub fn is_closure(&self) -> bool {
-        self.target.kind == CallKind::Step && self.target.module.is_empty()
-    }
+    /// The steps whose recorded calls hold even with other arguments, and the topics that hold.
+    #[serde(default)]
+    pub keep: Names,
+    /// The steps whose calls need not wait or be reached.
+    #[serde(default)]
+    pub allow: Names,
+    /// For a child: the outermost run, and the name of the child through which it has called it.
+    pub root: Option<(CoordinationId, Text)>,
+    /// For a child: whether it must change nothing, because its parent has unreached effects.
+    #[serde(default)]
+    pub is_early: bool,
+    /// False in the form of history version 4.
+    #[serde(default)]
+    pub is_current: bool,
 }
 
 impl Inheritance {
+    /// An inheritance without results.
+    pub fn empty(of: CoordinationId) -> Self {
+        Self {
+            of,
+            arguments: None,
+            seed: None,
+            script: Vec::new(),
+            script_end: Timestamp::default(),
+            keeps_seed: false,
+            calls: Vec::new(),
+            elsewhere: Vec::new(),
+            messages: Vec::new(),
+            dropped_topics: Vec::new(),
+            published: Vec::new(),
+            taken_ids: BTreeSet::new(),
+            stores: Vec::new(),
+            keep: Names::new(),
+            allow: Names::new(),
+            root: None,
+            is_early: false,
+            is_current: true,
+        }
+    }
+
     /// The form for a request's metadata, in which an erasure finds the application's values.
     pub fn to_value(&self) -> serde_json::Result<Value> {
         serde_json::from_str(&serde_json::to_string(self)?)

@@ -160,6 +160,17 @@ impl Activation {
         from_value(py, &Value::Map(["arguments", "seed", "taken_ids"].map(field).into())).map(Some)
     }
 
+    /// For a rerun: the target, path, digest and arguments of each call of the original.
+    fn earlier_calls(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let calls = self.run.request.metadata.get(RERUN_KEY).and_then(|it| it.get("calls"));
+        let row = |call: &Value| {
+            let field = |name| call.entry(name).cloned().unwrap_or_default();
+            Value::List(["target", "path", "digest", "arguments"].map(field).into())
+        };
+        let calls = calls.and_then(Value::as_list).unwrap_or_default();
+        from_value(py, &Value::List(calls.iter().map(row).collect()))
+    }
+
     fn jobs<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         let jobs = PyList::empty(py);
         for job in &self.activation.jobs {
@@ -281,7 +292,12 @@ fn command_of(command: &Bound<'_, PyTuple>, bytes_max: usize) -> PyResult<Comman
             let undoing = Some(item(4)?).filter(|it| !it.is_none());
             let undoing =
                 undoing.map(|it| recordable(&it, "compensation", bytes_max)).transpose()?;
-            Ok(Command::Schedule(NewCall { path, policy, arguments, undoing }))
+            let mut call = NewCall { undoing, ..NewCall::new(path, policy, arguments) };
+            if command.len() > 5 {
+                call.same_as = Some(text(5)?).filter(|it| !it.is_empty());
+                call.is_in_handler = item(6)?.extract()?;
+            }
+            Ok(Command::Schedule(call))
         }
         "resume" => Ok(Command::Resume(text(1)?, policy_of(&item(2)?)?)),
         "abandon" => Ok(Command::Abandon(text(1)?)),

@@ -9,10 +9,10 @@ use unanimity::model::rerun::Inheritance;
 use unanimity::model::run::RunLog;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
-use unanimity::protocol::workflow::{self, Original};
+use unanimity::protocol::workflow::{self, Answers, Original};
 
 use super::history::log_of;
-use super::values::{json_error, lossy, recordable};
+use super::values::{json_error, recordable};
 use crate::convert::from_value;
 use crate::coordinator::checked_id;
 use crate::errors;
@@ -25,15 +25,22 @@ pub(crate) fn children_in(py: Python<'_>, run_id: &str, text: &str) -> PyResult<
 }
 
 /// Plans the rerun of a finished run. `run` has its id, its incarnation and its own inheritance.
+/// `answers` has `from_step`, `keep` and `allow`. A child has none, and gets only its facts.
 #[pyfunction]
 pub(crate) fn plan_rerun(
     run: (String, i64, Option<Bound<'_, PyAny>>),
     text: &str,
     error: &Bound<'_, PyAny>,
     children: BTreeMap<String, Bound<'_, PyAny>>,
-    from_step: Option<&str>,
+    answers: Option<(Option<String>, Vec<String>, Vec<String>)>,
 ) -> PyResult<Py<PyAny>> {
-    let (py, error, (id, incarnation, inherited)) = (error.py(), lossy(error)?, run);
+    let (py, (id, incarnation, inherited)) = (error.py(), run);
+    let names = |all: Vec<String>| all.into_iter().map(Into::into).collect();
+    let answers = answers.map(|(from_step, keep, allow)| Answers {
+        from_step: from_step.map(Into::into),
+        keep: names(keep),
+        allow: names(allow),
+    });
     let value_of = |it: &Bound<'_, PyAny>| recordable(it, "inheritance", usize::MAX);
     let metadata =
         inherited.map(|it| PyResult::Ok((RERUN_KEY.into(), value_of(&it)?))).transpose()?;
@@ -44,12 +51,13 @@ pub(crate) fn plan_rerun(
     let children = children.iter().map(|(id, plan)| {
         Ok((checked_id(py, id)?, Inheritance::from_value(&value_of(plan)?).map_err(json_error)?))
     });
-    let children = children.collect::<PyResult<_>>()?;
+    let (children, error) = (children.collect::<PyResult<_>>()?, value_of(error)?);
     let planned = py.detach(|| {
         let (batches, messages) = serde_json::from_str(text).map_err(|it| it.to_string())?;
         let log = RunLog { batches, messages, ..RunLog::default() };
         let original = Original { request: &request, log: &log, error: &error };
-        let value = workflow::plan(original, children, from_step)?.to_value();
+        let facts = workflow::facts(original, children)?;
+        let value = answers.iter().try_fold(facts, workflow::plan)?.to_value();
         // A run that could not read it would never start.
         let readable = value.and_then(|value| Inheritance::from_value(&value).map(|_| value));
         readable

@@ -81,7 +81,8 @@ fn errors_of(row: &Coordination, number: CallNumber) -> (u32, Option<Timestamp>)
 }
 
 fn is_past_pivot(history: &History) -> bool {
-    history.calls.values().any(|call| call.scheduled.target.is_pivot && call.has_succeeded())
+    let mut calls = history.calls.values().filter(|it| !(it.is_reused() && history.is_stopped()));
+    calls.any(|call| call.scheduled.target.is_pivot && call.has_succeeded())
 }
 
 impl Workflows {

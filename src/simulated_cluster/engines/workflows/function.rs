@@ -168,7 +168,7 @@ impl Function {
                     let policy = Arc::new(declaration.policy(&path));
                     let arguments = Arc::new(Value::List(self.seen.clone()));
                     self.awaited.insert(path.clone());
-                    let call = NewCall { path, policy, arguments, undoing: None };
+                    let call = NewCall::new(path, policy, arguments);
                     self.commands.push(Command::Schedule(call));
                 }
             }

@@ -53,6 +53,10 @@ enum Flaw {
     CompensationSkipped,
     /// The worker does not report the messages that the function has left unread.
     UnreadNotReported,
+    /// The plan of a rerun lets the lasting calls run again, in the runs with this many ancestors.
+    EffectForgotten(usize),
+    /// Likewise, it gives the compensated calls their old keys.
+    CompensatedKeyKept(usize),
 }
 
 /// What has really happened to a call, whatever the journal says.

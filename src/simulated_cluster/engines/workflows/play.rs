@@ -17,7 +17,8 @@ const FAULTS: [&str; 6] = ["crash", "crash", "close", "pause", "cut", "stall"];
 /// Starts generated programs, and injects faults.
 pub(super) fn play(world: &mut World, flaw: Option<Flaw>) {
     let mut runs = 0;
-    world.workflows.state().reruns = flaw.is_none();
+    world.workflows.state().reruns =
+        matches!(flaw, None | Some(Flaw::EffectForgotten(_) | Flaw::CompensatedKeyKept(_)));
     with_faults(world, flaw, |world, schedule| {
         if world.network.below(1_000) < 8 {
             runs += 1;

@@ -8,19 +8,20 @@ use std::sync::Arc;
 use super::super::checks::{Verdict, ensure};
 use super::super::log::EPOCH;
 use super::super::world::World;
-use super::Workflows;
-use super::checks::{history, returned};
+use super::checks::history;
+use super::function::TOPIC;
 use super::program::request;
+use super::{Flaw, Workflows};
 use crate::base::reply::Reply;
 use crate::model::history::{CallKind, Entry};
 use crate::model::ids::CoordinationId;
 use crate::model::notes::RERUN_KEY;
 use crate::model::request::RequestParts;
-use crate::model::rerun::Inheritance;
+use crate::model::rerun::{ENDING_KEY, Fate, Inheritance};
 use crate::model::run::RunLog;
-use crate::model::value::Value;
+use crate::model::value::{Text, Value};
 use crate::protocol::replica::Coordination;
-use crate::protocol::workflow::{Call, Original, Task, children_of, plan};
+use crate::protocol::workflow::{Answers, Call, Original, Task, children_of, facts, plan};
 
 /// The request of a run, with what it inherits.
 pub(super) fn inheriting(
@@ -33,30 +34,66 @@ pub(super) fn inheriting(
     parts
 }
 
+/// Damages the facts of the runs at one depth, as a faulty planner would.
+fn plant(flaw: Flaw, facts: &mut Inheritance) {
+    let depth = facts.of.as_str().matches("//").count();
+    for call in &mut facts.calls {
+        match flaw {
+            Flaw::EffectForgotten(at) if at == depth && call.is_lasting => {
+                (call.fate, call.completion) = (Fate::Dependent, None);
+            }
+            Flaw::CompensatedKeyKept(at) if at == depth && call.fate == Fate::Compensated => {
+                (call.fate, call.is_chosen) = (Fate::Repeated, true);
+            }
+            _ => {}
+        }
+    }
+}
+
+fn names_in(facts: &Inheritance) -> Vec<Text> {
+    let inner = facts.calls.iter().filter_map(|it| it.child.as_deref()).flat_map(names_in);
+    facts.calls.iter().map(|it| it.target.name.clone()).chain(inner).collect()
+}
+
 impl Workflows {
-    /// The plan for a run, unless it or one of its children is open.
-    fn plan(&self, row: &Coordination) -> Option<Inheritance> {
+    /// The facts of a run, unless it or one of its children is open.
+    fn facts(&self, row: &Coordination) -> Option<Inheritance> {
         row.ended_at()?;
         let (id, history) = (&row.request.id, history(row));
         let entries: Arc<[Entry]> = super::checks::entries(row).cloned().collect();
         let (batches, messages) = (vec![entries], super::checks::messages(row));
         let log = RunLog { batches, messages, ..RunLog::default() };
         let children = children_of(id, &log).into_iter().filter_map(|id| self.row(&id));
-        let children = children.map(|it| Some((it.request.id.clone(), self.plan(&it)?)));
-        let last = history.calls.values().filter(|it| it.delivered_as.is_some());
-        let last = last.max_by_key(|it| it.delivered_as).and_then(|it| history.completion_of(it));
-        let error = last.as_ref().and_then(|it| it.error_message());
+        let children = children.map(|it| Some((it.request.id.clone(), self.facts(&it)?)));
         let program = self.program(id);
-        let is_uncaught = |call: &Call| !program.catches(&call.scheduled.path);
-        let has_failed = returned(row).is_none()
-            && history
-                .calls
-                .values()
-                .any(|it| it.delivered_as.is_some() && !it.has_succeeded() && is_uncaught(it));
-        let error = error.filter(|_| has_failed).unwrap_or_default();
+        let failed =
+            history.calls.values().filter(|it| it.delivered_as.is_some() && !it.has_succeeded());
+        let fatal = failed.map(|it| it.scheduled.path.as_str()).filter(|it| !program.catches(it));
+        let ending =
+            Value::Map(vec![("calls".into(), Value::List(fatal.map(Value::from).collect()))]);
+        let error = &Value::Map(vec![(ENDING_KEY.into(), ending)]);
         let original = Original { request: &row.request, log: &log, error };
-        let planned = plan(original, children.collect::<Option<_>>()?, None);
-        planned.map_err(|problem| self.network.fail(format!("{id}: {problem}"))).ok()
+        let found = facts(original, children.collect::<Option<_>>()?);
+        let mut found =
+            found.map_err(|problem| self.network.fail(format!("{id}: {problem}"))).ok()?;
+        let flaw = self.state().flaw;
+        if let Some(flaw) = flaw {
+            plant(flaw, &mut found);
+        }
+        Some(found)
+    }
+
+    /// The plan for a run. If the operator is asked, everything is kept.
+    fn plan(&self, row: &Coordination) -> Option<Inheritance> {
+        let facts = self.facts(row)?;
+        let keep = names_in(&facts).into_iter().chain([TOPIC.into()]).collect();
+        let answers = Answers { keep, ..Answers::default() };
+        if history(row).is_stopped() {
+            self.network.count("stopped reruns");
+        } else if let Ok(planned) = plan(facts.clone(), &Answers::default()) {
+            return Some(planned);
+        }
+        plan(facts, &answers).map_err(|problem| self.network.fail(problem)).ok()
     }
 
     /// Reruns a finished run, unless it is a child, has a rerun, or the faults have ended.
@@ -96,9 +133,9 @@ impl Workflows {
             let (target, id) = (&same.scheduled.target, &earlier.request.id);
             let facts = self.with_run(id, |run| run.calls.get(&task.path).copied());
             let is_undone = facts.unwrap_or_default().is_undone;
-            let is_once = target.kind == CallKind::Transaction || target.is_pivot;
             let is_in_effect = same.has_succeeded() && !is_undone;
-            ensure(!(is_once && is_in_effect), "a call that is in effect takes effect again")?;
+            let is_child = target.kind == CallKind::Child;
+            ensure(is_child || !is_in_effect, "a call that is in effect takes effect again")?;
             let has_its_key =
                 task.key.as_ref().is_some_and(|key| key.run == *id && key.path == task.path);
             ensure(!(is_undone && has_its_key), "a compensated call keeps its key")?;

@@ -55,7 +55,7 @@ mod long {
     /// Each flaw must be detected within this many seeds.
     const SEEDS_FOR_A_FLAW: u64 = 40;
     /// Each flaw, and the invariant that it violates.
-    const FLAWS: [(Flaw, &str); 7] = [
+    const FLAWS: [(Flaw, &str); 11] = [
         (Flaw::Unwritten("history"), "before its call is recorded"),
         (Flaw::Unwritten("message"), "does not end without faults"),
         (Flaw::NoSync, "before it is on disk"),
@@ -63,6 +63,10 @@ mod long {
         (Flaw::ExtraRetries, "exceeds max_retries"),
         (Flaw::CompensationSkipped, "is not compensated"),
         (Flaw::UnreadNotReported, "neither received nor reported"),
+        (Flaw::EffectForgotten(0), "takes effect again"),
+        (Flaw::EffectForgotten(1), "takes effect again"),
+        (Flaw::CompensatedKeyKept(0), "keeps its key"),
+        (Flaw::CompensatedKeyKept(1), "keeps its key"),
     ];
 
     #[test]

@@ -208,13 +208,19 @@ impl<'a> Footprint<'a> {
             script: _,
             script_end: _,
             keeps_seed: _,
+            keep,
+            allow: _,
+            root,
+            is_early: _,
+            is_current: _,
             stores: _,
         } = inheritance;
         let runs = taken_ids.iter().chain([of]).chain(seed.iter().map(|it| &it.run));
-        let runs = runs.chain(elsewhere.iter().map(|it| &it.run));
+        let runs =
+            runs.chain(elsewhere.iter().map(|it| &it.run)).chain(root.iter().map(|it| &it.0));
         self.ids.extend(runs.map(CoordinationId::as_str));
         self.values.extend(arguments.iter().map(|it| ("", Cow::Borrowed(it))));
-        self.texts.extend(dropped_topics.iter().map(|topic| &**topic));
+        self.texts.extend(dropped_topics.iter().chain(keep).map(|topic| &**topic));
         self.published(published);
         for message in messages {
             self.message(message);
@@ -228,6 +234,7 @@ impl<'a> Footprint<'a> {
         let EarlierCall {
             target,
             key,
+            arguments,
             completion,
             published,
             child,
@@ -236,15 +243,28 @@ impl<'a> Footprint<'a> {
             former_digests: _,
             made_at: _,
             is_abandoned: _,
-            wording: _,
             is_cleanup: _,
-            may_differ: _,
+            made: _,
+            timers: _,
+            ended: _,
+            is_fatal: _,
+            is_presumed: _,
+            is_stale: _,
+            is_skipped: _,
+            is_chosen: _,
+            is_free: _,
+            is_lost: _,
+            is_required: _,
+            is_handled: _,
+            is_correctable: _,
             fate: _,
             if_changed: _,
             is_lasting: _,
             needs_script: _,
         } = call;
-        self.ids.extend(target.id.iter().chain([&key.run]).map(CoordinationId::as_str));
+        let runs = target.id.iter().chain(key.iter().map(|it| &it.run));
+        self.ids.extend(runs.map(CoordinationId::as_str));
+        self.values.extend(arguments.iter().map(|it| ("", Cow::Borrowed(it))));
         if let Some(result) = completion.as_ref().and_then(|it| self.completion(it)) {
             self.value(result);
         }

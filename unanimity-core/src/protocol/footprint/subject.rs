@@ -10,7 +10,7 @@ use std::iter::successors;
 
 use super::changes::literals;
 use crate::model::notes::{RERUN_KEY, WORKFLOWS_STORE};
-use crate::model::rerun::Inheritance;
+use crate::model::rerun::{ENDING_KEY, Inheritance};
 use crate::model::traceback::TRACEBACK_KEY;
 use crate::model::value::{Typed, Value};
 use crate::model::words::is_word;
@@ -175,6 +175,7 @@ impl Subject {
                 let starts_run = kind == Some("start")
                     && value.get("store").and_then(Value::as_text) == Some(WORKFLOWS_STORE);
                 strongest(entries.iter().map(|(key, inner)| match inner {
+                    _ if key == ENDING_KEY => Mention::None,
                     // Like the options in the run's own request.
                     _ if starts_run && key == "options" => Mention::None,
                     _ if is_operation && STRUCTURAL_FIELDS.contains(&key.as_str()) => Mention::None,

@@ -135,6 +135,17 @@ pub struct NewCall {
     pub arguments: Arc<Value>,
     /// For a transaction block: the operations that compensate it.
     pub undoing: Option<Value>,
+    /// In a rerun: the digest of the original's arguments that the current code reads as these.
+    pub same_as: Option<Text>,
+    /// In a rerun: whether the function is handling an error.
+    pub is_in_handler: bool,
+}
+
+impl NewCall {
+    /// A call without a compensating block.
+    pub fn new(path: Text, policy: Arc<Policy>, arguments: Arc<Value>) -> Self {
+        Self { path, policy, arguments, undoing: None, same_as: None, is_in_handler: false }
+    }
 }
 
 /// Something that the function has received.

@@ -11,7 +11,7 @@ use super::boundary::{Compensated, NewCall, Policy, Purpose, RunEffect, Task};
 use super::open::{Activity, Group, OpenCall};
 use super::{Effects, Workflow};
 use crate::model::history::{
-    CallKind, CallNumber, Cause, Completion, Entry, Scheduled, Stored, Target,
+    CallKind, CallNumber, Cause, Completion, Entry, Origin, Scheduled, Stored, Target,
 };
 use crate::model::queue::{Holder, Stage};
 use crate::model::run::call_id;
@@ -122,25 +122,30 @@ impl Workflow {
             self.schedule_compensation(now);
         }
         if !self.is_settling() {
+            if let Some(heir) = self.heir().cloned()
+                && let Err(message) = self.catch_up(now, &heir, effects)
+            {
+                self.stop_rerun(message, effects);
+                return self.advance_calls(now, effects);
+            }
             for call in std::mem::take(&mut self.execution.new_calls) {
-                self.schedule(now, call, effects);
+                self.schedule(now, call, None);
             }
         }
         self.advance_changed(now, effects);
     }
 
     fn advance_changed(&mut self, now: Timestamp, effects: &mut Effects) {
-        self.withdraw_pivots(now);
+        if self.open.withdraws_pivots && !self.execution.rerun.holds_pivot() {
+            self.withdraw_pivots(now);
+        }
         while let Some(call) = self.open.next_changed().or_else(|| self.next_held_back()) {
             self.advance_call(now, call, effects);
         }
     }
 
-    fn schedule(&mut self, now: Timestamp, new: NewCall, effects: &mut Effects) {
-        let (origin, outcome) = self.inherit(&new).unzip();
-        let warning = self.assumption(&new, origin.as_ref());
-        effects.late.extend(warning.map(|it| Effect::Run(RunEffect::Warn(it))));
-        let NewCall { path, policy, arguments, undoing } = new;
+    pub(super) fn schedule(&mut self, now: Timestamp, new: NewCall, origin: Option<Origin>) {
+        let NewCall { path, policy, arguments, undoing, .. } = new;
         let call = self.history.next_call;
         let scheduled = Scheduled {
             call,
@@ -159,9 +164,6 @@ impl Workflow {
         }
         self.policies.insert(call, policy);
         self.open.insert(call, OpenCall { arguments: Some(arguments), ..OpenCall::default() });
-        if let Some(outcome) = outcome.flatten() {
-            self.reuse(self.run_time(now), call, outcome);
-        }
     }
 
     fn schedule_compensation(&mut self, now: Timestamp) {

@@ -223,10 +223,6 @@ impl Workflow {
             let warning = format!("the run {id} finished with unread messages: {counts}");
             out.push(Effect::Run(RunEffect::Warn(shortened(warning))));
         }
-        let has_returned = outcome.is_success() && self.status.joined.is_none();
-        if let Some(warning) = self.omission().filter(|_| has_returned) {
-            out.push(Effect::Run(RunEffect::Warn(shortened(warning))));
-        }
         let duration_ms = u64::try_from(now.since(self.began_at).as_millis()).unwrap_or(u64::MAX);
         let (success, state) = (outcome.is_success(), outcome.state.as_str());
         let completed = CoordinationEvent::Completed {

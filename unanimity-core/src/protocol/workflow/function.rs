@@ -13,6 +13,7 @@ use super::boundary::{
 };
 use super::dispatch::Roster;
 use super::open::Group;
+use super::rerun::Progress;
 use super::rules::function::{Rule, State};
 use super::{Effects, PAUSE, Phase, Workflow};
 use crate::model::history::{CallNumber, Cause, Completion, Entry, Event};
@@ -70,6 +71,10 @@ impl Function {
             Self::Continuing(_) => State::Continuing,
             Self::Parked { .. } => State::Parked,
         }
+    }
+
+    pub(super) fn is_waiting(&self) -> bool {
+        matches!(self, Self::Waiting { .. })
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -130,8 +135,8 @@ pub(super) struct Execution {
     pub(super) to_undo: VecDeque<CallNumber>,
     /// Whether all remaining compensations have been queued.
     pub(super) is_undoing_all: bool,
-    /// In a rerun: the position in its script, and the time for the next activation.
-    pub(super) cue: Option<usize>,
+    /// In a rerun: how far it has come, and the time for the next activation.
+    pub(super) rerun: Progress,
     pub(super) cue_time: Option<Timestamp>,
 }
 
@@ -296,10 +301,9 @@ impl Workflow {
     /// Activates an idle function, if it has something to receive.
     fn deliver(&mut self, now: Timestamp, effects: &mut Effects) {
         // No timer may fire before the results that preceded it are known.
-        if self.open.has(Group::Uncertain) || self.follow_script(now, effects) {
+        if self.open.has(Group::Uncertain) {
             return;
         }
-        self.release_withheld();
         let mut fires_timers = self.is_timer_due(now) && !self.is_resuming();
         if let Some(Wait { timer: Some(timer), topics, .. }) = self.function.wait()
             && fires_timers
@@ -313,7 +317,7 @@ impl Workflow {
                 return;
             }
         }
-        if self.execution.jobs.is_empty() && !fires_timers {
+        if self.execution.jobs.is_empty() && !fires_timers || self.follows_script() {
             if let Function::Waiting { is_catching_up, .. } = &mut self.function {
                 *is_catching_up = false;
             }
@@ -328,7 +332,7 @@ impl Workflow {
         self.run_function(Rule::Deliver, now, jobs, effects);
     }
 
-    fn job_of(&self, pending: PendingJob) -> Option<Job> {
+    pub(super) fn job_of(&self, pending: PendingJob) -> Option<Job> {
         match pending {
             PendingJob::Result(number, completion) => {
                 let call = self.history.calls.get(&number)?;
@@ -432,11 +436,20 @@ impl Workflow {
             self.history.streams.skip_recorded(&mut commands);
             self.bind_code();
         }
+        let (events, mut abandoned) = (self.history.events.len(), BTreeSet::new());
         for command in commands {
+            if let Command::Abandon(path) = &command {
+                abandoned.insert(path.clone());
+            }
             self.apply_command(command);
         }
         if is_replay {
             self.queue_backlog();
+        }
+        if let Some(heir) = self.heir().cloned()
+            && let Err(message) = self.check_reply(now, &heir, (events, &abandoned))
+        {
+            self.stop_rerun(message, effects);
         }
     }
 

@@ -18,6 +18,7 @@ use crate::model::history::{
 };
 use crate::model::ids::CoordinationId;
 use crate::model::queue::RunOptions;
+use crate::model::rerun::STOP_MARK;
 use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
@@ -91,6 +92,8 @@ pub struct History {
     by_path: BTreeMap<Text, CallNumber>,
     /// In a rerun: the call that stands for each call of the original.
     pub(super) by_origin: BTreeMap<usize, CallNumber>,
+    /// In a rerun: the message of a child that has stopped.
+    pub(super) stop_of_child: Option<String>,
     pub(super) next_call: CallNumber,
     /// Whether a pivot has succeeded.
     pub(super) is_past_pivot: bool,
@@ -148,7 +151,19 @@ impl History {
 
     /// The outcome of the run, if it was aborted.
     pub fn aborted(&self) -> Option<Completion> {
-        Some(Completion::Stopped { message: self.abort_reason.clone()?, cause: self.abort_cause })
+        let message = self.abort_reason.clone()?;
+        if !self.is_stopped() {
+            return Some(Completion::Stopped { message, cause: self.abort_cause });
+        }
+        let class = "unanimity._workflows.errors:StepFailed";
+        let fields = [("type", class), ("text", message.as_str()), (STOP_MARK, "")];
+        let error = Value::Map(fields.map(|(key, text)| (key.into(), text.into())).into());
+        Some(Completion::Raised { error, message, had_no_effect: false })
+    }
+
+    /// Whether it is a rerun that has aborted itself, so as not to repeat or lose an effect.
+    pub fn is_stopped(&self) -> bool {
+        self.patches.contains(STOP_MARK)
     }
 
     /// Adds the next message of the inbox. Returns whether the function must receive it.
@@ -233,6 +248,12 @@ impl History {
                     call.attempts.apply(entry);
                     let is_pivot =
                         call.scheduled.target.is_pivot && call.scheduled.undoes.is_none();
+                    if let Completion::Raised { error, message, .. } = completion
+                        && error.get(STOP_MARK).is_some()
+                        && !call.is_reused()
+                    {
+                        self.stop_of_child = Some(message.clone());
+                    }
                     self.is_past_pivot |= is_pivot && matches!(completion, Completion::Returned(_));
                 }
             }
@@ -245,6 +266,11 @@ impl History {
             }
             Entry::Aborted { reason, cause } if self.abort_reason.is_none() => {
                 (self.abort_reason, self.abort_cause) = (Some(reason.clone()), *cause);
+                // A reused pivot does not make the steps of a stopped rerun permanent.
+                let mut own =
+                    self.calls.values().filter(|it| it.has_succeeded() && !it.is_reused());
+                self.is_past_pivot &=
+                    !self.is_stopped() || own.any(|it| it.scheduled.target.is_pivot);
             }
             Entry::Ticket(ticket) => self.tickets.put((**ticket).clone()),
             Entry::TicketMoved { ticket, stage, is_reported } => {

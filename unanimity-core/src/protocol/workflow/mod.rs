@@ -68,7 +68,7 @@ pub use capacity::{Capacity, Reserver};
 pub use deadlocks::{Examination, Findings, Need, Outline, SlotDeadlock, Stall};
 pub use failures::{FailedAttempt, Failures};
 pub use history::{Call, History};
-pub use rerun::{Original, children_of, plan};
+pub use rerun::{Answers, Original, children_of, facts, plan};
 pub use roles::Role;
 pub use status::{NEEDS_CODE, running_outcome};
 pub use streams::{Streams, published_in};
@@ -83,7 +83,6 @@ use self::function::{Execution, Function, PendingJob};
 use self::growth::Growth;
 use self::inbox::Reads;
 use self::open::{Group, OpenCalls};
-use self::rerun::Heir;
 use self::rules::function::Rule;
 use self::rules::lifecycle::{Rule as Lifecycle, State as Phase};
 use self::slots::Slots;
@@ -100,6 +99,7 @@ use crate::model::ids::InstanceId;
 use crate::model::outcome::Outcome;
 use crate::model::queue::{Holder, QueueSpec, RunOptions};
 use crate::model::record::{Durability, Record};
+use crate::model::rerun::Inheritance;
 use crate::model::run::RunStatus;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
@@ -229,7 +229,7 @@ pub struct Workflow {
     /// The stores of this service.
     stores: StoreIdentities,
     /// What a rerun inherits.
-    heir: Option<Arc<Heir>>,
+    heir: Option<Arc<Inheritance>>,
 
     history: Arc<History>,
     growth: Growth,
@@ -508,6 +508,9 @@ impl Workflow {
                 self.options = (**options).clone();
             }
             self.handle_commands(now, &mut effects);
+            if let Some(message) = self.history.stop_of_child.clone() {
+                self.stop_rerun(message, &mut effects);
+            }
             self.advance_stewardship(now, &mut effects);
             self.advance_admission(now, &mut effects);
             self.advance_function(now, &mut effects);

@@ -80,7 +80,7 @@ impl Run {
         };
         run.step(Input::Started);
         let (path, policy) = ("0".into(), Arc::clone(&run.policy));
-        let call = NewCall { path, policy, arguments: Arc::default(), undoing: None };
+        let call = NewCall::new(path, policy, Arc::default());
         run.reply(ActivationReply::Waiting(vec![Command::Schedule(call)], Wait::default()));
         run
     }

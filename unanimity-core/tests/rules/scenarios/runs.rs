@@ -147,12 +147,11 @@ impl RunsRunner {
                 let mut wait = Wait { is_costly: rest.contains(&"costly"), ..Wait::default() };
                 for pair in rest.chunks(2) {
                     match *pair {
-                        ["call", name] => commands.push(Command::Schedule(NewCall {
-                            path: name.into(),
-                            policy: policy(name),
-                            arguments: Arc::default(),
-                            undoing: None,
-                        })),
+                        ["call", name] => commands.push(Command::Schedule(NewCall::new(
+                            name.into(),
+                            policy(name),
+                            Arc::default(),
+                        ))),
                         ["recorded", name] => {
                             commands.push(Command::Resume(name.into(), policy(name)));
                         }

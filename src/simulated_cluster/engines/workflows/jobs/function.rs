@@ -117,7 +117,7 @@ impl Function {
                     ..Policy::default_for(Arc::new(target))
                 });
                 let (path, arguments) = (self.path(), Arc::default());
-                let call = NewCall { path, policy, arguments, undoing: None };
+                let call = NewCall::new(path, policy, arguments);
                 self.commands.push(Command::Schedule(call));
             }
         }

@@ -1,25 +1,26 @@
-//! Runs a finished run again, as a new run that reuses the results that still hold.
+//! Runs a finished run again, as a new run.
 //!
-//! `plan` derives an [`Inheritance`] from the original's history, with the dependencies from
-//! `branches`, the causes of its end from `failures`, and their effects from `consequences` and
-//! `children`. The function of the rerun is called like any other. `matching` recognizes the calls
-//! that the original has made, and completes them without an attempt. `script` delivers the first
-//! events in the original's order and with its times, so that the function repeats those calls.
+//! A rerun reuses each completed call that has the same name and arguments. It retries failures and
+//! makes new changes only after it has reached every effect of the original. If it cannot reach
+//! them all, it stops.
+//!
+//! `facts` reads the original's history, and `plan` adds the operator's answers. `matching`
+//! recognizes the original's calls and holds the others back, `script` repeats its events and
+//! times, and `stops` ends a rerun that cannot continue.
 //!
 //! Invariants: a reused call is an ordinary entry of the rerun's history, so a replay does not
 //! depend on the inheritance. It is never compensated. A call of the original is used at most once.
 
-mod arguments;
 mod branches;
-mod children;
-mod consequences;
-mod failures;
+mod facts;
 mod matching;
 mod plan;
 mod script;
+mod stops;
 
-pub(super) use matching::Heir;
-pub use plan::{Original, children_of, plan};
+pub use facts::{Original, children_of, facts};
+pub(super) use matching::Progress;
+pub use plan::{Answers, plan};
 
 use std::sync::Arc;
 
@@ -29,23 +30,25 @@ use crate::model::rerun::Inheritance;
 
 impl Workflow {
     /// Makes this run a rerun.
-    pub fn with_inheritance(self, inheritance: Option<Inheritance>) -> Self {
-        Self { heir: inheritance.map(|it| Arc::new(Heir::new(it))), ..self }
+    pub fn with_inheritance(self, mut inheritance: Option<Inheritance>) -> Self {
+        if let Some(inheritance) = &mut inheritance {
+            inheritance.upgrade(false);
+        }
+        Self { heir: inheritance.map(Arc::new), ..self }
     }
 
     /// The inheritance, which applies only to the first generation.
-    fn heir(&self) -> Option<&Arc<Heir>> {
+    pub(super) fn heir(&self) -> Option<&Arc<Inheritance>> {
         self.heir.as_ref().filter(|_| self.history.generation.is_none())
     }
 
-    /// Binds a new rerun to the original's stores, and copies what its earlier generations have
-    /// published.
+    /// Binds a new rerun to the original's stores, and copies its earlier generations' streams.
     pub(super) fn begin_rerun(&mut self) {
         let Some(heir) = self.heir().cloned() else { return };
-        if !heir.inheritance.stores.is_empty() {
-            self.note(self.binding(heir.inheritance.stores.clone()));
+        if !heir.stores.is_empty() {
+            self.note(self.binding(heir.stores.clone()));
         }
-        for item in &heir.inheritance.published {
+        for item in &heir.published {
             if let Entry::Published(value) = self.publication(item.clone(), None) {
                 self.note(Entry::Carried(value));
             }

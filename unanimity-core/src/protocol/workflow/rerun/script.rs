@@ -1,159 +1,141 @@
-//! Gives the function of a rerun the first events of the original, one at a time.
+//! Gives the function of a rerun the events of the original, one at a time and with their times.
 //!
-//! The script ends early if the function does not make a call that it has a result for. A message
-//! then moves the function to the present: it shifts its timers, and gives it its own seed.
-//! Invariant: until then, no timer fires and nothing else is delivered.
+//! When none is left, a message moves the function to the present: it shifts its timers, and gives
+//! it its own seed. Invariant: until then, no other timer fires and no new message is delivered.
 
 use std::sync::Arc;
 
 use super::super::boundary::Job;
-use super::super::function::{Function, PendingJob};
+use super::super::function::PendingJob;
 use super::super::rules::function::Rule;
 use super::super::{Effects, Workflow};
-use super::Heir;
-use super::plan::is_resumption;
 use crate::model::history::{CallNumber, Entry};
-use crate::model::request::CoordinationRequest;
-use crate::model::rerun::{Cue, RESUMPTION_TOPIC};
-use crate::model::run::{Message, MessageBody};
+use crate::model::rerun::{Cue, Inheritance, RESUMPTION_TOPIC};
+use crate::model::run::{CANCEL_ID, Message, MessageBody};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 
-/// The id of the message that ends the script of this run. The script may have those of others.
-pub(super) fn resumption_id(request: &CoordinationRequest) -> Text {
-    let incarnation = request.incarnation().unwrap_or_default();
-    format!("{RESUMPTION_TOPIC} {} {incarnation}", request.id).into()
+/// The topic of a message from the application.
+pub(super) fn topic_of(message: &Message) -> Option<&Text> {
+    let MessageBody::Value { topic, .. } = &message.body else { return None };
+    (topic != RESUMPTION_TOPIC).then_some(topic)
 }
 
 impl Workflow {
+    /// The id of the message that ends the script of this run. The script may have those of others.
+    fn resumption_id(&self) -> Text {
+        let request = &self.assignment.request;
+        format!("{RESUMPTION_TOPIC} {} {}", request.id, request.incarnation().unwrap_or(0)).into()
+    }
+
     /// Whether this is a rerun whose function is still in the original's time.
     pub(in super::super) fn follows_script(&self) -> bool {
-        self.heir().is_some()
-            && self.history.message(&resumption_id(&self.assignment.request)).is_none()
+        self.heir().is_some() && self.history.message(&self.resumption_id()).is_none()
     }
 
     /// Whether the script has ended, but the timers of the function have not been shifted yet.
     pub(in super::super) fn is_resuming(&self) -> bool {
-        let id = || resumption_id(&self.assignment.request);
-        self.heir().is_some() && !self.history.delivered_messages.contains(&id())
+        self.heir().is_some() && !self.history.delivered_messages.contains(&self.resumption_id())
     }
 
-    /// Delivers the next event of the script. Returns false if the script has ended.
-    pub(in super::super) fn follow_script(
-        &mut self,
-        now: Timestamp,
-        effects: &mut Effects,
-    ) -> bool {
-        let Some(heir) = self.heir().filter(|_| self.follows_script()).cloned() else {
-            return false;
-        };
-        if !self.execution.new_calls.is_empty() {
-            // They must be scheduled first.
-            if let Function::Waiting { is_catching_up, .. } = &mut self.function {
-                *is_catching_up = false;
-            }
-            return true;
-        }
-        let position = self.execution.cue.unwrap_or_else(|| self.cues_delivered(&heir));
-        let next = heir.inheritance.script.get(position);
-        let Some((job, at)) = next.and_then(|(cue, at)| Some((self.job_of_cue(&heir, cue)?, *at)))
-        else {
-            self.end_script(&heir);
-            return false;
-        };
-        if self.acquire_run_slot(now) && self.may_activate(now, effects) {
-            if let Job::Message(message) = &job {
-                self.import(message);
-            }
-            (self.execution.cue, self.execution.cue_time) = (Some(position + 1), Some(at));
-            self.run_function(Rule::Deliver, now, vec![job], effects);
-        }
-        true
+    /// The position of the original's call whose outcome a call has.
+    pub(super) fn reused_index(&self, call: CallNumber) -> Option<usize> {
+        self.history.calls.get(&call)?.scheduled.origin.as_ref().filter(|it| it.is_reused)?.index
     }
 
-    /// The position in the script after a replay. Repeating a time has no effect.
-    fn cues_delivered(&self, heir: &Heir) -> usize {
-        let history = &self.history;
-        let is_delivered = |(cue, _): &(Cue, Timestamp)| match cue {
-            Cue::Call(index) => {
-                let call = history.by_origin.get(index).and_then(|it| history.calls.get(it));
-                call.is_some_and(|it| it.delivered_as.is_some())
-            }
-            Cue::Message(index) => {
-                let message = heir.inheritance.messages.get(*index);
-                message.is_some_and(|it| history.delivered_messages.contains(&it.id))
-            }
-            Cue::Time => false,
-        };
-        heir.inheritance.script.iter().rposition(is_delivered).map_or(0, |last| last + 1)
-    }
-
-    fn job_of_cue(&self, heir: &Heir, cue: &Cue) -> Option<Job> {
-        match cue {
-            Cue::Call(index) => {
-                let number = self.history.by_origin.get(index)?;
-                let call = self.history.calls.get(number).filter(|it| it.is_reused())?;
-                let completion = heir.inheritance.calls.get(*index)?.completion.clone()?;
-                // The earliest time fires no timer.
-                let (path, at) = (call.scheduled.path.clone(), Timestamp::default());
-                let is_awaited = !self.execution.abandoned.contains(number);
-                is_awaited.then_some(Job::Result { path, completion, at })
-            }
-            Cue::Message(index) => {
-                let inherited = heir.inheritance.messages.get(*index)?;
-                let message = self.history.message(&inherited.id).unwrap_or(inherited);
-                Some(Job::Message(Arc::clone(message)))
-            }
-            Cue::Time => Some(Job::Time),
-        }
-    }
-
-    /// Whether a reused call was abandoned in the original, so that the function must run into
-    /// the same timeout instead of receiving an error.
+    /// Whether a reused call was abandoned in the original, so that it must time out again.
     pub(in super::super) fn is_withheld(&self, call: CallNumber) -> bool {
-        let earlier = self.heir().and_then(|heir| {
-            let origin = self.history.calls.get(&call)?.scheduled.origin.as_ref()?;
-            heir.inheritance.calls.get(origin.index.filter(|_| origin.is_reused)?)
-        });
+        let earlier = self.heir().and_then(|heir| heir.calls.get(self.reused_index(call)?));
         earlier.is_some_and(|it| it.is_abandoned)
     }
 
-    /// Queues the withheld errors if nothing else could resume the function.
-    pub(in super::super) fn release_withheld(&mut self) {
-        let is_stuck = self.heir().is_some()
-            && self.execution.jobs.is_empty()
-            && self.execution.new_calls.is_empty()
-            && self.open.is_empty()
-            && self.function.wait().is_some_and(|it| it.timer.is_none() && it.topics.is_empty());
-        if is_stuck {
-            let calls = self.history.calls.iter().filter(|(number, call)| {
-                call.delivered_as.is_none()
-                    && !self.execution.abandoned.contains(number)
-                    && self.is_withheld(**number)
-            });
-            self.execution.jobs = calls.map(|it| PendingJob::Result(*it.0, None)).collect();
+    /// Takes one step in the script. Returns whether the run must now wait.
+    pub(super) fn follow_script(
+        &mut self,
+        now: Timestamp,
+        heir: &Inheritance,
+        effects: &mut Effects,
+    ) -> Result<bool, String> {
+        // The remaining job shows that the run is not idle. `end_script` queues the others again.
+        for job in std::mem::replace(&mut self.execution.jobs, vec![PendingJob::Nothing]) {
+            if let PendingJob::Result(call, _) = job {
+                let cue = self.reused_index(call).map(|it| self.execution.rerun.cues.get(&it));
+                let cue = cue.map(|it| it.copied().unwrap_or(usize::MAX));
+                self.execution.rerun.ready.insert((cue, call), job);
+            }
         }
+        if !self.acquire_run_slot(now) || !self.may_activate(now, effects) {
+            return Ok(true);
+        }
+        let next = self.execution.rerun.unreached.first().map(|it| it.0);
+        let is_near = next.is_some_and(|it| it <= heir.script.len());
+        if !self.open.is_empty() {
+            // A running call needs a real timeout.
+            let is_cancelled = self.history.message(CANCEL_ID).is_some();
+            if is_near && self.function.timer().is_none() && !is_cancelled {
+                return Ok(true);
+            }
+        } else if let Some((job, at)) = self.next_cue(heir, next) {
+            self.execution.cue_time = Some(at);
+            self.run_function(Rule::Deliver, now, vec![job], effects);
+            return Ok(true);
+        } else if is_near && self.unblock(now, heir)? {
+            return Ok(false);
+        }
+        self.end_script(heir);
+        Ok(false)
     }
 
-    fn import(&mut self, message: &Arc<Message>) {
+    /// The earliest event that the function can receive. `next` is the first unreached moment.
+    fn next_cue(&mut self, heir: &Inheritance, next: Option<usize>) -> Option<(Job, Timestamp)> {
+        let (progress, timer) = (&mut self.execution.rerun, self.function.timer());
+        let result = progress.ready.keys().next().map_or(usize::MAX, |it| it.0.unwrap_or(0));
+        // A held call must not time out, unless an effect needs that.
+        let end = if progress.held.is_empty() { result } else { result.min(next.unwrap_or(0)) };
+        while let Some((cue, at)) =
+            heir.script.get(progress.cursor).filter(|_| progress.cursor < end)
+        {
+            progress.cursor += 1;
+            if *cue == Cue::Time && timer.is_some_and(|it| it.0 <= at.0 + 1) {
+                return Some((Job::Time, *at));
+            }
+            if let Cue::Message(index) = cue
+                && let Some(message) = heir.messages.get(*index)
+                && !self.history.delivered_messages.contains(&message.id)
+            {
+                return Some((Job::Message(self.import(message)), *at));
+            }
+        }
+        let ((cue, _), job) = progress.ready.pop_first().filter(|_| result < usize::MAX)?;
+        let cue = cue.filter(|_| progress.held.is_empty() || timer.is_none());
+        let at = cue.map(|it| heir.script[it].1).or(self.history.events.last().map(|it| it.1));
+        let Job::Result { path, completion, .. } = self.job_of(job)? else { return None };
+        // The earliest time fires no timer.
+        Some((Job::Result { path, completion, at: Timestamp::default() }, at.unwrap_or_default()))
+    }
+
+    fn import(&mut self, message: &Arc<Message>) -> Arc<Message> {
         if self.history.message(&message.id).is_none() {
             self.note(Entry::Imported(Arc::clone(message)));
         }
+        Arc::clone(self.history.message(&message.id).unwrap_or(message))
     }
 
-    fn end_script(&mut self, heir: &Heir) {
+    fn end_script(&mut self, heir: &Inheritance) {
         let request = &self.assignment.request;
         let own = (&request.id, request.incarnation().unwrap_or_default());
-        let kept = heir.inheritance.seed.as_ref().filter(|_| heir.inheritance.keeps_seed);
+        let kept = heir.seed.as_ref().filter(|_| heir.keeps_seed);
         let (run, number) = kept.map_or(own, |it| (&it.run, it.number));
-        let value = vec![run.as_str().into(), number.into(), heir.inheritance.script_end.0.into()];
-        let body = MessageBody::Value { topic: RESUMPTION_TOPIC.into(), value: Value::List(value) };
+        let is_held = self.execution.rerun.held.iter().any(|it| it.index.is_some());
+        let elapsed = if is_held { 0 } else { heir.script_end.0 };
+        let value = Value::List(vec![run.as_str().into(), number.into(), elapsed.into()]);
+        let body = MessageBody::Value { topic: RESUMPTION_TOPIC.into(), value };
         // With this time, it precedes all other messages and results.
-        let message = Message { id: resumption_id(request), sent_at: Timestamp::default(), body };
-        self.note(Entry::Imported(Arc::new(message)));
-        for message in heir.inheritance.messages.iter().filter(|it| !is_resumption(it)) {
+        self.import(&Arc::new(Message { id: self.resumption_id(), sent_at: Timestamp(0), body }));
+        for message in heir.messages.iter().filter(|it| topic_of(it).is_some()) {
             self.import(message);
         }
+        self.execution.rerun.ready.clear();
         self.queue_backlog();
     }
 }

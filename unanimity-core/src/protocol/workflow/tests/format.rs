@@ -17,12 +17,13 @@ use crate::model::value::{Typed, Value};
 
 /// The second has the records of a run, a joined run, a queue and a schedule, in this order.
 /// The third has a remote start, and a message to the registry of workers. The fourth has a
-/// rerun, and changes to a queue.
+/// rerun, and changes to a queue. The fifth has a rerun that has stopped.
 const SAMPLES: [&str; HISTORY_VERSION_RERUN as usize] = [
     include_str!("history-1.jsonl"),
     include_str!("history-2.jsonl"),
     include_str!("history-3.jsonl"),
     include_str!("history-4.jsonl"),
+    include_str!("history-5.jsonl"),
 ];
 
 fn log_of(sample: &str) -> RunLog {
@@ -137,7 +138,16 @@ fn version_4_keeps_its_meaning() {
     assert_eq!((load.limits.max_running, load.controls.len()), (Some(5), 2));
     let text = include_str!("inheritance-4.json").trim_end();
     let inheritance: Inheritance = serde_json::from_str(text).unwrap();
-    assert_eq!(serde_json::to_string(&inheritance).unwrap(), text);
     let fates: Vec<_> = inheritance.calls.iter().map(|it| it.fate).collect();
     assert_eq!(fates, [Fate::Reused, Fate::Repeated]);
+}
+
+#[test]
+fn version_5_keeps_its_meaning() {
+    let history = History::of(&log_of(SAMPLES[4]));
+    assert!(history.is_stopped() && matches!(history.aborted(), Some(Completion::Raised { .. })));
+    let text = include_str!("inheritance-5.json").trim_end();
+    let inheritance: Inheritance = serde_json::from_str(text).unwrap();
+    assert_eq!(serde_json::to_string(&inheritance).unwrap(), text);
+    assert!(inheritance.keep.contains("charge") && inheritance.calls[0].is_required);
 }
