@@ -1,0 +1,137 @@
+"""A run and its reruns together have the effects that a single run could have had."""
+
+import ast
+import asyncio
+import logging
+import re
+from collections import Counter
+
+import pytest
+
+import suite
+from generated_incidents import INCIDENTS, Incident, child, generated, walk
+from unanimity import InvalidRequest, Permanent, durable
+from unanimity._workflows import reruns
+from unanimity.testing import memory_service, skip_time
+
+BATCH, ROUNDS_MAX = 20, 12
+
+
+@pytest.fixture(autouse=True)
+def without_logs(monkeypatch):
+    # Searching each traceback's programs for credentials would take a third of the time.
+    monkeypatch.setattr("unanimity._values.credentials._VALUES_SEARCHED", 0)
+    logging.disable()
+    yield
+    logging.disable(logging.NOTSET)
+
+
+class Operator:
+    """Reruns one incident, and gives the first answer of each stop unless it risks an effect."""
+
+    def __init__(self, incident, run):
+        self.incident, self.run, self.answers, self.questions = incident, run, {}, []
+        self.end = self.problem = None
+
+    def answer(self, message):
+        self.questions.append(message)
+        option, names = re.search(r"(keep|allow)=(\[.*?\])", message).groups()
+        self.answers.setdefault(option, []).extend(ast.literal_eval(names))
+        is_true = option == "keep" and self.incident.displaced not in ast.literal_eval(names)
+        return is_true or names == "['change_added']"
+
+    async def rerun(self):
+        self.before = self.incident.effects()
+        try:
+            self.run = await self.run.rerun(**self.answers)
+        except InvalidRequest as question:
+            if self.answer(str(question)):
+                self.run = await self.run.rerun(**self.answers)
+            else:
+                self.end = "stopped"
+
+    async def judge(self):
+        incident, effects = self.incident, self.incident.effects()
+        try:
+            await self.run.result(30)
+            self.end = "ok"
+        except durable.StepFailed as stop:
+            # Each child has its own effects to reach, and an allowed step does not wait.
+            has_child = any(it.kind == "child" for _, it in walk(incident.program))
+            if effects != self.before and not (has_child or "allow" in self.answers):
+                self.problem = "a stop has changed something"
+            self.end = None if self.answer(str(stop)) else "stopped"
+        except (ValueError, Permanent):
+            self.questions.append("it has failed again")
+            self.end = "failed"
+        except asyncio.TimeoutError:
+            self.problem = "it does not finish"
+        if effects[0] or max(effects.values(), default=0) > 1:
+            self.problem = "an effect was repeated, or a stop was caught"
+        elif self.end in ("ok", "failed") and not incident.is_possible(self.end):
+            self.problem = "no single run has these effects"
+
+    def __repr__(self):
+        it = self.incident
+        parts = (it.before, it.program, dict(it.effects()), it.executed, *self.questions[:3])
+        return "\n  ".join([f"{it.seed}, {it.edit}, {self.end}: {self.problem}", *map(str, parts)])
+
+
+async def operate(seeds):
+    async with memory_service(workflows=[generated, child]) as service:
+        all_ = [Operator(Incident(it), await service.start_workflow(generated, it)) for it in seeds]
+        await skip_time(service, 20_000)
+        for it in all_:
+            assert it.incident.is_possible("failed"), f"the reference rejects {it.incident.seed}"
+            it.incident.fix()
+        for _ in range(ROUNDS_MAX):
+            if not (left := [it for it in all_ if not (it.end or it.problem)]):
+                break
+            await asyncio.gather(*(it.rerun() for it in left))
+            await skip_time(service, 20_000)
+            await asyncio.gather(*(it.judge() for it in left if not it.end))
+        for it in left:
+            it.problem = it.problem or (None if it.end else "the answers do not help")
+    INCIDENTS.clear()
+    return all_
+
+
+@pytest.mark.parametrize("part", range(suite.sized(gate=1, long=10)))
+async def test_a_run_and_its_reruns_have_the_effects_of_one_run(part):
+    size, counts = suite.sized(gate=100, long=2_000), Counter()
+    first = suite.seed() + part * size
+    for start in range(first, first + size, BATCH):
+        for it in await operate(range(start, start + BATCH)):
+            assert it.problem is None, it
+            counts[it.end] += 1
+            if it.incident.edit in ("repair", "add a read"):
+                counts["asked" if it.questions else "unasked"] += 1
+    print(dict(counts))
+    assert counts["unasked"] >= 4 * counts["asked"]
+
+
+@pytest.mark.parametrize(
+    ("fate", "flaw"),
+    [
+        (None, {"is_required": False, "is_handled": False}),
+        ("repeated", {"fate": "rejected"}),
+        ("compensated", {"fate": "repeated", "is_chosen": True}),
+    ],
+    ids=["effects need not be reached", "a key is dropped", "a compensated key is kept"],
+)
+async def test_a_planted_fault_is_detected(monkeypatch, fate, flaw):
+    def faulty(*arguments, plan_rerun=reruns.plan_rerun):
+        plan = plan_rerun(*arguments)
+        plan["calls"] = [it | flaw if fate in (None, it["fate"]) else it for it in plan["calls"]]
+        return plan
+
+    monkeypatch.setattr(reruns, "plan_rerun", faulty)
+    for start in range(0, 200, 10):
+        if any("effect" in str(it.problem) for it in await operate(range(start, start + 10))):
+            return
+    pytest.fail("the fault was not detected")
+
+
+async def test_incidents_that_have_found_faults():
+    # 617: the start of a failed child with a handle follows a compensated step.
+    assert not [it for it in await operate([617]) if it.problem]
