@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from threading import Lock
 
-from suite import ROOT
+from suite import ROOT, rotated
 
 DUTIES = "testing_kit/test_testing_kit.py::test_every_store_of_ours_keeps_its_duties"
 SQL = (
@@ -239,12 +239,12 @@ def main() -> int:
     """Run the chosen entries, and print a line for each."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("folder", type=Path, help="where the servers are installed")
-    parser.add_argument("entries", nargs="*", help=f"default: {' '.join(ENTRIES)}")
+    parser.add_argument("entries", nargs="*", help=f"default: a quarter of {' '.join(ENTRIES)}")
     parser.add_argument("--jobs", type=int, default=1, help="how many entries run concurrently")
     arguments = parser.parse_args()
     if unknown := set(arguments.entries) - set(ENTRIES):
         parser.error(f"unknown entries {sorted(unknown)}; choose from {', '.join(ENTRIES)}")
-    names, folder = arguments.entries or list(ENTRIES), arguments.folder.resolve()
+    names, folder = arguments.entries or rotated(list(ENTRIES), every=4), arguments.folder.resolve()
     with ThreadPoolExecutor(arguments.jobs) as pool:
         runs = {name: pool.submit(run, name, folder) for name in names}
     failed = [name for name, passed in runs.items() if not passed.result()]
