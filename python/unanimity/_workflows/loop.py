@@ -57,17 +57,8 @@ class RunTask(asyncio.Task[Any]):
     """
 
     __slots__ = (
-        *(
-            "_hash",
-            "branch",
-            "calls",
-            "children",
-            "groups",
-            "handler",
-            "is_eager",
-            "path",
-            "scopes",
-        ),
+        *("_hash", "branch", "calls", "children", "groups", "handler", "is_eager", "path"),
+        "scopes",
     )
 
     _hash: int
@@ -116,7 +107,9 @@ class RunTask(asyncio.Task[Any]):
     def handling(self) -> tuple[RunTask, BaseException] | None:
         """Like `handler`, for the code that this task is running now."""
         error = sys.exc_info()[1]
-        return self.handler or (None if error is None else (self, error))
+        if error is None or error is cast("RunLoop", self.get_loop()).outer_error:
+            return self.handler
+        return self.handler or (self, error)
 
     def cancel(self, msg: Any = None) -> bool:
         """Cancel the task. Once the run is cancelled, no `TaskGroup` can suppress that."""
@@ -156,6 +149,8 @@ class RunLoop(_Base):  # type: ignore[misc]
     has_used_wait_for = False
     has_other_numbering = False
     """Whether calls get the paths that they would have with the other kind of `wait_for`."""
+    outer_error: BaseException | None = None
+    """The error that the program is handling around the loop, which the tasks see too."""
 
     def __init__(self, run: Run) -> None:
         """Create an idle loop."""
@@ -334,6 +329,7 @@ class RunLoop(_Base):  # type: ignore[misc]
         hooks = sys.get_asyncgen_hooks()
         sys.set_asyncgen_hooks(None, partial(self.run_of_workflow.finalize, hooks.finalizer))
         self._thread, self._until, ready = get_ident(), until, self.ready
+        self.outer_error = sys.exc_info()[1]
         try:
             while ready:
                 self._worked += 1
@@ -348,7 +344,7 @@ class RunLoop(_Base):  # type: ignore[misc]
             self._worked = 0
             return True
         finally:
-            self._thread = None
+            self._thread = self.outer_error = None
             sys.set_asyncgen_hooks(*hooks)
             events._set_running_loop(before)
             if (seconds := monotonic() - until) > _BLOCKING_SECONDS:
