@@ -2325,3 +2325,98 @@ async def test_a_call_that_a_child_has_reached_again_has_not_moved():
         world.fix()
         await (await run.rerun()).result(30)
     assert world.since_fix == ["notify"] * 2 and len(set(world.keys["notify"])) == 2
+
+
+@pytest.mark.parametrize("value", [durable.now, durable.uuid4, durable.run_id])
+async def test_a_finally_block_does_not_repeat_its_call_with_another_time_or_id(value):
+    world = World("ship")
+    ship, bill = world.step("ship"), world.step("bill")
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            await ship()
+        finally:
+            await bill("ann", value())
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order, id="order-7")
+        world.fix()
+        await (await answered(run, keep=["bill"])).result(30)
+    assert world.since_fix == ["ship"]
+
+
+async def test_one_answer_resolves_the_stop_for_a_removed_step():
+    world = World("fax")
+    steps = [world.step(name) for name in ("fax", "ship", "close")]
+
+    @durable.workflow
+    async def order() -> None:
+        for step in steps if world.broken else steps[1:]:
+            await step()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await answered(run, allow=["fax"])).result(30)
+    assert world.since_fix == ["ship", "close"]
+
+
+async def test_a_short_timeout_does_not_stop_a_rerun_that_has_reached_every_effect():
+    world = World("ship")
+    ship, ping = world.step("ship"), world.step("ping")
+
+    @durable.workflow
+    async def order() -> None:
+        await ship()
+        for number in range(5):
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(ping(number), 1e-5)
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+
+
+def test_an_error_that_is_handled_around_the_service_makes_no_call_a_cleanup():
+    world = World("ship")
+    ship, mark = world.step("ship"), world.step("mark")
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            await ship()
+        except ValueError:
+            await mark("failed")
+            raise
+        await mark("done")
+
+    async def main() -> None:
+        async with memory_service(workflows=[order]) as service:
+            run = await failed(service, order)
+            world.fix()
+            await (await run.rerun()).result(30)
+
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        asyncio.run(main())
+    assert world.since_fix == ["ship", "mark"]
+
+
+@pytest.mark.xfail(strict=True, reason="the next item counts as the corrected first one")
+async def test_no_item_gets_the_key_of_a_skipped_first_item():
+    world = World("pay")
+    pay = world.step("pay")
+
+    @durable.workflow
+    async def batch() -> None:
+        for item in "ab" if world.broken else "b":
+            await pay(item)
+
+    async with memory_service(workflows=[batch]) as service:
+        run = await failed(service, batch)
+        world.fix()
+        await service.wait_for((await run.rerun()).id)
+    assert len(set(world.keys["pay"])) == len(world.keys["pay"])

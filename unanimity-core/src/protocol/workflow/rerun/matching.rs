@@ -31,7 +31,7 @@ pub(super) struct Held {
 pub(in super::super) struct Progress {
     is_loaded: bool,
     /// Whether calls no longer wait.
-    has_caught_up: bool,
+    pub(super) has_caught_up: bool,
     /// The unused calls, by name, digest and task. An empty digest or task matches any.
     unused: BTreeSet<(Text, Text, Text, usize)>,
     /// The required calls that the function has not made, each after its moment.

@@ -5,12 +5,14 @@
 use super::super::boundary::RunEffect;
 use super::super::function::Function;
 use super::super::{Effects, Workflow};
+use super::branches::task_of;
 use super::facts::paths_in;
 use super::matching::Held;
 use crate::model::history::{Completion, Entry, Event};
 use crate::model::ids::CoordinationId;
 use crate::model::rerun::{EarlierCall, Inheritance, Names, STOP_MARK};
 use crate::model::time::Timestamp;
+use crate::model::value::Value;
 use crate::protocol::Effect;
 
 pub(super) fn listed(names: &Names, before: &str, after: &str) -> String {
@@ -33,6 +35,27 @@ pub(super) fn advice(when: &str, run: &CoordinationId, option: &str, names: &Nam
 
 fn names_of<'a>(calls: impl IntoIterator<Item = &'a EarlierCall>) -> Names {
     calls.into_iter().map(|it| it.target.name.clone()).collect()
+}
+
+/// The booleans of a value and its words without digits, which tell "failed" from "done".
+fn words_of(value: &Value) -> Vec<&str> {
+    match value {
+        Value::List(items) => items.iter().flat_map(words_of).collect(),
+        Value::Map(items) => items.iter().flat_map(|it| words_of(&it.1)).collect(),
+        Value::Typed(typed) => words_of(&typed.value),
+        Value::Bool(flag) => vec![if *flag { "true" } else { "false" }],
+        Value::Text(text) => {
+            text.split_whitespace().filter(|it| !it.contains(char::is_numeric)).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Whether a call may repeat a cleanup, as a `finally` block does with another time, id or number.
+fn may_repeat(call: &Held, cleanup: &EarlierCall) -> bool {
+    let is_alike = |it: &Value| words_of(it) == words_of(&call.new.arguments);
+    let is_in_task = task_of(&cleanup.path) == task_of(&call.new.path);
+    call.new.is_in_handler || is_in_task && cleanup.arguments.as_ref().is_none_or(is_alike)
 }
 
 impl Workflow {
@@ -74,7 +97,7 @@ impl Workflow {
         let guarded = guarded.filter(|it| !self.history.by_origin.contains_key(it));
         let is_rival = |it: &&EarlierCall| match &it.target.id {
             Some(_) => it.target.id == target.id,
-            None => !is_allowed && (!it.is_cleanup || it.is_presumed || call.new.is_in_handler),
+            None => !is_allowed && (!it.is_cleanup || it.is_presumed || may_repeat(call, it)),
         };
         let rival = match call.index.map(|it| &heir.calls[it]) {
             Some(it) => (it.is_lost && !(is_allowed || it.is_free || heir.keep.contains(name)))
@@ -131,18 +154,16 @@ impl Workflow {
         let changed = missing.iter().copied().chain(handled);
         let changed: Vec<_> = changed.filter(|it| new.contains(&it.target.name)).collect();
         let run = missing.first().and_then(|it| it.key.as_ref()).map_or(&heir.of, |it| &it.run);
+        let first = names_of(missing.first().copied());
         let missing = names_of(missing);
         let answers = if !changed.is_empty() {
             self.answers_for(heir, &changed)
         } else if new.is_empty() {
             self.answer(heir, "to continue without them", "allow", &missing)
         } else {
-            self.answer(
-                heir,
-                "unless a call was renamed or has moved to another workflow",
-                "allow",
-                &new,
-            )
+            let added = "unless a call was renamed or has moved to another workflow";
+            let removed = "to leave out a removed call whose effect no other call repeats";
+            self.answer(heir, added, "allow", &new) + &self.answer(heir, removed, "allow", &first)
         };
         let subject = match new.len() {
             0 => String::new(),
@@ -165,10 +186,11 @@ impl Workflow {
         self.load_progress(heir);
         let is_timeout = self.history.events[events..].iter().any(|it| it.0 == Event::Time);
         for path in abandoned {
+            let has_caught_up = self.execution.rerun.has_caught_up;
             let held = &mut self.execution.rerun.held;
             let Some(at) = held.iter().position(|it| it.new.path == *path) else { continue };
             let earlier = held[at].index.map(|it| &heir.calls[it]);
-            if is_timeout && !earlier.is_some_and(|it| it.is_abandoned) {
+            if is_timeout && !earlier.map_or(has_caught_up, |it| it.is_abandoned) {
                 // It has timed out only because it was held back.
                 return Err(self.reason_to_stop(heir));
             }
