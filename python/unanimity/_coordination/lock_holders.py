@@ -8,7 +8,7 @@ therefore tells the manager, by making the holder wait for a lock of the waiter.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -18,8 +18,10 @@ from typing import TYPE_CHECKING
 from .._base.contexts import contextmanager
 from .._base.ids import mint
 from .._exceptions import UnanimityError
+from .._locks.lent import LentLock
 from .._locks.native import NativeLockManager
 from .._runtime.cleanup import run_later
+from .._runtime.loop_thread import waiting_thread
 from .._types import LockType, TransactionState
 
 if TYPE_CHECKING:
@@ -38,6 +40,18 @@ class Hold:
     holder: object
     requester: str | None
     """None if the task's waits need not be shown for these locks."""
+    kept: Sequence[LentLock] = ()
+    """The requester's locks whose blocks have ended."""
+
+    def waits_for_caller(self) -> bool:
+        """Whether the requester releases nothing while the current task is waiting."""
+        if any(it.endings for it in self.kept):
+            return False
+        if isinstance(self.holder, Thread):
+            # A blocking call runs in a new task. Other threads may have inherited its context.
+            waiting = waiting_thread()
+            return waiting is not None and waiting.ident == self.holder.ident
+        return self.holder is asyncio.current_task()
 
 
 _holds: ContextVar[tuple[Hold, ...]] = ContextVar("unanimity_holds", default=())
@@ -60,9 +74,7 @@ def showing_wait(service: ServiceCore, waiter: str, is_submitted: bool = False) 
 
     With `is_submitted`, `waiter` is a coordination, which may already have its locks.
     """
-    task = asyncio.current_task()
-    # A blocking call runs in a new task, with the context of its thread.
-    own = (it for it in holds_in(service) if it.holder is task or isinstance(it.holder, Thread))
+    own = (it for it in holds_in(service) if it.waits_for_caller())
     holders = {it.requester for it in own if it.requester and it.requester != waiter}
     if not holders:
         yield

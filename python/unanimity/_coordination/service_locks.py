@@ -41,10 +41,10 @@ class _Requester:
     kept: list[LentLock] = field(default_factory=list)
     """The locks of blocks that have ended before their transactions."""
 
-    def id_for(self, name: str) -> str:
-        """A requester never waits for itself, so a kept lock must be requested under a new id."""
-        self.kept = [it for it in self.kept if it.endings]
-        return mint() if any(it.resource_id == name for it in self.kept) else self.id
+    def next_id(self) -> str:
+        """A kept lock ends without its task, so the task must not wait under the same id."""
+        self.kept[:] = [it for it in self.kept if it.endings]
+        return mint() if self.kept else self.id
 
 
 class ServiceLock:
@@ -97,7 +97,7 @@ class ServiceLock:
         manager = await self._service._locks()
         name, mode, _ = self._names
         self._requester = self._requester or _Requester()
-        self._names = (name, mode, self._requester.id_for(name))
+        self._names = (name, mode, self._requester.next_id())
         if isinstance(manager, NativeLockManager):
             self._holding = manager.lock(*self._names, self._timeout)
         else:
@@ -115,7 +115,8 @@ class ServiceLock:
 
     def note_held_by(self, holder: object) -> None:
         """Note in the caller's context which task or thread holds the lock, or that none does."""
-        note_hold(Hold(self, self._service, holder, self._names[2] if self.covers else None))
+        kept = self._requester.kept if self._requester else []
+        note_hold(Hold(self, self._service, holder, self._names[2] if self.covers else None, kept))
 
     def check_not_held_by(self, task: object) -> None:
         """Join the enclosing blocks of this task or thread. Raises if one has the same lock."""
@@ -124,7 +125,11 @@ class ServiceLock:
         enclosing = None
         for hold in holds_in(self._service):
             other = hold.source
-            if hold.holder is not task or not isinstance(other, ServiceLock):
+            if hold.holder is not task:
+                continue
+            if not isinstance(other, ServiceLock):
+                # The waiter must be younger than the transaction, to be the victim of a deadlock.
+                enclosing = None
                 continue
             if other._names[0] == name and LockType.EXCLUSIVE in (mode, other._names[1]):
                 raise InvalidUse(
@@ -160,10 +165,10 @@ class _CustomManagerLock:
     ) -> None:
         self._manager, self._names, self._timeout = manager, names, timeout
         self._held: ActiveLock | None = None
-        self.lent = LentLock(None, names[0])
 
     async def __aenter__(self) -> ActiveLock:
         self._held = await _acquired(self._manager, self._names, self._timeout)
+        self.lent = LentLock(None, self._held)
         self.lent.offer()
         return self._held
 

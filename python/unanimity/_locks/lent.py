@@ -19,8 +19,9 @@ from .._engine import RUN_KEY, WORKFLOW_KEY, resource_of_key
 from .._exceptions import LockError
 from .._runtime.cleanup import run_later
 from .._types import CoordinationRequest, LockType
+from . import ActiveLock
 
-__all__ = ["LentLock", "cover", "is_any_lent", "is_lendable", "lent_to"]
+__all__ = ["LentLock", "cover", "is_any_lent", "lent_to"]
 
 _LOG = logger("unanimity.locks")
 _lent: ContextVar[tuple[LentLock, ...]] = ContextVar("unanimity_lent_locks", default=())
@@ -29,12 +30,13 @@ _lent: ContextVar[tuple[LentLock, ...]] = ContextVar("unanimity_lent_locks", def
 class LentLock:
     """A lock that the task that created this object holds until `end`."""
 
-    __slots__ = ("_is_over", "_use", "endings", "manager", "resource_id")
+    __slots__ = ("_held", "_is_over", "_use", "endings", "manager", "resource_id")
 
-    def __init__(self, manager: object, resource_id: str) -> None:
+    def __init__(self, manager: object, held: ActiveLock) -> None:
         """`manager` is None for a lock that no transaction can borrow."""
         self.manager = manager
-        self.resource_id = resource_id
+        self.resource_id = held.resource_id
+        self._held = held
         self._use = asyncio.Lock()
         self._is_over = False
         self.endings: set[Future[None]] = set()
@@ -77,11 +79,16 @@ class LentLock:
         async with self._use:
             pass
 
+    @property
+    def is_lendable(self) -> bool:
+        """Whether the block still holds the lock, and excludes all other requesters."""
+        return not self._is_over and self._held.lock_type is LockType.EXCLUSIVE
+
     @asynccontextmanager
     async def used(self) -> AsyncIterator[bool]:
-        """Borrow the lock exclusively. Yields whether it is still held."""
+        """Borrow the lock exclusively. Yields whether it is still lendable."""
         async with self._use:
-            yield not self._is_over
+            yield self.is_lendable
 
 
 def is_any_lent() -> bool:
@@ -98,7 +105,7 @@ async def lent_to(request: CoordinationRequest, manager: object) -> AsyncIterato
         # Borrow in a fixed order, so that two transactions of one task cannot deadlock.
         for lock in sorted(_lent.get(), key=lambda one: one.resource_id):
             is_needed = lock.manager is manager and lock.resource_id in needed
-            if is_needed and await stack.enter_async_context(lock.used()):
+            if is_needed and lock.is_lendable and await stack.enter_async_context(lock.used()):
                 held.append(lock)
         yield held
 
@@ -108,7 +115,10 @@ def cover(request: CoordinationRequest, borrowed: list[LentLock]) -> Future[None
     metadata = request.metadata if isinstance(request.metadata, dict) else {}
     # A workflow run is independent of its starter, and may last for years.
     is_of_run = WORKFLOW_KEY in metadata or RUN_KEY in metadata
-    locks = {*borrowed, *(it for it in _lent.get() if not (it._is_over or is_of_run))}
+    around = [it for it in _lent.get() if not (it._is_over or is_of_run)]
+    # A request that acquires the same lock itself may be waiting for the block to end.
+    needed = _resources_of(request) if around else ()
+    locks = {*borrowed, *(it for it in around if it.resource_id not in needed)}
     if not locks:
         return None
     ending: Future[None] = Future()
@@ -133,8 +143,3 @@ def _resources_of(request: CoordinationRequest) -> set[str]:
         if isinstance(key, str):
             needed.add(resource_of_key(store, key))
     return needed
-
-
-def is_lendable(lock_type: LockType | str) -> bool:
-    """Whether a lock of this type excludes all other requesters."""
-    return lock_type in (LockType.EXCLUSIVE, LockType.EXCLUSIVE.value)

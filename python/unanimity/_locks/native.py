@@ -34,7 +34,7 @@ from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
 from .._types import LockType
 from . import ActiveLock, Deadlock, IDistributedLockManager, LockAcquisitionResult, LockInfo
-from .lent import LentLock, is_lendable
+from .lent import LentLock
 
 if TYPE_CHECKING:
     from .views import LockTable, WaitGraph
@@ -402,7 +402,7 @@ class Holding:
         if isinstance(held, _engine.LockWait):
             held = await manager._await_grant(held, self._names[2])
         self._held = held
-        self.lent = LentLock(manager if is_lendable(self._names[1]) else None, held.resource_id)
+        self.lent = LentLock(manager, held)
         self.lent.offer()
         return held
 

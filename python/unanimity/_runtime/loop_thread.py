@@ -11,6 +11,7 @@ import asyncio
 import atexit
 import contextlib
 import os
+import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, InvalidStateError
@@ -77,6 +78,7 @@ class WaitingThread:
         # The functions to call. None is queued last, when the coroutine has finished.
         self._calls = mailbox()
         self.is_over = False
+        self.ident = threading.get_ident()
 
     def serve(self) -> None:
         """Run queued calls until `end`. An interrupt fails the current call and is re-raised."""

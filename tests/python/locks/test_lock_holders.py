@@ -4,6 +4,7 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from contextvars import copy_context
 
 import pytest
 
@@ -20,7 +21,7 @@ from unanimity import (
     durable,
     sync,
 )
-from unanimity.testing import memory_service
+from unanimity.testing import faults, memory_service
 from waiting import until
 
 
@@ -86,6 +87,12 @@ async def key_lock(service, key):
 
 
 @asynccontextmanager
+async def both(service, key):
+    async with service.lock(fresh()), key_lock(service, key):
+        yield
+
+
+@asynccontextmanager
 async def write(service, key):
     async with service.transaction(timeout_seconds=30) as tx:
         tx.on("bank").put(key, 1)
@@ -109,14 +116,14 @@ async def test_a_deadlock_of_two_tasks_has_one_victim_however_they_lock(kind, re
         keys, holders = [fresh(), fresh()], []
         return sorted(await asyncio.gather(transfer(*keys), transfer(*reversed(keys))))
 
-    ways = [(block, block), (block, write), (block, key_lock), (key_lock, block)]
+    ways = [(block, block), (block, write), (block, key_lock), (key_lock, block), (both, block)]
     async with (
         make_manager(kind, request) as locks,
         CoordinationService(
             {"bank": MemoryStore()}, journal="memory:", lock_manager=locks
         ) as service,
     ):
-        assert await asyncio.gather(*(cross(*it) for it in ways)) == [["deadlock", "done"]] * 4
+        assert await asyncio.gather(*(cross(*it) for it in ways)) == [["deadlock", "done"]] * 5
 
 
 def test_a_deadlock_of_two_threads_has_one_victim():
@@ -161,3 +168,74 @@ async def test_the_tokens_of_a_journal_file_do_not_depend_on_the_clock(tmp_path)
     await token()
     (tmp_path / "j.db-log" / "locks.tokens").write_text("5000000000000000")
     assert 5_000_000_000_000_000 <= await token() < await token()
+
+
+async def put(service, key):
+    async with write(service, key):
+        pass
+
+
+async def test_a_shared_lock_is_not_kept_for_a_transaction_that_waits_for_it():
+    async def is_waiting():
+        return len(await service.locks("bank/ann")) == 2
+
+    async with CoordinationService({"bank": MemoryStore()}, journal="memory:") as service:
+        async with service.lock("bank/ann", shared=True):
+            writing = asyncio.create_task(put(service, "ann"))
+            await until(is_waiting)
+        await writing
+        assert await service.stores["bank"].get("ann") == 1
+
+
+async def test_a_downgraded_lock_does_not_let_its_block_write():
+    locks = LocalLockManager()
+    service = CoordinationService({"bank": MemoryStore()}, journal="memory:", lock_manager=locks)
+    async with service, block(service, "a") as held:
+        await locks.downgrade(held, "shared")
+        assert (await locks.acquire_lock("bank/a", "shared", "reader")).acquired
+        with pytest.raises(TransactionAborted, match="deadlock"):
+            await put(service, "a")
+
+
+async def test_a_key_lock_inside_a_block_of_that_key_is_a_deadlock():
+    async with memory_service(["bank"]) as service, block(service, "ann"):
+        with pytest.raises(DeadlockDetected):
+            await key_lock(service, "ann").__aenter__()
+
+
+async def test_waiting_for_a_lock_that_is_kept_for_a_transaction_is_no_deadlock():
+    service = CoordinationService({"bank": MemoryStore()}, journal="memory:")
+    with faults(service) as injected:
+        held = injected.hold("commit:bank")
+        async with service, service.lock("outer"):
+            async with service.lock("customer"):
+                writing = asyncio.create_task(put(service, "ann"))
+                await held.reached()
+            try:
+                with pytest.raises(LockTimeout):
+                    await service.lock("customer", timeout_seconds=1.5).__aenter__()
+            finally:
+                held.release()
+            await writing
+
+
+def test_a_thread_that_inherits_the_context_of_a_block_is_another_holder():
+    service = sync.CoordinationService({}, journal="memory:")
+    with service, ThreadPoolExecutor(1) as pool, service.lock("job"):
+        waiting = pool.submit(
+            copy_context().run, service.lock("job", timeout_seconds=1.5).__enter__
+        )
+        assert type(waiting.exception()) is LockTimeout
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_nested_shared_block_leaves_the_outer_lock_held(kind, request):
+    name = fresh()
+    async with (
+        make_manager(kind, request) as locks,
+        memory_service(["bank"], lock_manager=locks) as service,
+        service.lock(name, shared=True) as outer,
+    ):
+        async with service.lock(name, shared=True):
+            pass
+        assert [it.lock_id for it in await service.locks(name)] == [outer.lock_id]
