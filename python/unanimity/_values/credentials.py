@@ -21,6 +21,7 @@ __all__ = [
     "is_sensitive",
     "masked_message",
     "masked_source",
+    "may_be_sensitive",
     "named_fields",
     "secrets_in",
     "secrets_in_value",
@@ -34,6 +35,12 @@ UNKNOWN = "\0unknown"
 _IN_HTTP = re.compile(
     r"^key$|signature|access_?key_?id$|(^|[-_])(auth|session|sessionid|sig)$", re.IGNORECASE
 )
+# Vendors name their credentials freely, so `stripe_key` cannot be told from `object_key`.
+_POSSIBLE = re.compile(
+    r"authorization|cookie|credential|passw(or)?d|secret|(api|access)[-_]?key|[-_]key$|token$",
+    re.IGNORECASE,
+)
+_HARMLESS = re.compile(r"idempotency|(page|next|continuation)[-_]?token", re.IGNORECASE)
 _USER_INFO = re.compile(r"(?<=://)[^/\s@'\"]+@(?:[^/\s?#,'\"]+@)?")
 _PARAMETER = re.compile(r"(?<=[?&])([\w.%-]+)=([^&\s'\"#)]*)")
 # A shorter string could occur in ordinary text by chance.
@@ -81,21 +88,26 @@ def is_sensitive(name: str) -> bool:
     return is_secret_name(name) or bool(_IN_HTTP.search(name))
 
 
-def secrets_in(url: str, headers: Iterable[tuple[str, str]]) -> set[str]:
-    """Return a request's credentials, which a server may echo in its response."""
+def may_be_sensitive(name: str) -> bool:
+    """Whether its value is masked in requests and messages, although a response may keep it."""
+    return is_sensitive(name) or bool(_POSSIBLE.search(name) and not _HARMLESS.search(name))
+
+
+def secrets_in(url: str, headers: Iterable[tuple[str, str]]) -> set[tuple[str, bool]]:
+    """Return a request's possible credentials, and whether each is masked in a response too."""
     parts = urlsplit(url)
-    found = {parts.password or "", unquote(parts.password or "")}
-    found.update(value for name, value in parse_qsl(parts.query) if is_sensitive(name))
+    password = parts.password or ""
+    found = [("password", password), ("password", unquote(password)), *parse_qsl(parts.query)]
     for name, value in headers:
-        if is_sensitive(name):
-            found.add(value)
-            if "cookie" in name.lower():
-                pairs = value.split(";")[: 1 if name.lower() == "set-cookie" else None]
-                found.update(pair.partition("=")[2].strip() for pair in pairs)
-            else:
-                # Also add the value without its scheme, as in "Bearer <token>".
-                found.add(value.partition(" ")[2])
-    return {secret for secret in found if len(secret) >= _SECRET_MIN}
+        found.append((name, value))
+        if "cookie" in name.lower():
+            pairs = value.split(";")[: 1 if name.lower() == "set-cookie" else None]
+            found += [(name, pair.partition("=")[2].strip()) for pair in pairs]
+        else:
+            # Also add the value without its scheme, as in "Bearer <token>".
+            found.append((name, value.partition(" ")[2]))
+    long = ((name, it) for name, it in found if len(it) >= _SECRET_MIN)
+    return {(it, is_sensitive(name)) for name, it in long if may_be_sensitive(name)}
 
 
 def is_secret_field(name: object) -> bool:
@@ -260,12 +272,12 @@ def masked_message(text: str, secrets: Collection[str] = (), *, is_of_request: b
     return _without_parameters(masked_in_message(text))
 
 
-def without_credentials(record: Any, secrets: set[str]) -> Any:
+def without_credentials(record: Any, secrets: set[tuple[str, bool]]) -> Any:
     """Mask the known secrets in a record, and the credentials in URLs outside of its responses."""
-    return _masked(record, sorted(secrets, key=len, reverse=True), False)
+    return _masked(record, sorted(secrets, key=lambda it: -len(it[0])), False)
 
 
-def _masked(value: Any, secrets: list[str], is_data: bool) -> Any:
+def _masked(value: Any, secrets: list[tuple[str, bool]], is_data: bool) -> Any:
     if isinstance(value, Tagged):
         return tagged(value.tag, *_masked([value.plain(), value.state], secrets, is_data))
     if type(value) is str:
@@ -291,11 +303,12 @@ def _masked(value: Any, secrets: list[str], is_data: bool) -> Any:
     return masked
 
 
-def _masked_text(text: str, secrets: list[str], is_data: bool = False) -> str:
-    for secret in secrets:
-        text = text.replace(secret, MASK)
+def _masked_text(text: str, secrets: list[tuple[str, bool]], is_data: bool = False) -> str:
+    for secret, is_known in secrets:
+        if is_known or not is_data:
+            text = text.replace(secret, MASK)
     return text if is_data else _without_parameters(_USER_INFO.sub("", text))
 
 
 def _without_parameters(text: str) -> str:
-    return _PARAMETER.sub(lambda it: f"{it[1]}={MASK}" if is_sensitive(it[1]) else it[0], text)
+    return _PARAMETER.sub(lambda it: f"{it[1]}={MASK}" if may_be_sensitive(it[1]) else it[0], text)

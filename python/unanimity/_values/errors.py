@@ -57,7 +57,7 @@ class _Recorder:
     """Records one error, and the errors that it refers to."""
 
     def __init__(self) -> None:
-        self.secrets: set[str] = set()
+        self.secrets: set[tuple[str, bool]] = set()
         self.has_http_error = False
         self._open: list[int] = []
         self._errors_left = _ERRORS_MAX

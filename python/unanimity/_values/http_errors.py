@@ -8,18 +8,16 @@ status, headers and the start of its body. Invariant: no client is imported here
 from __future__ import annotations
 
 import io
-import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
 from typing import Any
 
-from .credentials import MASK, is_sensitive, secrets_in
+from .credentials import MASK, is_sensitive, may_be_sensitive, secrets_in
 
 __all__ = ["is_http_error", "restore_parts", "secrets_of", "take_parts"]
 
-_VENDOR_KEY = re.compile(r"(?<!idempotency)-key$", re.IGNORECASE)
 BODY_MAX = 64 << 10
 # urllib raises before it has read the body.
 _READ_SECONDS = 1.0
@@ -42,7 +40,7 @@ def _is_urllib_error(error: BaseException) -> bool:
 
 
 def take_parts(
-    error: BaseException, attributes: dict[str, Any], secrets: set[str]
+    error: BaseException, attributes: dict[str, Any], secrets: set[tuple[str, bool]]
 ) -> dict[str, Any]:
     """Remove the HTTP objects from an error's attributes, and return them as plain values.
 
@@ -70,17 +68,17 @@ def take_parts(
 
 def secrets_of(error: BaseException) -> set[str]:
     """Return the credentials of an error's request, without reading its response."""
-    secrets: set[str] = set()
+    secrets: set[tuple[str, bool]] = set()
     taker = _PartExtractor(secrets)
     if _is_urllib_error(error):
         taker.headers(vars(error).get("hdrs"), str(vars(error).get("url") or ""))
     for value in vars(error).values():
         taker.take(value)
-    return secrets
+    return {secret for secret, _ in secrets}
 
 
 class _PartExtractor:
-    def __init__(self, secrets: set[str]) -> None:
+    def __init__(self, secrets: set[tuple[str, bool]]) -> None:
         self._secrets = secrets
 
     def take(self, value: Any) -> dict[str, Any] | None:
@@ -101,9 +99,8 @@ class _PartExtractor:
 
     def request(self, request: Any) -> dict[str, Any]:
         url = str(request.url or "")
-        # Vendors name their keys freely, and only the sender has a use for a request's headers.
         headers = [
-            [name, MASK if _VENDOR_KEY.search(name) else value]
+            [name, MASK if may_be_sensitive(name) else value]
             for name, value in self.headers(request.headers, url)
         ]
         return {"method": request.method, "url": url, "headers": headers}

@@ -156,6 +156,18 @@ def test_a_program_reads_a_response_as_it_was_sent(name: str) -> None:
     assert response.json() == [response.headers["location"]] == [link] and "Zq7" not in repr(record)
 
 
+@pytest.mark.parametrize("name", ["stripe_key", "vendor-key", "secret_id", "api_key_id"])
+def test_a_possible_credential_is_masked_except_in_the_response(name: str) -> None:
+    url = f"https://pay.example/?{name}=Zq7query"
+    request = httpx.Request("GET", url, headers={name: "Zq7header"})
+    sent = httpx.Response(401, text="Zq7query?", request=request)
+    error = httpx.HTTPStatusError(f"{url}: Zq7query Zq7header", request=request, response=sent)
+    record = record_of_error(error)
+    assert error_from_record(record, Exception).response.text == "Zq7query?"
+    assert repr(record).count("Zq7") == 1
+    assert "Zq7" not in report_of(error).message + masked_message(url) + masked(url)
+
+
 @pytest.mark.parametrize(
     "holder", [dict, lambda it: [*it.values()], lambda it: SimpleNamespace(a=it)]
 )
