@@ -180,6 +180,12 @@ class Retry(Attempts):
         super().__init__(*arguments)
         self._earlier = EarlierChanges(work)
 
+    async def read_earlier(self) -> None:
+        """Also find out whether the function's connection has uncommitted writes."""
+        await super().read_earlier()
+        if not self.is_committed:
+            await self._earlier.ask()
+
     async def _follow(self, result: CoordinationResult) -> None:
         if self._number > 1:
             is_own = await is_later_attempt(self._service, self._id, self._number)

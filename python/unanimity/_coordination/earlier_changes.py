@@ -7,18 +7,22 @@ function's only if the connection was seen without them, or if the next attempt 
 from __future__ import annotations
 
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
-from inspect import getclosurevars
-from types import FunctionType, MethodType
+from itertools import islice
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any
 
+from .._runtime.loop_thread import waiting_thread
 from .._values.frame_secrets import attributes_of
 
 if TYPE_CHECKING:
+    from .._drivers.connections import OpenConnection
     from .enlist import EnlistedTransaction
 
+_PLAIN = (str, bytes, int, float, bool, type(None), type, ModuleType)
 _DRIVERS = ("sqlalchemy", "sqlite3", "aiosqlite", "psycopg")
-_OBJECTS_MAX = 100
+_OBJECTS_MAX, _ITEMS_MAX = 200, 16
 
 
 class EarlierChanges:
@@ -29,7 +33,7 @@ class EarlierChanges:
         from .._drivers.connections import connection_of
 
         # Each connection, whether it had pending changes, and whether it may have written.
-        self._seen: list[tuple[object, bool, bool]] = []
+        self._seen: dict[int, tuple[OpenConnection, bool, bool]] = {}
         self.first: EnlistedTransaction | None = None
         waiting = [work]
         for it in waiting:
@@ -38,9 +42,21 @@ class EarlierChanges:
                 if any(kind.__module__.startswith(_DRIVERS) for kind in type(it).__mro__):
                     found = connection_of(it)
                     state = bool(found.pending_changes()), found.may_have_written()
-                    self._seen.append((found._connection, *state))
+                    self._seen[id(found._connection)] = (found, *state)
                 elif len(waiting) < _OBJECTS_MAX:
-                    waiting += _referents(it)[:_OBJECTS_MAX]
+                    inner = _referents(it)[:_OBJECTS_MAX]
+                    waiting += [one for one in inner if type(one) not in _PLAIN]
+
+    async def ask(self) -> None:
+        """Ask the database whether an open transaction has only read."""
+        # Of several connections, some may be in use elsewhere.
+        if len(self._seen) != 1:
+            return
+        ((key, (found, was_pending, is_open)),) = self._seen.items()
+        if is_open and not (found.is_async and waiting_thread() is not None):
+            with suppress(Exception):
+                found.check()
+                self._seen[key] = found, was_pending, await found.has_written()
 
     def may_be_missing_in(self, later: EnlistedTransaction | None) -> bool:
         """Whether a later attempt may lack changes that the first one has rolled back."""
@@ -49,10 +65,8 @@ class EarlierChanges:
         given = first._connection._connection
         is_new = later is not None and later._connection._connection is not given
         # A function that enlists a new connection each time has opened it itself.
-        unseen = (False, False) if is_new else (True, True)
-        was_pending, may_have_written = next(
-            (it[1:] for it in self._seen if it[0] is given), unseen
-        )
+        unseen = first._connection, not is_new, not is_new
+        _, was_pending, may_have_written = self._seen.get(id(given), unseen)
         if first.had_written and (was_pending or may_have_written):
             return True
         return was_pending and bool(first.pending - later.pending if later else first.pending)
@@ -60,8 +74,17 @@ class EarlierChanges:
 
 def _referents(value: Any) -> list[object]:
     if type(value) is FunctionType:
-        names = getclosurevars(value)
-        return [*names.nonlocals.values(), *(value.__defaults__ or ()), *names.globals.values()]
+        names, scope = value.__code__.co_names, value.__globals__
+        used = [scope[name] for name in names if name in scope]
+        modules = [vars(it) for it in used if type(it) is ModuleType]
+        used += [it[name] for it in modules for name in names if name in it]
+        return [*(value.__closure__ or ()), value.__defaults__, value.__kwdefaults__, *used]
+    if type(value) is CellType:
+        return [value.cell_contents]
+    if type(value) is ContextVar:
+        return [value.get(None)]
+    if type(value) in (dict, list, tuple):
+        return list(islice(value.values() if type(value) is dict else value, _ITEMS_MAX))
     if type(value) is MethodType:
         return [value.__self__, value.__func__]
     if type(value) is partial:

@@ -117,12 +117,14 @@ class EnlistedTransaction:
         _enlisted.add(transaction)
 
     @contextmanager
-    def noting_error(self) -> Iterator[OpenConnection]:
+    def noting_error(self, *, raises: bool) -> Iterator[OpenConnection]:
         """Keep an error of the block as the reason to abort."""
         try:
             yield self._connection
         except Exception as error:
             self.error = error
+            if raises:
+                raise
 
     async def was_ended(self) -> bool:
         """Whether the user has ended the transaction, which a retry must not conceal."""

@@ -28,6 +28,7 @@ from .quirks import (
     ignores_commit,
     inspect_aiosqlite,
     is_pipelined,
+    is_writing,
     paramstyle_of,
     text_for_cursor,
     text_for_driver,
@@ -127,6 +128,13 @@ class OpenConnection:
     def may_have_written(self) -> bool:
         """Whether there may be uncommitted writes. This sends nothing."""
         return self.is_in_transaction() is not False
+
+    async def has_written(self) -> bool:
+        """Ask PostgreSQL or SQLite whether the open transaction has written."""
+        if self.dialect == "postgresql":
+            return await self.row("SELECT txid_current_if_assigned()") != (None,)
+        await self.resolve()
+        return self.dialect != "sqlite" or await self._inspect_sqlite(is_writing)
 
     def flush_here(self) -> None:
         """Like `flush`, in the calling thread."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable
-from contextlib import nullcontext
+from contextlib import closing, nullcontext, suppress
 from typing import Any
 
 from .._exceptions import InvalidUse
@@ -57,6 +57,23 @@ def ignores_commit(driver: Any) -> bool:
 def begins_with_write(driver: Any) -> bool:
     """Whether a sqlite3 connection begins a transaction on the next INSERT."""
     return not ignores_commit(driver) and driver.isolation_level is not None
+
+
+def is_writing(driver: Any) -> bool:
+    """Whether a sqlite3 connection is in a write transaction.
+
+    Python lacks `sqlite3_txn_state`, but SQLite refuses to back up such a connection.
+    """
+    statuses: list[int] = []
+
+    def stop(status: int, *_: int) -> None:
+        statuses.append(status)
+        raise InterruptedError
+
+    with closing(sys.modules["sqlite3"].connect(":memory:")) as copy, suppress(InterruptedError):
+        driver.backup(copy, pages=1, progress=stop)
+    # SQLITE_OK or SQLITE_DONE
+    return statuses not in ([0], [101])
 
 
 def class_names(connection: Any, package: str) -> set[str]:

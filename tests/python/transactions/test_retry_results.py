@@ -16,6 +16,8 @@ from unanimity import (
     CoordinationService,
     InvalidRequest,
     InvalidUse,
+    MemoryStore,
+    PostgresStore,
     SqliteStore,
     TransactionAborted,
     durable,
@@ -258,6 +260,46 @@ def test_retry_commits_all_changes_or_none(shop):
         session.commit()
 
 
+@pytest.mark.parametrize("is_raw", [False, True])
+def test_an_earlier_read_is_not_a_change(shop, is_raw):
+    session, service = shop
+
+    def run(statement):
+        context["db"].execute(statement if is_raw else text(statement))
+
+    def place(tx):
+        run(INSERT)
+        tx.enlist(context["db"])
+        tx.on("stock").check("lamp", exists="~" not in tx.coordination_id)
+
+    with closing(session.bind.raw_connection()) as raw:
+        context = {"db": raw.driver_connection if is_raw else session}
+        run("BEGIN")
+        run("SELECT count(*) FROM orders")
+        service.retry("after-read", place)
+        run(INSERT)
+        with pytest.raises(InvalidUse, match="changes from before retry"):
+            service.retry("after-write", place)
+    assert session.query(Order).count() == 1
+
+
+async def test_an_earlier_read_of_an_async_session_is_not_a_change(postgres):
+    async def place(tx):
+        await session.execute(text(INSERT))
+        await tx.enlist(session)
+        tx.on("stock").check("lamp", exists="~" not in tx.coordination_id)
+
+    url = postgres.database_with("CREATE TABLE orders (id serial)")
+    own = create_async_engine(url.replace("postgresql:", "postgresql+asyncpg:"))
+    stores = {"rows": PostgresStore(url), "stock": MemoryStore("stock")}
+    service = CoordinationService(stores, journal="memory:")
+    async with AsyncSession(own) as session, service:
+        for count in range(2):
+            assert await session.scalar(text("SELECT count(*) FROM orders")) == count
+            await service.retry(f"order-{count}", place)
+    await own.dispose()
+
+
 @pytest.mark.parametrize("failure", ["vote", "lock"])
 @pytest.mark.parametrize("is_raw", [False, True])
 def test_a_commit_in_the_function_ends_retry_whatever_else_fails(shop, failure, is_raw):
@@ -290,7 +332,7 @@ def test_any_result_is_recorded_after_a_flush(shop):
     def place(tx) -> Receipt:
         tx.enlist(session)
         session.add(order := Order())
-        order.id = 1 if tx.coordination_id == "duplicate" else None
+        order.id = 1 if "duplicate" in tx.coordination_id else None
         return Receipt(order)
 
     assert [service.retry("order", place).order.id for _ in range(2)] == [1, 1]
@@ -298,3 +340,5 @@ def test_any_result_is_recorded_after_a_flush(shop):
     with pytest.raises(TransactionAborted) as caught:
         service.retry("duplicate", place, attempts=1)
     assert isinstance(caught.value.__cause__, IntegrityError)
+    with pytest.raises(IntegrityError):
+        service.retry("duplicate", lambda tx: [place(tx).order])
