@@ -82,7 +82,11 @@ pub(super) fn with_casts<'a>(
         let calls = |names| matches!(relation, Relation::Arguments(it) if is_among(it, names));
         let mut origins = operands.iter().flat_map(Operand::origins);
         // Functions ignore affinities, and another argument may be a decimal in a text column.
-        if calls("min max") && origins.any(|it| values.decimal(it).is_some()) {
+        let is_extreme = calls("min max")
+            && origins.any(|it| values.decimal(it).is_some_and(|it| it != "Infinity"));
+        let computes = is_extreme || calls("+ - * / abs");
+        let orders = matches!(relation, Relation::Ordered | Relation::Sorted);
+        if is_extreme {
             casts.extend(operands.iter().map(|it| (it.span.clone(), " AS NUMERIC)".to_owned())));
         }
         for (side, operand) in operands.iter().enumerate() {
@@ -90,7 +94,14 @@ pub(super) fn with_casts<'a>(
             for source in operand.sources.iter().chain(operand.inputs.iter().filter(|_| calls("/")))
             {
                 if let Source::Parameter(at) = source {
-                    needs[*at] |= need;
+                    // Every column stores an infinity as text, which is greater than any number.
+                    needs[*at] |= match values.decimal(source) {
+                        Some(it) if it.ends_with("Infinity") => {
+                            let is_number = computes || orders && it.starts_with('-');
+                            if is_number { need | NUMBER } else { need & TEXT }
+                        }
+                        _ => need,
+                    };
                 }
             }
         }
@@ -108,7 +119,13 @@ pub(super) fn with_casts<'a>(
         } else if is_number || need == TWICE {
             let name = if need & DIVIDED == 0 { "NUMERIC" } else { "REAL" };
             let text = if is_number { String::new() } else { format!(", ?{number}") };
-            casts.push((placeholder.span, format!(" AS {name}){text}")));
+            // SQLite reads these words as 0.
+            let overflow = match digits {
+                "Infinity" => " + 9e999",
+                "-Infinity" => " - 9e999",
+                _ => "",
+            };
+            casts.push((placeholder.span, format!("{overflow} AS {name}){text}")));
         }
     }
     // Of two casts that end together, the later one is inside the other.
@@ -177,8 +194,8 @@ impl Values<'_> {
     }
 }
 
-/// Returns the digits of a decimal. SQLite would cast 'NaN' and 'Infinity' to 0.
+/// Returns the digits of a decimal. SQLite would cast 'NaN' to 0.
 fn decimal(value: &Value) -> Option<&str> {
     let Value::Typed(typed) = value else { return None };
-    typed.value.as_text().filter(|text| typed.name() == "decimal" && !text.contains(['N', 'I']))
+    typed.value.as_text().filter(|text| typed.name() == "decimal" && !text.contains('N'))
 }

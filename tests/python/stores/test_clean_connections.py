@@ -58,3 +58,11 @@ async def test_temporary_objects_end_with_their_transaction(kind, request):
             await served.execute(route, "INSERT INTO t VALUES (bill())")
         await served.execute("transaction", "DELETE FROM t WHERE n = 0")
     assert len(database.sql("SELECT DISTINCT n FROM t")) <= 4, "connections are reused"
+
+
+@pytest.mark.xfail(strict=True, reason="DEALLOCATE ALL would also remove the store's statements")
+async def test_a_statement_that_a_function_prepares_ends_with_its_transaction(request):
+    database = Database("postgres", request)
+    async with database.served() as served:
+        for _ in range(3):
+            await served.execute("step", "DO $$ BEGIN EXECUTE 'PREPARE own AS SELECT 1'; END $$")

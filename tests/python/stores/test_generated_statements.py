@@ -89,7 +89,7 @@ async def test_mysql_treats_instants_like_a_session_in_utc(request):
     assert database.sql("SELECT NOW() <> UTC_TIMESTAMP() AS it") == [{"it": 1}]
     database.sql("SET time_zone = '+00:00'")
     types = {"a": "timestamp NULL", "b": "datetime"}
-    # The server would compare some of the driver's literals as strings.
+    # The driver's literals are strings, so that NULLIF and date arithmetic would return text.
     typed = "CAST(? AS DATETIME)"
     await compare(database, grammar, types, MOMENTS, lambda it: it.replace(tzinfo=None), typed)
 
@@ -134,6 +134,21 @@ async def test_sqlite_finds_a_decimal_in_text_and_in_untyped_columns(request):
         for form, column, value in [*cases, ("{} = COALESCE(?, '')", "exact", long)]:
             found = await served.fetch(f"SELECT exact FROM v WHERE {form.format(column)}", [value])
             assert found == [{"exact": str(value)}], (form, column)
+
+
+async def test_sqlite_orders_infinite_decimals_like_floats(request):
+    database = Database("sqlite", request)
+    database.sql("CREATE TABLE t (n decimal(10, 2))")
+    database.sql("INSERT INTO t VALUES (-5), (0), (9.5)")
+    forms = ("n > ?", "n * 2 <= COALESCE(?, 0)", "n BETWEEN ? AND 1", "max(n, ?) = n", "n < -?")
+    infinities = [Decimal("Infinity"), Decimal("-Infinity")]
+    async with database.served() as served:
+        for form, value in itertools.product(forms, infinities):
+            query = f"SELECT n FROM t WHERE {form}"
+            assert await served.fetch(query, [value]) == database.sql(query, [float(value)]), form
+        for value in infinities:
+            await served.execute("step", "INSERT INTO t VALUES (?)", [value])
+            assert await served.fetch("SELECT n FROM t WHERE n = ?", [value]) == [{"n": str(value)}]
 
 
 USES = (
