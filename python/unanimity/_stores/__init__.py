@@ -386,7 +386,7 @@ class PythonStore:
                 found[own] = tracking_barriers(found[own])
         if "apply_event" in found and (read := own_method(store, "projected_position")):
             found["apply_event"] = with_position_check(name, found["apply_event"], read)
-        steps = RunningSteps(abort)
+        steps = RunningSteps(name, abort)
         if "execute_operation" in found:
             found["execute_operation"] = partial(steps.execute, found["execute_operation"])
         group = group or AttemptGroup()

@@ -10,15 +10,17 @@ from .._runtime.attempt import CURRENT, AbandonedStep, Attempt
 
 __all__ = ["RunningSteps"]
 
+# The engine's retries, and the bounds of its delays between them.
 _DEFAULT_RETRIES = 3
+_FIRST_DELAY_SECONDS, _DELAY_SECONDS_MAX = 0.05, 30.0
 
 
 class RunningSteps:
     """The attempts of one store's `execute_operation`."""
 
-    def __init__(self, abort: Callable[[str, str], None] | None) -> None:
+    def __init__(self, store: str, abort: Callable[[str, str], None] | None) -> None:
         """`abort` takes the id of a saga and a reason."""
-        self._abort = abort
+        self._store, self._abort = store, abort
         self._running: dict[tuple[str, str], Attempt] = {}
 
     async def execute(self, method: Callable[..., Any], request: Any) -> Any:
@@ -46,7 +48,13 @@ class RunningSteps:
             return
         retries, seconds = request.operation.get("max_retries"), request.timeout_seconds
         if count <= (_DEFAULT_RETRIES if retries is None else retries):
-            attempt.loop.call_later(seconds, self._overrun, attempt, request, count + 1)
+            delay = min(_FIRST_DELAY_SECONDS * 2 ** min(count - 1, 20), _DELAY_SECONDS_MAX)
+            attempt.loop.call_later(delay + seconds, self._overrun, attempt, request, count + 1)
         else:
-            reason = f"step '{request.operation_id}': no response within {seconds:g} s"
+            # The saga takes its error code from the start of the reason.
+            reason = (
+                f"transaction.aborted.step: operation '{request.operation_id}' of store "
+                f"'{self._store}' failed: no response within {seconds:g} s; it is still running "
+                "in its thread"
+            )
             self._abort(request.transaction_id, reason)

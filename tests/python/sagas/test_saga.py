@@ -334,10 +334,21 @@ def test_a_sync_step_is_not_compensated_while_it_runs(
             ):
                 await asyncio.sleep(0.01)
             goes_on.set()
-            assert (await running).outcome is Outcome.ABORTED
+            result = await running
+            assert (result.outcome, result.code) == (Outcome.ABORTED, "transaction.aborted.step")
 
     asyncio.run(scenario())
     assert log == ["begun", "charged", "refunded"]
+
+
+async def test_a_sync_step_also_gets_the_delays_between_its_retries(make_service: Make) -> None:
+    """Its timeouts add up to 0.15 seconds, but the delays to minutes."""
+    shop = Participant("shop")
+    shop.operation("slow")(lambda _: threading.Event().wait(0.5))
+    saga = Saga("order")
+    saga.step("shop", "slow", timeout_seconds=0.01, max_retries=14, compensation=None)
+    async with make_service({"shop": shop}) as service:
+        assert (await saga.run(service)).success
 
 
 # ---- compensation --------------------------------------------------------------------------

@@ -519,7 +519,11 @@ impl Saga {
     }
 
     fn abort_requested(&mut self, now: Timestamp, stated_reason: &str) -> Vec<Effect> {
-        let reason = lifecycle::requested_reason(stated_reason);
+        // A participant that cannot end a step that has used up its timeouts states this code.
+        let reason = match stated_reason.split_once(": ") {
+            Some((code @ "transaction.aborted.step", text)) => Reason::new(code, text.to_owned()),
+            _ => lifecycle::requested_reason(stated_reason),
+        };
         let is_undecided = self.lifecycle.decision.is_none();
         match self.lifecycle.state {
             State::Locking if !self.lifecycle.is_resumed => self.lifecycle.cancel_locking(reason),
