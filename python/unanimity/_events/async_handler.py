@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Coroutine
 from functools import partial
 from typing import Any
 
 from .._runtime.attempt import AttemptGroup, UserCode
 from .._runtime.bridge import in_step_thread
+from .._runtime.cleanup import run_later
 from .._stores import is_async
 from . import EventHandler
 
-__all__ = ["async_handler", "stream_of"]
+__all__ = ["after_handlers", "async_handler", "stream_of"]
+
+# How long ending a subscription may take after the timeout of its handler.
+_ENDING_SECONDS = 10.0
 
 
 def stream_of(event: dict[str, Any]) -> str:
@@ -23,3 +29,10 @@ def async_handler(handler: EventHandler) -> UserCode:
     call = handler if is_async(handler) else partial(in_step_thread, handler)
     name = getattr(handler, "__qualname__", type(handler).__qualname__)
     return UserCode(call, AttemptGroup(), name)
+
+
+async def after_handlers(end: Coroutine[Any, Any, Any], handler_timeout: float) -> bool:
+    """Return the result of `end`. If a handler hangs, return True and let `end` continue."""
+    ending: asyncio.Future[Any] = run_later(end)
+    await asyncio.wait([ending], timeout=handler_timeout + _ENDING_SECONDS)
+    return not ending.done() or bool(ending.result())

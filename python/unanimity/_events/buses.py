@@ -7,28 +7,21 @@ loop; passwords never appear in messages.
 
 from __future__ import annotations
 
-import asyncio
 import os
-from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, ClassVar
 
 from .. import _engine
 from .._base.arguments import checked_count, checked_seconds, checked_text
 from .._base.journal_address import checked_journal
 from .._base.module_names import keep_module_name
-from .._base.timeouts import with_timeout
 from .._exceptions import ConfigError, EventBusError
 from .._runtime.bridge import call_engine, end_idle_threads
 from .._runtime.cleanup import run_to_completion
 from .._runtime.resource import AsyncResource
 from . import EventHandler, IEventBus, ParkedEvent, Subscription
-from .async_handler import async_handler
+from .async_handler import after_handlers, async_handler
 
 __all__ = ["InProcessEventBus", "JournalEventBus", "NatsEventBus", "PostgresEventBus"]
-
-# How long ending a subscription may take after the timeout of its handler.
-_ENDING_SECONDS = 10.0
 
 
 class NativeEventBus(AsyncResource, IEventBus):
@@ -59,14 +52,9 @@ class NativeEventBus(AsyncResource, IEventBus):
         """End all subscriptions of this bus, and wait for running handlers to finish."""
         was_closed, self._closed = self._closed, True
         if self._opened is not None and not was_closed:
-            await run_to_completion(self._after_handlers(self._opened.close))
+            ending = call_engine(self._opened.close)
+            await run_to_completion(after_handlers(ending, self._longest_timeout))
             end_idle_threads()
-
-    async def _after_handlers(self, end: Callable[..., None]) -> Any:
-        """Wait for `end`, which continues in the background if a handler's thread hangs."""
-        with suppress(asyncio.TimeoutError):
-            return await with_timeout(call_engine(end), self._longest_timeout + _ENDING_SECONDS)
-        return True
 
     def _native(self) -> _engine.EventBus:
         """Return the native bus, opening it if necessary. Raises EventBusError after `close`."""
@@ -133,7 +121,8 @@ class NativeEventBus(AsyncResource, IEventBus):
 
         async def end() -> bool:
             try:
-                return bool(await run_to_completion(self._after_handlers(native.unsubscribe)))
+                ending = call_engine(native.unsubscribe)
+                return await run_to_completion(after_handlers(ending, bounds[2]))
             except EventBusError as error:
                 # Closing the bus already ended the subscription.
                 if error.code == "events.closed":

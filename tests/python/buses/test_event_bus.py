@@ -219,6 +219,30 @@ def test_a_plain_handler_that_takes_too_long_is_not_called_again_while_it_runs(r
     run(scenario)
 
 
+@pytest.mark.sampled(every=3)
+def test_a_hung_handler_does_not_block_unsubscribing_or_closing(run: Run, monkeypatch) -> None:
+    monkeypatch.setattr("unanimity._events.async_handler._ENDING_SECONDS", 0.05)
+    may_end, log = threading.Event(), []
+
+    def handler(_: dict[str, Any]) -> None:
+        log.append("begin")
+        may_end.wait(PATIENCE)
+        log.append("end")
+
+    async def scenario(bus: Any) -> None:
+        for group in "ab":
+            last = await bus.subscribe("*", handler, group=group, attempts=99, timeout_seconds=0.1)
+        await bus.publish_event(event("1", "one"))
+        await until(lambda: len(log) == 2)
+        assert await last.unsubscribe()
+        await bus.close()
+        assert log == ["begin", "begin"]
+        may_end.set()
+        await until(lambda: len(log) == 4)
+
+    run(scenario)
+
+
 def test_unsubscribing_waits_for_the_handler_and_nothing_comes_after_it(run: Run) -> None:
     async def scenario(bus: Any) -> None:
         begun, gate = asyncio.Event(), asyncio.Event()

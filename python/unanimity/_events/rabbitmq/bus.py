@@ -21,7 +21,7 @@ from ..._runtime.cleanup import run_to_completion
 from ..._runtime.loop_thread import LoopThread
 from ..._runtime.resource import AsyncResource
 from .. import EventHandler, IEventBus, ParkedEvent, Subscription
-from ..async_handler import async_handler, stream_of
+from ..async_handler import after_handlers, async_handler, stream_of
 from ..calls import HandlerCalls
 from .names import Names, short
 from .parked import ParkedEvents
@@ -85,6 +85,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         self._parked = ParkedEvents(self._server, self._timeout_seconds)
         self._members: set[Member] = set()
         self._is_open = self._closed = False
+        self._longest_timeout = 0.0
         # At interpreter exit, the loop thread closes the buses that are still open.
         weakref.finalize(self, self._server.abandon).atexit = False
 
@@ -98,7 +99,8 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         """End all subscriptions of this bus, and wait for running handlers to finish."""
         was_closed, self._closed = self._closed, True
         if self._is_open and not was_closed:
-            await run_to_completion(self._on_bus_loop(self._end()))
+            ending = after_handlers(self._end(), self._longest_timeout)
+            await run_to_completion(self._on_bus_loop(ending))
 
     async def _end(self) -> None:
         members = list(self._members)
@@ -163,6 +165,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
             checked_count(max_in_flight, "max_in_flight"),
         )
         seconds = checked_seconds(timeout_seconds, "timeout_seconds")
+        self._longest_timeout = max(self._longest_timeout, seconds)
         call = async_handler(handler)
         calls = HandlerCalls(call, f'{call.__qualname__}, subscribed to "{kind}"', seconds)
         member = Member(self._server, self._parked, selection, calls)
@@ -171,7 +174,8 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         async def end() -> bool:
             if self._closed:
                 return False
-            return await run_to_completion(self._on_bus_loop(self._end_member(member)))
+            ending = after_handlers(self._end_member(member), seconds)
+            return await run_to_completion(self._on_bus_loop(ending))
 
         return Subscription(event_type, group, end)
 
