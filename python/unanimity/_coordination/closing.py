@@ -14,7 +14,7 @@ import asyncio
 import warnings
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from contextvars import Context
+from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any
 
 from .._base.log import logger
@@ -38,6 +38,8 @@ _LOG = logger("unanimity")
 _CLEANUP_SECONDS = 1.0
 # The timeout for closing one store.
 _CLOSE_TIMEOUT_SECONDS = 30.0
+# The shutdowns that are waiting for the current task to close a store.
+_WAITING: ContextVar[tuple[Shutdown, ...]] = ContextVar("unanimity_shutdowns", default=())
 
 
 class Shutdown:
@@ -60,7 +62,7 @@ class Shutdown:
             return
         if self._task is None:
             self._task = asyncio.ensure_future(self._run(service))
-        elif self._task.done():
+        elif self._task.done() or self in _WAITING.get():
             return
         await run_to_completion(self._task, self._hurry)
 
@@ -143,6 +145,7 @@ class Shutdown:
         run_later(self._release(service))
 
     async def _release(self, service: ServiceCore) -> None:
+        _WAITING.set((*_WAITING.get(), self))
         async with AsyncExitStack() as stack:
             stack.callback(_close_observers, service)
             # If the loop ends first, the stores stay open, because a thread is still using them.

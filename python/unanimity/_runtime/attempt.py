@@ -43,6 +43,8 @@ _LOG = logger("unanimity")
 _NEVER_SECONDS = 100 * 365 * 86_400
 # The loop iterations in which a thread's result can reach its attempt through nested tasks.
 _RESULT_ITERATIONS = 16
+# How long a function's threads may outlast it before that is logged.
+_SILENT_SECONDS = 10.0
 
 # The engine reads this variable from the context of each request.
 CURRENT: ContextVar[Attempt | None] = ContextVar("unanimity_attempt", default=None)
@@ -192,6 +194,8 @@ class Attempt:
         if self._threads and group is not None:
             if awaited := self._awaited_threads():
                 group.running.add(self)
+                if not self.loop.is_closed():
+                    self.loop.call_later(_SILENT_SECONDS, self._warn_of_threads)
                 return self._after(awaited, partial(self.end, respond, token, outcome))
             for thread in self._threads.copy():
                 self._forget(thread)
@@ -279,6 +283,14 @@ class Attempt:
         is_all = self.has_failed or self.is_cancelled
         threads = dict(self._threads or {}).items()
         return [it for it, waiter in threads if not it.done() and (is_all or waiter.cancelled())]
+
+    def _warn_of_threads(self) -> None:
+        if not self.is_over:
+            _LOG.warning(
+                "%s: a call has finished, but its work cannot continue until its threads have too; "
+                "give blocking calls a timeout, and use threading.Thread for background work",
+                self._name,
+            )
 
     def _after(self, futures: list[Any], then: Callable[[], object]) -> None:
         """Call `then` on the loop once the futures are done. No cancellation can prevent this."""

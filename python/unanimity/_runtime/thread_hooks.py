@@ -14,6 +14,7 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
+from .._base.log import logger
 from .._exceptions import ConfigError
 
 __all__ = ["watch_threads"]
@@ -46,10 +47,18 @@ def _watch_asyncio(note: _Note) -> None:
 
 @cache
 def _watch_anyio(note: _Note) -> None:
-    module = import_module("anyio._backends._asyncio")
-    # In anyio 3, the module is the backend.
-    backend: Any = getattr(module, "AsyncIOBackend", module)
-    run = backend.run_sync_in_worker_thread
+    try:
+        module = import_module("anyio._backends._asyncio")
+        # In anyio 3, the module is the backend.
+        backend: Any = getattr(module, "AsyncIOBackend", module)
+        run = backend.run_sync_in_worker_thread
+    except (ImportError, AttributeError):
+        # Most programs import anyio only through an HTTP client, and must still start.
+        logger("unanimity").warning(
+            "the threads of this version of anyio cannot be detected, so a step may be retried or "
+            "compensated while one is running; use asyncio.to_thread, or upgrade unanimity"
+        )
+        return
 
     async def run_and_note(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         thread: Future[None] = Future()

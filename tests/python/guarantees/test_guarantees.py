@@ -188,6 +188,7 @@ async def _(world, is_retried=False):
     an operator, and `stuck` lists the error.
     """
     first = await world.begin("error")
+    await until(lambda: "end" in world.log(), "the error")
     if world.kind.is_undone:
         assert await first("finish") == "aborted"
     else:

@@ -20,6 +20,7 @@ from unanimity import (
     ZooKeeperLockManager,
     durable,
 )
+from unanimity._runtime.thread_hooks import watch_threads
 from unanimity.stores import MemoryStore
 from waiting import PATIENCE, until
 
@@ -240,3 +241,36 @@ async def test_a_cancelled_step_keeps_its_lock_until_its_thread_ends(make_servic
         may_end.set()
         await asyncio.gather(*tasks)
     assert log == ["begin", "end", "rival"]
+
+
+async def test_a_store_may_close_the_service_that_is_closing_it():
+    class Application(Closable):
+        async def close(self):
+            await service.close()
+            await super().close()
+
+    async with CoordinationService({"a": Application()}, journal="memory:") as service:
+        pass
+    assert service.stores["a"].commits_at_close == [0]
+
+
+async def test_a_long_wait_for_a_thread_is_logged(make_service, monkeypatch, caplog):
+    monkeypatch.setattr("unanimity._runtime.attempt._SILENT_SECONDS", 0)
+    shop, may_end = Participant("shop"), threading.Event()
+
+    @shop.operation("book")
+    async def book(_):
+        await _fails_beside(lambda: may_end.wait(PATIENCE))
+
+    async with make_service({"shop": shop}) as service:
+        running = asyncio.ensure_future(_saga("book", max_retries=0).run(service))
+        await until(lambda: "until its threads have" in caplog.text)
+        may_end.set()
+        await running
+
+
+def test_an_unknown_version_of_anyio_only_causes_a_warning(monkeypatch, caplog):
+    monkeypatch.setattr("asyncio.futures._chain_future", asyncio.futures._chain_future)
+    monkeypatch.delattr("anyio._backends._asyncio.AsyncIOBackend")
+    watch_threads(lambda *_: None)
+    assert "this version of anyio" in caplog.text

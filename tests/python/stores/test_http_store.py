@@ -30,6 +30,7 @@ from unanimity import (
     CoordinationType,
     OperationRequest,
     OperationResult,
+    Participant,
     Permanent,
     PrepareRequest,
     StoreError,
@@ -391,6 +392,34 @@ def test_concurrent_duplicate_requests_call_the_store_once() -> None:
         assert ledger.asked("prepare") == 1
 
     asyncio.run(work())
+
+
+async def test_a_compensation_waits_for_its_step_after_the_caller_has_left() -> None:
+    shop, log, may_end = Participant("shop"), [], asyncio.Event()
+
+    @shop.operation("book")
+    async def book(_: OperationRequest) -> None:
+        log.append("begin")
+        await may_end.wait()
+        log.append("end")
+
+    @book.compensation
+    async def release(request: OperationRequest) -> None:
+        log.append(f"undo {request.transaction_id}")
+
+    def send(path: str, saga: str) -> asyncio.Future[Any]:
+        step = OperationRequest(saga, "room", {"type": "book"}, 1, {}, 5)
+        return asyncio.ensure_future(post(app, path, vars(step)))
+
+    app = store_app(shop)
+    booking = send("/execute", "trip")
+    await until(lambda: log)
+    booking.cancel()
+    undoing = send("/compensate", "trip")
+    await send("/compensate", "other")
+    may_end.set()
+    await undoing
+    assert log == ["begin", "undo other", "end", "undo trip"]
 
 
 def test_an_exception_in_the_store_leaves_the_outcome_unknown() -> None:
