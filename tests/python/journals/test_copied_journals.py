@@ -9,9 +9,21 @@ from ledger import Ledger
 from unanimity import CoordinationService, FileStore
 from waiting import until
 
+UNAWARE = pytest.mark.xfail(strict=True, reason="an original does not know that it was copied")
 
-@pytest.mark.parametrize(("working", "starting"), ["ab", "oa", "ao"])
-async def test_a_starting_service_leaves_its_twins_work_alone(tmp_path, caplog, working, starting):
+
+@pytest.mark.parametrize(
+    ("working", "starting", "is_overdue"),
+    [
+        ("a", "b", True),
+        ("o", "a", True),
+        ("a", "o", False),
+        pytest.param("a", "o", True, marks=UNAWARE),
+    ],
+)
+async def test_a_starting_service_leaves_its_twins_work_alone(
+    tmp_path, caplog, working, starting, is_overdue
+):
     class Slow(Ledger):
         async def prepare_transaction(self, request):
             await may_vote.wait()
@@ -20,7 +32,7 @@ async def test_a_starting_service_leaves_its_twins_work_alone(tmp_path, caplog, 
     def service(name):
         stores = {"files": FileStore(tmp_path / "files"), "slow": Slow("slow")}
         recovery = {"orphan_interval_seconds": 0.01, "recovery_interval_seconds": 0.05}
-        config = {} if name == "o" else {"recovery": recovery}
+        config = {"recovery": recovery} if is_overdue else {}
         return CoordinationService(stores, journal=tmp_path / name, config=config)
 
     async def write():
@@ -40,8 +52,10 @@ async def test_a_starting_service_leaves_its_twins_work_alone(tmp_path, caplog, 
             caplog.clear()
             async with service(starting) as second:
                 await second.recover()
-                await until(lambda: starting == "o" or "prepared transaction" in caplog.text)
-            assert "rolling back" not in caplog.text
+                await until(lambda: not is_overdue or "prepared transaction" in caplog.text)
+            if "rolling back" in caplog.text:
+                break
         may_vote.set()
         await writing
+        assert "rolling back" not in caplog.text
         assert await first.stores["files"].get_text("key") == "value"

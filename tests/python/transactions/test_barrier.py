@@ -494,3 +494,24 @@ async def test_a_second_barrier_is_never_taken_for_a_retry(dialect, request, tmp
         assert seen == [True] * 3 + [False] * 3
         result = await run([0, ""], [0, ""])
         assert not result.success and "its own scope" in result.error_message
+
+
+async def test_a_step_that_repeats_its_own_block_takes_effect_once(tmp_path) -> None:
+    bank, seen = Participant("bank"), []
+
+    @bank.operation("charge")
+    def charge(request: OperationRequest) -> None:
+        # As if the response to the first commit were lost.
+        while len(seen) < 2:
+            with (
+                closing(sqlite3.connect(tmp_path / "a.db")) as own,
+                own,
+                barrier(own, request) as it,
+            ):
+                seen.append(bool(it))
+
+    saga = Saga("order")
+    saga.step("bank", "charge", {}, compensation=None)
+    async with CoordinationService({"bank": bank}, journal="memory:") as service:
+        assert (await saga.run(service)).success
+    assert seen == [True, False]
