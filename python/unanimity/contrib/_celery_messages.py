@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from kombu import serialization
-from kombu.entity import Exchange, Queue, binding
+from kombu.entity import Exchange
 
 from .._exceptions import InvalidUse
 
@@ -55,7 +55,8 @@ def _without_properties(kind: type) -> type:
 
 def render(app: Any, name: str, args: Any, kwargs: Any, options: dict[str, Any]) -> list[Any]:
     """Call the application's `send_task`, and return the messages that it would have published."""
-    recorder, kind = _Recorder(), type(app)
+    recorder = _Recorder()
+    kind: type = type(app)
     stand_in: Any = object.__new__(_without_properties(kind))
     replaced = {
         # A result backend would connect to its server, which may be down.
@@ -73,11 +74,13 @@ def render(app: Any, name: str, args: Any, kwargs: Any, options: dict[str, Any])
 
 
 def _queue(fields: dict[str, Any]) -> Any:
-    def with_exchange(of: dict[str, Any]) -> dict[str, Any]:
-        return {**of, "exchange": of["exchange"] and Exchange(**of["exchange"])}
+    untyped: Any = entity
 
-    bindings = [binding(**with_exchange(it)) for it in fields["bindings"]]
-    return Queue(**{**with_exchange(fields), "bindings": bindings})
+    def with_exchange(of: dict[str, Any]) -> dict[str, Any]:
+        return {**of, "exchange": of["exchange"] and untyped.Exchange(**of["exchange"])}
+
+    bindings = [untyped.binding(**with_exchange(it)) for it in fields["bindings"]]
+    return untyped.Queue(**{**with_exchange(fields), "bindings": bindings})
 
 
 def publish(app: Any, message: dict[str, Any]) -> None:
