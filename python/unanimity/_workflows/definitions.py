@@ -308,7 +308,7 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
                     return self.function(*args, **kwargs)  # type: ignore[return-value]
             unstarted, key = UNSTARTED.get({}), object()
             call: Any = self._run_unrecorded(args, kwargs, partial(unstarted.pop, key, None))
-            if UNSTARTED.get(None) is not None:
+            if not self.is_async and UNSTARTED.get(None) is not None:
                 unstarted[key] = call
             # Python shows this name in its warning about a coroutine that was never awaited.
             advice = "" if self.is_async else f" (await it, or call {self.__name__}.function())"

@@ -93,6 +93,10 @@ class Mailbox:
         try:
             # Only an idle run receives a message, so none can coincide with a cancellation.
             return await asyncio.wait_for(future, timeout_seconds)
+        except (asyncio.TimeoutError, asyncio.CancelledError):
+            # It has taken no message, so other code may wait more or less often.
+            found.calls -= 1
+            raise
         finally:
             if all(one.done() for one in found.receivers):
                 self.awaited.discard(topic)

@@ -1,4 +1,4 @@
-"""Fails an attempt that has called a step and dropped the coroutine, so that nothing was done.
+"""Fails an attempt that has called a synchronous step and dropped the coroutine.
 
 Even a synchronous step returns a coroutine, because released programs await it.
 """

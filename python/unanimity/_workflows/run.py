@@ -666,7 +666,9 @@ class Run:
             return
         scope = task.scope() if task.scopes else task
         mark = self.mailbox.mark_call(topic, f"{scope.path}/{scope.calls}")
-        if not self.is_replaying:
+        # Also in a replay, because earlier releases recorded none.
+        if mark not in self.patches:
+            self.patches[mark] = True
             self.new_patches.append(mark)
 
     def _was_delivered(self, topic: str) -> bool:

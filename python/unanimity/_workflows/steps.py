@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.error_groups import members_of
 from .._base.outages import is_outage, may_have_succeeded
-from .._exceptions import InvalidRequest, Permanent
+from .._exceptions import InvalidRequest, InvalidUse, Permanent
 from .._runtime.attempt import CURRENT, is_loop_ending
 from .._runtime.bridge import in_step_thread
 from .._runtime.exits import is_for_program
@@ -154,6 +154,10 @@ def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exc
     declared = step.options.permanent
     outcome = None if is_compensation else _permanent_outcome(error, declared, is_in_doubt)
     if outcome is not None:
+        try:
+            check_none_dropped()
+        except InvalidUse as mistake:
+            return _failed(worker, task, step, mistake)
         failure.log_expected()
         return _complete(worker, task, {**outcome, "error": failure.record()})
     if (seconds := requested_delay(error)) is not None:

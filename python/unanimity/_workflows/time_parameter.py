@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import re
 from datetime import date
+from functools import cache
 from inspect import Signature
 
+from .._base.log import logger
 from .._exceptions import InvalidRequest
 
 __all__ = ["check_not_an_option"]
 
 _DATETIME = re.compile(r"datetime(?![.\w])", re.IGNORECASE)
-# Earlier releases accepted `at=None` without an annotation.
-_TIME_WORDS = {"at", "date", "moment", "now", "scheduled", "time", "timestamp", "when"}
+_logger = logger("unanimity.workflows")
 
 
 def check_not_an_option(signature: Signature, name: str) -> None:
@@ -20,9 +21,17 @@ def check_not_an_option(signature: Signature, name: str) -> None:
     first = next(iter(signature.parameters.values()), None)
     if first is None or first.default is first.empty or isinstance(first.default, date):
         return
-    is_named = first.default is None and not _TIME_WORDS.isdisjoint(first.name.split("_"))
-    if not is_named and not _DATETIME.search(str(first.annotation)):
-        raise InvalidRequest(
+    if not _DATETIME.search(str(first.annotation)):
+        message = (
             f"the first parameter of {name}() is `{first}`; a schedule passes its time first, as "
             f"in {name}(at: datetime, ...)"
         )
+        # Released programs declare the time as `at=None`.
+        if first.default is not None:
+            raise InvalidRequest(message)
+        _warn_once(message)
+
+
+@cache
+def _warn_once(message: str) -> None:
+    _logger.warning("%s", message)

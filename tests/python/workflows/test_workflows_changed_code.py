@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sys
+from contextlib import suppress
 from itertools import product
 from types import ModuleType
 
@@ -191,7 +192,7 @@ async def test_the_worker_names_the_arguments_of_a_remote_start(tmp_path):
     assert "hunter2" not in str(shown)
 
 
-@pytest.mark.parametrize("default", [False, 30, "", None])
+@pytest.mark.parametrize("default", [False, 30, ""])
 async def test_the_time_of_a_schedule_never_lands_in_an_option(tmp_path, default):
     @durable.workflow
     async def purge(everything=default):
@@ -203,3 +204,82 @@ async def test_the_time_of_a_schedule_never_lands_in_an_option(tmp_path, default
         remote = await service.schedule(durable.remote("purge"), id="a", every_seconds=3600)
         await shows(await remote.run_now(), "passes its time first")
     assert log == []
+
+
+async def test_a_time_parameter_may_default_to_none(tmp_path, caplog):
+    @durable.workflow
+    async def report(tick=None):
+        return tick is not None
+
+    async with service_on(tmp_path, report) as service:
+        schedule = await service.schedule(report, id="a", every_seconds=3600)
+        assert await (await schedule.run_now()).result(PATIENCE)
+    assert "passes its time first" in caplog.text
+
+
+async def test_the_timeout_of_a_polling_receive_can_change(tmp_path):
+    def polling(seconds):
+        @durable.workflow
+        async def poll():
+            for timeout in (seconds, seconds, None):
+                with suppress(TimeoutError):
+                    log.append(timeout)
+                    return await durable.receive("go", timeout_seconds=timeout)
+
+        return poll
+
+    async with service_on(tmp_path, polling(0.01)) as service:
+        await service.start_workflow("poll", id="a")
+        await until(lambda: None in log)
+    async with service_on(tmp_path, polling(3600)) as service:
+        await service.get_workflow("a").send("go", 7)
+        assert await service.get_workflow("a").result(PATIENCE) == 7
+
+
+async def test_a_run_that_waits_for_its_key_stays_in_a_renamed_queue(tmp_path):
+    def release(queue):
+        @durable.workflow(queue=durable.Queue(queue, max_per_key=1), key="tenant")
+        async def job(tenant, number):
+            await note(number)
+            await durable.receive("go")
+            await note(number)
+
+        return job
+
+    async with service_on(tmp_path) as web:
+        old = release("old")
+        async with service_on(tmp_path, old):
+            await shows(first := await web.start_workflow(old, "ann", 1), "go")
+        second = await web.start_workflow(old, "ann", 2)
+        await second.send("go")
+        async with service_on(tmp_path, new := release("new")) as worker:
+            await shows(await worker.start_workflow(new, "bob", 3), "go")
+            await first.send("go")
+            await second.result(PATIENCE)
+    assert log == [1, 3, 1, 2, 2]
+
+
+async def test_a_restored_run_that_is_cancelled_keeps_its_cleanup(tmp_path):
+    async def wait():
+        try:
+            await durable.receive("go")
+        finally:
+            await note("cleaned")
+
+    async def changed():
+        await wait()
+
+    old, new = (durable.workflow(name="order")(it) for it in (wait, changed))
+    backup, restored = str(tmp_path / "backup"), tmp_path / "restored"
+    async with service_on(tmp_path, old) as service:
+        await shows(await service.start_workflow(old, id="a"), "go")
+    await asyncio.to_thread(run_json, "backup", backup, "--journal", str(tmp_path / "j.db"))
+    restored.mkdir()
+    await asyncio.to_thread(run_json, "restore", backup, "--journal", str(restored / "j.db"))
+    async with service_on(restored, new) as service:
+        await (run := service.get_workflow("a")).cancel()
+        await shows(run, "restored from a backup")
+        await run.retry()
+        with pytest.raises(durable.WorkflowCancelled):
+            await run.result(PATIENCE)
+    assert log == ["cleaned"]

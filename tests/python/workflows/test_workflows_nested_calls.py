@@ -46,6 +46,19 @@ async def test_a_dropped_call_is_a_programming_error(declare, is_compensation, f
         await result_of(order)
 
 
+@pytest.mark.filterwarnings("ignore:coroutine 'refund")
+async def test_a_permanent_error_does_not_hide_a_dropped_call():
+    def charge():
+        refund()
+        raise Permanent("out of stock")
+
+    async def order():
+        await durable.call("charge", charge)
+
+    with pytest.raises(InvalidUse, match="never awaited"):
+        await result_of(order)
+
+
 async def test_every_way_of_running_the_coroutine_works():
     tasks = []
 

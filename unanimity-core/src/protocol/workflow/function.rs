@@ -222,7 +222,9 @@ impl Workflow {
     /// The reason of a cancellation that this code cannot deliver, if it may abort the run.
     fn parked_cancellation(&self) -> Option<&str> {
         let has_waited = matches!(self.function, Function::Parked { abort_from: None, .. });
-        let may_abort = has_waited && !self.history.may_be_past_pivot();
+        // After a restore, this code may well be able to clean up once an operator accepts it.
+        let may_abort =
+            has_waited && !self.history.may_be_past_pivot() && self.reason_of_restore().is_none();
         self.history.undelivered_cancellation().filter(|_| may_abort)
     }
 

@@ -59,7 +59,10 @@ impl Workflow {
     /// Treats a start with another version of the definition like a start without one.
     pub(super) fn check_options(&mut self) {
         let is_outdated = self.slots.is_request_outdated && self.has_code() && !self.has_begun();
-        self.options.is_remote |= is_outdated || self.history.options.is_some();
+        // In another queue, the run could overtake those that share its key.
+        let waits_for_key = self.history.tickets.stage_of(Holder::Run).is_some()
+            && self.options.queue.as_ref().is_some_and(|it| it.limits.max_per_key.is_some());
+        self.options.is_remote |= (is_outdated && !waits_for_key) || self.history.options.is_some();
     }
 
     /// Asks the worker for the options of a remote start.
