@@ -7,7 +7,7 @@ from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
-from kombu import serialization
+from kombu import entity, serialization
 from kombu.entity import Exchange
 
 from .._exceptions import InvalidUse
