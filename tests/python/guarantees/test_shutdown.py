@@ -161,7 +161,7 @@ async def _gives_up(work, run=asyncio.to_thread):
 
 
 async def _gives_up_on_anyio(work):
-    await _gives_up(work, anyio.to_thread.run_sync)
+    await _gives_up(work, lambda it: anyio.to_thread.run_sync(it, abandon_on_cancel=True))
 
 
 @pytest.mark.parametrize("wait", [_fails_beside, _gives_up, _gives_up_on_anyio])
