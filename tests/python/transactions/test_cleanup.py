@@ -32,7 +32,7 @@ _ELSEWHERE = {
     "_runtime/cleanup.py": {"_wait_uncancellable(task)"},
     "_coordination/transaction.py": {
         "self._coordinate(self._enlisted)",
-        "enlisted.release()",
+        "enlisted.release(checks=True)",
         "self._locks.release()",
     },
 }
@@ -47,6 +47,8 @@ _MAY_END = {
         "self._service.coordinate_transaction(self._request)",
     },
     "_workflows/transactions.py": {"self._begin()"},
+    # The withdrawal continues in the engine, and the requester's next request waits for it.
+    "_locks/native.py": {"asyncio.wait([done], timeout=_WITHDRAWAL_SECONDS)"},
     # A step of a workflow. If the run ends without it, the draft can no longer be approved.
     "_drafts/in_workflow.py": {
         "self._row('cancel', lambda it: it.withdraw('cancelled', OPEN_STATES))"
