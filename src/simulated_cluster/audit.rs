@@ -139,7 +139,11 @@ impl Audit {
                 let is_kept =
                     matches!(answer, Answer::Recorded) && !matches!(record, Record::Begin { .. });
                 let owner = applied.replica.coordination(id).map(|it| it.owner.clone());
-                if is_kept && owner.as_ref() != Some(&proposal.instance) {
+                // The records of a withdrawn request have no owner, unless they are adopted.
+                let is_unowned = applied.replica.coordination(id).is_some_and(|it| {
+                    it.request.is_withdrawn() && it.owner == InstanceId::nobody()
+                });
+                if is_kept && !is_unowned && owner.as_ref() != Some(&proposal.instance) {
                     let (proposer, kind) = (&proposal.instance, record.kind());
                     self.monitor.fail(format!(
                         "a deposed owner wrote: {proposer} the {kind} of {id}, which is {owner:?}'s"

@@ -25,6 +25,8 @@ pub(super) fn ensure(holds: bool, invariant: &str) -> Verdict {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Facts {
     pub(super) variant: i64,
+    /// Whether it was aborted before it began, which aborts every variant.
+    is_withdrawn: bool,
     pub(super) decision: Option<Decision>,
     pub(super) end: Option<TransactionState>,
     pub(super) redrives: usize,
@@ -41,6 +43,7 @@ impl Facts {
         let is_delivery = found.request.kind == CoordinationType::EventualConsistency;
         let mut facts = Self {
             variant: variant_of(&found.request),
+            is_withdrawn: found.request.is_withdrawn(),
             decision: is_delivery.then_some(Decision::Commit),
             owners: leader.owners.get(id).cloned().unwrap_or_default(),
             ..Self::default()
@@ -127,7 +130,9 @@ impl Moment {
             }
             // A request that fails before its begin record leaves no trace.
             OutcomeKind::Aborted => ensure(
-                is_decided(Decision::Abort) || self.before.is_none(),
+                is_decided(Decision::Abort)
+                    || self.before.is_none()
+                    || self.has(|it| it.is_withdrawn && it.decision == Some(Decision::Abort)),
                 "an abort was reported and is not recorded",
             ),
             OutcomeKind::Heuristic => ensure(

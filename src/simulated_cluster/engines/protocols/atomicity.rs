@@ -164,7 +164,8 @@ impl Model {
         };
         ensure(is_consistent, "the outcome differs from the decision")?;
         let is_free = !self.has_consensus || is_resolved || decision.is_none();
-        let is_agreed = state.agreed.get(id).copied() == decision;
+        let is_agreed =
+            row.as_deref().is_some_and(|it| rows::is_agreed(it, state.agreed.get(id).copied()));
         ensure(is_free || is_agreed, "the journal differs from the consensus service")
     }
 }

@@ -17,6 +17,11 @@ pub(super) fn decision(row: &Coordination) -> Option<Decision> {
     })
 }
 
+/// Whether the consensus service's decision fits. It is not asked about a withdrawn request.
+pub(super) fn is_agreed(row: &Coordination, agreed: Option<Decision>) -> bool {
+    agreed.or(row.request.is_withdrawn().then_some(Decision::Abort)) == decision(row)
+}
+
 pub(super) fn decision_record(decision: Decision) -> Record {
     Record::Decision { decision, reason: None, read_only: Vec::new(), receipts: Vec::new() }
 }

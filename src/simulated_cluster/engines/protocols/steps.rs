@@ -283,7 +283,7 @@ impl Model {
         let is_given_up = (0..request.operations.len()).any(|it| rows::is_given_up(&row, it));
         let is_reported = !is_eventual || is_given_up == (kind == OutcomeKind::Heuristic);
         ensure(is_reported, "the outcome hides or invents an abandoned operation")?;
-        let is_agreed = self.state().agreed.get(&request.id).copied() == rows::decision(&row);
+        let is_agreed = rows::is_agreed(&row, self.state().agreed.get(&request.id).copied());
         let is_free = is_resolved || !self.has_consensus;
         ensure(is_agreed || is_free, "the journal differs from the consensus service")?;
         check_summaries(&row)
