@@ -56,7 +56,8 @@ fn clear_backup_state(file: &Path) -> Result<()> {
     // A suspended run has only its row. The mark is always the first key.
     let mark = format!(
         r#"UPDATE coordination_transactions SET metadata = '{{"{RESTORE_KEY}":{restore},' ||
-            substr(metadata, iif(instr(metadata, '"{RESTORE_KEY}"') = 2, instr(metadata, ',') + 1, 2))
+            substr(metadata,
+                iif(instr(metadata, '"{RESTORE_KEY}"') = 2, instr(metadata, ',') + 1, 2))
         WHERE completed_at IS NULL AND instr(metadata, '"{WORKFLOW_KEY}":')"#
     );
     transaction.execute(&mark, [])?;

@@ -117,7 +117,7 @@ impl LockDirectory {
     /// leaves that to the clock, because recovery needs locks.
     pub(super) fn continue_tokens(&self, table: &LocalLockManager) {
         let warn = |error: io::Error| {
-            tracing::warn!(%error, "cannot keep the limit of fencing tokens; do not set the clock back");
+            tracing::warn!(%error, "cannot store the fencing limit; do not set the clock back");
         };
         let (folder, path) = (self.folder.clone(), self.folder.join(TOKENS));
         let stored = unless_missing(fs::read_to_string(&path)).and_then(|text| {

@@ -171,8 +171,14 @@ fn a_deadlock_does_not_end_a_run_that_has_begun() {
 #[test]
 fn the_stored_forms_of_code_and_outages_stay_readable() {
     for stored in [
-        r#"{"started":{"version":2,"converted":0,"next_call":0,"code":{"fingerprint":"f","accepted_restore":7}}}"#,
-        r#"{"attempt_failed":{"call":0,"at":1,"attempt":1,"failure":"error","message":"down","is_outage":true}}"#,
+        concat!(
+            r#"{"started":{"version":2,"converted":0,"next_call":0,"#,
+            r#""code":{"fingerprint":"f","accepted_restore":7}}}"#
+        ),
+        concat!(
+            r#"{"attempt_failed":{"call":0,"at":1,"attempt":1,"failure":"error","#,
+            r#""message":"down","is_outage":true}}"#
+        ),
     ] {
         let read: Entry = serde_json::from_str(stored).unwrap();
         assert_eq!(serde_json::to_string(&read).unwrap(), stored);
