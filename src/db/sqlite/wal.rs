@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 
+use crate::base::lock_file::{ClosedInChildren, close_in_children};
 use crate::base::system::{FileExt as _, unless_missing};
 use crate::db::identity::beside;
 
@@ -57,11 +58,16 @@ fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).open(path)
 }
 
+/// A forked child must not keep a deleted log on the disk.
+fn keep_open(path: &Path) -> io::Result<(ClosedInChildren, File)> {
+    open(path).map(|file| (close_in_children(&file), file))
+}
+
 /// The write-ahead log of a database file.
 #[derive(Debug)]
 pub struct WriteAheadLog {
     path: PathBuf,
-    file: Option<File>,
+    file: Option<(ClosedInChildren, File)>,
     broken: Option<String>,
 }
 
@@ -70,7 +76,7 @@ impl WriteAheadLog {
     /// sync only to the descriptors that were open then.
     pub fn of(database: &Path) -> Self {
         let path = beside(database, "-wal");
-        Self { file: open(&path).ok(), path, broken: None }
+        Self { file: keep_open(&path).ok(), path, broken: None }
     }
 
     /// Syncs all commits to disk. After a failure, all later calls fail too.
@@ -87,13 +93,13 @@ impl WriteAheadLog {
 
     /// Call this after reopening the database, because its log may now be a different file.
     pub fn reopen(&mut self) {
-        self.file = open(&self.path).ok();
+        self.file = keep_open(&self.path).ok();
     }
 
     fn opened(&mut self) -> io::Result<&File> {
         if self.file.is_none() {
-            self.file = Some(open(&self.path)?);
+            self.file = Some(keep_open(&self.path)?);
         }
-        Ok(self.file.as_ref().expect("the file was opened just above"))
+        Ok(&self.file.as_ref().expect("the file was opened just above").1)
     }
 }
