@@ -207,10 +207,11 @@ async def _(world):
     changes to the same key or stream wait for it, even during a rolling deployment.
     """
     first, second = await world.begin(), await world.process()
-    await second("start", "work")
     if world.kind.is_ordered:
         await first("drain")
         await second("start", "later")
+    # The repeat comes last, because it holds up an outbox until its original has finished.
+    await second("start", "work")
     await world.release(second)
     await until(lambda: "later" in world.log() or not world.kind.is_ordered, "the later change")
     assert await world.finish(second) == 1 or world.kind.is_ordered
