@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 
-use crate::base::lock_file::{ClosedInChildren, close_in_children};
 use crate::base::system::{FileExt as _, unless_missing};
 use crate::db::identity::beside;
+use crate::db::lock_file::{ClosedInChildren, close_in_children};
 
 const REWRITE_BYTES: usize = 256 << 10;
 
