@@ -211,7 +211,9 @@ def test_a_service_that_died_with_work_prepared_is_recovered(
 
     async def recover() -> None:
         store = RedisStore(url, "cache")
-        async with make_service({"cache": store}) as service:
+        # The journal has lost no record, so it first waits in case the work is that of a copy.
+        config = {"recovery": {"orphan_interval_seconds": 0.05}}
+        async with make_service({"cache": store}, config=config) as service:
             while await store.list_prepared_transactions():
                 await service.recover()
             result = await service.coordinate_transaction(
