@@ -179,6 +179,13 @@ def _append(name: str, numbers: Sequence[int]) -> CoordinationRequest:
 def write_story(path: Path) -> Path:
     """Create the journal, close it, and return it."""
     asyncio.run(_story(path))
+    # Closing hands over whatever has no call in flight. A kill, as in this story, does not.
+    with sqlite3.connect(path) as connection:
+        connection.execute(
+            "UPDATE coordination_transactions SET owner = "
+            "(SELECT owner FROM coordination_transactions WHERE coordination_id = 'good')"
+        )
+    connection.close()
     return path
 
 
