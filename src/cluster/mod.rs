@@ -18,7 +18,7 @@
 //! 6. While the process is running, the adapter keeps its session alive, and opens a new one if the
 //!    process was disconnected for too long.
 //! 7. When the last journal of the process is closed, the adapter gets [`Command::Retire`] applied
-//!    before any later proposal.
+//!    before any later proposal. For an earlier one, it uses [`Command::RetireStores`].
 
 #[cfg(test)]
 pub(crate) mod memory;
@@ -28,11 +28,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::base::reply::{Lost, Reply};
-use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
+use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::protocol::replica::{Answer, Command, Effect, MoveState, MoveStep, Replica, Rules};
 
 /// The open coordinations that the journals of a process have given to engines, with their epochs.
 pub type Adoptions = Arc<Mutex<HashSet<(CoordinationId, u32)>>>;
+
+/// The stores for which one journal has adopted. Another on the same node may have others.
+pub type JournalStores = Arc<Mutex<HashSet<StoreName>>>;
 
 /// Why a cluster request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -156,12 +159,12 @@ pub trait ReplicatedLog: Send + Sync {
 
     /// Notes that this process has opened a journal. Its open journals share the instance, and so
     /// must share their adoptions.
-    fn journal_opened(&self) -> Adoptions {
+    fn journal_opened(&self, _stores: &JournalStores) -> Adoptions {
         Adoptions::default()
     }
 
     /// Notes that this process has closed a journal with this identity (duty 7).
-    fn journal_closed(&self, _journal: &ClusterId) {}
+    fn journal_closed(&self, _journal: &ClusterId, _stores: &JournalStores) {}
 
     /// Adds a listener.
     fn listen(&self, listener: Arc<dyn ReplicaListener>);

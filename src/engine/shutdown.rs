@@ -222,7 +222,12 @@ impl Coordinator {
                 state.flush(core);
                 drop(sender);
             });
-            let _ = handed_over.recv_timeout(Self::CLOSE_WAIT);
+            if handed_over.recv_timeout(Self::CLOSE_WAIT) == Err(mpsc::RecvTimeoutError::Timeout) {
+                tracing::warn!(
+                    "could not hand over the open work; other nodes take it over once every \
+                     service on this node has closed"
+                );
+            }
         }
         self.core.deregister();
         self.core.ports.journal.close();

@@ -61,8 +61,7 @@ pub struct ReplicatedJournal {
     cluster: ClusterId,
     /// Open coordinations that [`Journal::adopt`] has returned, with their epochs.
     returned: cluster::Adoptions,
-    /// The stores for which this journal has adopted. Another on the same node may have others.
-    stores: Arc<Mutex<HashSet<StoreName>>>,
+    stores: cluster::JournalStores,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -78,7 +77,7 @@ impl ReplicatedJournal {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Self, JournalError> {
         let inner = Inner::new(log);
-        let stores = Arc::default();
+        let stores = cluster::JournalStores::default();
         #[cfg(test)]
         if crate::base::simulated::is_on() {
             tokio::spawn(queue::run_simulated(Arc::downgrade(&inner)));
@@ -89,7 +88,7 @@ impl ReplicatedJournal {
         identity::wait_while_behind(&*inner.log, is_cancelled);
         let cluster = wait_for_identity(&inner, is_cancelled)?;
         let thread = Mutex::new(Some(inner.start()?));
-        let returned = inner.log.journal_opened();
+        let returned = inner.log.journal_opened(&stores);
         Ok(Self { inner, cluster, returned, stores, thread })
     }
 
@@ -437,7 +436,7 @@ impl Journal for ReplicatedJournal {
     fn close(&self) {
         self.inner.close();
         let Some(thread) = lock(&self.thread).take() else { return };
-        self.inner.log.journal_closed(&self.cluster);
+        self.inner.log.journal_closed(&self.cluster, &self.stores);
         if thread.thread().id() != std::thread::current().id() {
             // Any panic has already been reported.
             drop(thread.join());

@@ -39,7 +39,7 @@ use crate::base::reply::Lost;
 use crate::base::tasks::SpawnBoxed;
 use crate::cluster::ReplicatedLog;
 use crate::model::lock::LockMode;
-use crate::protocol::replica::Replica;
+use crate::protocol::replica::{Replica, Rules};
 
 /// How long closing waits for the cluster. After that, the releases continue in the background.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -170,6 +170,13 @@ impl LockManager for ReplicatedLockManager {
 
     fn release_orphaned(&self, requester: &RequesterId) {
         self.shared.release_orphaned(requester);
+    }
+
+    fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {
+        if self.shared.log.rules() >= Rules::RETIREMENT {
+            self.shared.state().client.forget(lock_id, requester);
+            self.shared.enqueue(vec![PendingCommand::retire(lock_id.clone())]);
+        }
     }
 
     fn keeps_orphaned(&self) -> bool {

@@ -45,6 +45,10 @@ impl PendingCommand {
         Self { command, reply, may_be_applied: false }
     }
 
+    pub(super) fn retire(lock_id: LockId) -> Self {
+        Self { command: Command::RetireLock { lock_id }, reply: None, may_be_applied: false }
+    }
+
     pub(super) fn cancel_wait(wait: WaitId) -> Self {
         Self { command: Command::GiveUp { wait }, reply: None, may_be_applied: false }
     }

@@ -78,12 +78,12 @@ impl ReplicatedLog for RaftNode {
         self.inner.rules()
     }
 
-    fn journal_opened(&self) -> cluster::Adoptions {
-        self.inner.journal_opened()
+    fn journal_opened(&self, stores: &cluster::JournalStores) -> cluster::Adoptions {
+        self.inner.journal_opened(stores)
     }
 
-    fn journal_closed(&self, journal: &ClusterId) {
-        self.inner.journal_closed(journal);
+    fn journal_closed(&self, journal: &ClusterId, stores: &cluster::JournalStores) {
+        self.inner.journal_closed(journal, stores);
     }
 
     fn listen(&self, listener: Arc<dyn ReplicaListener>) {

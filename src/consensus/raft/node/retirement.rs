@@ -9,50 +9,56 @@ use std::sync::{Arc, Mutex};
 use super::{Call, Inner};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
-use crate::cluster::{Adoptions, ClusterError};
+use crate::cluster::{Adoptions, ClusterError, JournalStores};
 use crate::consensus::raft::state_machine::PendingCall;
 use crate::model::ids::ClusterId;
 use crate::protocol::replica::{Answer, Command, Rules};
 
 #[derive(Default)]
 pub(in crate::consensus::raft) struct Retirement {
-    /// The number of open journals. They share the node's instance.
-    journals: Mutex<usize>,
+    /// The stores of the open journals. They share the node's instance.
+    journals: Mutex<Vec<JournalStores>>,
     adoptions: Adoptions,
-    /// The identity of the journal whose retirement must be proposed again.
-    failed: Arc<Mutex<Option<ClusterId>>>,
+    /// The retirements that must be proposed again.
+    failed: Arc<Mutex<Vec<Command>>>,
 }
 
 impl Retirement {
     /// The call that repeats a failed retirement, if there is one.
     pub(super) fn repeat(&self) -> Option<Call> {
-        let journal = lock(&self.failed).take()?;
-        Some(self.call(journal))
+        let commands = std::mem::take(&mut *lock(&self.failed));
+        (!commands.is_empty()).then(|| self.call(commands))
     }
 
-    fn call(&self, journal: ClusterId) -> Call {
-        let commands = vec![Command::Retire { journal: journal.clone() }];
-        let failed = Arc::clone(&self.failed);
+    fn call(&self, commands: Vec<Command>) -> Call {
+        let (failed, again, count) = (Arc::clone(&self.failed), commands.clone(), commands.len());
         let reply = Reply::new(move |answers: Result<Vec<Answer>, ClusterError>| {
             if answers.is_err() {
-                *lock(&failed) = Some(journal);
+                lock(&failed).extend(again);
             }
         });
-        Call { commands, pending: PendingCall { count: 1, reply } }
+        Call { commands, pending: PendingCall { count, reply } }
     }
 }
 
 impl Inner {
-    pub(super) fn journal_opened(&self) -> Adoptions {
-        *lock(&self.retirement.journals) += 1;
+    pub(super) fn journal_opened(&self, stores: &JournalStores) -> Adoptions {
+        lock(&self.retirement.journals).push(Arc::clone(stores));
         Arc::clone(&self.retirement.adoptions)
     }
 
-    pub(super) fn journal_closed(&self, journal: &ClusterId) {
+    pub(super) fn journal_closed(&self, journal: &ClusterId, stores: &JournalStores) {
         let mut journals = lock(&self.retirement.journals);
-        *journals -= 1;
-        if *journals == 0 && self.rules() >= Rules::RETIREMENT {
-            let Call { commands, pending } = self.retirement.call(journal.clone());
+        journals.retain(|other| !Arc::ptr_eq(other, stores));
+        let command = if journals.is_empty() {
+            Command::Retire { journal: journal.clone() }
+        } else {
+            let mut stores: Vec<_> = lock(stores).iter().cloned().collect();
+            stores.retain(|store| !journals.iter().any(|other| lock(other).contains(store)));
+            Command::RetireStores { stores }
+        };
+        if self.rules() >= Rules::RETIREMENT {
+            let Call { commands, pending } = self.retirement.call(vec![command]);
             self.propose(commands, pending.reply);
         }
     }

@@ -80,6 +80,18 @@ pub enum Command {
         /// The journal's identity.
         journal: ClusterId,
     },
+    /// The process has closed one of its journals, and none of the others has these stores. Their
+    /// projections may be taken over. Requires [`Rules::RETIREMENT`].
+    RetireStores {
+        /// The stores.
+        stores: Vec<StoreName>,
+    },
+    /// Leaves behind a coordination's lock, because the engine that took it has shut down. Requires
+    /// [`Rules::RETIREMENT`].
+    RetireLock {
+        /// The id of the grant.
+        lock_id: LockId,
+    },
     /// Appends a record to the process's journal. As the journal port defines, returns `Recorded`,
     /// `Appended`, `VersionMismatch`, `Exists`, `Decided`, `Deposed` or `NoBegin`.
     Append {

@@ -361,9 +361,9 @@ impl Events {
         Some(projection.clone())
     }
 
-    /// Leaves the projections of a process without an owner.
-    pub(super) fn disown(&mut self, owner: &InstanceId) {
-        for projection in self.projections.values_mut() {
+    /// Leaves the chosen projections of a process without an owner.
+    pub(super) fn disown(&mut self, owner: &InstanceId, is_chosen: impl Fn(&StoreName) -> bool) {
+        for projection in self.projections.values_mut().filter(|it| is_chosen(&it.store)) {
             projection.owner.take_if(|it| it == owner);
         }
     }

@@ -390,6 +390,14 @@ impl Locks {
         self.left.extend(left);
     }
 
+    /// Leaves behind one lock, if the process holds it for a coordination.
+    pub(super) fn leave_one_behind(&mut self, instance: &InstanceId, lock_id: &LockId) {
+        let is_own = |held: &HeldLock| held.instance == *instance && held.journal.is_some();
+        if self.held.get(lock_id).is_some_and(is_own) {
+            self.left.insert(lock_id.clone());
+        }
+    }
+
     /// Ends a process's session: cancels its requests and releases its locks, except those held for
     /// a journal's coordinations. The process is notified if `reason` is set.
     pub(super) fn end_session(

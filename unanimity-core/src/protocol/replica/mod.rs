@@ -165,13 +165,8 @@ impl Replica {
                 self.end_session(instance.clone(), None, effects);
                 Answer::Done
             }
-            Command::Retire { .. } if self.rules < Rules::RETIREMENT => Answer::No,
-            Command::Retire { journal } => {
-                self.ledger.disown(point, instance);
-                self.events.disown(instance);
-                self.locks.leave_behind(instance, journal);
-                effects.push(Effect::Retired);
-                Answer::Done
+            Command::Retire { .. } | Command::RetireStores { .. } | Command::RetireLock { .. } => {
+                self.retire(point, instance, command, effects)
             }
             Command::Append { id, record, .. }
                 if self.rules >= Rules::SLEEP && self.ledger.is_deposed_from_run(id, record) =>
@@ -227,6 +222,32 @@ impl Replica {
             }
             locks => self.execute_lock(instance, locks, Step::new(point.now, effects)),
         }
+    }
+
+    fn retire(
+        &mut self,
+        point: LogPoint,
+        instance: &InstanceId,
+        command: &Command,
+        effects: &mut Vec<Effect>,
+    ) -> Answer {
+        if self.rules < Rules::RETIREMENT {
+            return Answer::No;
+        }
+        match command {
+            Command::Retire { journal } => {
+                self.ledger.disown(point, instance);
+                self.events.disown(instance, |_| true);
+                self.locks.leave_behind(instance, journal);
+            }
+            Command::RetireStores { stores } => {
+                self.events.disown(instance, |store| stores.contains(store))
+            }
+            Command::RetireLock { lock_id } => self.locks.leave_one_behind(instance, lock_id),
+            _ => return Answer::No,
+        }
+        effects.push(Effect::Retired);
+        Answer::Done
     }
 
     fn change_events(&mut self, instance: &InstanceId, change: &EventsChange) -> Answer {
