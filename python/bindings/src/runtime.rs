@@ -105,8 +105,12 @@ impl Engine {
         }
         let (reply, recorded) = reply::channel();
         self.close(reply);
-        // After a timeout, the next process repeats what was not recorded.
-        let _ = recorded.recv_timeout(RECORDING_WAIT);
+        if matches!(recorded.recv_timeout(RECORDING_WAIT), Err(mpsc::RecvTimeoutError::Timeout)) {
+            tracing::warn!(
+                "closing before the journal has confirmed the last outcomes; the next process \
+                 repeats the calls that were not recorded"
+            );
+        }
         self.shut_down();
     }
 
@@ -212,8 +216,8 @@ fn close_buses(buses: Vec<Weak<dyn EventBus>>) {
     let _ = closed.recv_timeout(BUSES_WAIT);
 }
 
-/// Called by `atexit`. Flushes every open journal, stops the threads, and passes the last records
-/// to `logging`.
+/// The last stage of the exit. Flushes every open journal, stops the threads, and passes the last
+/// records to `logging`.
 #[pyfunction]
 pub(crate) fn shutdown(py: Python<'_>) -> PyResult<()> {
     let (locks, buses, nodes) = (take(&LOCKS), take(&BUSES), take(&NODES));
@@ -326,7 +330,8 @@ pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     // Exit handlers run in reverse order, so import `logging` first to keep it open for the last
     // records.
     py.import("logging")?;
-    py.import("atexit")?.call_method1("register", (module.getattr("shutdown")?,))?;
+    let sequence = py.import("unanimity._base.exit_sequence")?;
+    sequence.call_method1("install", (module.getattr("shutdown")?,))?;
     let os = py.import("os")?;
     if os.hasattr("register_at_fork")? {
         let options = pyo3::types::PyDict::new(py);

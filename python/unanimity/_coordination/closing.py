@@ -15,6 +15,7 @@ import warnings
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from contextvars import Context, ContextVar
+from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
 from .._base.log import logger
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from .._engine import Coordinator
     from .service import ServiceCore
 
-__all__ = ["Shutdown"]
+__all__ = ["ServiceState", "Shutdown"]
 
 _LOG = logger("unanimity")
 # How long `close` waits for cancelled attempts after the deadline.
@@ -40,6 +41,12 @@ _CLEANUP_SECONDS = 1.0
 _CLOSE_TIMEOUT_SECONDS = 30.0
 # The shutdowns that are waiting for the current task to close a store.
 _WAITING: ContextVar[tuple[Shutdown, ...]] = ContextVar("unanimity_shutdowns", default=())
+
+
+class ServiceState(IntEnum):
+    """The states of a service, in order. A failed start returns it to `NEW`."""
+
+    NEW, STARTING, RUNNING, DRAINING, CLOSED = range(5)
 
 
 class Shutdown:
@@ -55,6 +62,11 @@ class Shutdown:
         )
         self.was_cut_short = False
         """Whether attempts were still running at the deadline."""
+
+    @property
+    def state(self) -> ServiceState:
+        """The service is draining for as long as it has its journal."""
+        return ServiceState.CLOSED if self._journal_closed.done() else ServiceState.DRAINING
 
     async def close(self, service: ServiceCore) -> None:
         """Begin the shutdown or join it. A cancellation moves the deadline to now."""

@@ -87,7 +87,7 @@ from .builders import (
     lock_manager_of,
     tracing_of,
 )
-from .closing import Shutdown
+from .closing import ServiceState, Shutdown
 from .inspection import ServiceInspection
 from .internals import Internals
 from .lock_holders import showing_wait
@@ -249,7 +249,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
     def __del__(self) -> None:
         """Release the files and threads of a service that was never closed."""
         # The constructor may have raised.
-        if getattr(self, "_started", None) is not None and self._loop and self._is_open_here():
+        if getattr(self, "_started", None) is not None and self._is_here() and not self._closed:
+            assert self._loop is not None, "a started service has a loop"
             self._begin_shutdown(self._loop, None).abandon(self)
 
     def _begin_shutdown(self, loop: asyncio.AbstractEventLoop, timeout: float | None) -> Shutdown:
@@ -261,12 +262,20 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         return self._shutdown
 
     @property
+    def _state(self) -> ServiceState:
+        if self._shutdown is not None:
+            return self._shutdown.state
+        if self._started is None or self._has_failed_start():
+            return ServiceState.NEW
+        return ServiceState.RUNNING if self._started.done() else ServiceState.STARTING
+
+    @property
     def _closed(self) -> bool:
-        return self._shutdown is not None
+        return self._state >= ServiceState.DRAINING
 
     def _leased(self) -> list[object]:
         """Return the objects that must stay open for this service."""
-        if self._loop is not None and (self._loop.is_closed() or self._pid != os.getpid()):
+        if self._loop is not None and not self._is_here():
             return []
         return [*self.stores.values(), self.consensus, self.lock_manager, self._loop]
 
@@ -275,7 +284,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
 
     def _is_live(self) -> bool:
         """Whether the service may still call its stores."""
-        return self._is_open_here() and not self._has_failed_start()
+        return self._is_here() and self._state in (ServiceState.STARTING, ServiceState.RUNNING)
 
     def _has_failed_start(self) -> bool:
         started = self._started
@@ -283,10 +292,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             return False
         return started.cancelled() or started.exception() is not None
 
-    def _is_open_here(self) -> bool:
-        """Whether the service was started in this process, and it and its loop are still open."""
-        is_here = self._loop is not None and not self._loop.is_closed() and self._pid == os.getpid()
-        return is_here and not self._closed
+    def _is_here(self) -> bool:
+        """Whether the service was started in this process, and its loop is still open."""
+        return self._loop is not None and not self._loop.is_closed() and self._pid == os.getpid()
 
     async def _ready(self) -> _engine.Coordinator:
         """Start the coordinator if necessary and return it. Checks the event loop and process."""

@@ -9,7 +9,6 @@ interpreter shutdown; a forked child closes its copies of the sockets.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
 import selectors
@@ -23,6 +22,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import unquote
 
+from .._base.exit_sequence import Stage, at_exit
 from .._base.log import logger
 from .._base.weak import live_members
 
@@ -201,12 +201,11 @@ class HttpServer:
         self._selector.register(self._wake_receiver, selectors.EVENT_READ)
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         _open.add(self)
-        atexit.register(self.close)
+        at_exit(Stage.STOP_SERVING, self, lambda server, _: server.close())
         self._thread.start()
 
     def close(self) -> None:
         """Close the sockets and wait for the thread to exit. This method is idempotent."""
-        atexit.unregister(self.close)
         if not self._is_closing:
             self._is_closing = True
             self._wake()
@@ -343,7 +342,6 @@ class HttpServer:
 
     def _close_sockets(self) -> None:
         _open.discard(self)
-        atexit.unregister(self.close)
         for connection in list(self._connections.values()):
             self._end(connection)
         self._selector.close()
@@ -353,7 +351,6 @@ class HttpServer:
     def _close_inherited(self) -> None:
         """Close the sockets in a forked child, where the port belongs to the parent's thread."""
         self._is_closing = True
-        atexit.unregister(self.close)
         # Close without unregistering, because the parent shares the selector's registrations.
         self._selector.close()
         for sock in (self._listener, self._wake_sender, self._wake_receiver, *self._connections):

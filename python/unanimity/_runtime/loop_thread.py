@@ -8,10 +8,10 @@ open services and stores get a short grace period to close.
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import os
 import threading
+import time
 import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, InvalidStateError
@@ -19,6 +19,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from .._base.exit_sequence import Stage, at_exit
 from .._base.timeouts import with_timeout
 from .._base.weak import live_members
 from .._exceptions import ServiceClosed
@@ -29,9 +30,6 @@ __all__ = ["LoopThread", "is_loop_running_here", "wait_for", "waiting_thread"]
 
 _Answer = TypeVar("_Answer")
 _Work = Coroutine[Any, Any, _Answer]
-
-# The total time allowed for closing everything that is still open at exit.
-_EXIT_SECONDS = 3.0
 
 
 def is_loop_running_here() -> bool:
@@ -242,7 +240,7 @@ class LoopThread:
     def _run(self) -> None:
         # Bypass the application's event loop policy, which may create special loops.
         loop = asyncio.SelectorEventLoop()
-        atexit.register(self._exit, os.getpid())
+        at_exit(Stage.DRAIN, self, LoopThread._exit)
         with self._lock:
             self._loop, callers = loop, self._first_callers
         for started in callers:
@@ -259,18 +257,17 @@ class LoopThread:
         """Call `await part.close()` at exit, if the object still exists."""
         self._open[id(part)] = part
 
-    def _exit(self, pid: int) -> None:
-        loop = self._loop
-        if loop is None or pid != os.getpid():
+    def _exit(self, deadline: float) -> None:
+        if (loop := self._loop) is None:
             return
-        closing = with_timeout(self._close(), _EXIT_SECONDS)
+        closing = with_timeout(self._close(), max(deadline - time.monotonic(), 0.001))
         with contextlib.suppress(Exception):
             # After the timeout, whatever is still open is abandoned, as in a crash.
-            asyncio.run_coroutine_threadsafe(closing, loop).result(2 * _EXIT_SECONDS)
+            asyncio.run_coroutine_threadsafe(closing, loop).result(2 * Stage.DRAIN.value)
         self._is_over = True
         loop.call_soon_threadsafe(loop.stop)
         with contextlib.suppress(Exception):
-            self._ended.result(_EXIT_SECONDS)
+            self._ended.result(Stage.DRAIN.value)
 
     async def _close(self) -> None:
         """Close in reverse order of first use, because a service depends on older objects."""

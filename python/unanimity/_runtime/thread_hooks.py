@@ -10,8 +10,10 @@ import asyncio
 import sys
 from collections.abc import Callable
 from concurrent.futures import Future
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
 from typing import Any
 
 from .._base.log import logger
@@ -19,18 +21,48 @@ from .._exceptions import ConfigError
 
 __all__ = ["watch_threads"]
 
+_ANYIO = "anyio._backends._asyncio"
 # Receives the function's future, and one that is cancelled if its caller stops waiting.
 _Note = Callable[[Future[Any], asyncio.Future[Any]], None]
 
 
+@cache
 def watch_threads(note: _Note) -> None:
     """Install the wrappers, once."""
     _watch_asyncio(note)
-    if "anyio" in sys.modules:
-        _watch_anyio(note)
+    if _ANYIO in sys.modules:
+        _watch_anyio(note, import_module(_ANYIO))
+    else:
+        sys.meta_path.insert(0, _AfterImport(_ANYIO, partial(_watch_anyio, note)))
 
 
-@cache
+class _AfterImport:
+    """An import hook that calls a function with one module, as soon as that has been loaded."""
+
+    def __init__(self, name: str, then: Callable[[ModuleType], None]) -> None:
+        self._name, self._then, self._is_finding = name, then, False
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> Any:
+        if name != self._name or self._is_finding:
+            return None
+        self._is_finding = True
+        try:
+            spec: Any = find_spec(name)
+        finally:
+            self._is_finding = False
+        if spec is not None:
+            self._loader, spec.loader = spec.loader, self
+        return spec
+
+    def create_module(self, spec: Any) -> Any:
+        return self._loader.create_module(spec)
+
+    def exec_module(self, module: Any) -> None:
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        self._then(module)
+
+
 def _watch_asyncio(note: _Note) -> None:
     # `to_thread`, `run_in_executor` and `wrap_future` all call this function, also with uvloop.
     futures: Any = asyncio.futures
@@ -45,14 +77,12 @@ def _watch_asyncio(note: _Note) -> None:
     futures._chain_future = chain_and_note
 
 
-@cache
-def _watch_anyio(note: _Note) -> None:
+def _watch_anyio(note: _Note, module: ModuleType) -> None:
     try:
-        module = import_module("anyio._backends._asyncio")
         # In anyio 3, the module is the backend.
         backend: Any = getattr(module, "AsyncIOBackend", module)
         run = backend.run_sync_in_worker_thread
-    except (ImportError, AttributeError):
+    except AttributeError:
         # Most programs import anyio only through an HTTP client, and must still start.
         logger("unanimity").warning(
             "the threads of this version of anyio cannot be detected, so a step may be retried or "

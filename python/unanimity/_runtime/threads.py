@@ -11,23 +11,18 @@ Saga steps and event handlers have a separate pool.
 
 from __future__ import annotations
 
-import atexit
-import os
 import queue
 import threading
 import time
-import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future
 from typing import Any
 
 from .._base.contexts import contextmanager
-from .._base.weak import live_members
+from .._base.exit_sequence import Stage, at_exit
 from .native_threads import native, start_thread
 
 __all__ = ["NoThread", "Threads", "waiting_in_thread"]
-
-_EXIT_SECONDS = 2.0
 
 _Call = tuple["Future[Any]", Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 
@@ -60,7 +55,6 @@ class Threads(Executor):
     def __init__(self, limit: int, name: str) -> None:
         """Create the pool. Threads are started on demand."""
         self._limit, self._name = limit, name
-        self._pid = os.getpid()
         self._lock = native("threading", "Lock")()
         self._idle = threading.Condition(self._lock)
         self._calls: queue.SimpleQueue[_Call | None] = native("queue", "SimpleQueue")()
@@ -70,7 +64,7 @@ class Threads(Executor):
         # The number of queued and running calls. A thread is idle if this is below `_started`.
         self._in_flight = 0
         self._is_shut_down = False
-        _instances.add(self)
+        at_exit(Stage.JOIN_THREADS, self, Threads.wait_until_idle)
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Run a function in one of the threads."""
@@ -176,17 +170,5 @@ class Threads(Executor):
 
     def wait_until_idle(self, until: float) -> None:
         """Wait for running calls until the deadline `until`, a `time.monotonic()` value."""
-        # In a forked child these threads do not exist, and their lock may be held forever.
-        if self._pid == os.getpid():
-            with self._idle:
-                self._idle.wait_for(lambda: not self._in_flight, until - time.monotonic())
-
-
-_instances: weakref.WeakSet[Threads] = weakref.WeakSet()
-
-
-@atexit.register
-def _wait_at_exit() -> None:
-    until = time.monotonic() + _EXIT_SECONDS
-    for threads in live_members(_instances):
-        threads.wait_until_idle(until)
+        with self._idle:
+            self._idle.wait_for(lambda: not self._in_flight, until - time.monotonic())

@@ -2,18 +2,22 @@
 
 import asyncio
 import sqlite3
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, suppress
+from types import SimpleNamespace
 
 import anyio
 import pytest
 
 from guarantee_work import resources
 from ledger import Ledger, request
-from server_places import free_port
+from server_places import free_port, free_ports
 from unanimity import (
     CoordinationService,
+    CoordinationType,
     Participant,
     RaftConsensusService,
     Saga,
@@ -109,6 +113,30 @@ async def test_a_shared_node_passes_on_the_runs_of_a_closed_service(tmp_path):
             await new.get_workflow("order").result(timeout=30)
     assert calls == ["ship", "ship"]
     assert [it for it in resources() if str(tmp_path) in it] == []
+
+
+async def test_a_shared_node_passes_on_the_locks_and_projections_of_a_closed_service(tmp_path):
+    peers = [f"{name}=127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True)]
+    a, b = (RaftConsensusService(it, peers, 1_500, 60, data_dir=tmp_path / it) for it in "ab")
+    store, applied = Ledger("s"), []
+    stores = {"s": store, "view": SimpleNamespace(apply_event=applied.append)}
+    sold = {
+        "coordination_type": CoordinationType.EVENT_SOURCING,
+        "operations": [{"store": "view", "type": "sold", "stream": "lamp"}],
+    }
+    async with a, b, CoordinationService({}, a), CoordinationService(stores, a) as old:
+        await old.coordinate_transaction(request("first", "view", **sold))
+        store.commit_answer = ConnectionError("down")
+        locking = [request(id, "s", consistency_level="strong") for id in ("open", "later")]
+        writing = asyncio.ensure_future(old.coordinate_transaction(locking[0]))
+        await until(lambda: applied and store.asked("commit"))
+        await old.close(0)
+        await asyncio.gather(writing, return_exceptions=True)
+        store.commit_answer = None
+        async with CoordinationService(stores, b) as new:
+            assert (await new.coordinate_transaction(locking[1])).success
+            await new.coordinate_transaction(request("second", "view", **sold))
+            await until(lambda: applied[-1].global_position == 2)
 
 
 async def test_a_lock_manager_that_stays_open_gives_up_the_locks(zookeeper, make_service):
@@ -274,3 +302,50 @@ def test_an_unknown_version_of_anyio_only_causes_a_warning(monkeypatch, caplog):
     monkeypatch.delattr("anyio._backends._asyncio.AsyncIOBackend")
     watch_threads(lambda *_: None)
     assert "this version of anyio" in caplog.text
+
+
+EXITING = """
+import asyncio, atexit, threading
+from unanimity import Participant, Saga
+from unanimity.sync import CoordinationService
+
+shop, has_left, is_exiting = Participant("shop"), threading.Event(), threading.Event()
+
+def work(loop, began):
+    loop.call_soon_threadsafe(began.set)
+    is_exiting.wait()
+    print("thread")
+
+@shop.operation("book")
+async def book(_):
+    from anyio.to_thread import run_sync
+
+    loop, began = asyncio.get_running_loop(), asyncio.Event()
+    waiting = loop.create_task(run_sync(work, loop, began, abandon_on_cancel=True))
+    await began.wait()
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    has_left.set()
+
+shop.operation("pay")(lambda _: print("next step"))
+shop.operation("other")(lambda _: None)
+atexit.register(print, "clients")
+service = CoordinationService({"shop": shop}, journal="memory:")
+
+def run(id, *types):
+    saga = Saga(id)
+    for type in types:
+        saga.step("shop", type, compensation=None)
+    service.coordinate_transaction(saga.request())
+
+threading.Thread(target=run, args=("order", "book", "pay"), daemon=True).start()
+has_left.wait()
+for id in "xyz":
+    run(id, "other")
+is_exiting.set()
+"""
+
+
+def test_the_exit_drains_a_step_that_imports_anyio_before_the_clients_are_closed():
+    output = subprocess.check_output([sys.executable, "-c", EXITING], text=True, timeout=PATIENCE)
+    assert output.splitlines() == ["thread", "next step", "clients"]

@@ -1,0 +1,60 @@
+"""The package's exit handler, which runs the stages of a shutdown for all that is still open.
+
+Invariants: the stages run in one order, even if one fails; work that outlasts its stage is
+abandoned, as in a crash; a forked child forgets the parts of its parent.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from enum import Enum
+from typing import Any
+from weakref import WeakKeyDictionary
+
+__all__ = ["Stage", "at_exit", "install"]
+
+
+class Stage(Enum):
+    """The stages that precede the engine's, in order. A value is the time limit in seconds."""
+
+    DRAIN = 3.0
+    JOIN_THREADS = 2.0
+    STOP_SERVING = 0.0
+
+
+_End = Callable[[Any, float], None]
+_parts: dict[Stage, WeakKeyDictionary[Any, _End]] = {it: WeakKeyDictionary() for it in Stage}
+
+
+def install(close_engines: Callable[[], None]) -> None:
+    """Register the handler. `close_engines` closes the journals, locks, buses and nodes."""
+    atexit.register(_run, close_engines)
+    if hasattr(os, "register_at_fork"):
+        for parts in _parts.values():
+            os.register_at_fork(after_in_child=parts.clear)
+
+
+def at_exit(stage: Stage, part: object, end: _End) -> None:
+    """Call `end` with the part, if it still exists, and a `time.monotonic()` deadline."""
+    _parts[stage][part] = end
+    if stage is Stage.DRAIN:
+        # Begin before the application's earlier handlers, which may close the steps' clients.
+        atexit.register(_run_stage, stage)
+
+
+def _run(close_engines: Callable[[], None]) -> None:
+    with ExitStack() as stack:
+        stack.callback(close_engines)
+        for stage in reversed(Stage):
+            stack.callback(_run_stage, stage)
+
+
+def _run_stage(stage: Stage) -> None:
+    parts, deadline = _parts[stage], time.monotonic() + stage.value
+    while parts:
+        part, end = parts.popitem()
+        end(part, deadline)
