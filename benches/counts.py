@@ -83,7 +83,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("words", nargs="*", metavar="WORD", help="count only paths with a WORD")
     parser.add_argument("--accept", action="store_true", help="keep what is counted")
     parser.add_argument("--counted", type=Path, help="a file of counts: nothing is counted")
-    folder = _ROOT / "docs" / "reference"
+    folder = _ROOT / "docs" / "internals"
     parser.add_argument("--folder", type=Path, default=folder, help="where counts are kept")
     given = parser.parse_args()
     if given.words and given.accept:

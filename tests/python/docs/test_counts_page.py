@@ -16,7 +16,7 @@ from suite import ROOT
 
 pytestmark = pytest.mark.long
 
-KEPT = ROOT / "docs" / "reference" / "counts.jsonl"
+KEPT = ROOT / "docs" / "internals" / "counts.jsonl"
 
 
 def gate(*arguments: str | Path) -> subprocess.CompletedProcess[str]:

@@ -13,7 +13,7 @@ from suite import ROOT
 
 pytestmark = pytest.mark.long
 
-PAGE = ROOT / "docs" / "reference" / "growth.md"
+PAGE = ROOT / "docs" / "internals" / "growth.md"
 PRINT = """
 import json, sys
 from growth_page import page, plots_of

@@ -1,22 +1,14 @@
-"""locks.md is accurate: its program prints what it shows, and its matrix matches the managers."""
+"""The lock reference names every method, and its matrix matches the managers."""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from pathlib import Path
 
-from page_programs import programs_of, run_program
 from suite import ROOT
 from unanimity import LocalLockManager, LockType
 
-TEXT = (ROOT / "docs" / "how-to" / "locks.md").read_text()
-
-
-def test_its_program_runs_and_prints_what_is_shown(tmp_path: Path) -> None:
-    ((program, shown),) = programs_of(TEXT)
-    done = run_program(program, tmp_path)
-    assert (done.returncode, done.stderr, done.stdout) == (0, "", shown)
+TEXT = (ROOT / "docs" / "reference" / "locks.md").read_text()
 
 
 def test_its_matrix_is_what_the_manager_grants() -> None:

@@ -1,4 +1,4 @@
-"""sagas.md is accurate: its program prints what it says; the example books what it should."""
+"""sagas.md names every method, and its example books what it should."""
 
 from __future__ import annotations
 
@@ -7,17 +7,10 @@ import sys
 from pathlib import Path
 from xml.etree import ElementTree
 
-from page_programs import programs_of, run_program
 from suite import ROOT
 from unanimity import Saga
 
 TEXT = (ROOT / "docs" / "how-to" / "sagas.md").read_text()
-
-
-def test_its_program_runs_and_prints_what_is_shown(tmp_path: Path) -> None:
-    ((program, shown),) = programs_of(TEXT)
-    done = run_program(program, tmp_path)
-    assert (done.returncode, done.stderr, done.stdout) == (0, "", shown)
 
 
 def test_every_method_of_a_saga_is_on_it() -> None:

@@ -36,7 +36,11 @@ def test_its_program_runs_and_prints_what_is_shown(tmp_path: Path) -> None:
 
 def test_its_table_names_every_view_and_the_forms_that_it_has() -> None:
     rows = [line.strip("|").split("|") for line in TEXT.splitlines() if line.startswith("| `")]
-    told = {row[0].strip(" `"): [cell.strip() == "yes" for cell in row[2:]] for row in rows}
+    told = {
+        name: [form in FORMS[:3] or form in row[2] for form in FORMS]
+        for row in rows
+        for name in re.findall(r"\w+", row[0])
+    }
     able = {
         name: [hasattr(getattr(module, name), form) for form in FORMS]
         for module in (unanimity, durable)

@@ -29,8 +29,9 @@ REFERENCE = (ROOT / "docs/reference/workflows.md").read_text(encoding="utf-8")
 TEXT = "".join(PAGES.values()) + REFERENCE
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [it for it in NAMES if "asyncio.run(" in PAGES[it]])
 def test_its_program_runs_and_prints_what_is_shown(name: str, tmp_path: Path) -> None:
+    """`test_guides.py` runs the pages that consist of short examples."""
     ((program, shown),) = programs_of(PAGES[name])
     done = run_program(program, tmp_path)
     assert (done.returncode, done.stdout) == (0, shown)

@@ -1,0 +1,38 @@
+"""The guides have short paragraphs, and their step-by-step examples print what they show."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from page_programs import run_program
+from suite import ROOT
+
+DOCS = ROOT / "docs"
+STEP_BY_STEP = [
+    "how-to/locks",
+    "how-to/queues",
+    "how-to/sagas",
+    "how-to/schedules",
+    "operate/workers",
+]
+# Allows `await` outside a function, as `python -m asyncio` does.
+RUNNER = """
+import ast, asyncio, pathlib
+source = pathlib.Path("page.py").read_text("utf-8")
+asyncio.run(eval(compile(source, "page.py", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)))
+"""
+
+
+@pytest.mark.parametrize("page", STEP_BY_STEP)
+def test_the_examples_run_in_order_and_print_what_is_shown(page: str, tmp_path: Path) -> None:
+    """Output is shown in a comment after `print`, or in a text block."""
+    text = (DOCS / f"{page}.md").read_text("utf-8")
+    source = "\n".join(re.findall(r"```python\n(.*?)```", text, re.S))
+    (tmp_path / "page.py").write_text(source, "utf-8")
+    shown = re.findall(r"print\(.*\)  # (.*\n)|```text\n([^`]*)```", text)
+    done = run_program(RUNNER, tmp_path)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert shown and done.stdout == "".join(map("".join, shown))
