@@ -1,4 +1,4 @@
-"""Failures around a coordination, as listed in behaviour.md.
+"""Failures around a coordination, as listed in guarantees.md.
 
 `behaviour_rows.txt` maps each row of that page to its tests, which are in this file or among the
 kill and restart tests.
@@ -34,7 +34,7 @@ from waiting import until
 
 Make = Callable[..., CoordinationService]
 Ledgers = dict[str, Ledger]
-PAGE = ROOT / "docs" / "reference" / "behaviour.md"
+PAGE = ROOT / "docs" / "reference" / "guarantees.md"
 ROWS = Path(__file__).with_name("behaviour_rows.txt")
 
 
@@ -463,7 +463,8 @@ def test_native_stores_that_share_a_journal_hold_no_key_after_a_refusal(
 
 
 def test_every_row_of_the_page_is_held_by_tests_and_every_test_here_has_a_row() -> None:
-    cells = re.findall(r"^\| (.+?) \| .+ \|$", PAGE.read_text(), re.MULTILINE)
+    cases = PAGE.read_text().partition("## The matrix")[0]
+    cells = re.findall(r"^\| (.+?) \| .+ \|$", cases, re.MULTILINE)
     lines = ROWS.read_text().splitlines()
     rows = {line for line in lines if line and not line.startswith(("#", " "))}
     assert set(cells) - {"---", "what happens"} == rows
