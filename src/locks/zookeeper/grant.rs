@@ -74,6 +74,9 @@ impl LockNode {
         let mut own_watch: Option<Watch> = None;
         loop {
             let index = self.index()?;
+            if self.queue.has_lost_priority(index) {
+                return Err(AttemptError::Retry);
+            }
             if let Some(upgrade_move) = self.queue.upgrade_move(index) {
                 own_watch = None;
                 self.move_ahead(session, &upgrade_move).await?;

@@ -10,7 +10,8 @@
 //! queue behind requests that are waiting for its own lock. To avoid this deadlock, its node moves
 //! ahead of the first waiting node. That is safe only while that node is still waiting, because
 //! then no node behind it has ever been granted. The move is therefore a single transaction, which
-//! checks that the first waiting node and one of its blockers still exist.
+//! checks that the first waiting node and one of its blockers still exist. If the requester's lock
+//! ends first, the node queues again, because no other upgrade could move ahead of it.
 //!
 //! Invariants: the result depends only on the set of names. A node cannot be granted while all of
 //! its `nodes_to_watch` exist, so watching those is sufficient.
@@ -143,7 +144,21 @@ impl Queue {
         // Once the first node is granted, this one must move ahead, like an upgrade.
         let of_first = self.repeated(index).map(|first| self.nodes_to_watch(first));
         nodes.extend(of_first.into_iter().flatten());
+        if self.entries[index].name.before.is_some() {
+            nodes.extend(self.own_lock(index).map(child));
+        }
         nodes
+    }
+
+    /// The first granted entry of this entry's requester.
+    fn own_lock(&self, index: usize) -> Option<usize> {
+        let own = &self.entries[index].name.requester_hash;
+        self.entries[..self.granted].iter().position(|it| it.name.requester_hash == *own)
+    }
+
+    /// Whether this entry has moved ahead, but its requester no longer holds a lock.
+    pub(super) fn has_lost_priority(&self, index: usize) -> bool {
+        self.entries[index].name.before.is_some() && self.own_lock(index).is_none()
     }
 
     /// The first entry with the requester and the mode of this one, unless it is this one.
@@ -165,8 +180,7 @@ impl Queue {
         let own = &self.entries[index].name;
         let is_own = |entry: &QueueEntry| entry.name.requester_hash == own.requester_hash;
         let first = self.granted;
-        let held_locks = self.entries[..first].iter().any(is_own);
-        if own.before.is_some() || !held_locks || index <= first {
+        if own.before.is_some() || self.own_lock(index).is_none() || index <= first {
             return None;
         }
         if self.entries[first..index].iter().all(is_own) {

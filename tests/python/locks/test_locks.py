@@ -208,6 +208,33 @@ def test_a_lock_can_be_upgraded_by_its_only_holder(run: Run) -> None:
     run(scenario)
 
 
+def test_an_upgrade_passes_one_whose_shared_lock_has_ended(run: Run) -> None:
+    async def scenario(manager: Manager) -> None:
+        name = fresh()
+
+        async def write(who):
+            async with manager.lock(name, X, who, 60):
+                pass
+
+        async def requesters():
+            return [it.requester_id for it in await manager.check_lock_status(name)]
+
+        async with manager.lock(name, S, "ann"):
+            async with manager.lock(name, S, "bob"):
+                others = [asyncio.create_task(write("eve"))]
+                await until(lambda: manager.check_lock_status(name), ["held", "held", "waiting"])
+                others.append(asyncio.create_task(write("bob")))
+                while (await requesters())[2:] != ["bob", "eve"]:
+                    await asyncio.sleep(0.01)
+            async with manager.lock(name, X, "ann", 20):
+                pass
+        eve, bob = await asyncio.gather(*others, return_exceptions=True)
+        # Bob either queues again, or keeps his place and is the victim.
+        assert eve is None and (bob is None or isinstance(bob, DeadlockDetected))
+
+    run(scenario)
+
+
 def test_a_deadlock_fails_the_youngest_and_the_other_goes_on(run: Run) -> None:
     async def scenario(manager: Manager) -> None:
         one, two = fresh(), fresh()
