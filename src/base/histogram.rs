@@ -13,6 +13,11 @@ pub static DURATIONS: &[u64] = &[
     1_000_000, 2_500_000, 5_000_000, 10_000_000, 30_000_000, 60_000_000,
 ];
 
+/// Bucket bounds for the durations of workflow runs, in milliseconds, up to one day.
+pub static LONG_DURATIONS: &[u64] = &[
+    10, 100, 500, 1_000, 5_000, 15_000, 60_000, 300_000, 900_000, 3_600_000, 21_600_000, 86_400_000,
+];
+
 /// Bucket bounds for batch sizes.
 pub static COUNTS: &[u64] = &[1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000];
 

@@ -7,7 +7,10 @@
 use std::sync::atomic::Ordering;
 
 use crate::base::reply::Reply;
-use crate::journal::Journal;
+use crate::journal::runs::Census;
+use crate::journal::{Journal, StoredCoordination};
+use crate::model::census::CensusQuery;
+use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationType;
 use crate::model::run::RunState;
 use crate::model::step::StepState;
@@ -69,9 +72,7 @@ fn progress_of(entry: &Entry) -> Progress {
     let status = machine.run().map(RunMachine::status);
     if entry.is_queued() {
         Progress::Queued
-    } else if machine.is_parked()
-        || status.is_some_and(|it| it.state == RunState::Parked || !it.parked.is_empty())
-    {
+    } else if machine.is_parked() || status.is_some_and(|it| it.state == RunState::Parked) {
         Progress::Parked
     } else if machine.awaits_response() || !entry.is_recorded() {
         Progress::PendingRecord
@@ -167,6 +168,23 @@ fn journal_samples(journal: &dyn Journal) -> Vec<Sample> {
 }
 
 impl Coordinator {
+    /// Counts the runs of all processes.
+    pub fn census(&self, query: CensusQuery, reply: Reply<Result<Census, EngineError>>) {
+        self.after_records(move |core| match core.runs_port() {
+            Ok(runs) => runs.census(query, reply.from_answer(|found| Ok(found?))),
+            Err(error) => reply.send(Err(error)),
+        });
+    }
+
+    /// Looks up coordinations, as the journal has them.
+    pub fn find_recorded(
+        &self,
+        ids: Vec<CoordinationId>,
+        reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
+    ) {
+        self.core.ports.journal.find_all(ids, reply.from_answer(|found| Ok(found?)));
+    }
+
     /// Reads the gauges. A closed or failed engine reports only that it is down.
     pub fn gauges(&self, reply: Reply<Result<Vec<Sample>, EngineError>>) {
         let core = &self.core;

@@ -8,14 +8,15 @@ use std::sync::Arc;
 
 use crate::journal::Answer;
 use crate::locks::{Grant, LockError};
+use crate::model::census::RunFacts;
 use crate::model::history::Completion;
 use crate::model::ids::{CoordinationId, StoreName};
-use crate::model::outcome::Decision;
+use crate::model::outcome::{Decision, TransactionState};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::{StepAnswer, Work};
 use crate::model::stream::StreamEvent;
 use crate::model::time::Timestamp;
-use crate::observe::{Activity, Call, Ending, Observation};
+use crate::observe::{Activity, Call, Ending, FinishedRun, Observation};
 use crate::protocol::workflow::TaskAnswer;
 use crate::protocol::{DecisionStatus, TwoPhaseCall};
 
@@ -181,6 +182,17 @@ impl Core {
             let act = Activity::Ended { outcome: &outcome, is_resumed, is_workflow_run };
             let began_at = entry.machine.began_at();
             self.observe_since(&request.id, request.kind, act, began_at, (&outcome).into());
+            if let Some(run) = entry.machine.run()
+                && matches!(outcome.state, TransactionState::Committed | TransactionState::Aborted)
+            {
+                let (queue, waited) = run.admission().unwrap_or_default();
+                let (end, is_joined) = (Some(outcome.state), run.status().joined.is_some());
+                let state = RunFacts { end, is_joined, ..RunFacts::default() }.state();
+                let workflow = request.operations[0].kind.as_str();
+                let duration = self.clock.now().since(began_at);
+                let run = FinishedRun { workflow, queue, state, waited, duration };
+                self.ports.observers.iter().for_each(|it| it.run_finished(&run));
+            }
         }
     }
 

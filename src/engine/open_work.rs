@@ -59,14 +59,14 @@ enum Cause {
 /// Classifies an entry. `views_left` is the remaining budget for building views.
 fn cause_of(entry: &Entry, is_old: bool, views_left: &mut usize) -> Option<Cause> {
     let machine = &entry.machine;
-    if machine.is_parked() || machine.run().is_some_and(|run| !run.status().parked.is_empty()) {
-        return Some(Cause::Parked);
-    }
-    // A workflow run may wait for years.
-    if !is_old || machine.request().is_workflow_run() {
+    // The states of runs come from the journal's census, whichever process owns them.
+    if machine.request().is_workflow_run() {
         return None;
     }
-    if entry.standing == Standing::Waiting {
+    if machine.is_parked() {
+        return Some(Cause::Parked);
+    }
+    if !is_old || entry.standing == Standing::Waiting {
         return None;
     }
     // For an eventual request, the begin record is the decision.

@@ -1,9 +1,10 @@
-//! The query that lists workflow runs, for both SQL journals.
+//! The queries that list and count workflow runs, for both SQL journals.
 //!
 //! Invariant: it reads only as much of an index as it returns. Each state therefore gets a separate
 //! SELECT, and the adapter merges their results.
 
 use super::runs::RunFilter;
+use crate::model::census::CensusQuery;
 use crate::model::run::RunState;
 use crate::model::time::Timestamp;
 
@@ -54,4 +55,33 @@ pub(super) fn selects(filter: &RunFilter, mark: char) -> (Vec<String>, Vec<Argum
     let states = RunState::ALL.into_iter();
     let states = states.filter(|it| filter.states.is_empty() || filter.states.contains(it));
     (states.map(|it| format!("{select} AND r.state = '{}'", it.as_str())).collect(), arguments)
+}
+
+/// Selects the workflows that have runs. It visits one entry of the index per workflow.
+pub(super) const WORKFLOWS: &str = "WITH RECURSIVE names(workflow) AS (\
+         SELECT min(workflow) FROM workflow_runs UNION ALL \
+         SELECT (SELECT min(r.workflow) FROM workflow_runs r WHERE r.workflow > names.workflow) \
+         FROM names WHERE names.workflow IS NOT NULL) \
+     SELECT workflow FROM names WHERE workflow IS NOT NULL";
+
+/// Selects the state, the owner, the number and the oldest start of one workflow's runs. `workflow`
+/// is an SQL expression. `None` if the query has no states.
+pub(super) fn counts(query: &CensusQuery, workflow: &str) -> Option<String> {
+    use RunState::{Retrying, Running, Undoing, Waiting};
+    const OWNER: &str =
+        "(SELECT t.owner FROM coordination_transactions t WHERE t.coordination_id = c.run_id)";
+    let select = |state: &RunState| {
+        let (owner, groups) = match state {
+            Running | Waiting | Retrying | Undoing => (OWNER, "GROUP BY 2"),
+            _ => ("''", "HAVING count(*) > 0"),
+        };
+        let (state, limit) = (state.as_str(), query.limit);
+        format!(
+            "SELECT '{state}', {owner}, count(*), min(c.created_at) \
+             FROM (SELECT r.run_id, r.created_at FROM workflow_runs r \
+                 WHERE r.workflow = {workflow} AND r.state = '{state}' \
+                 ORDER BY r.workflow, r.created_at LIMIT {limit}) AS c {groups}"
+        )
+    };
+    query.states.iter().map(select).reduce(|all, next| format!("{all} UNION ALL {next}"))
 }

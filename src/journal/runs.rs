@@ -20,8 +20,11 @@ use super::{
     Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus, OpenCoordination,
     StoredCoordination, Texts,
 };
+use crate::model::census::{CensusQuery, RunCount, RunFacts};
+use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
-use crate::model::outcome::{Decision, TransactionState};
+use crate::model::outcome::Decision;
+use crate::model::queue::QueueLoad;
 use crate::model::record::Record;
 use crate::model::run::{Kept, RunLog, RunState};
 use crate::model::time::Timestamp;
@@ -147,6 +150,33 @@ impl RunFilter {
     }
 }
 
+/// What monitoring reads from a journal. Its cost is bounded by the limit of the query.
+#[derive(Clone, Debug, Default)]
+pub struct Census {
+    /// The status, without its counts.
+    pub status: JournalStatus,
+    /// The runs. Queues and schedules are counted under their reserved workflows.
+    pub counts: Vec<RunCount>,
+    /// The load of each queue.
+    pub queues: Vec<(CoordinationId, QueueLoad)>,
+}
+
+impl Census {
+    /// The filter that lists the queues.
+    pub(super) fn queue_filter() -> RunFilter {
+        let is_queue = |it: &StoreName| dispatcher::workflow_of(it) == Some(dispatcher::QUEUE);
+        let workflow = dispatcher::stores().find(is_queue);
+        RunFilter { workflow, limit: usize::MAX, ..RunFilter::default() }
+    }
+
+    /// Takes the loads from the result of [`Self::queue_filter`].
+    pub(super) fn add_queues(&mut self, queues: &[StoredCoordination]) {
+        self.queues.extend(queues.iter().filter_map(|it| {
+            Some((it.request.id.clone(), it.run.as_ref()?.status.load.as_deref()?.clone()))
+        }));
+    }
+}
+
 /// The part of a [`Journal`] that stores workflow runs. Every result reflects all earlier appends.
 pub trait Runs: Journal {
     /// Whether [`Runs::enable`] has succeeded. Until then, no run may get a record.
@@ -196,6 +226,9 @@ pub trait Runs: Journal {
     /// Lists runs, newest first.
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>);
 
+    /// Counts the runs. Without an index of runs, a journal reports none.
+    fn census(&self, query: CensusQuery, reply: JournalReply<Census>);
+
     /// The live instances. Unlike [`Journal::status`], this must stay cheap in a large journal.
     fn instances(&self, reply: JournalReply<Vec<InstanceId>>) {
         let alive = |status: Result<JournalStatus, JournalError>| Ok(status?.instances_alive);
@@ -243,16 +276,14 @@ impl StoredCoordination {
     /// The state of a workflow run.
     pub fn run_state(&self) -> RunState {
         let reported = self.run.as_ref().map_or(RunState::Running, |run| run.status.state);
-        match reported {
-            _ if self.completed_at.is_some() && self.joined().is_some() => RunState::Joined,
-            _ if self.state == TransactionState::Committed => RunState::Completed,
-            _ if self.completed_at.is_some() => RunState::Failed,
-            RunState::Running | RunState::Waiting if self.decision == Some(Decision::Abort) => {
-                RunState::Undoing
-            }
-            RunState::Running | RunState::Waiting if self.is_asleep() => RunState::Asleep,
-            reported => reported,
-        }
+        let facts = RunFacts {
+            reported,
+            end: self.completed_at.map(|_| self.state),
+            is_joined: self.joined().is_some(),
+            is_aborted: self.decision == Some(Decision::Abort),
+            is_asleep: self.is_asleep(),
+        };
+        facts.state()
     }
 }
 

@@ -1,10 +1,9 @@
 //! The registry of all metrics. The reference page and every HELP line are generated from it.
 //!
 //! `tally` and `engine/gauges` hold the values, and Python writes the text exposition format.
-//! Invariants: a name is defined once and never changes. Every label has low cardinality, and none
-//! of its values comes from a request.
+//! Invariants: a name is defined once and never changes. The number of label values is bounded.
 
-use crate::base::histogram::{COUNTS, DURATIONS, Reading};
+use crate::base::histogram::{COUNTS, DURATIONS, LONG_DURATIONS, Reading};
 
 /// A metric type.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -109,6 +108,7 @@ impl Sample {
 }
 
 const SECONDS: Kind = Kind::Histogram(DURATIONS, 1e-6);
+const LONG_SECONDS: Kind = Kind::Histogram(LONG_DURATIONS, 1e-3);
 const RECORDS: Kind = Kind::Histogram(COUNTS, 1.0);
 
 /// Defines the metrics, and a table of all of them in the order of the reference page.
@@ -175,6 +175,28 @@ metrics! {
         Sum,
         "Failed attempts of workflow steps, transactions and compensations; `cause` is `error`, \
          `outage` or `bug` (a programming error).";
+    RUN_OUTCOMES = "coordination_workflow_outcomes_total", Kind::Counter, "",
+        ["workflow", "queue", "outcome"], Sum,
+        "Runs that finished; `outcome` is `completed`, `failed` or `joined`.";
+    RUN_DURATION = "coordination_workflow_duration_seconds", LONG_SECONDS, "seconds",
+        ["workflow", "queue"], Sum,
+        "Duration of finished runs, including all waits.";
+    QUEUE_WAIT = "coordination_queue_wait_seconds", LONG_SECONDS, "seconds", ["workflow", "queue"],
+        Sum,
+        "Time that finished runs waited in their queue before they began.";
+"Runs and queues of all processes":
+    OPEN_RUNS = "coordination_workflow_open_runs", Kind::Gauge, "", ["workflow", "state"], Highest,
+        "Open runs in the journal, up to 10,000 for each workflow and state.";
+    OLDEST_RUN = "coordination_workflow_oldest_run_age_seconds", Kind::Gauge, "seconds",
+        ["workflow", "state"], Highest,
+        "Time since the oldest open run in this state was started; 0 if there is none.";
+    QUEUE_WAITING = "coordination_queue_waiting", Kind::Gauge, "", ["queue"], Highest,
+        "Runs and steps that are waiting for a slot: the backlog.";
+    QUEUE_RUNNING = "coordination_queue_running", Kind::Gauge, "", ["queue"], Highest,
+        "Runs and steps that have a slot.";
+    QUEUE_AGE = "coordination_queue_oldest_waiting_age_seconds", Kind::Gauge, "seconds", ["queue"],
+        Highest,
+        "Time for which the oldest run or step has been waiting for a slot; 0 if there is none.";
 "Stores and records":
     PHASE_DURATION = "coordination_phase_duration_seconds", SECONDS, "seconds", ["phase", "store"],
         Sum,

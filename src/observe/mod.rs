@@ -18,7 +18,7 @@ mod tally_test;
 
 pub use alert_counters::{AlertCounters, AlertCounts, Failure, LostMajority};
 pub use graph::{Node, WaitDiagram};
-pub use observation::{Activity, Call, Ending, Observation, Observer};
+pub use observation::{Activity, Call, Ending, FinishedRun, Observation, Observer};
 pub use steps_svg::{StepBox, StepDiagram};
 pub use tally::Tally;
 

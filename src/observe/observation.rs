@@ -30,6 +30,7 @@ use std::time::Duration;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::{Acknowledgement, Decision, Outcome, OutcomeKind, Vote};
 use crate::model::request::{CoordinationRequest, CoordinationType};
+use crate::model::run::RunState;
 use crate::model::step::{StepAnswer, Work};
 use crate::model::time::Timestamp;
 
@@ -247,4 +248,22 @@ impl<'a> From<&'a Outcome> for Ending<'a> {
 pub trait Observer: Send + Sync {
     /// Handles an observation.
     fn observe(&self, of: &Observation<'_>);
+
+    /// Handles the end of a workflow run.
+    fn run_finished(&self, _run: &FinishedRun<'_>) {}
+}
+
+/// A workflow run that has finished in this process.
+#[derive(Clone, Copy, Debug)]
+pub struct FinishedRun<'a> {
+    /// The name of the workflow.
+    pub workflow: &'a str,
+    /// The name of the queue, or empty.
+    pub queue: &'a str,
+    /// The final state.
+    pub state: RunState,
+    /// The time that it waited in its queue before it began.
+    pub waited: Option<Duration>,
+    /// The time since it was started.
+    pub duration: Duration,
 }

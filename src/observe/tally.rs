@@ -1,14 +1,14 @@
 //! The counters and histograms behind the metrics.
 //!
-//! Invariants: counting uses atomics and never waits, except that failures briefly take a lock. The
-//! number of counters depends on the stores and error codes, never on requests.
+//! Invariants: counting uses atomics and never waits, except that failures and the ends of runs
+//! briefly take a lock. The number of counters is bounded.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::base::histogram::{DURATIONS, Histogram, Reading};
+use crate::base::histogram::{DURATIONS, Histogram, LONG_DURATIONS, Reading};
 use crate::base::sync::lock;
 use crate::model::event::CoordinationEvent;
 use crate::model::ids::StoreName;
@@ -16,7 +16,7 @@ use crate::model::outcome::{Outcome, TransactionState};
 use crate::model::request::CoordinationType;
 
 use super::metrics::{self, Metric, Sample};
-use super::observation::{Activity, Ending, Observation, Observer};
+use super::observation::{Activity, Ending, FinishedRun, Observation, Observer};
 
 /// The maximum number of error codes that get a separate counter. There are fewer codes than this.
 pub(super) const CODES_MAX: usize = 100;
@@ -99,6 +99,18 @@ struct StoreCalls {
     failures: [AtomicU64; PHASES.len()],
 }
 
+/// The number of pairs of a workflow and a queue that get separate label values.
+const WORKFLOWS_MAX: usize = 100;
+
+/// The finished runs of one workflow and queue.
+#[derive(Debug)]
+struct WorkflowRuns {
+    labels: [String; 2],
+    outcomes: BTreeMap<&'static str, u64>,
+    waits: Histogram,
+    durations: Histogram,
+}
+
 /// The counters of workflow runs.
 #[derive(Debug, Default)]
 struct RunCounts {
@@ -106,6 +118,7 @@ struct RunCounts {
     completed: AtomicU64,
     failed: AtomicU64,
     failed_attempts: [AtomicU64; CAUSES.len()],
+    workflows: Mutex<Vec<WorkflowRuns>>,
 }
 
 impl RunCounts {
@@ -131,6 +144,17 @@ impl RunCounts {
             read(&metrics::RUNS_FINISHED, &self.completed).labelled(["completed"]),
             read(&metrics::RUNS_FINISHED, &self.failed).labelled(["failed"]),
         ]);
+        for it in lock(&self.workflows).iter() {
+            let [workflow, queue] = it.labels.each_ref().map(String::as_str);
+            for (outcome, count) in &it.outcomes {
+                let sample = Sample::count(&metrics::RUN_OUTCOMES, *count);
+                samples.push(sample.labelled([workflow, queue, *outcome]));
+            }
+            let waits = Sample::histogram(&metrics::QUEUE_WAIT, it.waits.read());
+            samples.extend((!queue.is_empty()).then(|| waits.labelled([workflow, queue])));
+            let durations = Sample::histogram(&metrics::RUN_DURATION, it.durations.read());
+            samples.push(durations.labelled([workflow, queue]));
+        }
         for (cause, count) in CAUSES.iter().zip(&self.failed_attempts) {
             samples.push(read(&metrics::ATTEMPTS_FAILED, count).labelled([cause]));
         }
@@ -292,6 +316,29 @@ impl Tally {
 }
 
 impl Observer for Tally {
+    fn run_finished(&self, run: &FinishedRun<'_>) {
+        let mut all = lock(&self.runs.workflows);
+        let labels = [run.workflow, run.queue];
+        let index = all.iter().position(|it| it.labels == labels).unwrap_or(all.len());
+        let index = index.min(WORKFLOWS_MAX);
+        if index == all.len() {
+            let labels = if index == WORKFLOWS_MAX { ["_other"; 2] } else { labels };
+            all.push(WorkflowRuns {
+                labels: labels.map(str::to_owned),
+                outcomes: [("completed", 0), ("failed", 0)].into(),
+                waits: Histogram::new(LONG_DURATIONS),
+                durations: Histogram::new(LONG_DURATIONS),
+            });
+        }
+        let milliseconds = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let runs = &mut all[index];
+        *runs.outcomes.entry(run.state.as_str()).or_default() += 1;
+        runs.durations.add(milliseconds(run.duration));
+        if let Some(waited) = run.waited {
+            runs.waits.add(milliseconds(waited));
+        }
+    }
+
     fn observe(&self, of: &Observation<'_>) {
         let took = of.duration;
         match &of.act {

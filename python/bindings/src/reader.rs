@@ -28,6 +28,7 @@ use unanimity::model::run::MessageBody;
 use crate::errors::Raise;
 use crate::futures::wait_for;
 use crate::rows::list_of;
+use crate::workflows::census;
 use crate::{coordinator, errors, locks, records, runtime, streams, workflows};
 
 /// Restores a backup of a PostgreSQL journal into an empty database. Returns the same as
@@ -202,6 +203,19 @@ impl JournalReader {
         let filter = workflows::filter_of(filter)?;
         let found = wait_for(py, |reply| runs.list_runs(filter, reply))?;
         found.iter().map(|stored| workflows::row_of(py, stored)).collect()
+    }
+
+    /// Counts the runs in these states, up to `limit` for each workflow and state.
+    fn census(&self, py: Python<'_>, states: Vec<String>, limit: u32) -> PyResult<Py<PyAny>> {
+        let runs = self.journal.runs().ok_or_else(|| JournalError::Closed.raised(py))?;
+        let query = census::query_of(states, limit);
+        census::to_python(py, wait_for(py, |reply| runs.census(query, reply))?)
+    }
+
+    /// Reads the states of many coordinations, each with one value of its metadata.
+    fn states(&self, py: Python<'_>, ids: Vec<String>, key: &str) -> PyResult<Py<PyAny>> {
+        let found = wait_for(py, |reply| self.journal.find_all(census::ids_of(ids), reply))?;
+        census::states(py, found, key)
     }
 
     /// Sends a message to a workflow run. Returns false if there is no open run with this id.

@@ -85,7 +85,7 @@ pub static ARCHIVE: Schema = Schema {
     steps: &[include_str!("../migrations/raft_archive/0001_archive.sql")],
     accepted: 1,
     added: Addition {
-        is_applied: "SELECT EXISTS (SELECT 1 FROM sqlite_master WHERE name = 'run_keys')",
+        is_applied: "SELECT EXISTS (SELECT 1 FROM sqlite_master WHERE name = 'run_states')",
         sql: include_str!("../migrations/raft_archive/added_run_keys.sql"),
     },
 };

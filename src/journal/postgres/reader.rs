@@ -274,6 +274,13 @@ pub(super) async fn status(connection: &Connection, inner: &Inner) -> Result<Jou
             .ok_or_else(|| StorageError::Corrupt(format!("unknown state {name:?}")))?;
         states.insert(state, u64::try_from(get::<i64>(&row, 1)?).unwrap_or(0));
     }
+    Ok(JournalStatus { states, ..status_without_counts(connection, inner).await? })
+}
+
+pub(super) async fn status_without_counts(
+    connection: &Connection,
+    inner: &Inner,
+) -> Result<JournalStatus> {
     let instances = instances::list(connection, inner, None).await?;
     let version = connection.query("SELECT current_setting('server_version')", &[]).await?;
     let version: &str = version.first().map_or(Ok("?"), |row| get(row, 0))?;
@@ -281,7 +288,7 @@ pub(super) async fn status(connection: &Connection, inner: &Inner) -> Result<Jou
         location: format!("PostgreSQL {}", inner.label()),
         engine: format!("PostgreSQL {version}"),
         schema: run_table::version(connection).await?,
-        states,
+        states: HashMap::new(),
         instances_alive: instances.alive,
         processes: instances.processes,
         space: None,

@@ -18,8 +18,9 @@ use crate::db::postgres::migration::{JOURNAL, JOURNAL_SCHEMA_WITH_RUNS};
 use crate::journal::run_list::{self, Argument};
 use crate::journal::runs::{self, RunFilter, RunQuery};
 use crate::journal::{StoredCoordination, Texts, row};
+use crate::model::census::{CensusQuery, RunCount};
 use crate::model::ids::CoordinationId;
-use crate::model::run::RunLog;
+use crate::model::run::{RunLog, RunState};
 use crate::model::sleep::WOKEN_MAX;
 use crate::model::time::Timestamp;
 
@@ -236,6 +237,27 @@ pub(super) async fn list(
     let mut found: Vec<_> = found.collect::<Result<_>>()?;
     tails::count(connection, found.iter_mut()).await?;
     Ok(filter.select(found))
+}
+
+/// Counts runs.
+pub(super) async fn count(connection: &Connection, query: &CensusQuery) -> Result<Vec<RunCount>> {
+    // With a plain equality, the planner might scan the runs of all workflows in the order of time.
+    let Some(counts) = run_list::counts(query, "ANY(ARRAY[w.workflow])") else {
+        return Ok(Vec::new());
+    };
+    let names = run_list::WORKFLOWS;
+    let sql = format!("SELECT n.*, w.workflow FROM ({names}) AS w, LATERAL ({counts}) AS n");
+    let mut found = Vec::new();
+    for row in &connection.query(&sql, &[]).await? {
+        found.push(RunCount {
+            workflow: get(row, 4)?,
+            state: RunState::parse(get(row, 0)?).unwrap_or_default(),
+            owner: get::<Option<String>>(row, 1)?.unwrap_or_default(),
+            count: get::<i64>(row, 2)?.unsigned_abs(),
+            oldest: get::<Timestamptz>(row, 3)?.0,
+        });
+    }
+    Ok(found)
 }
 
 /// The runs that have a record with one of the strings.

@@ -12,9 +12,10 @@ use super::table::get;
 use super::values::Timestamptz;
 use super::{PostgresJournal, instances, reader, run_table};
 use crate::db::instance::can_read_runs;
-use crate::db::postgres::migration::create_run_tables;
-use crate::journal::runs::{DUE_WORKFLOWS, RunFilter, RunQuery, RunSupport, Runs};
+use crate::db::postgres::migration::{JOURNAL_SCHEMA_WITH_RUNS, create_run_tables};
+use crate::journal::runs::{Census, DUE_WORKFLOWS, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{Append, JournalReply, OpenCoordination, StoredCoordination};
+use crate::model::census::CensusQuery;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::run::RunLog;
 use crate::model::sleep::{ASLEEP, READY, WOKEN};
@@ -57,6 +58,18 @@ impl Runs for PostgresJournal {
 
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
         self.inner.queue.submit(Request::ReadRun(id, query, reply));
+    }
+
+    fn census(&self, query: CensusQuery, reply: JournalReply<Census>) {
+        self.query(reply, async move |connection, inner| {
+            let status = reader::status_without_counts(connection, inner).await?;
+            let mut census = Census { status, ..Census::default() };
+            if census.status.schema >= JOURNAL_SCHEMA_WITH_RUNS {
+                census.add_queues(&run_table::list(connection, &Census::queue_filter()).await?);
+                census.counts = run_table::count(connection, &query).await?;
+            }
+            Ok(census)
+        });
     }
 
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {

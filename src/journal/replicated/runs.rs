@@ -1,17 +1,20 @@
 //! Implements the port for workflow runs on a cluster, which keeps all records of a run together.
 //!
-//! A list visits the runs of one label or workflow, or else all coordinations, from the newest on.
+//! A list visits the runs of a label, state or workflow, or else all coordinations, newest first.
 
 use std::sync::Arc;
 
-use super::{ReplicatedJournal, fold_records};
+use super::{ReplicatedJournal, SCHEMA, fold_records};
 use crate::base::reply::Reply;
 use crate::cluster::ClusterError;
-use crate::journal::runs::{self, RunFilter, RunQuery, RunSupport, Runs};
-use crate::journal::{JournalError, JournalReply, OpenCoordination, StoredCoordination, fold};
+use crate::journal::runs::{self, Census, RunFilter, RunQuery, RunSupport, Runs};
+use crate::journal::{
+    JournalError, JournalReply, JournalStatus, OpenCoordination, StoredCoordination, fold,
+};
+use crate::model::census::CensusQuery;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
-use crate::model::run::RunLog;
+use crate::model::run::{RunLog, RunState};
 use crate::model::sleep::WOKEN;
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{Answer, Command, Coordination, Replica, Rules, RunKey};
@@ -61,6 +64,21 @@ impl Runs for ReplicatedJournal {
         });
     }
 
+    fn census(&self, query: CensusQuery, reply: JournalReply<Census>) {
+        let location = self.inner.log.location();
+        self.query_in_background(reply, move |replica| Census {
+            status: JournalStatus {
+                location,
+                engine: "cluster".to_owned(),
+                schema: SCHEMA,
+                instances_alive: replica.instances().cloned().collect(),
+                ..JournalStatus::default()
+            },
+            counts: replica.count_runs(&query),
+            queues: replica.queue_loads(),
+        });
+    }
+
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
         self.query_in_background(reply, move |replica| list(replica, &filter));
     }
@@ -103,21 +121,28 @@ fn list(replica: &Replica, filter: &RunFilter) -> Vec<StoredCoordination> {
         let is_candidate = run.request.is_workflow_run() && has_text();
         is_candidate.then(|| fold_records(run))?.filter(|stored| filter.matches(stored))
     };
-    // A parked run is never suspended, but one that is retrying may be.
-    if filter.states == [crate::model::run::RunState::Parked] {
-        return filter.page(replica.open_coordinations().filter_map(matching).collect());
-    }
-    let mut found: Vec<StoredCoordination> = Vec::new();
-    let label = filter.labels.first().map(|(name, value)| RunKey::Label(name, value));
-    let key = label.or(filter.workflow.as_ref().map(RunKey::Workflow));
-    replica.visit_runs(key, filter.before.as_ref().map(|(at, _)| *at), &mut |run| {
-        // Runs that started at the same time are sorted by id, so take all of those.
-        let began_at = run.records.first().map(|(at, _)| *at);
-        if found.len() >= filter.limit && found.last().map(|last| last.created_at) != began_at {
-            return false;
+    let workflow = filter.workflow.as_ref();
+    let keys = match filter.labels.first() {
+        Some((name, value)) => vec![Some(RunKey::Label(name, value))],
+        None if filter.states.is_empty() => vec![workflow.map(RunKey::Workflow)],
+        None => {
+            let states = RunState::ALL.into_iter().filter(|it| filter.states.contains(it));
+            states.map(|it| Some(RunKey::State(it, workflow))).collect()
         }
-        found.extend(matching(run));
-        true
-    });
-    filter.page(found)
+    };
+    let mut all = Vec::new();
+    for key in keys {
+        let mut found: Vec<StoredCoordination> = Vec::new();
+        replica.visit_runs(key, filter.before.as_ref().map(|(at, _)| *at), &mut |run| {
+            // Runs that started at the same time are sorted by id, so take all of those.
+            let began_at = run.records.first().map(|(at, _)| *at);
+            if found.len() >= filter.limit && found.last().map(|it| it.created_at) != began_at {
+                return false;
+            }
+            found.extend(matching(run));
+            true
+        });
+        all.append(&mut found);
+    }
+    filter.page(all)
 }

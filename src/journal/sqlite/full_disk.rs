@@ -15,7 +15,7 @@ use super::ahead::Overlay;
 use super::error::{LOG_FOLDER, Result, StorageError};
 use super::portion::TableBatch;
 use super::view::View;
-use super::{JournalOptions, ResolvedLocation, catch_up, log, query, table, tag_of};
+use super::{JournalOptions, ResolvedLocation, catch_up, log, query, run_table, table, tag_of};
 use crate::base::clock::now;
 use crate::db::identity::beside;
 use crate::db::instance::Instances;
@@ -23,11 +23,12 @@ use crate::db::segments::SegmentLog;
 use crate::db::sqlite::migration::JOURNAL;
 use crate::db::sqlite::{self as database, Location};
 use crate::journal::queue::Listener;
-use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
+use crate::journal::runs::{Census, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{
     AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus,
     OpenCoordination, Removable, StoredCoordination,
 };
+use crate::model::census::CensusQuery;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::run::RunLog;
 
@@ -122,6 +123,11 @@ impl Runs for FullDiskJournal {
 
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
         reply.send(self.reader.answer(|tables| super::runs::read(tables, (&id, query), None)));
+    }
+
+    fn census(&self, query: CensusQuery, reply: JournalReply<Census>) {
+        let path = &self.reader.path;
+        reply.send(self.reader.answer(|it| run_table::census(it, &query, path, &self.instances)));
     }
 
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {

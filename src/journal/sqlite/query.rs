@@ -135,11 +135,20 @@ pub(super) fn status(
     path: &str,
     instances: &Instances,
 ) -> Result<JournalStatus> {
+    let status = status_without_counts(connection, path, instances)?;
+    Ok(JournalStatus { states: ahead.states(connection)?, ..status })
+}
+
+pub(super) fn status_without_counts(
+    connection: &Connection,
+    path: &str,
+    instances: &Instances,
+) -> Result<JournalStatus> {
     Ok(JournalStatus {
         location: path.to_owned(),
         engine: format!("SQLite {}", rusqlite::version()),
         schema: run_table::version(connection)?,
-        states: ahead.states(connection)?,
+        states: HashMap::new(),
         instances_alive: instances.alive(),
         processes: instances.processes(),
         space: Some(space(connection)?),

@@ -9,14 +9,16 @@ use rusqlite::types::Value as SqlValue;
 use rusqlite::{Connection, TransactionBehavior, params, params_from_iter};
 
 use super::error::{Result, StorageError};
-use super::table;
+use super::{query, table};
+use crate::db::instance::Instances;
 use crate::db::sqlite::migration::{RUNS_STEP, SCHEMA_WITH_RUNS};
 use crate::journal::run_list::{self, Argument};
-use crate::journal::runs::{self, RunFilter, RunQuery};
+use crate::journal::runs::{self, Census, RunFilter, RunQuery};
 use crate::journal::{StoredCoordination, Texts};
+use crate::model::census::{CensusQuery, RunCount};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
-use crate::model::run::Kept;
+use crate::model::run::{Kept, RunState};
 use crate::model::sleep::READY;
 use crate::model::time::Timestamp;
 
@@ -168,6 +170,40 @@ pub(super) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<St
         }
     };
     Ok(filter.select(table::find_all(connection, &ids)?))
+}
+
+/// Counts the runs of the journal at `path`.
+pub(super) fn census(
+    connection: &Connection,
+    wanted: &CensusQuery,
+    path: &str,
+    instances: &Instances,
+) -> Result<Census> {
+    let snapshot = connection.is_autocommit().then(|| connection.unchecked_transaction());
+    let _snapshot = snapshot.transpose()?;
+    let status = query::status_without_counts(connection, path, instances)?;
+    let mut census = Census { status, ..Census::default() };
+    if !exist(connection)? {
+        return Ok(census);
+    }
+    census.add_queues(&list(connection, &Census::queue_filter())?);
+    let Some(sql) = run_list::counts(wanted, "?1") else { return Ok(census) };
+    let mut names = connection.prepare_cached(run_list::WORKFLOWS)?;
+    let mut counts = connection.prepare_cached(&sql)?;
+    for workflow in names.query_map([], |row| row.get::<_, String>(0))? {
+        let workflow = workflow?;
+        let mut rows = counts.query([&workflow])?;
+        while let Some(row) = rows.next()? {
+            census.counts.push(RunCount {
+                workflow: workflow.clone(),
+                state: RunState::parse(table::text(row, 0)?).unwrap_or_default(),
+                owner: row.get::<_, Option<String>>(1)?.unwrap_or_default(),
+                count: row.get::<_, i64>(2)?.unsigned_abs(),
+                oldest: table::timestamp("workflow_runs.created_at", table::text(row, 3)?)?,
+            });
+        }
+    }
+    Ok(census)
 }
 
 fn list_query(filter: &RunFilter) -> (String, Vec<SqlValue>) {

@@ -18,8 +18,9 @@ use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::db::instance::{self, Instances};
 use crate::db::sqlite::Location;
-use crate::journal::runs::{self, RunFilter, RunQuery, RunSupport, Runs};
+use crate::journal::runs::{self, Census, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{JournalError, JournalReply, OpenCoordination, StoredCoordination};
+use crate::model::census::CensusQuery;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
 use crate::model::run::RunLog;
@@ -86,6 +87,18 @@ impl Runs for SqliteJournal {
 
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
         self.submit_current(reply, move |writer, reply| writer.read_run(id, query, reply));
+    }
+
+    fn census(&self, query: CensusQuery, reply: JournalReply<Census>) {
+        let (path, instances) = (self.label.clone(), Arc::clone(&self.instances));
+        let count = move |it: &Connection| run_table::census(it, &query, &path, &instances);
+        self.submit(reply, move |writer, reply| {
+            if writer.tables.reading().is_some_and(|it| run_table::exist(it).unwrap_or(true)) {
+                writer.when_projected(reply, move |writer, reply| writer.query(reply, count));
+            } else {
+                writer.query(reply, count);
+            }
+        });
     }
 
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {

@@ -336,6 +336,9 @@ pub struct QueueLoad {
     pub waiting: usize,
     /// The tickets that count for `max_running`.
     pub running: usize,
+    /// When the oldest waiting ticket was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_since: Option<Timestamp>,
     /// The limits that apply: those of an override, or else the lowest of the declared ones.
     pub limits: Limits,
     /// The pause and the override that apply. A description has the recent changes instead.

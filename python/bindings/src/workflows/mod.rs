@@ -4,9 +4,10 @@
 //! requests as Python objects. `history` shows a run's history, `values` converts outcomes and
 //! messages, and `queries` has the engine's methods for runs. `dispatch` converts queues and
 //! schedules, `stalls` finds runs that wait for each other, `reruns` plans reruns, and `streams`
-//! converts published values.
+//! converts published values. `census` converts what monitoring reads.
 
 pub(crate) mod activation;
+pub(crate) mod census;
 pub(crate) mod dispatch;
 pub(crate) mod history;
 pub(crate) mod plain;

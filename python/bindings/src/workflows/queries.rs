@@ -7,17 +7,20 @@ use std::time::Duration;
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
+use unanimity::base::reply;
 use unanimity::engine::RunsAtRest;
 use unanimity::journal::runs::{RunFilter, RunSupport};
 use unanimity::journal::{StoredCoordination, Texts};
 use unanimity::model::dispatcher::{queue_id, schedule_id};
 use unanimity::model::ids::{CoordinationId, InstanceId, StoreName};
+use unanimity::model::notes::WORKFLOW_KEY;
 use unanimity::model::outcome::Decision;
 use unanimity::model::queue::Declaration;
 use unanimity::model::run::{CANCEL_ID, MessageBody, RunLog, RunState};
 use unanimity::model::time::Timestamp;
-use unanimity::model::value::Text;
+use unanimity::model::value::{Text, Value};
 
+use super::census;
 use super::dispatch::command_of;
 use super::history::text_of_log;
 use super::streams::{VALUE_BYTES_MAX, page_of};
@@ -141,6 +144,49 @@ impl Runs {
         let (py, filter) = (filter.py(), filter_of(filter)?);
         let make = |py: Python<'_>, found: Vec<StoredCoordination>| Rows::of(py, found, row_of);
         self.engine.ask(py, future, make, |engine, reply| engine.list_runs(filter, reply))
+    }
+
+    fn census(
+        &self,
+        py: Python<'_>,
+        states: Vec<String>,
+        limit: u32,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let query = census::query_of(states, limit);
+        self.engine.ask(py, future, census::to_python, |engine, reply| engine.census(query, reply))
+    }
+
+    /// Like `census`, but blocks. Returns `None` if the journal fails, or does not respond in time.
+    fn try_census(
+        &self,
+        py: Python<'_>,
+        states: Vec<String>,
+        limit: u32,
+        timeout_ms: u64,
+    ) -> PyResult<Option<Py<PyAny>>> {
+        let found = py.detach(|| {
+            let engine = self.engine.started.get().filter(|it| it.is_of_this_process())?;
+            if engine.journal_error().is_some() {
+                return None;
+            }
+            let (reply, receiver) = reply::channel();
+            engine.census(census::query_of(states, limit), reply);
+            receiver.recv_timeout(Duration::from_millis(timeout_ms)).ok()?.ok()
+        });
+        found.map(|it| census::to_python(py, it)).transpose()
+    }
+
+    fn states(
+        &self,
+        py: Python<'_>,
+        ids: Vec<String>,
+        key: String,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let ids = census::ids_of(ids);
+        let make = move |py: Python<'_>, it: Vec<StoredCoordination>| census::states(py, it, &key);
+        self.engine.ask(py, future, make, |engine, reply| engine.find_recorded(ids, reply))
     }
 
     fn command_schedule(
@@ -286,6 +332,10 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     row.set_item("labels", request.labels().collect::<BTreeMap<_, _>>())?;
     row.set_item("parent", request.parent().map(|id| id.to_string()))?;
     row.set_item("owner", stored.owner.as_str())?;
+    row.set_item("incarnation", request.metadata.get(WORKFLOW_KEY).and_then(Value::as_int))?;
+    row.set_item("code", stored.outcome.as_ref().and_then(|it| it.code.as_deref()))?;
+    let error = stored.steps.first().and_then(|it| it.result.as_ref()?.get("error")?.get("type"));
+    row.set_item("error_type", error.and_then(Value::as_text))?;
     row.set_item("started_at", stored.created_at.0)?;
     row.set_item("completed_at", stored.completed_at.map(|at| at.0))?;
     // An earlier release kept the run's own error, and its reason for parking it, in this note.

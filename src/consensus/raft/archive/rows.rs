@@ -11,8 +11,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{Checkpoint, NodeArchive, run_index};
+use crate::model::census::{CensusQuery, RunCount};
 use crate::model::ids::{CoordinationId, InstanceId, StreamId};
 use crate::model::outcome::TransactionState;
+use crate::model::queue::QueueLoad;
 use crate::model::record::Record;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
@@ -59,7 +61,7 @@ fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> rusqlite::E
     rusqlite::Error::FromSqlConversionFailure(0, Type::Text, Box::new(error))
 }
 
-fn json<T: Serialize>(value: &T) -> Result<String> {
+pub(super) fn json<T: Serialize>(value: &T) -> Result<String> {
     serde_json::to_string(value)
         .map_err(|error| rusqlite::Error::ToSqlConversionFailure(Box::new(error)))
 }
@@ -68,7 +70,7 @@ fn read<T: DeserializeOwned>(row: &Row<'_>, column: usize) -> Result<T> {
     serde_json::from_str(row.get_ref(column)?.as_str().map_err(invalid)?).map_err(invalid)
 }
 
-fn id(row: &Row<'_>, column: usize) -> Result<CoordinationId> {
+pub(super) fn id(row: &Row<'_>, column: usize) -> Result<CoordinationId> {
     CoordinationId::new(row.get_ref(column)?.as_str().map_err(invalid)?).map_err(invalid)
 }
 
@@ -326,6 +328,16 @@ impl Archive for NodeArchive {
         let until = until.map_or(i64::MAX, |until| until.0);
         let visit = |row: &Row<'_>| Ok(visit(coordination_in(row)?));
         match key {
+            Some(RunKey::State(state, store)) => {
+                let of_workflow = if store.is_some() { "s.workflow = ?3" } else { "?3 IS NULL" };
+                let sql = format!(
+                    "SELECT c.body FROM run_states s CROSS JOIN coordinations c \
+                     WHERE s.state = ?2 AND {of_workflow} AND s.began <= ?1 AND c.id = s.id \
+                     ORDER BY s.began DESC"
+                );
+                let store = store.map(ToString::to_string);
+                self.scan(&sql, params![until, state.as_str(), store], visit);
+            }
             Some(key) => self.scan(by_key, params![until, run_index::checksum(key)], visit),
             None => self.scan(all, [until], visit),
         }
@@ -346,6 +358,20 @@ impl Archive for NodeArchive {
             Ok(true)
         });
         counts
+    }
+
+    fn count_runs(
+        &self,
+        query: &CensusQuery,
+        is_current: &dyn Fn(&CoordinationId) -> bool,
+    ) -> Vec<RunCount> {
+        self.read(&self.lists, |tables| run_index::count(tables, query, is_current))
+    }
+
+    fn queue_loads(&self) -> Vec<(CoordinationId, QueueLoad)> {
+        let sql = "SELECT id, load FROM run_states INDEXED BY run_states_load \
+                   WHERE load IS NOT NULL";
+        self.list(sql, [], |row| Ok((id(row, 0)?, read(row, 1)?)))
     }
 
     fn visit_decisions(&self, visit: &mut dyn FnMut(CoordinationId, StandingDecision)) {

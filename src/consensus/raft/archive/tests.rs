@@ -7,7 +7,9 @@ use openraft::testing::log_id;
 use openraft::{SnapshotMeta as Meta, StoredMembership};
 
 use super::*;
+use crate::model::census::CensusQuery;
 use crate::model::ids::CoordinationId;
+use crate::model::run::RunState;
 use crate::protocol::replica::test_kit::RandomHistory;
 use crate::protocol::replica::{Answered, Archive, Effect, Entry, Position, RunKey};
 
@@ -92,7 +94,8 @@ impl Node {
         let path = self.archive.path.parent().unwrap().to_owned();
         if self.since.len() % 2 == 1 {
             // As if an older release had written the rows.
-            let older = "DELETE FROM run_keys; UPDATE run_keys_maintained SET start = start - 1";
+            let older = "DELETE FROM run_keys; DELETE FROM run_states; \
+                         UPDATE run_keys_maintained SET start = start - 1";
             lock(&self.archive.writing).execute_batch(older).unwrap();
         }
         let closed = std::mem::replace(&mut self.archive, open(&path));
@@ -149,6 +152,12 @@ fn check_index(archive: &NodeArchive) -> usize {
         assert_eq!(found(Some(RunKey::Workflow(&run.stores[0]))), runs);
         assert_eq!(found(Some(RunKey::Label("name", run.id.as_str()))), [Arc::clone(run)]);
     }
+    let query = CensusQuery { states: RunState::ALL.into(), limit: u32::MAX };
+    let counts = archive.count_runs(&query, &|_| true);
+    for it in &counts {
+        assert_eq!(found(Some(RunKey::State(it.state, None))).len() as u64, it.count);
+    }
+    assert_eq!(counts.iter().map(|it| it.count).sum::<u64>(), runs.len() as u64);
     runs.len()
 }
 

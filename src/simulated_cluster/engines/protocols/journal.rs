@@ -8,11 +8,12 @@ use super::super::network::Flag;
 use super::chains::Chains;
 use super::model::Flaw;
 use super::rows;
-use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
+use crate::journal::runs::{Census, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{
     Answer, AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus,
     OpenCoordination, Removable, ReplicatedJournal, StoredCoordination,
 };
+use crate::model::census::CensusQuery;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
@@ -220,6 +221,10 @@ impl Runs for WrappedJournal {
 
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
         self.inner.read_run(id, query, reply);
+    }
+
+    fn census(&self, _: CensusQuery, _: JournalReply<Census>) {
+        unreachable!("the engine does not count runs for itself");
     }
 
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {

@@ -18,9 +18,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Coordination, StandingDecision};
+use crate::model::census::{CensusQuery, RunCount};
 use crate::model::ids::{CoordinationId, StoreName, StreamId};
 use crate::model::outcome::TransactionState;
-use crate::model::request::CoordinationRequest;
+use crate::model::queue::QueueLoad;
+use crate::model::run::RunState;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 
@@ -40,12 +42,19 @@ pub enum RunKey<'a> {
     Workflow(&'a StoreName),
     /// The name and value of a label.
     Label(&'a str, &'a str),
+    /// A state, and optionally the store name of the workflow.
+    State(RunState, Option<&'a StoreName>),
 }
 
 impl RunKey<'_> {
-    /// Whether the request has this key.
-    pub(super) fn matches(self, request: &CoordinationRequest) -> bool {
+    /// Whether the run has this key.
+    pub(super) fn matches(self, run: &Coordination) -> bool {
+        let request = &run.request;
         match self {
+            Self::State(state, store) => {
+                store.is_none_or(|it| Self::Workflow(it).matches(run))
+                    && run.run_state() == Some(state)
+            }
             Self::Workflow(store) => request.stores.first() == Some(store),
             Self::Label(name, value) => request.labels().any(|label| label == (name, value)),
         }
@@ -83,6 +92,16 @@ pub trait Archive: Debug + Send + Sync {
 
     /// Counts inactive coordinations by state.
     fn count_states(&self) -> Vec<(TransactionState, u64)>;
+
+    /// Counts the inactive runs whose ids `is_current` accepts.
+    fn count_runs(
+        &self,
+        query: &CensusQuery,
+        is_current: &dyn Fn(&CoordinationId) -> bool,
+    ) -> Vec<RunCount>;
+
+    /// The loads of the suspended queues.
+    fn queue_loads(&self) -> Vec<(CoordinationId, QueueLoad)>;
 
     /// Visits all decisions.
     fn visit_decisions(&self, visit: &mut dyn FnMut(CoordinationId, StandingDecision));

@@ -12,6 +12,7 @@
 //! - In-memory state, including removals since the last checkpoint, takes precedence over the
 //!   archive.
 
+mod census;
 mod moved;
 mod runs;
 mod sleepers;
@@ -134,7 +135,7 @@ impl Ledger {
     ) {
         let age = |it: &Coordination| (it.records.first().map(|(at, _)| *at), it.order);
         let is_wanted = |it: &&Arc<Coordination>| {
-            key.is_none_or(|key| key.matches(&it.request))
+            key.is_none_or(|key| key.matches(it))
                 && until.is_none_or(|until| age(it).0 <= Some(until))
         };
         let mut recent: Vec<_> = self.coordinations.values().filter(is_wanted).collect();

@@ -141,6 +141,11 @@ pub trait RunMachine: Machine {
         Role::Executor
     }
 
+    /// The run's queue, and the time that it waited there before it began, if that is known.
+    fn admission(&self) -> Option<(&str, Option<Duration>)> {
+        None
+    }
+
     /// The status in the latest batch of the history.
     fn status(&self) -> &RunStatus;
 
@@ -596,6 +601,12 @@ impl Workflow {
 }
 
 impl RunMachine for Workflow {
+    fn admission(&self) -> Option<(&str, Option<Duration>)> {
+        let due = self.options.start_at.unwrap_or_default().max(self.began_at);
+        let admitted = self.history.began_at.filter(|_| self.status.kept.is_all());
+        Some((self.options.queue.as_ref()?.name.as_str(), admitted.map(|at| at.since(due))))
+    }
+
     fn allow_suspension(&mut self, suspension: Suspension) {
         self.suspension = suspension;
     }

@@ -46,6 +46,8 @@ pub(super) struct Lanes {
     turns: u64,
     max_per_key: Option<usize>,
     pub(super) waiting: usize,
+    /// The waiting tickets, by the time of their request.
+    by_age: BTreeSet<(Timestamp, TicketId)>,
     pub(super) running: usize,
     /// The part of `running` of each workflow that has one.
     pub(super) running_by_workflow: BTreeMap<Text, usize>,
@@ -128,6 +130,7 @@ impl Lanes {
         }
         count(&mut self.starting, member.is_rated);
         let waits = is_added && is_waiting;
+        include(&mut self.by_age, (member.claim.at, id.clone()), waits);
         let delay_end = delay_end(member);
         if let Some(at) = delay_end {
             include(&mut self.delayed, (at, id.clone()), waits);
@@ -174,6 +177,10 @@ impl Lanes {
             let turn = self.turns + 1;
             self.update(&previous, |lane| lane.turn = turn);
         }
+    }
+
+    pub(super) fn waiting_since(&self) -> Option<Timestamp> {
+        self.by_age.first().map(|(at, _)| *at)
     }
 
     pub(super) fn next_delay_end(&self) -> Option<Timestamp> {

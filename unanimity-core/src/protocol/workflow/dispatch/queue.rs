@@ -320,7 +320,8 @@ impl Queue {
             max_per_process: self.lowest(|limits| limits.max_per_process),
         };
         let (waiting, running) = (self.lanes.waiting, self.lanes.running);
-        QueueLoad { waiting, running, limits, controls: self.controls.current() }
+        let waiting_since = self.lanes.waiting_since();
+        QueueLoad { waiting, running, waiting_since, limits, controls: self.controls.current() }
     }
 
     /// The message that tells a run the state of its ticket.
