@@ -76,6 +76,7 @@ __all__ = [
     "wait_circles",
     "without_secrets",
     "yaml_scalar",
+    "record_empty",
     "resource_of_key",
     "EarlierResults",
     "RowSnapshot",
@@ -1083,6 +1084,8 @@ class Trace:
     @property
     def joined(self) -> str | None: ...
     @property
+    def digest(self) -> str: ...
+    @property
     def has_continued(self) -> bool: ...
     @property
     def has_id(self) -> bool: ...
@@ -1106,6 +1109,9 @@ class Search:
 
 ERASURE_NOTE_KEY: str
 
+def record_empty(
+    records: list[tuple[str, str, dict[str, Any]]], service: Coordinator, future: Future[None]
+) -> None: ...
 def erase_snapshots(streams: list[str], service: Coordinator, future: Future[int]) -> None: ...
 def is_short_number(id: str) -> bool: ...
 def changes_in(json: str, syntaxes: dict[str, str]) -> list[Change]: ...

@@ -62,7 +62,9 @@ pub(super) fn respond_from_journal(
     followers: Vec<Follower>,
     stored: &StoredCoordination,
 ) -> Vec<Follower> {
-    let is_same = stored.request.is_withdrawn() || stored.request.is_same_work(request);
+    let is_same = stored.request.is_withdrawn()
+        || stored.request.tombstone().is_some_and(|digest| digest == request.digest())
+        || stored.request.is_same_work(request);
     // A `wait_for` caller submitted no request, so it cannot conflict.
     let (followers, others): (Vec<_>, Vec<_>) =
         followers.into_iter().partition(|follower| is_same || follower.until.is_none());
@@ -122,18 +124,22 @@ impl Core {
         }));
     }
 
-    /// The operations for the begin record, if large values are omitted from it. In a two-phase
-    /// commit only the stores need those values, and they have staged them. Recovery needs only the
-    /// id.
-    fn recorded_operations(&self, request: &CoordinationRequest) -> Option<Vec<Operation>> {
-        let bytes_max = self.ports.options.journal_values_max?;
-        let is_small = |operation: &Operation| operation.body.json_size_bound() <= bytes_max;
-        if request.kind != CoordinationType::TwoPhaseCommit
-            || request.operations.iter().all(is_small)
-        {
+    /// The operations for the begin record, if it omits private or large values. In a two-phase
+    /// commit only the stores need those values, and they have staged them.
+    pub(super) fn recorded_operations(
+        &self,
+        request: &CoordinationRequest,
+    ) -> Option<Vec<Operation>> {
+        if request.kind != CoordinationType::TwoPhaseCommit {
             return None;
         }
-        Some(request.operations.iter().map(|operation| operation.omitting(bytes_max)).collect())
+        let public = request.without_private_values();
+        let Some(bytes_max) = self.ports.options.journal_values_max else { return public };
+        let operations = public.as_ref().unwrap_or(&request.operations);
+        if operations.iter().all(|operation| operation.body.json_size_bound() <= bytes_max) {
+            return public;
+        }
+        Some(operations.iter().map(|operation| operation.omitting(bytes_max)).collect())
     }
 }
 

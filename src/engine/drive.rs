@@ -257,7 +257,8 @@ impl EngineState {
     ) -> bool {
         let Some(entry) = self.table.get_mut(key) else { return true };
         let mut at = core.clock.now();
-        if let Record::Begin { request, stores, .. } = &mut record {
+        if let Record::Begin { request, stores, locks, .. } = &mut record {
+            entry.lock_tokens.clone_from(locks);
             if let Some(operations) = entry.recorded.take() {
                 *request = Arc::new(request.with_operations(operations));
             }
@@ -424,6 +425,10 @@ impl EngineState {
                 entry.chain.clear();
                 entry.pending_effects.clear();
                 self.step(core, key, Input::Run(RunInput::Outdated));
+            }
+            Answer::Exists(stored) if entry.machine.request().replaces(&stored.request) => {
+                entry.pending_record = Some(record);
+                Self::replace_tombstone(core, key, stored.request.id.clone());
             }
             Answer::Exists(stored) => self.begin_exists(core, key, &stored),
             Answer::VersionMismatch { stream, expected, actual } => {

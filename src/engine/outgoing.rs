@@ -92,7 +92,7 @@ impl Core {
         let waiter = reply.from_answer(|result: Result<CoordinationResult, EngineError>| {
             let outcome = result?.outcome;
             match (outcome.kind, outcome.code.as_deref()) {
-                (_, Some("request.conflict")) => Ok(false),
+                (_, Some("request.conflict" | "request.erased")) => Ok(false),
                 (OutcomeKind::Refused, _) | (_, Some("journal.unconfirmed")) => {
                     Err(unavailable(outcome.message.unwrap_or_default()))
                 }

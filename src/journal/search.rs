@@ -14,6 +14,7 @@ use super::{HistoryFilter, Journal, JournalError, StoredCoordination, Texts};
 use crate::base::reply::answer_of;
 use crate::model::ids::{CoordinationId, StreamId};
 use crate::model::outcome::{Decision, TransactionState};
+use crate::model::privacy::SUBJECT_KEY;
 use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::run::RunLog;
@@ -88,6 +89,8 @@ pub struct TracedEvent {
     pub mention: Mention,
     /// Whether it has one of the person's ids.
     pub has_id: bool,
+    /// The subject in the event's metadata.
+    pub owner: Option<Value>,
 }
 
 /// A search for one person.
@@ -156,7 +159,7 @@ impl Search {
             if !stored
                 .request
                 .labels()
-                .any(|(name, value)| name == "subject" && !value.trim().is_empty())
+                .any(|(name, value)| name == SUBJECT_KEY && !value.trim().is_empty())
             {
                 found.extend(self.read(journal, stored).await?.filter(|it| it.earlier.is_some()));
             }
@@ -245,7 +248,8 @@ impl Search {
         let is_empty = |value: &Value| matches!(value, Value::Map(it) if it.is_empty());
         if is_wanted && !values.iter().all(is_empty) {
             let (part, origin) = (StreamPart::Data, Some((position, coordination)));
-            found.push(TracedEvent { part, stream, version, origin, mention, has_id });
+            let owner = values[1].get(SUBJECT_KEY).cloned();
+            found.push(TracedEvent { part, stream, version, origin, mention, has_id, owner });
         }
     }
 
@@ -260,7 +264,15 @@ impl Search {
         let has_id = self.ids.occur_in("", &state);
         if !is_erased && (mention != Mention::None || has_id) {
             let part = StreamPart::Snapshot;
-            found.push(TracedEvent { part, stream, version, origin: None, mention, has_id });
+            found.push(TracedEvent {
+                part,
+                stream,
+                version,
+                origin: None,
+                mention,
+                has_id,
+                owner: None,
+            });
         }
     }
 
@@ -331,7 +343,7 @@ impl Search {
 
 fn names_of(stream: StreamId, version: u64) -> TracedEvent {
     let (part, mention) = (StreamPart::Names, Mention::Possible);
-    TracedEvent { part, stream, version, origin: None, mention, has_id: false }
+    TracedEvent { part, stream, version, origin: None, mention, has_id: false, owner: None }
 }
 
 async fn load_snapshots(

@@ -7,6 +7,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use unanimity::journal::search::{self, StreamPart, Traced, TracedEvent};
 use unanimity::model::ids::StreamId;
+use unanimity::model::request::{CoordinationRequest, RequestParts};
 use unanimity::model::sql::Syntax;
 use unanimity::model::value::Value;
 use unanimity::protocol::footprint::{self, Fate, Ids, Subject, Syntaxes};
@@ -83,6 +84,7 @@ impl Change {
 #[expect(clippy::struct_excessive_bools, reason = "the attributes of a Python object")]
 pub(crate) struct Trace {
     id: String,
+    digest: String,
     kind: &'static str,
     began_at: i64,
     whole: Option<String>,
@@ -105,6 +107,7 @@ fn trace(py: Python<'_>, traced: &Traced) -> PyResult<Py<PyAny>> {
     let changes = traced.changes.iter().map(|change| Py::new(py, Change::from(change.clone())));
     let trace = Trace {
         id: request.id.to_string(),
+        digest: request.digest(),
         kind: request.kind.as_str(),
         began_at: traced.began_at.0,
         whole: traced.whole.as_ref().map(ToString::to_string),
@@ -125,14 +128,16 @@ fn trace(py: Python<'_>, traced: &Traced) -> PyResult<Py<PyAny>> {
 }
 
 fn event(py: Python<'_>, traced: &TracedEvent) -> PyResult<Py<PyAny>> {
-    let TracedEvent { part, stream, version, origin, mention, has_id } = traced;
+    let TracedEvent { part, stream, version, origin, mention, has_id, owner } = traced;
+    let owner = owner.clone().map(|it| from_value(py, &it.into_plain())).transpose()?;
     let part = match part {
         StreamPart::Data => "data",
         StreamPart::Snapshot => "snapshot",
         StreamPart::Names => "names",
     };
     let (position, coordination) = origin.as_ref().map_or((0, ""), |it| (it.0, it.1.as_str()));
-    let row = (part, position, stream.as_str(), *version, coordination, *mention as u8, *has_id);
+    let row =
+        (part, position, stream.as_str(), *version, coordination, *mention as u8, *has_id, owner);
     Ok(row.into_pyobject(py)?.into_any().unbind())
 }
 
@@ -235,6 +240,33 @@ pub(crate) fn erase_snapshots(
         .get()
         .engine
         .ask(service.py(), future, make, |it, reply| it.erase_snapshots(streams, reply))
+}
+
+/// Records finished transactions without operations, each from its id, a store and its metadata.
+#[pyfunction]
+pub(crate) fn record_empty(
+    records: Vec<(String, String, Bound<'_, PyAny>)>,
+    service: &Bound<'_, Coordinator>,
+    future: Py<PyAny>,
+) -> PyResult<()> {
+    let mut requests = Vec::new();
+    for (id, store, metadata) in records {
+        let request = CoordinationRequest::check(RequestParts {
+            id: id.as_str().into(),
+            kind: "two_phase_commit".into(),
+            stores: vec![store.as_str().into()],
+            operations: Vec::new(),
+            timeout_seconds: 30.0,
+            consistency: "session".into(),
+            metadata: value_of(&metadata)?,
+        });
+        requests.push(request.map_err(|error| PyValueError::new_err(error.to_string()))?);
+    }
+    let make = |py: Python<'_>, (): ()| Ok(py.None());
+    service
+        .get()
+        .engine
+        .ask(service.py(), future, make, |it, reply| it.record_empty(requests, reply))
 }
 
 /// Whether an id is a number that may as well be a quantity, or the id of something else.

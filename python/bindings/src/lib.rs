@@ -86,7 +86,8 @@ mod _engine {
         events::{EventBus, EventSubscription, Relay},
         explain::check_request,
         footprints::{
-            Change, Search, Trace, changes_in, erase_snapshots, is_short_number, texts_in,
+            Change, Search, Trace, changes_in, erase_snapshots, is_short_number, record_empty,
+            texts_in,
         },
         locks::{LockManager, LockWait, resource_of_key},
         moving::JournalMove,

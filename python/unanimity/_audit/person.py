@@ -40,6 +40,7 @@ class TracedEvent(NamedTuple):
     coordination_id: str
     mention: int
     has_id: bool
+    owner: object
 
     @property
     def path(self) -> tuple[str, str, str]:

@@ -10,6 +10,7 @@ pub mod lock;
 pub mod notes;
 pub mod operation;
 pub mod outcome;
+pub mod privacy;
 pub mod queue;
 pub mod record;
 pub mod request;

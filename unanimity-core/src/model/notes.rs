@@ -10,6 +10,7 @@
 //! A waiting workflow run is neither stuck nor in doubt, and holds no permit.
 
 use super::ids::{CoordinationId, StoreName};
+use super::privacy::{OWNERS_KEY, PRIVATE_KEY};
 use super::queue::RunOptions;
 use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, TIMEOUT_MAX};
 use super::trace::is_trace_key;
@@ -88,7 +89,8 @@ pub const WORKFLOWS_STORE: &str = "workflows";
 /// and to keys that the package adds.
 pub(super) fn is_internal_key(key: &str) -> bool {
     is_trace_key(key)
-        || [LAST_RESOURCE_KEY, HELD_LOCKS_KEY, READ_LOCKS_KEY].contains(&key)
+        || [LAST_RESOURCE_KEY, HELD_LOCKS_KEY, READ_LOCKS_KEY, OWNERS_KEY, PRIVATE_KEY]
+            .contains(&key)
         || [WORKFLOW_KEY, LABELS_KEY, OPTIONS_KEY, HISTORY_KEY, RESTORE_KEY].contains(&key)
 }
 

@@ -98,11 +98,12 @@ impl Operation {
 
     /// Whether two operations are the same. Either may come from a journal that omits large values.
     pub fn is_same_work(&self, other: &Self) -> bool {
-        (&self.id, &self.store, &self.kind) == (&other.id, &other.store, &other.kind)
+        // A chosen id is in the body.
+        (&self.store, &self.kind) == (&other.store, &other.kind)
             && self.compared_body().is_equal_modulo_omitted(&other.compared_body())
     }
 
-    fn compared_body(&self) -> Cow<'_, Value> {
+    pub(super) fn compared_body(&self) -> Cow<'_, Value> {
         match &self.body {
             Value::Map(entries) if self.body.get(RENDERED_KEY).is_some() => {
                 let others = entries.iter().filter(|(key, _)| key != RENDERED_KEY);

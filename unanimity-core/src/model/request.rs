@@ -271,7 +271,13 @@ impl CoordinationRequest {
             }
         }
         let (metadata, root) = (std::mem::take(&mut parts.metadata), None);
-        Ok(Self { id, kind, stores, operations, timeout, consistency, metadata, root })
+        let mut request =
+            Self { id, kind, stores, operations, timeout, consistency, metadata, root };
+        if kind == CoordinationType::EventSourcing {
+            let events = std::mem::take(&mut request.operations).into_iter();
+            request.operations = events.map(|it| request.with_subject(&it).unwrap_or(it)).collect();
+        }
+        Ok(request)
     }
 
     /// The operations addressed to one store.
@@ -327,11 +333,12 @@ impl CoordinationRequest {
 
     /// Whether `other` is a repeat of this request. The timeout and trace context may differ.
     pub fn is_same_work(&self, other: &Self) -> bool {
+        let mut pairs = self.compared_operations().zip(other.compared_operations());
         self.id == other.id
             && self.kind == other.kind
             && self.stores == other.stores
-            && self.operations.len() == other.operations.len()
-            && self.operations.iter().zip(&other.operations).all(|(a, b)| a.is_same_work(b))
+            && self.compared_operations().count() == other.compared_operations().count()
+            && pairs.all(|(one, two)| one.is_same_work(&two))
             && self.consistency == other.consistency
             && is_equal_ignoring_keys(&self.metadata, &other.metadata, is_internal_key)
     }

@@ -23,6 +23,7 @@ impl Value {
     #[must_use]
     pub fn omitting(&self, most: usize) -> Self {
         match self {
+            Self::Map(_) if self.is_omitted() => self.clone(),
             Self::Map(entries) => {
                 let omitting = |(key, value): &Entry| (key.clone(), value.omitting(most));
                 Self::Map(entries.iter().map(omitting).collect())
@@ -38,9 +39,8 @@ impl Value {
         }
     }
 
-    /// The placeholder that replaces this value when it is omitted.
-    fn omitted(&self) -> Self {
-        let bytes = i64::try_from(self.content_bytes()).unwrap_or(i64::MAX);
+    /// The SHA-256 digest, in hexadecimal.
+    pub(crate) fn digest(&self) -> String {
         let mut hasher = Sha256::new();
         match self {
             Self::Text(text) => hasher.update(text),
@@ -52,15 +52,21 @@ impl Value {
             // Writing to a `String` cannot fail.
             let _ = write!(digest, "{byte:02x}");
         }
+        digest
+    }
+
+    /// The placeholder that replaces this value when it is omitted.
+    pub(crate) fn omitted(&self) -> Self {
+        let bytes = i64::try_from(self.content_bytes()).unwrap_or(i64::MAX);
         let facts = vec![
             ("type".into(), self.kind().into()),
             ("bytes".into(), bytes.into()),
-            (DIGEST_KEY.into(), digest.as_str().into()),
+            (DIGEST_KEY.into(), self.digest().as_str().into()),
         ];
         Self::Map(vec![(OMITTED_KEY.into(), Self::Map(facts))])
     }
 
-    fn is_omitted(&self) -> bool {
+    pub(crate) fn is_omitted(&self) -> bool {
         let Self::Map(entries) = self else { return false };
         matches!(entries.as_slice(), [(key, facts)]
             if key == OMITTED_KEY && facts.entry(DIGEST_KEY).is_some())

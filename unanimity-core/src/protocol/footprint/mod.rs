@@ -31,6 +31,7 @@ use crate::model::notes::{
 };
 use crate::model::operation::Operation;
 use crate::model::outcome::{Outcome, StoreSummary};
+use crate::model::privacy::PRIVATE_KEY;
 use crate::model::queue::{Control, Declaration, Notice, QueueEntry};
 use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, HOP_KEY};
@@ -43,7 +44,8 @@ use crate::model::traceback::new_lines;
 use crate::model::value::{Text, Value};
 
 /// The entries of `metadata` that hold only the engine's own data, or a copy of another record's.
-const ENGINE_NOTES: [&str; 10] = [
+const ENGINE_NOTES: [&str; 11] = [
+    PRIVATE_KEY,
     CALL_KEY,
     HISTORY_KEY,
     INCARNATION_KEY,

@@ -1,0 +1,101 @@
+//! What a journal keeps of a request with personal data, before and after an erasure.
+//!
+//! A *tombstone* takes the id of an erased request until retention removes it. Invariant: it has
+//! only a digest of that request, which every repeat shares.
+
+use std::borrow::Cow;
+
+use super::notes::is_internal_key;
+use super::operation::Operation;
+use super::outcome::Outcome;
+use super::request::{CoordinationRequest, CoordinationType};
+use super::value::Value;
+
+/// The label, and the `metadata` key, that says whose a run, a transaction or an event is.
+pub const SUBJECT_KEY: &str = "subject";
+/// The `metadata` key for the digest in a tombstone.
+pub const TOMBSTONE_KEY: &str = "unanimity.erased";
+/// The `metadata` key for the `[start, end]` ranges of operations whose values are not journaled.
+pub const PRIVATE_KEY: &str = "unanimity.private";
+/// The `metadata` key for the digests of the subjects whose data a request has inherited.
+pub const OWNERS_KEY: &str = "unanimity.owners";
+/// The name of the operations that record owners. A repeat finds them recorded, and may omit them.
+const OWNERS_NAME: &str = ".unanimity/owners";
+
+impl CoordinationRequest {
+    /// The operations with digests for their private values, or `None` if they have no such values.
+    pub fn without_private_values(&self) -> Option<Vec<Operation>> {
+        let ranges = self.metadata.get(PRIVATE_KEY)?.as_list()?;
+        let mut operations = self.operations.clone();
+        for range in ranges {
+            let bound = |at: usize| usize::try_from(range.as_list()?.get(at)?.as_int()?).ok();
+            for operation in operations.get_mut(bound(0)?..bound(1)?)? {
+                let Value::Map(entries) = &mut operation.body else { continue };
+                for (key, value) in entries {
+                    if matches!(key.as_str(), "parameters" | "value") && !value.is_omitted() {
+                        *value = value.omitted();
+                    }
+                }
+            }
+        }
+        Some(operations)
+    }
+
+    /// The operations that a repeat must have too.
+    pub(super) fn compared_operations(&self) -> impl Iterator<Item = Cow<'_, Operation>> {
+        let own = self.operations.iter().filter(|it| it.listed_as() != Some(OWNERS_NAME));
+        // Earlier releases did not pass the subject on.
+        own.map(|it| self.with_subject(it).map_or(Cow::Borrowed(it), Cow::Owned))
+    }
+
+    /// Gives an event without a subject that of its request, which the event outlives.
+    pub(super) fn with_subject(&self, event: &Operation) -> Option<Operation> {
+        let is_event = self.kind == CoordinationType::EventSourcing;
+        let subject = self.metadata.entry(SUBJECT_KEY).filter(|_| is_event)?;
+        let mut metadata = match event.body.get("metadata") {
+            Some(own) if own.get(SUBJECT_KEY).is_some() => return None,
+            Some(Value::Map(entries)) => entries.clone(),
+            _ => Vec::new(),
+        };
+        metadata.push((SUBJECT_KEY.into(), subject.clone()));
+        let mut event = event.clone();
+        let Value::Map(body) = &mut event.body else { return None };
+        body.retain(|(key, _)| key != "metadata");
+        body.push(("metadata".into(), Value::Map(metadata)));
+        Some(event)
+    }
+
+    /// The digest for this request's tombstone. It does not depend on what a journal has omitted.
+    pub fn digest(&self) -> String {
+        let public = self.without_private_values().map(|it| self.with_operations(it));
+        let mut parts = vec![Value::from(self.id.as_str()), Value::from(self.kind.as_str())];
+        let operations = public.as_ref().unwrap_or(self).compared_operations();
+        parts.extend(operations.map(|it| it.compared_body().omitting(0)));
+        if let Value::Map(entries) = &self.metadata {
+            let own = entries.iter().filter(|(key, _)| !is_internal_key(key.as_str()));
+            parts.push(Value::Map(own.cloned().collect()));
+        }
+        Value::List(parts).digest()
+    }
+
+    /// The digest of the erased request, if this is a tombstone.
+    pub fn tombstone(&self) -> Option<&str> {
+        self.metadata.get(TOMBSTONE_KEY).filter(|_| self.operations.is_empty())?.as_text()
+    }
+
+    /// Whether `stored` is the tombstone of a different request, so that this one may take its id.
+    pub fn replaces(&self, stored: &Self) -> bool {
+        stored.tombstone().is_some_and(|digest| digest != self.digest())
+    }
+
+    /// The response to whoever repeats an erased request, if this is its tombstone.
+    pub fn erased_outcome(&self) -> Option<Outcome> {
+        self.tombstone()?;
+        let message = format!(
+            "the request '{}' has already finished, and its result was erased with a person's \
+             data; it was not executed again. Use a new id only for different work",
+            self.id
+        );
+        Some(Outcome::refused("request.erased", message, 0))
+    }
+}
