@@ -12,6 +12,7 @@ from suite import ROOT
 
 DOCS = ROOT / "docs"
 STEP_BY_STEP = [
+    "how-to/last-resource",
     "how-to/locks",
     "how-to/queues",
     "how-to/sagas",
