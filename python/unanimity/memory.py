@@ -30,6 +30,7 @@ from ._coordination.transaction import Transaction
 from ._drafts.recording import is_recording
 from ._exceptions import InvalidRequest
 from ._facts.links import NO_LINKS, Relation
+from ._facts.owner_upgrade import missing_owners
 from ._memory.arguments import (
     check_id,
     check_subject,
@@ -167,7 +168,7 @@ class Memory(AsyncResource):
         self._owns_service = service is None
         check_stores(stores, keys or {})
         distinct = {name: it for name, it in stores.items() if name != "vectors" or it is not rows}
-        # Keep text and embeddings out of the journal, since the stores already have them.
+        # Keep large checkpoints out of the journal, since the stores already have them.
         config = {"journal_values_max_bytes": _JOURNAL_VALUES_MAX}
         self.service = service or CoordinationService(distinct, journal=journal, config=config)
         self._stores = MemoryStores(
@@ -318,7 +319,8 @@ class Memory(AsyncResource):
         async def make(old: dict[str, Any] | None) -> Edit:
             if old is None:
                 raise missing(id)
-            return Edit(*await self._revised(old, text, embedding, metadata, since), links)
+            revised = await self._revised(old, text, embedding, metadata, since)
+            return Edit(*revised, links, renews=derived_from is not None)
 
         await self._editor.change(id, make, tx, derives=bool(links.derived_from))
 
@@ -544,7 +546,8 @@ class Memory(AsyncResource):
         await self.start()
         count, delete = await log.pruning(time)
         async with self.service.transaction() as tx:
-            tx.add(self._stores.names["rows"], **delete)
+            upgrade = await missing_owners(self._stores.rows.table, self._stores.subject_column)
+            self._stores.add(tx, [{"rows": [*upgrade, delete]}])
         return count
 
     # ---- audits ---------------------------------------------------------------------------------

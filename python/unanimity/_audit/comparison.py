@@ -20,6 +20,7 @@ from .._base.ids import mint
 from .._coordination.internals import Internals
 from .._engine import Change
 from .._exceptions import InvalidRequest, LockTimeout
+from .._facts.marks import PRIVATE
 from .._runtime.bridge import in_thread
 from .._runtime.cleanup import run_to_completion
 from .._runtime.together import together
@@ -256,7 +257,7 @@ class Repair:
             ],
             _REPAIR_SECONDS,
             "strong",
-            {"repairs": store},
+            {"repairs": store, PRIVATE: [[0, 1 + len(operations)]]},
         )
         result = await self.service.coordinate_transaction(request)
         if not result.success:

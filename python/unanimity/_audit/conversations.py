@@ -7,7 +7,7 @@ conversation that may belong to the subject is either deleted or listed in the r
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from hashlib import sha256
+from contextlib import suppress
 from time import time
 from typing import TYPE_CHECKING, Any, Protocol
 from uuid import uuid4
@@ -16,6 +16,7 @@ from weakref import WeakSet
 from .._base.batches import batches
 from .._base.formatting import count_of
 from .._base.weak import live_members
+from .._facts.owners import owner_of
 from .._tables import Operation, Table
 from ..stores import PostgresStore, SqliteStore, SqlStore
 
@@ -28,6 +29,7 @@ __all__ = [
     "CHECKPOINT_NOTE",
     "CREATE_ERASURES",
     "ERASURES",
+    "THREAD_OWNERS",
     "Conversations",
     "erasure_mark",
     "register_buffer",
@@ -42,6 +44,7 @@ ERASURES = "memory_erasures"
 CREATE_ERASURES = (
     f"CREATE TABLE IF NOT EXISTS {ERASURES} (digest TEXT PRIMARY KEY, mark TEXT, erased_at BIGINT)"
 )
+THREAD_OWNERS = "memory_checkpoint_owners"
 _TABLES = ("memory_checkpoints", "memory_checkpoint_values", "memory_checkpoint_writes")
 # A marker must outlive the nodes that were running at the time of its erasure.
 _MARK_SECONDS = 7 * 24 * 3600
@@ -86,7 +89,7 @@ def register_checkpointer(owners: Owners) -> None:
 async def erasure_mark(store: SqlStore, subject: str) -> str | None:
     """Return a value that changes with each erasure of a subject, or None if none is recent."""
     select = f"SELECT mark FROM {ERASURES} WHERE digest = ?"
-    rows = await Table(store, f"{ERASURES}.digest").fetch(select, _digest(subject))
+    rows = await Table(store, f"{ERASURES}.digest").fetch(select, owner_of(subject))
     return str(rows[0]["mark"]) if rows else None
 
 
@@ -97,7 +100,7 @@ class Conversations:
         """Use the store called `name`."""
         self._service, self._name, self._subject = service, name, person.text
         self._person = person
-        self._store = service.stores[name]
+        self._store: Any = service.stores.get(name)
         self._sql = Table(self._store, f"{ERASURES}.digest")
         self.deleted: set[str] = set()
         """The threads that this erasure or `delete_thread` has deleted."""
@@ -109,7 +112,7 @@ class Conversations:
     async def revoke_buffered_writes(self) -> None:
         """Prevent the writes that running nodes have buffered from being committed."""
         if await self._has(ERASURES):
-            now, digest = int(time()), _digest(self._subject)
+            now, digest = int(time()), owner_of(self._subject)
             insert = (
                 f"INSERT INTO {ERASURES} (digest, mark, erased_at) VALUES (?, ?, ?) ON CONFLICT "
                 "(digest) DO UPDATE SET mark = excluded.mark, erased_at = excluded.erased_at"
@@ -132,20 +135,29 @@ class Conversations:
         running = {thread for one in owners for thread in one.running()}
         select = " UNION ".join(f"SELECT DISTINCT thread FROM {table}" for table in _TABLES)
         stored = {row["thread"] for row in await self._store.fetch(select)}
-        subjects = {thread: _subjects_of(thread, owners) for thread in stored | running}
-        own = {
-            thread for thread, found in subjects.items() if set(found) & set(self._person.spellings)
-        }
-        for some in batches(sorted(own & stored), _THREADS_PER_BATCH):
+        subjects = {thread: _owners_of(thread, owners) for thread in stored | running}
+        tables = [*_TABLES]
+        if await self._has(THREAD_OWNERS):
+            tables.append(THREAD_OWNERS)
+            for row in await self._store.fetch(f"SELECT * FROM {THREAD_OWNERS}"):
+                subjects.setdefault(row["thread"], set()).add(row["owner"])
+        own = {thread for thread, found in subjects.items() if found & self._person.owners}
+        shared = {thread for thread in own if subjects[thread] - self._person.owners - {""}}
+        own -= shared
+        for some in batches(sorted(own), _THREADS_PER_BATCH):
             await self._execute(
                 *[
                     self._sql.execute(f"DELETE FROM {table} WHERE thread = ?", id)
                     for id in some
-                    for table in _TABLES
+                    for table in tables
                 ]
             )
         self.deleted = own | await self._deleted_before()
-        left = []
+        left = [
+            f"the LangGraph conversation {self._person.masked(it)!r}, which also belongs to "
+            "someone else; delete it with delete_thread(), and erase again"
+            for it in sorted(shared)
+        ]
         if unknown := sum(not found for found in subjects.values()):
             left.append(
                 f"{count_of(unknown, 'LangGraph conversation')} with no known subject in store "
@@ -187,16 +199,11 @@ class Conversations:
                 tx.add(self._name, **operation)
 
 
-def _subjects_of(thread: str, owners: list[Owners]) -> list[str | None]:
-    """Return the conversation's subject according to each checkpointer that knows it."""
-    found = []
-    for one in owners:
-        try:
-            found.append(one.subject_of(thread))
-        except LookupError:
-            continue
+def _owners_of(thread: str, checkpointers: list[Owners]) -> set[str]:
+    """Return the conversation's owner according to each checkpointer that knows it."""
+    found = set()
+    for one in checkpointers:
+        with suppress(LookupError):
+            subject = one.subject_of(thread)
+            found.add("" if subject is None else owner_of(subject))
     return found
-
-
-def _digest(subject: str) -> str:
-    return sha256(subject.encode()).hexdigest()

@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from .._coordination.internals import Internals
-from .._engine import Change, Trace, is_short_number, values_from_json
+from .._engine import Change, Trace, values_from_json
 from .._exceptions import InvalidRequest, UnanimityError
 from .._tables import Operation
-from .draft_tables import SUBJECT, DraftTables, Name, draft_tables_of, topic_of
+from .draft_tables import OWNER, SUBJECT, DraftTables, Name, draft_tables_of, topic_of
 from .generations import by_origin
 from .keys import syntaxes_of
 from .person import CERTAIN, POSSIBLE, Person
@@ -60,9 +60,9 @@ class DraftErasure:
         return bool(self._tables)
 
     async def operations(self, names: set[Name], shared: set[Name]) -> list[Operation]:
-        """Return the operations that void the drafts with the subject or one of these names.
+        """Return the operations that void the drafts that the person owns, or one of their `names`.
 
-        Others have used the `shared` names too, so a draft that has only those must be reviewed.
+        Others may have used the `shared` names, so a draft that has only those must be reviewed.
         """
         # Two stores may be the same database, and would then wait for each other's row locks.
         owners: dict[str, str] = {}
@@ -77,18 +77,15 @@ class DraftErasure:
         self, tables: DraftTables, ids: set[Name], shared: set[Name]
     ) -> list[Operation]:
         person, operations = self._person, []
-        subjects = {(SUBJECT, it) for it in person.spellings}
-        # A number may also be a key or an id, so only its position in the content can tell.
-        certain = ids if person.is_short_number else ids | subjects
-        mentions: dict[str, int] = {}
+        owners = {(OWNER, it) for it in person.owners}
+        mentions, own = dict[str, int](), set[str]()
         async for id, names, content in tables.all_parts():
-            mention = await self._mention_of(names & certain, content)
-            mention = mention if mention == CERTAIN else max(mention, self._mention_in(content))
-            mention = max(mention, POSSIBLE * bool(names & subjects))
-            if mention != CERTAIN and await self._mention_of(names & shared, content):
+            claim = CERTAIN if names & owners else await self._claim(content, names, ids, shared)
+            if claim:
                 # The next erasure may no longer know that the person has had these names.
-                self.of_runs.add(id)
-            mentions[id] = max(mention, mentions.get(id, 0))
+                (own if claim == CERTAIN else self.of_runs).add(id)
+            is_named = any((SUBJECT, it) in names for it in person.spellings)
+            mentions[id] = max(self._mention_in(content), is_named, mentions.get(id, 0))
         for row in await tables.select("1 = 1"):
             self._stored.add(id := row["id"])
             is_reviewer, reason = row["reviewers"] in person.spellings, row["reason"]
@@ -101,29 +98,38 @@ class DraftErasure:
             mention = max(mentions.get(id, 0), person.mention_in([row["title"], reason]))
             if is_awaited or (id in self.of_runs and row["state"] != "erased"):
                 mention = max(mention, POSSIBLE)
-            if mention == CERTAIN or (mention and person.is_confirmed("drafts", id)):
+            if id in own or (mention and person.is_confirmed("drafts", id)):
                 operations += [tables.update(row, reviewers=None)] * is_awaited
                 operations += tables.void(row)
                 continue
-            if mention and not person.is_checked("drafts", id):
+            if mention and not person.is_checked("drafts", id, is_exact=mention == CERTAIN):
                 self.uncertain.add(id)
             if row["state"] == "collecting":
                 # Its next addition may contain data that was read before the erasure.
-                operations += tables.mark(row, certain | shared)
+                operations += tables.mark(row, owners | ids)
         return operations
 
-    async def _mention_of(self, names: set[Name], content: str) -> int:
-        """Return the certainty that an addition that has these names is about them."""
-        if not names or not all(is_short_number(name) for _, name in names):
-            return CERTAIN * bool(names)
+    async def _claim(
+        self, content: str, names: set[Name], ids: set[Name], shared: set[Name]
+    ) -> int:
+        """Return how surely an addition changes the person's rows, keys or facts."""
         addition, syntaxes = values_from_json(content), syntaxes_of(self._service.stores)
-        changes = [Change(operation, syntaxes) for operation in addition["operations"]]
-        # A name that is not the value of a statement is that of a key or a fact.
-        if names - {(it.store, value) for it in changes for value in it.values}:
-            return CERTAIN
-        ids = {name for _, name in names}
-        mentions = [await self._id_mentions.in_change(it, ids) for it in changes]
-        return max(POSSIBLE * bool(addition["layers"]), *mentions)
+        keys = {(store, key) for store, key, _ in addition["keys"]}
+        claims = [CERTAIN * bool(keys & ids), POSSIBLE * bool(keys & shared)]
+        for change in (Change(operation, syntaxes) for operation in addition["operations"]):
+            claims.append(CERTAIN * await self._id_mentions.sets_subject(change))
+            for known, limit in ((ids, CERTAIN), (shared, POSSIBLE)):
+                found = {name for _, name in names & known}
+                claims.append(min(limit, await self._id_mentions.in_change(change, found)))
+        # Facts that had no owner yet, or that an earlier release has drafted.
+        is_recorded = any(scope == OWNER for scope, _ in names)
+        changes = (it for it in addition["changes"] if it["layer"] is not None)
+        for fact in filter(None, (it[side] for it in changes for side in ("before", "after"))):
+            if fact["subject"] is not None and str(fact["subject"]) in self._person.spellings:
+                return CERTAIN
+            if not is_recorded and (fact["subject"] is None or "derived_from" in fact):
+                claims.append(POSSIBLE * bool(names & ids or names & shared))
+        return max(claims)
 
     def _mention_in(self, content: str) -> int:
         if (mention := self._person.mention_in(content)) != CERTAIN:

@@ -25,6 +25,8 @@ The draft's row has the origin too, because either the row or this record can be
 Name = tuple[str, str]
 """A store and a string that may be an id or a key there, or `SUBJECT` and a possible subject."""
 SUBJECT = ""
+OWNER = ".unanimity/owner"
+"""In place of a store, marks a recorded owner of an addition."""
 
 _FORMAT = 1
 _DRAFTS, _PARTS = "unanimity_drafts", "unanimity_draft_parts"

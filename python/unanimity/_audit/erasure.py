@@ -27,12 +27,13 @@ from .._coordination.internals import Internals
 from .._engine import changes_in
 from .._events.buses import InProcessEventBus, JournalEventBus
 from .._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
-from .._facts.marks import ERASING, ERASURE_KEY, NOTED_IDS, lock_of_subject
+from .._facts.marks import ERASING, ERASURE_KEY, NOTED_IDS, add_private, lock_of_subject
 from .._facts.provenance import document_of
 from .._locks.held import acquire_locks
 from .._runtime.bridge import in_thread
 from .._stores.outbox import delete_intent, read_intents
 from .._stores.staged_duties import StagedDuties
+from .._tables import Operation
 from .._types import LockType
 from .._views.model import Facts, Table, View
 from .._views.viewed import Printed
@@ -44,12 +45,13 @@ from .fact_erasure import FactErasure
 from .free_space import overwrite_free_space
 from .id_mentions import IdMentions, singulars_of
 from .journal_erasure import ERASING_IDS, JournalErasure
-from .keys import KeyValueKeys, StoreKeys, TableKeys, keys_of, syntaxes_of
+from .keys import KeyValueKeys, NoRows, StoreKeys, TableKeys, keys_of, syntaxes_of
 from .leftovers import REVIEW, Leftovers, Location, listed
 from .note import Note
 from .open_coordinations import OpenCoordinations
 from .person import CERTAIN, POSSIBLE, Person
 from .store_records import purge_files
+from .table_search import TableSearch
 from .uncovered import UncoveredChanges
 
 if TYPE_CHECKING:
@@ -61,7 +63,7 @@ _ROUNDS_MAX = 10
 _PURGES_MAX = 5
 _PAUSE_SECONDS = 0.1
 # The time to rewrite a larger journal would depend on other people's data, so the caller must ask.
-_REWRITE_BYTES_MAX = 8 << 20
+_REWRITE_BYTES_MAX = 256 << 20
 # The number of events that `parked()` returns without a limit.
 _PARKED_EVENTS_DEFAULT = 1000
 
@@ -116,7 +118,7 @@ class Erasure(Printed):
 
     @property
     def is_complete(self) -> bool:
-        """Whether all that the person's known records have written was deleted or checked."""
+        """Whether all that is recorded as the person's is gone, and every match was reviewed."""
         return not self.left
 
     def _view(self) -> View:
@@ -168,13 +170,15 @@ class Eraser:
             service, person, self._note, stores, table, self._id_mentions
         )
         self._conversations = Conversations(service, table.name, person)
-        self._facts = FactErasure(table._table, person, self._journal)
+        self._facts = FactErasure(table, person)
+        self._search = TableSearch(person, table, column, self._id_mentions)
         self._drafts = DraftErasure(service, person, table.name, self._id_mentions)
 
     async def run(self) -> Erasure:
         """Delete the data, verify the deletion, and clean up the journal and the files."""
         receipt = Erasure([])
         await self._journal.find_ids()
+        await self._journal.write_tombstones(self._note.tombstones)
         self._drafts.of_runs = self._leftovers.of_kind("draft")
         with _reading(self._table.name, "nothing was deleted"):
             await self._conversations.revoke_buffered_writes()
@@ -182,6 +186,7 @@ class Eraser:
         locks = await self._lock_subject(receipt)
         try:
             receipt.left += await self._drafts.find_tables()
+            await self._execute(await self._facts.upgrade(self._column))
             await self._delete_all()
             receipt.conversations, left = await self._conversations.erase()
             receipt.left += left
@@ -205,6 +210,11 @@ class Eraser:
                 await purge_files(name, store, self._person, deleted, self._deleted_ids, receipt)
             await overwrite_free_space(name, store, self._person, receipt)
         return receipt
+
+    async def _execute(self, operations: list[Operation]) -> None:
+        if operations:
+            async with self._service.transaction() as tx:
+                add_private(tx, ((self._table.name, it) for it in operations))
 
     async def _find_linked_rows(self) -> None:
         """Look at other tables first, because the deletion may clear or delete their links."""
@@ -274,7 +284,9 @@ class Eraser:
     async def _without_row(self, present: set[str]) -> list[str]:
         """Return the ids that have no row in the table, but still exist in other stores."""
         found: set[str] = set()
-        for some in batches(sorted(self._deleted_ids - present), _IDS_PER_BATCH):
+        for some in batches(
+            sorted(self._deleted_ids - present) if self._stores else [], _IDS_PER_BATCH
+        ):
             reused = await self._read(self._table, some)
             self._deleted_ids.difference_update(reused)
             self._journal.former_ids.update(reused)
@@ -286,13 +298,12 @@ class Eraser:
     async def _delete(self, ids: list[str]) -> None:
         """Delete the ids from all stores in one coordination, with all that depends on them."""
         deleted = dict(self._deleted)
-        derived, operations = await self._facts.plan(ids)
+        named = [id for id, it in (await self._search.in_log()).items() if it == CERTAIN]
+        forgotten = set(named).difference(await self._table.present(named) if named else ())
+        derived, operations = await self._facts.plan(ids, forgotten)
         self._deleted_ids.update(derived)
-        affected = self._deleted_ids | self._facts.logged | self._facts.stale
-        shared = self._facts.shared | self._journal.former_ids
-        if self._drafts.has_tables:
-            shared |= await self._journal.shared_among(affected)
-        names, doubtful = self._names_of(affected - shared), self._names_of(shared)
+        names = self._names_of(self._deleted_ids)
+        doubtful = self._names_of(self._facts.logged | self._journal.former_ids) - names
         # If this erasure is interrupted, the next one finds the ids by these entries.
         noted = {
             ERASING: self._person.text,
@@ -329,10 +340,13 @@ class Eraser:
     async def _clean_history(self, receipt: Erasure, open_at_erasure: set[str]) -> None:
         """Find out what else the person's coordinations wrote, and then remove them."""
         journal, leftovers, note = self._journal, self._leftovers, self._note
-        await journal.find(self._conversations, self._drafts.ids, self._timeout_seconds)
+        await journal.find(
+            self._conversations, self._drafts.ids, self._facts.runs, self._timeout_seconds
+        )
         finished = [it for it in journal.traces if it.is_finished and ERASING not in it.metadata]
-        stale = self._facts.stale | self._facts.were_stale
-        uncovered = UncoveredChanges(self._stores, self._table, stale, journal.mentioning_facts)
+        uncovered = UncoveredChanges(
+            self._stores, self._table, self._facts.logged, journal.mentioning_facts
+        )
         with _reading(self._table.name, "everything was deleted, but the journal was not cleaned"):
             await uncovered.add_to(leftovers, finished)
             await journal.review_leftovers()
@@ -347,17 +361,23 @@ class Eraser:
         await self._clean_traces(receipt)
         rewrites = self._plan_rewrite()
         if journal.has_work:
+            journal.plan_tombstones()
             await note.write(self._service, self._table, with_ids=True)
         dispatchers = Dispatchers(self._service, self._person, self._timeout_seconds)
         run_ids = [it.id for it in finished if it.is_run]
         receipt.left += await dispatchers.erase(journal.found, run_ids)
         receipt.locations += dispatchers.locations
         await journal.remove(receipt, open_at_erasure)
+        runs = self._facts.runs
+        await self._execute(self._facts.owners.delete(runs - {*await journal.runs_among(runs)}))
         for name, store in self._service.stores.items():
             if isinstance(store, SqlStore):
                 await self._clean_outbox(name, store, receipt)
+                await self._search.run(name, store, self._deleted_ids)
         # Ids may be personal data too, so they stay only if something must be found by them again.
-        needs_ids = len(receipt.left) > reported or journal.is_uncertain_by_id
+        needs_ids = (
+            len(receipt.left) > reported or journal.is_uncertain_by_id or self._search.has_ids
+        )
         needs_ids &= bool(note.journal_ids)
         self._report_bus(receipt)
         if leftovers.of_kind("space"):
@@ -366,7 +386,10 @@ class Eraser:
                 "erase again with 'space' in confirmed=, which rewrites the entire file"
             )
             receipt.locations.append("space")
-        leftovers.report(receipt.left, receipt.locations)
+        rows = self._table.name
+        found = self._search.found - {Location("row", rows, id) for id in self._facts.stale}
+        found |= {Location("shared", rows, id) for id in self._facts.shared}
+        leftovers.report(found, receipt.left, receipt.locations)
         journal.report_uncertain(receipt)
         obsolete = [*note.stored]
         if needs_ids or leftovers.locations:
@@ -563,7 +586,8 @@ async def erase(
 ) -> Erasure:
     """Validate the arguments, and erase the subject."""
     stores = keys_of(service.stores, dict(keys), {})
-    if (table := next((it for it in stores if isinstance(it, TableKeys)), None)) is None:
+    table = next((it for it in stores if isinstance(it, TableKeys)), None) if keys else NoRows()
+    if table is None:
         raise InvalidRequest(
             f"erase() requires keys= to include a SQL table with a {column!r} column, to find "
             "the ids that belong to the subject"

@@ -1,18 +1,19 @@
 """The part of an erasure that covers derived facts and the log of changes.
 
 The tables are found by name, so that the command line erases as much as a `Memory` does. Invariant:
-a fact that was partly derived from a person's data stays linked to the person's digest until an
-erasure has seen it revised or forgotten, and has deleted its old versions.
+the person stays an owner of a fact that remains, until an erasure has deleted their last version.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection
 
+from .._base.batches import batches
+from .._base.times import sortable_time
 from .._facts.change_log import ChangeLog
-from .._facts.lifetimes import Lifetimes
 from .._facts.links import DOCUMENT, FACT, Links, LinkTable
+from .._facts.owner_upgrade import missing_owners
+from .._facts.owners import RUN_PREFIX, OwnerTable, owner_of, owners_of, recorded
 from .._facts.provenance import (
     SourceKey,
     chunks_of,
@@ -21,151 +22,113 @@ from .._facts.provenance import (
     document_version,
     propagate,
 )
-from .._tables import Operation, Table
-from .journal_erasure import JournalErasure
+from .._tables import Operation
+from .keys import TableKeys
 from .person import Person
 
 __all__ = ["FactErasure"]
+
+_IDS_PER_BATCH = 500
 
 
 class FactErasure:
     """Plans the consequences of deleting a subject's facts. The caller holds the erasure lock."""
 
-    def __init__(self, table: Table, person: Person, journal: JournalErasure) -> None:
-        """`table` maps ids to subjects."""
-        self._table, self._person, self._journal = table, person, journal
-        self._erasures = table.companion("erasures")
-        self._links, self._log = LinkTable(table), ChangeLog(table)
+    def __init__(self, keys: TableKeys, person: Person) -> None:
+        """`keys` maps ids to subjects."""
+        self._keys, self._table, self._person = keys, keys._table, person
+        self._links, self._log = LinkTable(self._table), ChangeLog(self._table)
+        self.owners = OwnerTable(self._table)
         self._subjects: dict[str, str | None] = {}
         self.stale: set[str] = set()
         """The facts that remain, but were partly derived from deleted ones."""
-        self.were_stale: set[str] = set()
-        """The facts that earlier erasures have reported as stale."""
         self.shared: set[str] = set()
-        """The ids that have had both the person's data and someone else's."""
+        """The other facts that the person owns, but whose subject they are not."""
         self.logged: set[str] = set()
         """The facts whose changes are removed from the log and the journal."""
+        self.runs: set[str] = set()
+        """The runs that have written the person's facts, as the table of owners names them."""
 
-    async def plan(self, ids: Collection[str]) -> tuple[list[str], list[Operation]]:
-        """Return the derived facts to delete with `ids`, and the other necessary operations."""
-        derived, operations = [], []
-        has_links, pending = await self._links.exists(), await self._pending()
-        if ids and has_links:
-            for id, links in (await self._affected(set(ids))).items():
-                if links is None:
-                    derived.append(id)
-                else:
-                    self.stale.add(id)
-                    operations += self._links.write(id, self._subjects[id], links)
-        deleted = {*ids, *derived}
-        logged = await self._with_descendants(pending) if has_links else set(pending)
-        self.were_stale |= pending
-        reused: set[str] = set()
-        linked_in_log: set[str] = set()
-        if has_log := await self._log.exists():
-            seeds = deleted | await self._forgotten(self._journal.mentioning_facts)
-            # The log may have lost the changes that had the subject, but not the saved versions.
-            once_stale, forgotten = set(logged), await self._forgotten(self._journal.deleted_ids)
-            for subject in self._person.spellings:
-                logged |= await self._log.ids_about(subject, seeds | logged | forgotten)
-            lifetimes = await Lifetimes.read(self._log, logged)
-            lifetimes.find_own(
-                self._person.spellings, deleted, seeds - deleted, forgotten, once_stale
-            )
-            self.shared |= lifetimes.shared()
-            operations += self._log.erase(*lifetimes.rows_to_delete())
-            linked_in_log = logged
-            logged, reused = logged - lifetimes.unrelated(), lifetimes.reused()
-        if has_links:
-            recorded = await self._journal.derived_from(deleted | logged, self._links.name)
-            if has_log:
-                in_journal = recorded - linked_in_log
-                recorded = await self._unknown_to_log(in_journal)
-                # The others have a new owner or new sources, but their old records have the text.
-                self.logged |= in_journal
-                self.shared |= in_journal - recorded
-                operations += await self._saved_versions(in_journal - recorded)
-            logged |= recorded
-        remaining = sorted(logged - deleted - reused)
-        if remaining and has_links:
-            # These may have lost their source before this erasure.
-            found = await self._links.read(remaining)
-            self.stale |= {id for id, (_, links) in found.items() if links.is_stale}
-        self.stale -= deleted
-        self.logged |= logged | self.stale
-        if has_log:
-            operations += await self._old_versions(remaining, pending - self.stale - reused)
-        return derived, operations + await self._replace_pending(pending)
-
-    async def _unknown_to_log(self, derived: set[str]) -> set[str]:
-        """Return the facts that only the journal shows as derived, unless their ids are reused.
-
-        Their changes were pruned, or they lost their source in the transaction that created them.
-        """
-        known = await self._log.last_states(sorted(derived))
-        links = await self._links.read(sorted(derived))
-        stale = {id for id, (_, it) in links.items() if it.is_stale}
-        return stale | await self._forgotten(derived - known.keys())
-
-    async def _saved_versions(self, derived: set[str]) -> list[Operation]:
-        """Erase the deletions of facts whose derivation is pruned. They have saved all versions."""
-        forgotten = await self._forgotten(derived)
-        lifetimes = await Lifetimes.read(self._log, forgotten)
-        lifetimes.find_own(self._person.spellings, set(), set(), forgotten, set())
-        return self._log.erase(*lifetimes.rows_to_delete())
-
-    async def _forgotten(self, ids: set[str]) -> set[str]:
-        table = self._table
-        select = f"SELECT {table.id_as_text} AS id FROM {table.name} WHERE {table.id_as_text}"
-        rows = await table.fetch_among(f"{select} IN (...)", sorted(ids))
-        return ids - {row["id"] for row in rows}
-
-    async def _pending(self) -> set[str]:
-        """Read the facts that earlier erasures of the person have left stale."""
-        if not await self._table.has_column(self._erasures, "digest"):
-            return set()
-        select = f"SELECT id FROM {self._table.quoted(self._erasures)} WHERE digest = ?"
-        return {row["id"] for row in await self._table.fetch(select, self._person.digest)}
-
-    async def _replace_pending(self, pending: set[str]) -> list[Operation]:
-        table, digest, name = self._table, self._person.digest, self._table.quoted(self._erasures)
-        operations = []
-        if self.stale and not await table.has_column(self._erasures, "digest"):
-            columns = "digest TEXT, id TEXT, format INTEGER, PRIMARY KEY (digest, id)"
-            operations.append(
-                table.execute(f"CREATE TABLE {name} ({columns}){table.without_rowid}")
-            )
-        delete = f"DELETE FROM {name} WHERE digest = ? AND id = ?"
-        insert = f"INSERT INTO {name} (digest, id, format) VALUES (?, ?, 1)"
-        for statement, ids in ((delete, pending - self.stale), (insert, self.stale - pending)):
-            operations += [table.execute(statement, digest, id) for id in sorted(ids)]
+    async def upgrade(self, column: str) -> list[Operation]:
+        """Return the operations that record the owners of what earlier releases have written."""
+        operations = await missing_owners(self._table, column)
+        if not operations and await self._links.exists() and not await self.owners.exists():
+            return self.owners.create()
         return operations
 
-    async def _with_descendants(self, ids: set[str]) -> set[str]:
-        found, level = set(ids), ids
-        while level:
-            level = await derived_ids(self._links, [(FACT, id) for id in level]) - found
-            found |= level
-        return found
+    async def plan(
+        self, ids: Collection[str], mentioning: Collection[str]
+    ) -> tuple[list[str], list[Operation]]:
+        """Return the derived facts to delete with `ids`, and the other necessary operations.
 
-    async def _old_versions(self, remaining: list[str], revised: set[str]) -> list[Operation]:
-        """Delete the earlier versions of facts that once had the subject or its sources.
-
-        Only the log knows whose a version is, so a later erasure could not find any that stayed.
+        `mentioning` facts are forgotten ones that had no owner, and named the person.
         """
-        table, states = self._table, await self._log.last_states(remaining)
-        history = table.quoted(f"{table.bare_name}_history")
-        select = f"SELECT * FROM {history} WHERE id IN (...) ORDER BY since"
-        rows = await table.fetch_among(select, sorted({*states, *revised}))
-        # If a revision has been pruned from the log, its version is the latest.
-        current = {row["id"]: (row["text"], json.loads(row["metadata"])) for row in rows}
-        current |= {id: it and (it["text"], it["metadata"]) for id, it in states.items()}
-        delete = f"DELETE FROM {history} WHERE id = ? AND since = ?"
-        return [
-            table.execute(delete, row["id"], row["since"])
-            for row in rows
-            if (row["text"], json.loads(row["metadata"])) != current[row["id"]]
-        ]
+        person, derived, has_links = self._person, [], await self._links.exists()
+        pending, operations = await self._left_by_earlier_releases()
+        owned = await self.owners.owned_by(person.owners)
+        self.runs = {id for id in owned if id.startswith(RUN_PREFIX)}
+        owned = pending | {id: until for id, until in owned.items() if id not in self.runs}
+        for id, links in (await self._affected(set(ids)) if ids and has_links else {}).items():
+            if links is None:
+                derived.append(id)
+            else:
+                owned[id] = None
+                operations += self._links.write(id, self._subjects[id], links)
+        deleted = {*ids, *derived}
+        current = [id for id, until in owned.items() if until is None and id not in deleted]
+        remaining = set(await self._keys.present(current)) if current else set()
+        found = await self._links.read(sorted(remaining)) if has_links else {}
+        self.stale = {id for id, (_, links) in found.items() if links.is_stale}
+        self.shared = remaining - self.stale
+        self.logged.update(owned)
+        if await self.owners.exists():
+            operations += self.owners.delete(deleted)
+            operations += [it for one in person.owners for it in self.owners.delete(owned, one)]
+            for id in sorted(remaining):
+                operations += self.owners.add(id, {person.digest: None})
+        if await self._log.exists():
+            operations += await self._changes(deleted | remaining, {*mentioning}, {*pending})
+            history = self._table.quoted(f"{self._table.bare_name}_history")
+            versions = f"FROM {history} WHERE id = ?"
+            delete = f"DELETE {versions} AND since < (SELECT max(since) {versions}) AND since <= "
+            for id in sorted(owned.keys() - deleted):
+                operations.append(
+                    self._table.execute(f"{delete}coalesce(?, since)", id, id, owned[id])
+                )
+        return derived, operations
+
+    async def _changes(
+        self, current: set[str], mentioning: set[str], pending: set[str]
+    ) -> list[Operation]:
+        """Delete the changes that the person owns, and those without an owner that led to them."""
+        owners, ids, positions = self._person.owners, current | mentioning | pending, []
+        for subject in self._person.spellings:
+            ids |= await self._log.ids_of(subject, owner_of(subject))
+        leading = set(current)
+        for some in batches(sorted(ids), _IDS_PER_BATCH):
+            for row, old, new in reversed([it async for it in self._log.states(some)]):
+                id, known = row["id"], owners_of(old, new)
+                known.update(recorded(old) if row["has_versions"] else ())
+                is_own = bool(known & owners) or id in pending or not (old or new)
+                is_own |= not known and (id in mentioning or (id in leading and new is not None))
+                (leading.add if is_own and old is not None else leading.discard)(id)
+                if is_own:
+                    positions.append(row["position"])
+                    self.logged.add(id)
+        return self._log.erase(positions)
+
+    async def _left_by_earlier_releases(self) -> tuple[dict[str, str | None], list[Operation]]:
+        """Take over the facts that their erasures have left stale."""
+        table, name = self._table, self._table.companion("erasures")
+        if not await table.has_column(name, "digest"):
+            return {}, []
+        own, digest = f"FROM {table.quoted(name)} WHERE digest = ?", self._person.digest
+        ids = level = {row["id"] for row in await table.fetch(f"SELECT id {own}", digest)}
+        while level := await derived_ids(self._links, [(FACT, id) for id in level]) - ids:
+            ids = ids | level
+        links, now = await self._links.read(sorted(ids)), sortable_time(None)
+        owned = {id: None if id in links and links[id][1].is_stale else now for id in ids}
+        return owned, [table.execute(f"DELETE {own}", digest)]
 
     async def _affected(self, ids: set[str]) -> dict[str, Links | None]:
         versions: dict[SourceKey, str | None] = {(FACT, id): None for id in ids}

@@ -77,7 +77,7 @@ class IdMentions:
             names = columns | others if _UNKNOWN in columns else columns
             is_reference = not is_short_number(id) or not names.isdisjoint(self.fields)
             if not is_reference and change.store == self._table.name:
-                references = await self._read_references()
+                references = await self.references()
                 tables = (it[-1].lower() for it in change.tables)
                 is_reference = not references.isdisjoint(product(tables, names))
             if is_reference and not change.stores_nothing:
@@ -85,6 +85,13 @@ class IdMentions:
             if id in own:
                 mention = max(mention, self._in_own_table(keys, change, id, bound))
         return mention
+
+    async def sets_subject(self, change: Change) -> bool:
+        """Whether a statement on the first table has the person in the column of the subjects."""
+        if change.store != self._table.name or not change.table:
+            return False
+        subjects = (await self._values_by_column(change))[self._column]
+        return bool(subjects & {*self._person.spellings}) and await self._table.is_own(change.table)
 
     def _in_own_table(
         self, keys: StoreKeys | None, change: Change, id: str, bound: dict[str, set[str]]
@@ -104,7 +111,7 @@ class IdMentions:
         # The statement may compute something from the value, or exclude the row.
         return 0 if rows or is_explained else POSSIBLE
 
-    async def _read_references(self) -> set[tuple[str, str]]:
+    async def references(self) -> set[tuple[str, str]]:
         """Return the tables and columns that have a foreign key to the first table."""
         if self._references is None:
             table = self._table._table

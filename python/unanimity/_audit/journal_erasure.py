@@ -9,18 +9,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
-from itertools import pairwise
 from operator import attrgetter
 from time import monotonic
 from typing import TYPE_CHECKING
 
+from .._base.batches import batches
+from .._base.erasures import TOMBSTONE
 from .._base.formatting import count_of
-from .._base.workflow_names import INBOX_STORE, is_dispatcher, workflows_in
+from .._base.ids import is_minted
+from .._base.workflow_names import INBOX_STORE, WORKFLOW_KEY, is_dispatcher, workflows_in
 from .._coordination.internals import Internals
-from .._engine import ERASURE_NOTE_KEY, OPTIONS_KEY, RunHistory, is_short_number
+from .._engine import ERASURE_NOTE_KEY, OPTIONS_KEY, RunHistory, is_short_number, record_empty
 from .._exceptions import UnanimityError
 from .._facts.links import DOCUMENT, FACT
-from .._facts.marks import ERASING, NOTED_IDS
+from .._facts.marks import ERASING, NOTED_IDS, OWNERS, PRIVATE
+from .._facts.owners import RUN_PREFIX
 from .._facts.provenance import document_of
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
@@ -29,7 +32,6 @@ from .generations import EarlierGenerations
 from .keys import KeyValueKeys, StoreKeys, TableKeys
 from .leftovers import REVIEW, Location, listed
 from .note import Note
-from .owners import Owners
 from .person import CERTAIN, POSSIBLE, Person
 from .reruns import linked_to, linked_to_parents
 from .stream_erasure import StreamErasure
@@ -49,6 +51,7 @@ ERASING_IDS = "unanimity_erasing_ids"
 
 _POLL_SECONDS = 0.05
 _ATTEMPTS_MAX = 4
+_TOMBSTONES_PER_BATCH = 500
 _DRAFT_CREATION = "draft_create"
 
 
@@ -67,7 +70,8 @@ class JournalErasure:
         """`table` says whose the ids in `stores` are."""
         self._service, self._person, self._note = service, person, note
         self._stores, self._ids = stores, ids
-        self._streams = StreamErasure(service, person, note, table)
+        self._streams = StreamErasure(service, person, note)
+        self._links = table._table.companion("links")
         self._generations = EarlierGenerations(person)
         self.found: list[Trace] = []
         """Everything that the search has returned, including queues and schedules."""
@@ -76,10 +80,9 @@ class JournalErasure:
         self.with_statements: list[Trace] = []
         """The finished coordinations that certainly mention the person, and write to tables."""
         self.mentioning_facts: set[str] = set()
-        """The facts without a subject that mentioned the person, or replaced their chunks."""
+        """The facts without a subject that records of earlier releases link to the person."""
         self.former_ids: set[str] = set()
         """The ids that the person has had, and that now have a row of someone else."""
-        self._deriving: set[str] = set()
         self._uncertain: list[Trace] = []
         self._found_by_id: set[str] = set()
         self._linked: set[str] = set()
@@ -102,7 +105,7 @@ class JournalErasure:
             for change in applied:
                 note.leftovers.note_renames(change)
             noted = trace.metadata.get(NOTED_IDS, ())
-            if noted:
+            if noted and PRIVATE not in trace.metadata:
                 naming = {it.listed_as or it.key for it in applied if it.mention == CERTAIN}
                 owned = {id for id, subject in noted if subject is not None}
                 # The new chunks of the person's document have other ids.
@@ -120,53 +123,13 @@ class JournalErasure:
             # If there are several ids, it is unknown which of them belong to the subject.
             if is_certain and len(_ids_in(trace, trace.changes, key_values)) == 1:
                 note.journal_ids.update(_ids_in(trace, applied, key_values))
-        # If a listed row has been deleted since, its earlier versions remain.
-        self.mentioning_facts.update(
-            it.name
-            for it in note.leftovers.locations
-            if it.kind == "row" and not self._person.is_checked("store", it.store, it.name)
-        )
 
-    @property
-    def deleted_ids(self) -> set[str]:
-        """The ids that the person has had, unless they now have a row of someone else."""
-        return self._note.deleted_ids
-
-    async def derived_from(self, ids: set[str], links: str) -> set[str]:
-        """Return the facts that records have derived from these, or from the person's old ids.
-
-        `find` includes these records, even if they were rejected and so created no fact.
-        """
-        known = ids | self._note.deleted_ids
-        former, derived = self.former_ids - known, set[str]()
-        level = known | former
-        while level:
-            # Each source, with the ids that can make it the person's.
-            sources = {(FACT, id): [id] for id in level}
-            for id in level:
-                if document := document_of(id):
-                    sources.setdefault((DOCUMENT, document), []).append(id)
-            traces = await self._person.find(name for _, name in sources)
-            owners, found = Owners(traces, self._person.spellings), set[str]()
-            for trace, change, source in _links_to(sources, traces, links):
-                at = trace.began_at
-                if not any(
-                    id in derived
-                    or (owners.was_own(id, at) if id in former else not owners.was_foreign(id, at))
-                    for id in sources[source]
-                ):
-                    continue
-                self._deriving.add(trace.id)
-                if change.listed_as and change.is_applied:
-                    found.add(change.listed_as)
-            level = {id for id in found - derived if id not in known or owners.is_shared(id)}
-            derived |= found
-        return derived - known
-
-    async def shared_among(self, ids: set[str]) -> set[str]:
-        """Return the ids that both the person and someone else have had."""
-        owners = Owners(await self._person.find(ids), self._person.spellings)
-        return set(filter(owners.is_shared, ids))
+    async def runs_among(self, names: Collection[str]) -> dict[str, Trace]:
+        """Return the runs that still exist, by their names in the table of owners."""
+        ids = [it.removeprefix(RUN_PREFIX).partition("/")[2] for it in names]
+        runs = [it for it in await self._person.read(ids) if it.is_run] if ids else []
+        found = {f"{RUN_PREFIX}{it.metadata[WORKFLOW_KEY]}/{it.id}": it for it in runs}
+        return {name: it for name, it in found.items() if name in names}
 
     async def drafts_of(self, traces: Collection[Trace]) -> set[str]:
         """Return the drafts that these runs have created, which need not name the person."""
@@ -184,26 +147,40 @@ class JournalErasure:
         return ids
 
     async def find(
-        self, conversations: Conversations, drafts: Collection[str], timeout_seconds: float
+        self,
+        conversations: Conversations,
+        drafts: Collection[str],
+        runs: Collection[str],
+        timeout_seconds: float,
     ) -> None:
-        """Find the coordinations and events with the person's data."""
+        """Find the coordinations and events with the person's data, including these `runs`."""
         person, leftovers = self._person, self._note.leftovers
         names = set(self._names_of(self._note.journal_ids))
         drafted = {DRAFT_PREFIX + id for id in drafts}
         person.look_for_ids(self._note.deleted_ids, self._ids.fields)
-        self.found = await person.find([*names, *conversations.deleted, *drafted])
+        # Only earlier releases have journaled the values of links.
+        others = [*conversations.deleted, *drafted, *person.owners, FACT, DOCUMENT]
+        self.found = await person.find([*names, *others])
+        writers = (await self.runs_among(runs)).values()
+        for parent in filter(None, (it.whole for it in writers)):
+            leftovers.add(Location("run", "", parent))
         ids = {it for it in leftovers.of_kind("run") if person.is_confirmed("journal", it)}
+        ids.update(it.id for it in writers)
         for trace in self.found:
             if ERASURE_NOTE_KEY in trace.metadata or is_dispatcher(trace.id):
                 continue
             by_id = await self._mention_of_ids(trace, names)
             if by_id == CERTAIN or self._concerns(trace, drafted) or conversations.concerns(trace):
                 ids.add(trace.id)
-            elif by_id or (trace.mention and not is_of_known_people(trace)):
+            elif (
+                by_id
+                or (trace.mention and not is_of_known_people(trace))
+                or self._has_unowned_text(trace)
+            ):
                 self._uncertain.append(trace)
                 self._found_by_id.update([trace.id] * by_id)
         ids |= {it.id for it in self._uncertain if person.is_confirmed("journal", it.id)}
-        ids |= self._deriving | await self._generations.find()
+        ids |= await self._generations.find()
         self.traces, deadline = await person.read(ids), monotonic() + timeout_seconds
         self._linked = await linked_to(person, self.traces) - ids
         if self._linked:
@@ -216,6 +193,12 @@ class JournalErasure:
             await asyncio.sleep(_POLL_SECONDS)
             self.traces = await person.read(ids)
 
+    def _has_unowned_text(self, trace: Trace) -> bool:
+        """Whether an earlier release has journaled a derived fact without a subject."""
+        unowned = {id for id, subject in trace.metadata.get(NOTED_IDS, ()) if subject is None}
+        links = (it for it in trace.changes if it.table[-1:] == [self._links])
+        return any(it.listed_as in unowned and {FACT, DOCUMENT} & {*it.values} for it in links)
+
     def _concerns(self, trace: Trace, drafted: set[str]) -> bool:
         """Whether a coordination certainly names the person, or one of their drafts."""
         subjects = [
@@ -225,6 +208,10 @@ class JournalErasure:
         return (
             trace.mention == CERTAIN
             or any(it in self._person.spellings for it in subjects)
+            or any(
+                self._person.owners.intersection(trace.metadata.get(it, ()))
+                for it in (OWNERS, DRAFT_NAMES)
+            )
             or any(it.listed_as in drafted for it in trace.changes)
         )
 
@@ -316,6 +303,24 @@ class JournalErasure:
         """Whether `remove` would remove anything."""
         return bool(self._streams.events or self._streams.snapshots or self.traces)
 
+    def plan_tombstones(self) -> None:
+        """Note the requests that a caller can repeat. An id with the subject cannot stay."""
+        for it in self.traces:
+            is_chosen = not (it.whole or is_minted(it.id, it.began_at))
+            is_named = not self._person.is_short_number and self._person.mention_in(it.id)
+            if it.is_finished and is_chosen and not is_named:
+                store = INBOX_STORE if it.is_run else it.stores[0]
+                self._note.tombstones[it.id] = [store, it.digest]
+
+    async def write_tombstones(self, ids: Iterable[str]) -> None:
+        """Write those that are planned for these ids, unless a coordination has the id."""
+        planned = self._note.tombstones
+        for some in batches([id for id in ids if id in planned], _TOMBSTONES_PER_BATCH):
+            records = [(id, planned[id][0], {TOMBSTONE: planned[id][1]}) for id in some]
+            await Internals(self._service).call_engine(partial(record_empty, records))
+            for id in some:
+                del planned[id]
+
     async def remove(self, receipt: Erasure, open_at_erasure: Collection[str]) -> None:
         """Remove the finished coordinations and the data of events, and report the others."""
         finished = {it.id: it for it in self.traces if it.is_finished}
@@ -328,7 +333,11 @@ class JournalErasure:
         ]
         kept: list[str] = []
         try:
-            receipt.journal, kept = await self.remove_coordinations(finished)
+            # An id is free until its tombstone is written, so these go in small batches.
+            first = [id for id in self._note.tombstones if finished[id].kind == "two_phase_commit"]
+            for some in (*batches(first, _TOMBSTONES_PER_BATCH), sorted(finished.keys() - first)):
+                count, remaining = await self.remove_coordinations(some)
+                receipt.journal, kept = receipt.journal + count, kept + remaining
             leftovers, removed = self._note.leftovers, finished.keys() - kept
             leftovers.keep_only("run", leftovers.of_kind("run") - removed)
             await self._streams.clear(receipt)
@@ -338,6 +347,7 @@ class JournalErasure:
                 "Erase again once all stores are available"
             )
             receipt.locations.append("journal")
+        await self.write_tombstones(self._note.tombstones)
         if still_open:
             hint = ". A workflow run may wait indefinitely; cancel it, or let it finish"
             receipt.left.append(
@@ -356,7 +366,9 @@ class JournalErasure:
         for attempt in range(_ATTEMPTS_MAX if kept else 0):
             # A transaction stays until its end is recorded and its locks are released.
             await asyncio.sleep(_POLL_SECONDS * attempt)
+            tried = set(kept)
             more, kept = await Internals(self._service).call_engine(partial(_remove, kept))
+            await self.write_tombstones(tried.difference(kept))
             removed += more
             if wholes.issuperset(kept):
                 break
@@ -422,16 +434,6 @@ def _ids_in(trace: Trace, changes: Iterable[Change], stores: list[StoreKeys]) ->
     keys = {store.name: store for store in stores}
     ids = {id for it in changes if it.store in keys for id in keys[it.store].ids_in(it)}
     return ids.union(id for id, _ in trace.metadata.get(NOTED_IDS, ()))
-
-
-def _links_to(
-    sources: Collection[tuple[str, str]], traces: Iterable[Trace], links: str
-) -> Iterator[tuple[Trace, Change, tuple[str, str]]]:
-    """Yield the changes of the table `links` that name one of the sources, and that source."""
-    for trace in traces:
-        for change in trace.changes:
-            if change.listed_as and change.table[-1:] == [links]:
-                yield from ((trace, change, it) for it in pairwise(change.values) if it in sources)
 
 
 def _can_be_joined(trace: Trace) -> bool:

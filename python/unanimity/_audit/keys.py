@@ -25,6 +25,7 @@ from typing import Any
 from uuid import UUID
 
 from .._base.batches import batches
+from .._base.workflow_names import INBOX_STORE
 from .._client_stores.falkor import FalkorStore
 from .._client_stores.ladybug import LadybugStore
 from .._engine import Change, values_to_json
@@ -396,6 +397,18 @@ def _is_upsert(write: Operation) -> bool:
     starts = {*words[:1], *(word for before, word in pairwise(words) if before == "for")}
     clauses = (words[at : at + 3] for at in range(len(words)))
     return "replace" in starts or ["on", "duplicate", "key"] in clauses
+
+
+class NoRows(TableKeys):
+    """Stands for the table of an erasure without keys."""
+
+    def __init__(self, store: Any = None) -> None:
+        """Use the store that exists only in the journal."""
+        self.name, self._table = INBOX_STORE, Table(store, "subjects.id")
+
+    async def ids_of(self, column: str, spellings: Sequence[str]) -> list[str]:
+        """Return no ids."""
+        return []
 
 
 def as_text(table: Table, column: str) -> str:

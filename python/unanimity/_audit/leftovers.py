@@ -34,6 +34,11 @@ REVIEW = "Add the person's to confirmed=, and the others to checked=, and erase 
 _LOG = logger("unanimity.audit")
 _IDS_PER_BATCH = 200
 _NAMED_MAX = 10
+_FOUND = {
+    "match": "the subject, or an id of the person's, occurs in {}. Delete the person's rows there",
+    "unread": "{} could not be searched. Make sure that the store can read its tables",
+    "shared": "facts that have held the person's data, but lack their subject: {}. Forget them",
+}
 _RENAMES = (["alter"], ["table"])
 
 
@@ -43,7 +48,8 @@ class Location(NamedTuple):
     kind: str
     """In a store: "table", "key", "id" (under `keys`), "row" (of the first table), "unknown",
     "projection" or "deleted" (a key that may have older versions). Elsewhere: "stream", "run",
-    "draft", "bus" or "space" (in the journal's file).
+    "draft", "bus" or "space" (in the journal's file). Each erasure finds these again: "match" and
+    "unread" (tables), and "shared" (a fact).
     """
     store: str
     name: str
@@ -187,10 +193,14 @@ class Leftovers:
             return keys.key_of(location.name)
         return location.name
 
-    def report(self, left: list[str], locations: list[str]) -> None:
-        """Add the locations in stores to a receipt."""
+    def report(self, found: set[Location], left: list[str], locations: list[str]) -> None:
+        """Add the locations in stores to a receipt, and those that a search has `found`."""
         groups, rows = defaultdict(list), self.of_kind("row")
-        for it in sorted(it for it in self.locations if it.store and it.kind != "deleted"):
+        all = {
+            it[1:3]: it for it in sorted(found) if not self._person.is_checked("store", *it[1:3])
+        }
+        known = [it for it in self.locations if it.store and it.kind != "deleted"]
+        for it in sorted([*known, *(all[it] for it in all.keys() - {it[1:3] for it in known})]):
             if it.kind == "id" and it.name in rows:
                 # It shares the fate of its row, unless only the row is deleted.
                 continue
@@ -214,6 +224,8 @@ class Leftovers:
     def _describe(self, kind: str, store: str, count: int, names: str) -> str:
         together = "written together with the person's data"
         data = f"{'other data' if store in self._keys else 'data'} in store '{store}'"
+        if kind in _FOUND:
+            return f"{data}: {_FOUND[kind].format(names)}"
         if kind == "row":
             return (
                 f"{count_of(count, 'row')} in store '{store}', {together}, but without a subject: "

@@ -7,9 +7,12 @@ note is durable before any such record is removed; it has only digests of the su
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .._engine import ERASURE_NOTE_KEY
+from .._base.ids import mint
+from .._coordination.internals import Internals
+from .._engine import ERASURE_NOTE_KEY, record_empty
 from .._exceptions import StoreError
 from .leftovers import Leftovers, Location
 
@@ -34,6 +37,8 @@ class Note:
         """The ids to delete from the stores."""
         self.journal_ids: set[str] = set()
         """The ids whose coordinations are removed from the journal."""
+        self.tombstones: dict[str, list[str]] = {}
+        """A store and the digest of each request whose tombstone has not been written yet."""
         self.stored: list[str] = []
         """The coordinations that have the notes about this person."""
         leftovers.ids = self.deleted_ids
@@ -49,6 +54,7 @@ class Note:
                 f"format {_FORMAT}; upgrade unanimity"
             )
         self.stored.append(trace.id)
+        self.tombstones |= note.get("tombstones", {})
         self.deleted_ids.update(map(name, note["deleted_ids"]))
         self.journal_ids.update(map(name, note["journal_ids"]))
         for kind, store, own, table, links, marks in note["locations"]:
@@ -72,8 +78,8 @@ class Note:
                 map(stored, sorted(self.journal_ids - self.deleted_ids) * with_ids)
             ),
             "locations": locations,
+            "tombstones": self.tombstones,
         }
-        async with service.transaction(metadata={ERASURE_NOTE_KEY: note}) as tx:
-            # The journal does not sync a transaction that only reads.
-            tx.add(table.name, "execute", statement=f"DELETE FROM {table._table.name} WHERE 1 = 0")
-        self.stored.append(tx.coordination_id)
+        record = (mint(), table.name, {ERASURE_NOTE_KEY: note})
+        await Internals(service).call_engine(partial(record_empty, [record]))
+        self.stored.append(record[0])

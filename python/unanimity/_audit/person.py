@@ -12,9 +12,11 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
+from .._base.erasures import TOMBSTONE
 from .._coordination.internals import Internals
 from .._engine import Search, Trace, is_short_number
 from .._exceptions import InvalidRequest
+from .._facts.owners import owner_of
 from .._runtime.portions import taken
 from .keys import syntaxes_of
 
@@ -70,7 +72,8 @@ class Person:
         self.is_short_number = is_short_number(self.text)
         self._search = Search(self.text, fields, syntaxes_of(service.stores))
         self.spellings = self._search.spellings
-        self.digest = sha256(min(self.spellings).encode()).hexdigest()
+        self.digest = owner_of(min(self.spellings))
+        self.owners = set(map(owner_of, self.spellings))
         self._checked, self._confirmed = _names("checked", checked), _names("confirmed", confirmed)
         for name in sorted(self._confirmed):
             if name.partition("/")[0] not in _ERASABLE:
@@ -115,7 +118,8 @@ class Person:
 
     async def _rows(self, call: Callable[..., None]) -> list[Any]:
         rows: Any = await Internals(self._service).call_engine(call)
-        return await taken(rows, lambda row: row)
+        found: list[Any] = await taken(rows, lambda row: row)
+        return [it for it in found if not (isinstance(it, Trace) and TOMBSTONE in it.metadata)]
 
     def masked(self, name: str) -> str:
         """Return a key or an id as a receipt shows it."""
@@ -129,9 +133,9 @@ class Person:
         """Return the name of a location. Its last part may contain the subject."""
         return "/".join([*path[:-1], self.masked(path[-1])]) if len(path) > 1 else path[0]
 
-    def is_checked(self, *path: str) -> bool:
-        """Whether the caller has found none of the person's data in a location."""
-        return self._depth(self._checked, path) > self._depth(self._confirmed, path)
+    def is_checked(self, *path: str, is_exact: bool = False) -> bool:
+        """Whether the caller has ruled out a location. An exact match needs its own name."""
+        return self._depth(self._checked, path) > max(self._depth(self._confirmed, path), is_exact)
 
     def is_confirmed(self, *path: str) -> bool:
         """Whether the caller has found a record, an event or a draft to be the person's."""

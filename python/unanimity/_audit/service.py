@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from .._coordination.service import ServiceCore
 from .._exceptions import InvalidRequest
+from ..stores import SqlStore
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -89,7 +90,8 @@ class AuditedService(ServiceCore):
         "subject") identifies the person whom each id belongs to, and every store deletes that
         person's ids. The stores are then read again, and the journal removes the finished
         coordinations that contain the person or the ids. Returns a receipt that records how much
-        was deleted and when that was verified, but contains none of the data.
+        was deleted and when that was verified, but contains none of the data. A service without
+        a SQL store needs no `keys`.
 
         The receipt lists whatever could be neither removed nor ruled out, and so does every later
         one. After reviewing such `locations`, pass those that hold none of the person's data as
@@ -97,6 +99,8 @@ class AuditedService(ServiceCore):
         """
         from .erasure import erase
 
+        if not any(isinstance(it, SqlStore) for it in self.stores.values()):
+            keys = keys or {}
         known, known_column = self._keys(keys)
         return await erase(
             self, subject, known, column or known_column, patience, checked, confirmed

@@ -1,7 +1,7 @@
 """The part of an erasure that covers event streams: their events, snapshots and ids.
 
-Invariant: an event or a snapshot that only may be the person's is reported, and never cleared
-without the caller's confirmation.
+Invariant: an event is cleared only if its subject or its stream makes it the person's, or if the
+caller confirms it. Other matches are reported.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING
 
-from .._base.batches import batches
 from .._base.formatting import count_of
 from .._coordination.internals import Internals
 from .._engine import erase_snapshots, is_short_number
@@ -20,20 +19,17 @@ from .person import CERTAIN, Person, TracedEvent
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
     from .erasure import Erasure
-    from .keys import TableKeys
     from .note import Note
 
 __all__ = ["StreamErasure"]
-
-_IDS_PER_BATCH = 200
 
 
 class StreamErasure:
     """The events and snapshots of one person."""
 
-    def __init__(self, service: ServiceCore, person: Person, note: Note, table: TableKeys) -> None:
-        """`table` says whose the ids are."""
-        self._service, self._person, self._note, self._table = service, person, note, table
+    def __init__(self, service: ServiceCore, person: Person, note: Note) -> None:
+        """Start without findings."""
+        self._service, self._person, self._note = service, person, note
         self.events: list[TracedEvent] = []
         """The events to clear."""
         self.snapshots: list[str] = []
@@ -42,7 +38,7 @@ class StreamErasure:
         self._named: list[str] = []
 
     async def find(self) -> None:
-        """An event is the person's if it mentions them, or if its stream is one of their ids."""
+        """Sort the matches, and the other events of their streams."""
         person, note = self._person, self._note
         streams = note.leftovers.of_kind("stream") | note.journal_ids
         found = await person.find_events(streams)
@@ -52,22 +48,22 @@ class StreamErasure:
             it.stream
             for it in found
             if it.part != "names"
-            and (it.mention == CERTAIN or (it.mention and not person.is_checked(*it.path)))
+            and it.mention
+            and not person.is_checked(*it.path, is_exact=it.mention == CERTAIN)
         }
         if naming - streams:
             found = await person.find_events(streams | naming)
         found = [it for it in found if it.part != "names"]
-        own = {it.stream for it in found if not is_short_number(it.stream)} & note.journal_ids
-        # The subject's rows are gone, so an id that still has a row belongs to someone else.
-        for some in batches(sorted(own - note.deleted_ids), _IDS_PER_BATCH):
-            own.difference_update(await self._table.present(some))
         for it in found:
-            if it.mention == CERTAIN or it.stream in own or person.is_confirmed(*it.path):
+            is_exact = it.mention == CERTAIN
+            # A snapshot can be rebuilt from the events.
+            is_own = self._is_own(it) or (is_exact and it.part == "snapshot")
+            if is_own or person.is_confirmed(*it.path):
                 if it.part == "snapshot":
                     self.snapshots.append(it.stream)
                 else:
                     self.events.append(it)
-            elif not person.is_checked(*it.path):
+            elif not person.is_checked(*it.path, is_exact=is_exact):
                 self._uncertain.append(it)
         # The snapshot of a stream is deleted with any of its events.
         cleared = {it.stream for it in self.events}
@@ -76,6 +72,12 @@ class StreamErasure:
         ]
         linked = streams.union(cleared, self.snapshots)
         note.leftovers.keep_only("stream", {it.stream for it in self._uncertain} & linked)
+
+    def _is_own(self, event: TracedEvent) -> bool:
+        if event.owner is not None:
+            return str(event.owner) in self._person.spellings
+        is_row = event.stream in self._note.deleted_ids and not is_short_number(event.stream)
+        return is_row or self._person.mention_in(event.stream) == CERTAIN
 
     @property
     def is_uncertain_by_id(self) -> bool:

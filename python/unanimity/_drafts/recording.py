@@ -41,7 +41,7 @@ _CURRENT: ContextVar[DraftTransaction | None] = ContextVar("unanimity_draft", de
 
 @dataclass(frozen=True)
 class Contribution:
-    """A layer's part of an addition. `erase` voids the draft for any of the `names`."""
+    """A layer's part of an addition. `erase` finds the draft by the `names`."""
 
     record: Any
     changes: Sequence[KeyChange]

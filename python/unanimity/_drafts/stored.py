@@ -29,7 +29,7 @@ from .._coordination.internals import Internals, TransactionInternals
 from .._coordination.retries import REJECTIONS, Conflicts, retry
 from .._engine import DRAFT_KEY, values_from_json, values_to_json
 from .._exceptions import ConfigError, InvalidRequest, TransactionAborted
-from .._facts.marks import ERASURE_KEY
+from .._facts.marks import ERASURE_KEY, add_private
 from .._tables import Operation
 from .._types import Outcome
 from .._workflows.causes import is_temporary
@@ -180,7 +180,11 @@ class StoredDraft:
                 self._add(tx, self.tables.void(row))
                 return "erased", None
             TransactionInternals(tx).extend_metadata(DRAFT_NAMES, sorted({it for _, it in names}))
-            self._add(tx, [self.tables.add_part(self.id, position, names, part)])
+            insert = self.tables.add_part(self.id, position, names, part)
+            if addition["layers"]:
+                add_private(tx, [(self.tables.store, insert)])
+            else:
+                self._add(tx, [insert])
             return "collecting", addition["result"]
 
         state, result = await self._transition(store)

@@ -7,14 +7,12 @@ marked as erased; the rows of one fact are in the order of its changes.
 from __future__ import annotations
 
 import json
-from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import Any
 
 from .._engine import values_from_json
 from .._tables import Operation, Table, marks
-from .links import DOCUMENT, FACT
-from .provenance import SourceKey, document_of
+from .owners import State
 
 __all__ = ["FORMAT", "ChangeLog"]
 
@@ -25,7 +23,7 @@ _COLUMNS = (
     *("old_subject", "new_subject", "sources", "has_embedding", "old_fact", "new_fact", "saved"),
 )
 _INTEGERS = ("format", "is_erased", "has_embedding")
-_ROWS_PER_PAGE = 10_000
+_ROWS_PER_PAGE = 500
 # False for a fact that one transaction both created and deleted.
 _HAS_EFFECT = "(old_fact <> 'null' OR new_fact <> 'null')"
 
@@ -129,71 +127,44 @@ class ChangeLog:
         [row] = await self._table.fetch(f"SELECT count(DISTINCT change) AS count {older}", before)
         return row["count"], self._table.execute(f"DELETE {older}", before)
 
-    async def ids_about(self, subject: str, deleted: Collection[str]) -> set[str]:
-        """Return the facts that ever had this subject, or were ever derived from such a fact."""
-        select = f"SELECT DISTINCT id FROM {self._name} WHERE old_subject = ? OR new_subject = ?"
-        ids = {*deleted, *(row["id"] for row in await self._table.fetch(select, subject, subject))}
-        derived, unvisited = await self._derivations(), list(ids)
-        while unvisited:
-            id = unvisited.pop()
-            for source in ((FACT, id), (DOCUMENT, document_of(id) or "")):
-                more = derived.pop(source, set()) - ids
-                ids |= more
-                unvisited += more
-        return ids
+    async def lacks_owners(self) -> bool:
+        """Whether an earlier release has logged a change."""
+        select = f"SELECT 1 FROM {self._name} WHERE {_HAS_EFFECT} AND old_fact || new_fact NOT LIKE"
+        return bool(await self._table.fetch(f"{select} ? LIMIT 1", '%], "owners": {%'))
 
-    async def _derivations(self) -> dict[SourceKey, set[str]]:
+    async def ids_of(self, subject: str, owner: str) -> set[str]:
+        """Return the facts that have had this subject, or its digest as an owner."""
         select = (
-            f"SELECT position, id, sources FROM {self._name} WHERE sources IS NOT NULL "
-            f"AND position > ? ORDER BY position LIMIT {_ROWS_PER_PAGE}"
+            f"SELECT DISTINCT id FROM {self._name} "
+            "WHERE old_subject = ? OR new_subject = ? OR old_fact || new_fact LIKE ?"
         )
-        derived, after = defaultdict(set), 0
-        while rows := await self._table.fetch(select, after):
+        return {it["id"] for it in await self._table.fetch(select, subject, subject, f"%{owner}%")}
+
+    async def states(
+        self, ids: Collection[str] | None = None
+    ) -> AsyncIterator[tuple[dict[str, Any], State, State]]:
+        """Yield the rows of some facts, or of all, in order and with their two states."""
+        among = "" if ids is None else f"id IN ({marks(ids)}) AND"
+        select = f"SELECT * FROM {self._name} WHERE {among} position > ? ORDER BY position"
+        select, after = f"{select} LIMIT {_ROWS_PER_PAGE}", 0
+        while rows := await self._table.fetch(select, *(ids or ()), after):
             after = rows[-1]["position"]
             for row in rows:
-                for kind, name in json.loads(row["sources"]):
-                    derived[kind, name].add(row["id"])
-        return derived
+                saved = values_from_json(row.pop("saved"))
+                row["has_versions"] = "versions" in saved
+                row["since"] = saved.get("since", row["changed_at"])
+                yield row, json.loads(row["old_fact"]), json.loads(row["new_fact"])
 
-    async def last_states(self, ids: Sequence[str]) -> dict[str, Any]:
-        """Read the latest logged state of these facts, as JSON values."""
-        last = f"SELECT max(position) FROM {self._name} WHERE id IN (...) GROUP BY id"
-        select = f"SELECT id, new_fact FROM {self._name} WHERE position IN ({last})"
-        rows = await self._table.fetch_among(select, ids)
-        return {row["id"]: json.loads(row["new_fact"]) for row in rows}
+    def replace_states(self, position: int, old: State, new: State) -> Operation:
+        """Return the operation that rewrites the states in a row."""
+        update = f"UPDATE {self._name} SET old_fact = ?, new_fact = ? WHERE position = ?"
+        return self._table.execute(update, json.dumps(old), json.dumps(new), position)
 
-    async def outline(self, ids: Sequence[str]) -> list[dict[str, Any]]:
-        """Read these facts' rows, with their states only where they are created or deleted.
-
-        A row that replaces one subject's fact with another's becomes a deletion and a creation.
-        """
-        moved = "CASE WHEN old_subject <> new_subject THEN"
-        select = (
-            "SELECT position, id, old_subject, new_subject, sources, "
-            "CASE old_fact WHEN 'null' THEN new_fact END AS created, "
-            "CASE new_fact WHEN 'null' THEN old_fact END AS deleted, "
-            f"{moved} old_fact END AS old_fact, {moved} new_fact END AS new_fact, "
-            f"{moved} saved END AS saved FROM {self._name} WHERE id IN (...) ORDER BY position"
+    def erase(self, positions: Sequence[int]) -> list[Operation]:
+        """Return the operations that delete these rows, and mark their changes."""
+        own, among = f"FROM {self._name} WHERE position IN (...)", self._table.execute_among
+        mark = (
+            f"UPDATE {self._name} SET is_erased = 1, transaction_id = NULL "
+            f"WHERE change IN (SELECT change {own} AND {_HAS_EFFECT})"
         )
-        rows = []
-        for row in await self._table.fetch_among(select, ids):
-            # Only a deletion saves the versions. Otherwise, the same fact has a new subject.
-            if row["saved"] is not None and "versions" in values_from_json(row["saved"]):
-                rows.append(row | {"new_subject": None, "deleted": row["old_fact"]})
-                rows.append(row | {"old_subject": None, "created": row["new_fact"]})
-            else:
-                rows.append(row)
-        return rows
-
-    def erase(self, ids: Sequence[str], positions: Sequence[int]) -> list[Operation]:
-        """Return the operations that delete these facts' and these rows, and mark their changes."""
-        operations = []
-        for column, values in (("id", ids), ("position", positions)):
-            own = f"FROM {self._name} WHERE {column} IN (...)"
-            mark = (
-                f"UPDATE {self._name} SET is_erased = 1, transaction_id = NULL "
-                f"WHERE change IN (SELECT change {own} AND {_HAS_EFFECT})"
-            )
-            for statement in (mark, f"DELETE {own}"):
-                operations += self._table.execute_among(statement, values)
-        return operations
+        return among(mark, positions) + among(f"DELETE {own}", positions)

@@ -2,25 +2,50 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from hashlib import sha256
+
+from .._coordination.internals import TransactionInternals
+from .._coordination.transaction import Transaction
+from .._tables import Operation
 
 __all__ = [
     "ERASING",
     "ERASURE_KEY",
     "NOTED_IDS",
+    "OWNERS",
     "OWN_PREFIX",
+    "PRIVATE",
+    "add_private",
     "lock_of_subject",
     "mark_of_replacements",
 ]
 
 NOTED_IDS = "unanimity_ids"
 """The metadata key under which `Memory` records the ids that it changed, each with its subject."""
+OWNERS = "unanimity.owners"
+"""The metadata key of the owners that the changed facts have besides their subjects."""
+PRIVATE = "unanimity.private"
+"""The metadata key of the ranges of operations whose values the journal replaces with digests."""
 ERASING = "unanimity_erasing"
 """The metadata key of the subject in an erasure's own transactions."""
 OWN_PREFIX = ".unanimity/"
 """Begins the names that are not those of facts. They sort first, and so are locked first."""
 ERASURE_KEY = f"{OWN_PREFIX}erasure"
 """A key of a SQL store that is locked, shared, by work that may involve several subjects."""
+
+
+def add_private(transaction: Transaction, operations: Iterable[tuple[str, Operation]]) -> None:
+    """Add operations, each for a store, and keep their values out of the journal."""
+    tx = TransactionInternals(transaction)
+    start = len(tx.request.operations)
+    for store, operation in operations:
+        tx.add(store, operation["type"], {k: it for k, it in operation.items() if k != "type"})
+    ranges = [*tx.request.metadata.get(PRIVATE, ())]
+    if ranges and ranges[-1][1] == start:
+        start = ranges.pop()[0]
+    ranges.append([start, len(tx.request.operations)])
+    tx.request.metadata = {**tx.request.metadata, PRIVATE: ranges}
 
 
 def lock_of_subject(store: str, subject: str) -> str:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.ids import mint
 from .._base.times import sortable_time
-from .._coordination.internals import TransactionInternals
+from .._coordination.internals import Internals, TransactionInternals
 from .._engine import values_to_json
 from .._facts.change_log import FORMAT
 from .._facts.provenance import document_of
@@ -88,9 +88,9 @@ class ChangeRecord:
             return {}
         if self._first_attempt is None:
             changes = await log.latest(None, tx.coordination_id, None, 1, with_empty=True)
-            status_of = self._stores.service.get_coordination_status
+            describe = Internals(self._stores.service).describe
             # An id is free again once the journal has removed its transaction.
-            is_repeat = bool(changes) and await status_of(tx.coordination_id) is not None
+            is_repeat = bool(changes) and await describe(tx.coordination_id) is not None
             rows = await log.read(changes, with_saved=True) if is_repeat else []
             self._first_attempt = {row["id"]: row for row in rows}
         return self._first_attempt
@@ -109,7 +109,7 @@ class ChangeRecord:
             "new_subject": new and new["subject"],
             "sources": json.dumps(sorted(sources)) if sources else None,
             "has_embedding": int("embedding" in self._saved[id]),
-            "old_fact": encoded(old),
-            "new_fact": encoded(new),
+            "old_fact": encoded(old, has_owners=True),
+            "new_fact": encoded(new, has_owners=True),
             "saved": values_to_json(self._saved[id], f"the old values of the fact {id!r}"),
         }

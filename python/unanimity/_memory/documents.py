@@ -13,6 +13,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
 from .._exceptions import InvalidRequest
+from .._facts.owners import owners_of
 from .._facts.provenance import CHUNK_MARK, document_of
 from .._types import LockType
 from .arguments import check_text, plain_metadata
@@ -87,7 +88,14 @@ class Document:
         for id in edits:
             joined.before.setdefault(id, None)
         revised, gone = edits.keys() & stored.keys(), sorted(stored.keys() - self._facts.keys())
-        await apply_edits(joined, edits | dict.fromkeys(gone, DELETE), revised)
+        # Chunks without a subject share the owners of the previous and the next version.
+        owners = set[str]()
+        if self._subject is None:
+            kept = await self._stores.rows.read([id for id in stored if "owners" not in stored[id]])
+            owners = owners_of(*stored.values(), *kept.values())
+        for id in (id for id in gone if not owners_of(stored[id])):
+            joined.attribute(id, owners_of({"subject": self._subject}))
+        await apply_edits(joined, edits | dict.fromkeys(gone, DELETE), revised, owners)
         added, unchanged = len(edits) - len(revised), len(self._facts) - len(edits)
         return DocumentChanges(added, len(revised), len(gone), unchanged)
 

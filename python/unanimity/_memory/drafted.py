@@ -11,10 +11,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from .._audit.draft_tables import SUBJECT, Name
+from .._audit.draft_tables import OWNER, SUBJECT, Name
 from .._coordination.internals import TransactionInternals
 from .._drafts.changes import KeyChange
 from .._drafts.recording import Contribution, DraftTransaction, changed_twice
+from .._facts.owners import owners_of, recorded
 from .._facts.provenance import digest_of, document_version
 from .._types import LockType
 from .change_record import read_overwritten
@@ -187,7 +188,8 @@ class DraftedChanges(JoinedTransaction):
         entries, changes = {}, []
         for id in self._changed:
             old, edit = self.before[id], self._edits[id]
-            entries[id] = {"before": encoded(old), "saved": self._saved[id], **_recorded(edit)}
+            entries[id] = {"saved": self._saved[id], **_recorded(edit)}
+            entries[id]["before"] = encoded(old, has_owners=True)
             entries[id]["stamp"] = self._stamps.get(id, self.stores.embeddings.stamp)
             sides = shown_pair(old, edit.fact, edit.embedding is not None)
             changes.append(KeyChange(self._layer.store, id, *sides))
@@ -200,6 +202,10 @@ class DraftedChanges(JoinedTransaction):
         # The function may have copied text from any fact that it has read.
         for id in self._noted:
             yield self._layer.store, id
+            owners = owners_of(self.before[id], self.state(id))
+            if "versions" in self._saved.get(id, ()):
+                owners.update(recorded(self.before[id]))
+            yield from ((OWNER, it) for it in owners)
             for fact in filter(None, (self.before[id], self.state(id))):
                 yield from ((self._layer.store, it.name) for it in links_of(fact).sources)
                 if fact["subject"] is not None:
@@ -215,7 +221,7 @@ def _entries(records: Iterable[Any]) -> dict[str, Any]:
 
 
 def _recorded(edit: Edit) -> dict[str, Any]:
-    entry = {"after": encoded(edit.fact), "is_indirect": edit.is_indirect}
+    entry = {"after": encoded(edit.fact, has_owners=True), "is_indirect": edit.is_indirect}
     entry |= {"since": edit.fact and edit.fact.get("since"), "restored": dict(edit.saved)}
     if isinstance(edit.embedding, StoredEmbedding):
         return {**entry, "embedding": edit.embedding.value}

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from .._coordination.retries import Conflicts, retry
 from .._exceptions import InvalidRequest, TransactionAborted
 from .._facts.links import FACT
-from .._facts.marks import NOTED_IDS
+from .._facts.marks import NOTED_IDS, OWNERS
+from .._facts.owners import recorded
 from .._facts.provenance import document_of
 from .arguments import check_id, check_subject, check_text, plain_metadata
 from .callbacks import embedded
@@ -138,7 +139,8 @@ class Editor:
             if made is None and (old is None or old["text"] != fact["text"]):
                 made = await embed(fact["text"])
             await self._stores.embeddings.check_comparable(made)
-            return Edit(fact, made, links)
+            is_replaced = fact["subject"] is not None and (not old or old["text"] != fact["text"])
+            return Edit(fact, made, links, renews=is_replaced or bool(links.derived_from))
 
         await self.change(id, make, tx, (fact["subject"],), derives=bool(links.derived_from))
 
@@ -191,9 +193,11 @@ class Editor:
         """Delete a fact, if it exists."""
         if (joined := await self.join(tx)) is not None:
             return await self._change_in(joined, id, _deletion, ())
-        if self._stores.uses_old_state:
+        if self._stores.uses_old_state or recorded(
+            old := (await self._stores.rows.read([id])).get(id)
+        ):
             return await self.change(id, _deletion, None)
-        subjects = (await self._subject_of(id),)
+        subjects = subjects_of(old)
         locks = await self._stores.locks.acquire(id, subjects)
         await self._groups.run(Change(id, subjects, self._stores.writer.delete(id), locks))
 
@@ -267,24 +271,25 @@ class Editor:
 
     async def _change_of(self, id: str, old: State, edit: Edit, locks: ExitStack) -> Change:
         stores = self._stores
-        if stores.links is not None:
+        if stores.links is not None or recorded(old):
             edit = edit.resolved(old)
+        edit = await stores.writer.with_owners(id, old, edit)
         operations = await stores.writer.write(id, old, edit)
+        operations["rows"] += stores.writer.own_run([edit])
         if stores.log is not None:
             operations["rows"] += await ChangeRecord(stores).operations({id: old}, {id: edit})
-        return Change(id, subjects_of(old, edit.fact), operations, locks.pop_all())
+        return Change(id, subjects_of(old, edit.fact), operations, locks.pop_all(), recorded(old))
 
     async def _subject_of(self, id: str) -> str | None:
         return subjects_of((await self._stores.rows.read([id])).get(id))[0]
 
     async def _coordinate(self, changes: Sequence[Change]) -> None:
         """Run one coordination for a group of changes."""
-        noted = {NOTED_IDS: [one for change in changes for one in change.noted]}
+        noted: dict[str, Any] = {NOTED_IDS: [one for change in changes for one in change.noted]}
+        if owners := [one for change in changes for one in change.owners]:
+            noted[OWNERS] = owners
         async with self._stores.service.transaction(metadata=noted) as transaction:
-            for change in changes:
-                for name, operations in change.operations.items():
-                    for operation in operations:
-                        transaction.add(self._stores.names[name], **operation)
+            self._stores.add(transaction, (change.operations for change in changes))
 
 
 async def _deletion(old: State) -> Edit:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from typing import Any
 
 from .._exceptions import InvalidRequest
 from .._facts.links import NO_LINKS, Links, Relation
+from .._facts.owners import recorded
 from .._facts.provenance import STALE, digest_of
 from .matching import is_equal
 from .rows import COLUMNS
@@ -57,14 +58,18 @@ class Edit:
     """For a revert: the history and further columns that the reverted change has saved."""
     is_indirect: bool = False
     """Whether a change to a source caused this edit, which then changes only sources or deletes."""
+    renews: bool = False
+    """Whether the fact has nothing left of its previous owners, besides those that it states."""
 
     def with_links(self, links: Links) -> Edit:
         """Return the edit with the fact's final links."""
         return self if self.fact is None else replace(self, fact={**self.fact, "links": links})
 
-    def resolved(self, old: State) -> Edit:
-        """Return the edit with `links` applied to those of the old state."""
-        return self.with_links(self.links.applied_to(links_of(old)))
+    def resolved(self, old: State, owners: Collection[str] = ()) -> Edit:
+        """Return the edit with `links` applied to those of the old state, and only `owners`."""
+        links = self.links.applied_to(links_of(old))
+        fact = self.fact and {**self.fact, "links": links, "owners": dict.fromkeys(sorted(owners))}
+        return replace(self, fact=fact)
 
 
 DELETE = Edit(None)
@@ -97,14 +102,15 @@ def version_of(fact: State) -> str | None:
     return STALE if links_of(fact).is_stale else digest_of(fact["text"])
 
 
-def encoded(fact: State) -> str:
-    """Serialize a state."""
+def encoded(fact: State, *, has_owners: bool = False) -> str:
+    """Serialize a state. Its owners do not count when states are compared."""
     if fact is None:
         return "null"
     # In a user's table, the subject may be a UUID or a number.
     subject = None if fact["subject"] is None else str(fact["subject"])
     fields = {name: fact[name] for name in COLUMNS}
-    return json.dumps({**fields, "subject": subject, "links": links_of(fact).to_rows()})
+    fields |= {"subject": subject, "links": links_of(fact).to_rows()}
+    return json.dumps({**fields, "owners": recorded(fact)} if has_owners else fields)
 
 
 def decoded(text: str) -> State:

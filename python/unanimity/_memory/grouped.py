@@ -35,6 +35,8 @@ class Change:
     operations: Mapping[str, list[Operation]]
     locks: ExitStack = field(default_factory=ExitStack)
     """Closing this releases the change's locks."""
+    owners: Collection[str] = ()
+    """Its owners besides these subjects."""
     done: asyncio.Future[None] = field(
         default_factory=lambda: asyncio.get_running_loop().create_future()
     )

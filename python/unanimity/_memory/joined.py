@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING
 from .._coordination.internals import TransactionInternals
 from .._coordination.transaction import Transaction
 from .._exceptions import InvalidRequest
-from .._facts.marks import ERASURE_KEY, NOTED_IDS
+from .._facts.marks import ERASURE_KEY, NOTED_IDS, OWNERS
+from .._facts.owners import recorded, with_owners
 from .._facts.provenance import SourceKey, chunks_of, document_of
 from .._service import CoordinationService
 from .._types import LockType
@@ -128,6 +129,11 @@ class JoinedTransaction:
         """Return the state of a fact that was read, including this transaction's changes."""
         return self.after[id] if id in self.after else self.before[id]
 
+    def attribute(self, id: str, owners: Iterable[str]) -> None:
+        """Add owners to the state that an edit is about to replace."""
+        states = self.after if id in self.after else self.before
+        states[id] = with_owners(states[id], owners)
+
     async def chunks_of(self, document: str) -> set[str]:
         """Return the ids of a document's chunks, including this transaction's changes."""
         changed = self.chunks[document]
@@ -150,11 +156,11 @@ class JoinedTransaction:
         stores, tx = self.stores, TransactionInternals(self._tx)
         changes = [await stores.writer.write(id, self.state(id), it) for id, it in edits.items()]
         changes.append({"rows": await self._record.operations(self.before, edits)})
-        for change in changes:
-            for name, operations in change.items():
-                for operation in operations:
-                    fields = {key: value for key, value in operation.items() if key != "type"}
-                    tx.add(stores.names[name], operation["type"], fields)
+        stores.add(self._tx, [*changes, {"rows": stores.writer.own_run(edits.values())}])
+        if owners := {
+            it for id in edits for it in recorded(self.state(id)) | recorded(edits[id].fact)
+        }:
+            tx.extend_metadata(OWNERS, sorted(owners - {*tx.request.metadata.get(OWNERS, ())}))
         noted = [(id, it) for id in edits for it in subjects_of(self.state(id), edits[id].fact)]
         tx.extend_metadata(NOTED_IDS, map(list, noted))
         self._subjects |= dict.fromkeys(subject for _, subject in noted)

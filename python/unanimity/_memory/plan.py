@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from .._exceptions import InvalidRequest
 from .._facts.links import DOCUMENT, FACT, Links, Source
+from .._facts.owners import owners_of, with_owners
 from .._facts.provenance import (
     STALE,
     SourceKey,
@@ -27,11 +28,14 @@ __all__ = ["Plan", "apply_edits"]
 
 
 async def apply_edits(
-    joined: JoinedTransaction, edits: Mapping[str, Edit], revised: Collection[str] = ()
+    joined: JoinedTransaction,
+    edits: Mapping[str, Edit],
+    revised: Collection[str] = (),
+    owners: Collection[str] = (),
 ) -> None:
     """Add a caller's edits to the transaction, which must have read their facts.
 
-    The edits of the `revised` facts are valid only if those still exist.
+    The edits of the `revised` facts are valid only if those still exist. All get `owners`.
     """
     async with joined.planning:
         for id, edit in edits.items():
@@ -44,12 +48,12 @@ async def apply_edits(
             )
         plan = Plan(joined)
         for id, edit in edits.items():
-            plan.edits[id] = edit.resolved(joined.state(id))
+            plan.edits[id] = edit.resolved(joined.state(id), owners)
             if edit.links.derived_from:
                 await plan.derive(id, edit.links.derived_from)
         for id, links in (await plan.effects()).items():
             plan.relink(id, links)
-        await joined.add(plan.edits)
+        await plan.add()
 
 
 class Plan:
@@ -59,6 +63,7 @@ class Plan:
         """Start without edits."""
         self._joined = joined
         self.edits: dict[str, Edit] = {}
+        self._owners: dict[SourceKey, set[str]] = {}
 
     async def _states(self, ids: Collection[str], mode: LockType) -> dict[str, State]:
         states = await self._joined.read([id for id in ids if id not in self.edits], mode=mode)
@@ -142,6 +147,33 @@ class Plan:
             return {id: links_of(state) for id, state in states.items()}
 
         return await propagate(await self.versions(changed), read_derived)
+
+    async def add(self) -> None:
+        """Give the edits their owners, and add them to the transaction."""
+        joined = self._joined
+        for id, edit in self.edits.items():
+            if edit.is_indirect:
+                # A source may have got its subject after the fact was derived from it.
+                joined.attribute(id, await self._owners_of_sources(joined.state(id)))
+            elif edit.links.derived_from or "owners" not in (edit.fact or ()):
+                owners = await self._owners_of_sources(edit.fact)
+                self.edits[id] = replace(edit, fact=with_owners(edit.fact, owners))
+            writer = joined.stores.writer
+            self.edits[id] = await writer.with_owners(id, joined.state(id), self.edits[id])
+        await joined.add(self.edits)
+
+    async def _owners_of_sources(self, fact: State) -> set[str]:
+        joined, owners = self._joined, set[str]()
+        for kind, name, _ in links_of(fact).sources:
+            if (kind, name) not in self._owners:
+                ids = {name} if kind == FACT else await joined.chunks_of(name)
+                unread = await joined.stores.rows.read(
+                    [id for id in ids if id not in joined.before]
+                )
+                read = (joined.state(id) for id in ids if id in joined.before)
+                self._owners[kind, name] = owners_of(*unread.values(), *read)
+            owners |= self._owners[kind, name]
+        return owners
 
     def relink(self, id: str, links: Links | None) -> None:
         """Set the links of a fact, or delete it."""

@@ -10,6 +10,7 @@ from typing import Any
 
 from .._exceptions import InvalidRequest
 from .._facts.links import Links, LinkTable
+from .._facts.owners import OwnerTable
 from .._tables import Operation, Table
 from ..stores import MySqlStore, SqlStore
 from .expiry import Expiry
@@ -65,6 +66,7 @@ class Rows:
         self.further_columns = FurtherColumns(self.table, [self.table.id, *self.columns.values()])
         self.links: LinkTable | None = None
         """If it is set, complete facts are read with their "links"."""
+        self.owners: OwnerTable | None = None
 
     def column(self, name: str) -> str:
         """Return the quoted column name for a fact field."""
@@ -136,17 +138,20 @@ class Rows:
         update = f"UPDATE {table.name} SET {changes} WHERE {where}"
         return {**table.execute(update, *values, id, *old[_STORED]), "expect_rows": 1}
 
-    async def read(self, ids: list[str]) -> dict[str, dict[str, Any]]:
+    async def read(self, ids: list[str], *, has_owners: bool = True) -> dict[str, dict[str, Any]]:
         """Read facts by id."""
         names = list(self.columns)
-        rows = await self.table.fetch_among(f"{self._select(names)} {self.table.id} IN (...)", ids)
-        return {str(id): _fact(names, values) for id, *values in map(dict.values, rows)}
+        select = self._select(names, self.owners.column if self.owners and has_owners else "NULL")
+        rows = await self.table.fetch_among(f"{select} {self.table.id} IN (...)", ids)
+        return {
+            str(id): _fact(names, values) | {"owners": json.loads(owners) if owners else {}}
+            for owners, id, *values in map(dict.values, rows)
+        }
 
     async def read_valid(self, ids: list[str]) -> dict[str, dict[str, Any]]:
         """Read facts by id, skipping expired ones."""
-        return {
-            id: fact for id, fact in (await self.read(ids)).items() if not self._is_expired(fact)
-        }
+        facts = await self.read(ids, has_owners=False)
+        return {id: fact for id, fact in facts.items() if not self._is_expired(fact)}
 
     def _is_expired(self, fact: Mapping[str, Any]) -> bool:
         return self._expiry is not None and self._expiry.is_over(fact["metadata"])
@@ -272,9 +277,9 @@ class Rows:
             return f"{extracted} BETWEEN ? AND ?", [path, *ends]
         return f"{extracted} = ?", [path, value]
 
-    def _select(self, names: list[str]) -> str:
+    def _select(self, names: list[str], *first: str) -> str:
         """Return a query for the id and these fields, which needs a condition to be complete."""
-        columns = ", ".join([self.table.id, *(self._read[name] for name in names)])
+        columns = ", ".join([*first, self.table.id, *(self._read[name] for name in names)])
         if self.links is not None and len(names) == len(self.columns):
             columns += f", {self.links.column}"
         return f"SELECT {columns} FROM {self.table.name} WHERE"

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
+from .._base.log import logger
 from .._coordination.internals import Internals
+from .._coordination.transaction import Transaction
 from .._exceptions import InvalidRequest, TransactionAborted
 from .._facts.change_log import ChangeLog
 from .._facts.graph import LOCATION, FactGraph, is_graph_store
 from .._facts.links import LinkTable
+from .._facts.marks import add_private
+from .._facts.owners import OwnerTable
 from .._runtime.bridge import in_thread
 from .._service import CoordinationService
 from .._stores.key_pattern import KeyPattern
@@ -35,7 +39,7 @@ from .vectors import (
     load_numpy,
 )
 from .whole import ConsistentFactReader
-from .writer import FactWriter
+from .writer import FactWriter, Operations
 
 __all__ = ["PAUSE_SECONDS", "TRIES_MAX", "Facts", "MemoryStores", "check_stores"]
 
@@ -145,6 +149,11 @@ class MemoryStores:
         """Whether a change has effects that depend on the state that it replaces."""
         return self.links is not None or self.log is not None
 
+    def add(self, tx: Transaction, changes: Iterable[Operations]) -> None:
+        """Add operations to a transaction. The journal gets only digests of their values."""
+        parts = (part for change in changes for part in change.items())
+        add_private(tx, ((self.names[name], it) for name, some in parts for it in some))
+
     # ---- creating -------------------------------------------------------------------------------
 
     async def start(self) -> None:
@@ -175,10 +184,25 @@ class MemoryStores:
         for companion in (self.history, self.log, self.links):
             if companion is not None:
                 await self._create_table("rows", companion.name, companion.create())
+        if self.subject_column is not None:
+            await self._create_owners()
         if self.graph is not None:
             await self.graph.create()
         await self.embeddings.refresh()
         self._is_ready = True
+
+    async def _create_owners(self) -> None:
+        owners, is_ours = OwnerTable(self.rows.table), self._has_own_table or self.uses_old_state
+        try:
+            await self._create_table("rows", owners.name, owners.create(cascades=is_ours))
+        except TransactionAborted as error:
+            # A role that may not create tables can still read, and write facts with subjects.
+            if error.code != "transaction.aborted.vote":
+                raise
+            message = "cannot create the table %s, so erase() will know only subjects: %s"
+            logger("unanimity.memory").warning(message, owners.name, error)
+        else:
+            self.rows.owners = owners
 
     async def _create_table(self, part: str, name: str, operations: list[Operation]) -> None:
         table = Table(self.service.stores[self.names[part]], f"{name}.id")

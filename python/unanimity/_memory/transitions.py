@@ -6,7 +6,7 @@ Invariant: a fact that is not in its expected state is never overwritten.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from .._facts.provenance import updated
@@ -48,7 +48,10 @@ async def apply_transitions(
         plan = Plan(joined)
         for id, transition in transitions.items():
             joined.check_changeable(id, deletes=transition.edit.fact is None)
-            plan.edits[id] = transition.edit
+            # Earlier releases recorded no owners.
+            plan.edits[id] = replace(
+                transition.edit, renews="owners" in (transition.edit.fact or ())
+            )
             if not is_same_state(joined.state(id), transition.expected):
                 conflicts.add(id)
         conflicts = conflicts or await _check_sources(plan, may_mark_stale)
@@ -62,7 +65,7 @@ async def apply_transitions(
         if not conflicts:
             embeddings = [_vector_of(joined, edit.embedding) for edit in plan.edits.values()]
             await joined.stores.embeddings.check_comparable(*embeddings)
-            await joined.add(plan.edits)
+            await plan.add()
         return conflicts
 
 

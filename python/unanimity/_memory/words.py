@@ -19,7 +19,7 @@ from typing import Any
 from .._base.log import logger
 from .._coordination.internals import Internals, TransactionInternals
 from .._exceptions import LockError, UnanimityError
-from .._facts.marks import ERASURE_KEY, NOTED_IDS, OWN_PREFIX
+from .._facts.marks import ERASURE_KEY, NOTED_IDS, OWN_PREFIX, add_private
 from .._runtime.bridge import in_thread
 from .stores import MemoryStores
 from .tokens import Terms, terms_of_text
@@ -105,7 +105,7 @@ class Words:
         subject = "NULL" if column is None else f"CAST(source.{column} AS TEXT)"
         begin, metadata = self._stores.service.transaction, {INDEXES_WORDS: True}
         async with begin(timeout_seconds=_INDEXING_SECONDS, metadata=metadata) as tx:
-            # The journal gets the terms, so `erase` must wait for this record, and then find it.
+            # The journal gets the ids, so `erase` must wait for this record, and then find it.
             await tx.lock(store, ERASURE_KEY, shared=True, timeout_seconds=_LOCK_SECONDS)
             rows = await self._table.fetch(
                 f"SELECT entry.number, entry.id, {self._text} AS text, {subject} AS subject "
@@ -115,8 +115,10 @@ class Words:
             )
             noted = [[row["id"], row["subject"]] for row in rows]
             TransactionInternals(tx).extend_metadata(NOTED_IDS, noted)
-            for operation in self._tables.add(await in_thread(_entries, rows)) if rows else ():
-                tx.add(store, **operation, listed_as=f"{OWN_PREFIX}words")
+            operations = self._tables.add(await in_thread(_entries, rows)) if rows else ()
+            add_private(
+                tx, ((store, it | {"listed_as": f"{OWN_PREFIX}words"}) for it in operations)
+            )
         return rows[-1]["number"] if len(rows) == _TEXTS_PER_BATCH else None
 
     # ---- searching ------------------------------------------------------------------------------

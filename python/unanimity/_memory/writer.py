@@ -6,11 +6,14 @@ Invariant: a change to a fact has operations for each of its stores, so no store
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from .._facts.links import NO_LINKS
+from .._facts.owners import RUN_PREFIX, inherit, owners_of, recorded
 from .._tables import Operation
+from .._workflows.keys import CURRENT_TASK
 from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, links_of
 from .rows import COLUMNS
 
@@ -33,8 +36,31 @@ class FactWriter:
         self._files = None if stores.files is None else stores.file_keys
         self._cache = None if stores.cache is None else stores.cache_keys
 
+    async def with_owners(self, id: str, old: State, edit: Edit) -> Edit:
+        """Return an edit with the owners that it inherits from the fact's old state."""
+        if old is None or edit.fact is None or "versions" in edit.saved:
+            return edit
+        since = None
+        if self._history is not None and edit.renews and owners_of(old) - owners_of(edit.fact):
+            since = (await self._history.read_since([id]))[id]
+        return replace(edit, fact=inherit(old, edit.fact, since, renews=edit.renews))
+
+    def own_run(self, edits: Iterable[Edit]) -> list[Operation]:
+        """Return the operations that give the current run the owners of the facts it writes."""
+        if (current := CURRENT_TASK.get(None)) is None or self._rows.owners is None:
+            return []
+        task, owners = current[1], owners_of(*(it.fact for it in edits if not it.is_indirect))
+        run = f"{RUN_PREFIX}{task.incarnation}/{task.run_id}"
+        return self._rows.owners.add(run, dict.fromkeys(owners))
+
     async def write(self, id: str, old: State, edit: Edit) -> Operations:
-        """Return the operations of an edit whose links are final."""
+        """Return the operations of an edit whose links and owners are final."""
+        changes = await self._write(id, old, edit)
+        if (table := self._rows.owners) is not None and (recorded(old) or recorded(edit.fact)):
+            changes["rows"] += table.delete([id]) + table.add(id, recorded(edit.fact))
+        return changes
+
+    async def _write(self, id: str, old: State, edit: Edit) -> Operations:
         new = edit.fact
         if new is None:
             return self.delete(id)

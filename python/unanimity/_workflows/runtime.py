@@ -474,7 +474,7 @@ class Workflows:
             try:
                 await self.start(*_start_in(operation, at))
             except InvalidRequest as refusal:
-                if refusal.code != "request.conflict":
+                if refusal.code not in ("request.conflict", "request.erased"):
                     raise
                 # Another caller has used the id since the vote, without a transaction. Retrying
                 # cannot help.

@@ -94,7 +94,7 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
     node's return value. If an attempt fails, is interrupted or crashes, its writes are discarded.
 
     `subject` is a function that takes a thread id and returns the person whom the conversation
-    belongs to, or None. It lets `Memory.erase` delete that person's conversations.
+    belongs to, or None. Each checkpoint records its result for `Memory.erase`.
 
     Examples:
         >>> from langgraph.graph import START, MessagesState, StateGraph
@@ -202,11 +202,18 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
         operations = [
             *self._tables.put_values(stored),
             *self._tables.put_checkpoint(checkpoint.row),
+            *self._put_owner(checkpoint.thread),
         ]
         completed = checkpoint.parent if checkpoint.is_completion else None
         change = partial(self._add, operations=operations)
         await self._buffer.commit_checkpoint(*place, completed, change)
         return _config(*place)
+
+    def _put_owner(self, thread: str) -> Operations:
+        try:
+            return self._tables.put_owner(thread, self._owners.subject_of(thread))
+        except LookupError:
+            return []
 
     async def _transcripts(self, checkpoint: _Serialized) -> Sequence[Any]:
         """Return a row with the full message list of each `TranscriptChannel` that has changed."""
@@ -441,7 +448,9 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
 
     async def _copy(self, source: str, target: str) -> None:
         await self._start()
-        await self._change(self._tables.copy(str(source), str(target)))
+        await self._change(
+            [*self._tables.copy(str(source), str(target)), *self._put_owner(str(target))]
+        )
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Delete the checkpoints and writes of the given runs."""

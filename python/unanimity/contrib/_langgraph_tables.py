@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from .._audit.conversations import CREATE_ERASURES, ERASURES
+from .._audit.conversations import CREATE_ERASURES, THREAD_OWNERS
 from .._base.batches import batches
+from .._facts.owners import owner_of
 from .._tables import Operation, Table, marks
 from ..stores import SqlStore
 
@@ -21,9 +22,10 @@ _COLUMNS = {
     _CHECKPOINTS: "thread namespace id parent run kind content metadata_kind metadata",
     _VALUES: "thread namespace channel version kind content",
     _WRITES: "thread namespace checkpoint task position path channel kind content",
+    THREAD_OWNERS: "thread owner",
 }
 # The number of leading columns that form the primary key.
-_KEYS = {_CHECKPOINTS: 3, _VALUES: 4, _WRITES: 5}
+_KEYS = {_CHECKPOINTS: 3, _VALUES: 4, _WRITES: 5, THREAD_OWNERS: 2}
 TABLES = {
     name: (columns.split(), columns.split()[: _KEYS[name]]) for name, columns in _COLUMNS.items()
 }
@@ -37,10 +39,10 @@ class CheckpointTables:
 
     def __init__(self, store: SqlStore) -> None:
         """Use the tables in `store`."""
-        self._sql = Table(store, f"{ERASURES}.digest")
+        self._sql = Table(store, f"{THREAD_OWNERS}.thread")
 
     async def exist(self) -> bool:
-        """Whether the last table that `create` makes exists."""
+        """Whether the newest table that `create` makes exists."""
         return await self._sql.exists()
 
     def create(self) -> list[Operation]:
@@ -66,6 +68,11 @@ class CheckpointTables:
     def put_checkpoint(self, row: Sequence[Any]) -> list[Operation]:
         """Insert or replace a checkpoint."""
         return self._put(_CHECKPOINTS, [row], is_replaced=True)
+
+    def put_owner(self, thread: str, subject: str | None) -> list[Operation]:
+        """Record an owner of a conversation. An empty one means that it needs none."""
+        owner = "" if subject is None else owner_of(subject)
+        return self._put(THREAD_OWNERS, [[thread, owner]], is_replaced=False)
 
     def put_values(self, rows: Sequence[Sequence[Any]]) -> list[Operation]:
         """Insert or replace channel values."""

@@ -15,12 +15,15 @@ import pytest
 
 import canary
 from canary import MARKER, MEMORY_WAYS, SHOP_WAYS, Person, World, drafts_in, markers_in, new_person
+from owned_history import STEPS, History, maintain
 from server_places import free_ports
 from suite import EXHAUSTIVE, ROTATION, python_path, rotated, seed, sized
 
 JOURNALS = ["file", *(pytest.param(it, marks=pytest.mark.long) for it in ("postgres", "cluster"))]
 HISTORIES = int(os.environ.get("HISTORIES", sized(gate=20, long=1000)))
 ERASED, BYSTANDERS = 20, 3
+TWINS = int(os.environ.get("HISTORIES", sized(gate=1, long=60)))
+TWINS_PER_BATCH = min(TWINS, 5)
 # The crash points that an erasure reaches: always, with each journal, and in the shop.
 POINTS = [
     *("removal", "store_prepare", "store_staged", "store_commit", "store_committed"),
@@ -130,6 +133,43 @@ async def test_every_marker_is_gone_or_listed(place, batch: int) -> None:
         assert_listed(people[0], again, found, stored)
         await assert_advice_completes(world, receipts, people)
         assert markers_of(others, await world.markers()) == markers_of(others, before)
+
+
+@pytest.mark.parametrize("batch", range(TWINS // TWINS_PER_BATCH))
+async def test_maintenance_changes_no_erasure_and_others_are_unharmed(place, batch: int) -> None:
+    seeds = [f"{seed()} {batch} {it}" for it in range(TWINS_PER_BATCH)]
+    print("seeds", seeds)
+    async with World(*place()) as world:
+        await world.service.draft("Creates the tables").add(lambda tx: None)
+        histories = [History(world, number, it) for number, it in enumerate(seeds * 2)]
+        maintained, plain = histories[: len(seeds)], histories[len(seeds) :]
+        for history, it in zip(maintained, seeds, strict=True):
+            await history.live(Random(it).randrange(2, STEPS))
+        await maintain(world)
+        for history in plain:
+            await history.live()
+        receipts = {}
+        for history in histories:
+            await history.pay()
+            before = await history.of_other()
+            receipts[history] = await world.memory.erase(history.person)
+            await history.pay()
+            assert len(before[0]) == 1 and await history.of_other() == before, history.steps
+        texts = await world.rows_by_location()
+        left = {it: await it.left(texts, receipts[it]) for it in histories}
+        for one, twin in zip(maintained, plain, strict=True):
+            assert left[one] == left[twin], one.steps
+        runs = await world.records([it.id async for it in world.service.list_workflows()])
+        stored = [
+            it
+            for file, it in world.stored_markers().items()
+            if re.match(r"\./j\.db|postgres", file)
+        ]
+        journaled = set().union(*stored, *markers_in(runs).values())
+        for it in histories:
+            assert not [text for text in journaled if it.person in it.owners.get(text, ())], (
+                it.steps
+            )
 
 
 async def survives(arguments, person: Person, point: str) -> bool:

@@ -244,6 +244,23 @@ async def remind(at: datetime, who: Any, text: str) -> None:
     pass
 
 
+@durable.step
+async def store_fact(text: str) -> None:
+    memory, id, subject = _UNRECORDED.pop(text)
+    await memory.put(id, text, subject=subject)
+
+
+@durable.workflow
+async def ingest(text: str) -> None:
+    await store_fact(text)
+
+
+async def store_unrecorded(world: World, id: str, text: str, subject: str) -> None:
+    """Store a fact from a run whose history has only the text."""
+    _UNRECORDED[text] = world.memory, id, subject
+    await (await world.service.start_workflow(ingest, text)).result(PATIENCE)
+
+
 async def _look_up(request: Any) -> None:
     if request.transaction_id in _UNRECORDED:
         _fail_with_cause(request.transaction_id)
@@ -281,7 +298,7 @@ class World:
         stores = {"rows": self.rows, "facts": self.facts, "files": FileStore(folder / "files")}
         stores["ledger"], more = (
             self.ledger,
-            {"workflows": [visit, child, serve, refresh, remind, digest, ask_agent]},
+            {"workflows": [visit, child, serve, refresh, remind, digest, ask_agent, ingest]},
         )
         stores["desk"] = desk = Participant("desk")
         desk.operation("look up")(_look_up)

@@ -1,0 +1,164 @@
+"""An erasure follows recorded owners, searches tables, and lets no request run twice."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from datetime import datetime, timezone
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+
+from cluster_service import ClusterService
+from server_places import free_ports
+from unanimity import (
+    CoordinationService,
+    InvalidRequest,
+    MySqlStore,
+    PostgresStore,
+    SqliteStore,
+    durable,
+)
+from unanimity._audit import table_search
+from unanimity._audit.journal_erasure import JournalErasure
+from unanimity._coordination.internals import Internals
+from unanimity.memory import Memory
+
+USER = UUID("0f8fad5b-d9cb-469f-a165-70867728950e")
+
+
+@durable.workflow
+async def chat(text: str) -> str:
+    return text
+
+
+@pytest.mark.parametrize(
+    "journal",
+    ["file", *(pytest.param(it, marks=pytest.mark.long) for it in ("postgres", "cluster"))],
+)
+async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, tmp_path, journal):
+    stores = {"rows": (rows := SqliteStore(tmp_path / "rows.db"))}
+    if journal == "cluster":
+        service = ClusterService(stores, tmp_path, free_ports(1)[0], workflows=[chat])
+    else:
+        server = journal == "postgres" and request.getfixturevalue("postgres")
+        address = server.database_with("SELECT 1") if server else tmp_path / "j.db"
+        config = {"journal_values_max_bytes": 100}
+        service = CoordinationService(stores, journal=address, workflows=[chat], config=config)
+
+    async def insert(tx):
+        tx.on(rows).execute("CREATE TABLE IF NOT EXISTS paid (note)", key="paid")
+        tx.on(rows).execute("INSERT INTO paid VALUES (?)", ["long " * 50])
+
+    async def pay(who):
+        async with service.transaction(
+            "pay", metadata={"to": who}, consistency_level="strong"
+        ) as tx:
+            await insert(tx)
+
+    async def talk(who):
+        return await (await service.start_workflow(chat, who, id="talk")).result()
+
+    async def retry(who):
+        await service.retry("retry", insert, metadata={"to": who})
+
+    async with service:
+        for call in (pay, talk, retry):
+            await call("ann")
+        assert (await service.erase("ann", {}, checked=["store/rows"])).is_complete
+        assert not await service.history() and not await service.describe("pay")
+        for call in (pay, talk, retry):
+            with pytest.raises(InvalidRequest) as raised:
+                await call("ann")
+            assert raised.value.code == "request.erased"
+        assert len(await rows.fetch("SELECT * FROM paid")) == 2
+        for _ in range(2):
+            await pay("carl")
+            assert await talk("carl") == "carl"
+        assert len(await rows.fetch("SELECT * FROM paid")) == 3
+        await Internals(service).remove_finished(0)
+        assert await service.get_coordination_status("retry") is None
+
+
+@pytest.mark.parametrize(
+    "is_resumed",
+    [
+        True,
+        pytest.param(
+            False,
+            marks=pytest.mark.xfail(
+                strict=True, reason="a removal and its tombstone are two writes"
+            ),
+        ),
+    ],
+)
+async def test_an_interrupted_erasure_of_labelled_runs_keeps_their_ids(monkeypatch, is_resumed):
+    async def interrupt(self, ids):
+        if ids:
+            raise InterruptedError
+
+    async with CoordinationService({}, journal="memory:", workflows=[chat]) as service:
+        for number, who in enumerate(("ann", "bob")):
+            labelled = chat.options(labels={"subject": who})
+            await (await service.start_workflow(labelled, "Hi", id=f"chat-{number}")).result()
+        with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+            patch.setattr(JournalErasure, "write_tombstones", interrupt)
+            await service.erase("ann")
+        assert not is_resumed or (await service.erase("ann")).is_complete
+        assert [it.id async for it in service.list_workflows()] == ["chat-1"]
+        with pytest.raises(InvalidRequest, match="erased"):
+            await service.start_workflow(chat, "Hi", id="chat-0")
+
+
+@pytest.mark.parametrize(
+    "kind", ["sqlite", "postgres", pytest.param("mariadb", marks=pytest.mark.long)]
+)
+async def test_tables_are_searched_without_the_journal(request, tmp_path, kind, monkeypatch):
+    monkeypatch.setattr(table_search, "_ROWS_PER_PAGE", 1)
+    binary = f"bytea '\\x{USER.hex}'" if kind == "postgres" else f"x'{USER.hex}'"
+    script = f"""
+        CREATE TABLE users (id int PRIMARY KEY, subject text); INSERT INTO users VALUES (7, 'ann');
+        CREATE TABLE address AS SELECT 7 AS user_id;
+        CREATE TABLE letter AS SELECT '%zzann' AS body UNION SELECT 'dear ann.';
+        CREATE TABLE plan AS SELECT 'planning for joann' AS ann, 7 AS days;
+        CREATE TABLE photo AS SELECT {binary} AS owner;
+        CREATE TABLE visit AS SELECT 7 AS subject"""
+    if kind == "sqlite":
+        with closing(sqlite3.connect(tmp_path / "rows.db")) as connection:
+            connection.executescript(script)
+        rows = SqliteStore(tmp_path / "rows.db")
+    else:
+        address = request.getfixturevalue(kind).database_with(script)
+        rows = (PostgresStore if kind == "postgres" else MySqlStore)(address)
+    table_search.progress.set((lines := []).append)
+    async with CoordinationService({"rows": rows}, journal="memory:") as service:
+        for subject, checked, tables in [
+            ("ann", [], ["address", "letter"]),
+            ("ann", ["store/rows/letter"], ["address"]),
+            (USER, [], ["photo"]),
+            (7, [], ["visit"]),
+        ]:
+            receipt = await service.erase(subject, {"rows": "users.id"}, checked=checked)
+            assert receipt.locations == [f"store/rows/{it}" for it in tables], receipt.left
+    assert lines[0] == "searching store/rows/address (1 of 6)"
+
+
+@pytest.mark.parametrize("prunes", [False, True])
+@pytest.mark.parametrize("sample", ["owners-0.sql", "owners-1.sql"])
+async def test_stored_facts_are_erased_with_or_without_owners(tmp_path, sample, prunes):
+    with closing(sqlite3.connect(tmp_path / "m.db")) as connection:
+        connection.executescript(
+            (Path(__file__).parents[1] / "support/samples" / sample).read_text()
+        )
+    async with Memory(SqliteStore(tmp_path / "m.db"), journal="memory:", history=True) as memory:
+        if prunes:
+            await memory.prune_changes(before=datetime.max.replace(tzinfo=timezone.utc))
+        locations = (await memory.erase("ann")).locations
+        assert sorted(locations) == ["store/rows/menu", "store/rows/unlabelled"]
+        await memory.revise("menu", "Soup", derived_from=["b"])
+        await memory.forget("unlabelled")
+        assert (await memory.erase("ann")).is_complete
+        assert [it.text for it in await memory.history("a")] == ["Oslo", "Bergen"]
+        assert [it.text for it in await memory.history("renewed")] == ["Rice", "Beans"]
+    assert b"secret" not in (tmp_path / "m.db").read_bytes()
