@@ -205,7 +205,8 @@ async def test_a_uuid_is_found_in_every_form(service, subject):
     await draft.add(lambda tx: tx.on("rows").execute(insert, [USER]))
     proposal = await draft.propose("editors")
     receipt = await service.erase(subject, KEYS)
-    assert (receipt.stores[0].deleted, receipt.left) == (len(forms), [])
+    assert (receipt.stores[0].deleted, receipt.locations) == (len(forms), [f"drafts/{proposal.id}"])
+    assert (await service.erase(subject, KEYS, confirmed=receipt.locations)).is_complete
     assert [it async for it in service.list_workflows()] == []
     assert not await service.drafts("editors")
     assert not await proposal.approve(by="bob")
@@ -281,7 +282,8 @@ async def test_a_draft_of_an_earlier_release_is_searched_by_its_content(service)
     await draft.add(lambda tx: tx.on("rows").execute(insert, [USER]))
     await draft.propose("editors")
     await execute(service, ("UPDATE unanimity_draft_parts SET names = '[]'",))
-    assert (await service.erase(USER, KEYS)).is_complete
+    [location] = (await service.erase(USER, KEYS, checked=["drafts"])).locations
+    assert (await service.erase(USER, KEYS, confirmed=[location])).is_complete
     assert await service.stores["rows"].fetch("SELECT * FROM unanimity_draft_parts") == []
 
 
@@ -381,7 +383,7 @@ async def test_a_later_write_with_only_the_persons_id_is_listed(service):
     async with service.transaction("visit") as tx:
         tx.on("rows").execute("INSERT INTO visit (customer_id, text) VALUES (?, 'a secret')", [7])
     for _ in range(2):
-        assert (await service.erase("ann", KEYS)).locations == ["journal/visit"]
+        assert (await service.erase("ann", KEYS)).locations == ["store/rows/visit", "journal/visit"]
     receipt = await service.erase("ann", KEYS, confirmed=["journal/visit"])
     assert receipt.locations == ["store/rows/visit"]
 
@@ -469,7 +471,9 @@ async def test_a_snapshot_that_alone_names_the_person_is_removed(ledger, tmp_pat
 @pytest.mark.parametrize(("stream", "id"), [(f"user-{USER}", None), ("cart", f"buy-{USER}")])
 async def test_the_subject_in_the_names_of_an_event_is_listed(ledger, stream, id):
     await append(ledger, stream, id, owner=str(USER))
-    checked = ["store/ledger"]
+    receipt = await ledger.erase(USER, KEYS, checked=["events"])
+    assert ("events/cart/1" in receipt.locations, receipt.events) == (bool(id), not id)
+    checked = ["store/ledger", "events/cart"]
     for _ in range(2):
         [location] = (await ledger.erase(USER, KEYS, checked=checked)).locations
         assert location == f"streams/{stream.replace(str(USER), '{subject}')}"
@@ -477,14 +481,14 @@ async def test_the_subject_in_the_names_of_an_event_is_listed(ledger, stream, id
 
 
 async def test_the_runs_that_a_debounced_run_has_joined_are_listed(service):
-    runs = [await service.start_workflow(digest, it, id=f"run-{n}") for n, it in enumerate("abc")]
+    runs = [await service.start_workflow(digest, it, id=f"run-{n}") for n, it in enumerate("xyz")]
     await runs[0].send("news", "a secret")
     await skip_time(service, 60)
     await runs[0].result()
     for _ in range(2):
-        locations = (await service.erase("a", KEYS)).locations
+        locations = (await service.erase("x", KEYS)).locations
         assert sorted(locations) == ["journal/run-1", "journal/run-2"]
-    assert (await service.erase("a", KEYS, confirmed=locations)).is_complete
+    assert (await service.erase("x", KEYS, confirmed=locations)).is_complete
 
 
 async def test_deleted_keys_leave_the_log_and_the_folders_of_a_file_store(service, tmp_path):
@@ -529,11 +533,12 @@ async def test_a_function_in_a_writing_statement_is_listed(postgres):
     async with CoordinationService({"rows": PostgresStore(database)}, journal="memory:") as service:
         await execute(service, ("INSERT INTO customer (subject) VALUES (keep($1))", "ann"))
         await execute(service, ("INSERT INTO customer (subject) VALUES (lower($1))", "bob"))
-        assert (await service.erase("ann", KEYS)).locations == ["store/rows/unknown"]
+        locations = ["store/rows/log", "store/rows/unknown"]
+        assert (await service.erase("ann", KEYS)).locations == locations
         assert (await service.erase("bob", KEYS)).is_complete
         distinct = "SELECT DISTINCT ON (id) keep($1) FROM customer"
         await execute(service, (distinct, "carl"))
-        assert (await service.erase("carl", KEYS)).locations == ["store/rows/unknown"]
+        assert (await service.erase("carl", KEYS)).locations == locations
 
 
 @pytest.mark.parametrize(
@@ -718,7 +723,7 @@ async def test_a_column_that_refers_to_the_table_is_recognized(service, table, c
     await execute(service, (f"INSERT INTO {table} VALUES (7, 'ann')",))
     async with service.transaction("visit") as tx:
         tx.on("rows").execute("INSERT INTO visit VALUES (1, ?)", [7])
-    assert (await service.erase("ann", {"rows": f"{table}.id"})).locations == ["journal/visit"]
+    assert (await service.erase("ann", {"rows": f"{table}.id"})).locations == ["store/rows/visit", "journal/visit"]
 
 
 @pytest.mark.parametrize("condition", ["NOT id = ?", "id <> ?", "NOT (id IN (?) OR 0)"])

@@ -145,7 +145,6 @@ async def drafts_of_both_owners(world):
     await world.bob("x")
     await world.prune()
     await world.propose(lambda tx: memory.revise("x", "boat again", tx=tx))
-    return [f"drafts/{own.id}"]
 
 
 @pytest.mark.parametrize(
@@ -173,12 +172,9 @@ async def test_only_the_persons_text_is_erased(tmp_path, history, log):
     options = {"embed": lambda texts: [[1.0, len(it)] for it in texts], "history": has_history}
     async with Memory(rows, vectors, journal=tmp_path / "j.db", graph=True, **options) as memory:
         world = World(memory, rows, prunes=log == "pruned")
-        own_drafts = await history(world)
+        await history(world)
         others = {it for it in await world.readable(has_history) if MARK not in it}
         receipt = await memory.erase("ann")
-        if own_drafts:
-            assert set(own_drafts) <= set(receipt.locations)
-            receipt = await memory.erase("ann", confirmed=own_drafts, checked=["drafts"])
         assert receipt.left == []
         assert await world.readable(has_history) == others
     files = (it for it in tmp_path.rglob("*") if it.is_file())

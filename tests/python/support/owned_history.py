@@ -119,7 +119,7 @@ class History:
             vars(await self._accounts.get(f"{self.name}account")),
             [await self.memory.history(id) for id in self.ids if id not in self._touched],
             [it.data for it in events if it.metadata.get("subject") == self.other],
-            await rows.fetch(f"{select} WHERE title = ?", [self.other]),
+            await self.world.facts.fetch(f"{select} WHERE title = ?", [self.other]),
         ]
 
     async def left(self, texts: dict[str, str], receipt: Any) -> tuple[Any, ...]:
