@@ -257,7 +257,7 @@ class Repair:
             ],
             _REPAIR_SECONDS,
             "strong",
-            {"repairs": store, PRIVATE: [[0, 1 + len(operations)]]},
+            {"repairs": store, PRIVATE: [[1, 1 + len(operations)]]},
         )
         result = await self.service.coordinate_transaction(request)
         if not result.success:

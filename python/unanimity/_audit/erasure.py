@@ -28,6 +28,7 @@ from .._engine import changes_in
 from .._events.buses import InProcessEventBus, JournalEventBus
 from .._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
 from .._facts.marks import ERASING, ERASURE_KEY, NOTED_IDS, add_private, lock_of_subject
+from .._facts.owner_upgrade import missing_owners
 from .._facts.provenance import document_of
 from .._locks.held import acquire_locks
 from .._runtime.bridge import in_thread
@@ -186,7 +187,7 @@ class Eraser:
         locks = await self._lock_subject(receipt)
         try:
             receipt.left += await self._drafts.find_tables()
-            await self._execute(await self._facts.upgrade(self._column))
+            await self._execute(await missing_owners(self._table._table, self._column))
             await self._delete_all()
             receipt.conversations, left = await self._conversations.erase()
             receipt.left += left

@@ -12,7 +12,6 @@ from .._base.batches import batches
 from .._base.times import sortable_time
 from .._facts.change_log import ChangeLog
 from .._facts.links import DOCUMENT, FACT, Links, LinkTable
-from .._facts.owner_upgrade import missing_owners
 from .._facts.owners import RUN_PREFIX, OwnerTable, owner_of, owners_of, recorded
 from .._facts.provenance import (
     SourceKey,
@@ -49,13 +48,6 @@ class FactErasure:
         self.runs: set[str] = set()
         """The runs that have written the person's facts, as the table of owners names them."""
 
-    async def upgrade(self, column: str) -> list[Operation]:
-        """Return the operations that record the owners of what earlier releases have written."""
-        operations = await missing_owners(self._table, column)
-        if not operations and await self._links.exists() and not await self.owners.exists():
-            return self.owners.create()
-        return operations
-
     async def plan(
         self, ids: Collection[str], mentioning: Collection[str]
     ) -> tuple[list[str], list[Operation]]:
@@ -73,12 +65,13 @@ class FactErasure:
                 derived.append(id)
             else:
                 owned[id] = None
+                self.stale.add(id)
                 operations += self._links.write(id, self._subjects[id], links)
         deleted = {*ids, *derived}
         current = [id for id, until in owned.items() if until is None and id not in deleted]
         remaining = set(await self._keys.present(current)) if current else set()
         found = await self._links.read(sorted(remaining)) if has_links else {}
-        self.stale = {id for id, (_, links) in found.items() if links.is_stale}
+        self.stale |= {id for id, (_, links) in found.items() if links.is_stale}
         self.shared = remaining - self.stale
         self.logged.update(owned)
         if await self.owners.exists():

@@ -23,7 +23,7 @@ from .._engine import ERASURE_NOTE_KEY, OPTIONS_KEY, RunHistory, is_short_number
 from .._exceptions import UnanimityError
 from .._facts.links import DOCUMENT, FACT
 from .._facts.marks import ERASING, NOTED_IDS, OWNERS, PRIVATE
-from .._facts.owners import RUN_PREFIX
+from .._facts.owners import RUN_PREFIX, UPGRADED, OwnerTable
 from .._facts.provenance import document_of
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
@@ -71,7 +71,7 @@ class JournalErasure:
         self._service, self._person, self._note = service, person, note
         self._stores, self._ids = stores, ids
         self._streams = StreamErasure(service, person, note)
-        self._links = table._table.companion("links")
+        self._owners = OwnerTable(table._table)
         self._generations = EarlierGenerations(person)
         self.found: list[Trace] = []
         """Everything that the search has returned, including queues and schedules."""
@@ -91,7 +91,7 @@ class JournalErasure:
         """Find the person's previously deleted ids, which now exist only in the journal."""
         note, spellings = self._note, self._person.spellings
         key_values = [it for it in self._stores if not isinstance(it, TableKeys)]
-        found = await self._person.find([self._person.digest, "rename", "Rename", "RENAME"])
+        found = await self._person.find([self._person.digest])
         runs = [it.id for it in found if it.is_run and it.mention == CERTAIN]
         for id in await self.drafts_of(await self._person.read(runs) if runs else ()):
             note.leftovers.add(Location("draft", "", id))
@@ -102,8 +102,6 @@ class JournalErasure:
             # An operation may have been rejected because its id belongs to someone else.
             if not (applied := [it for it in trace.changes if it.is_applied]):
                 continue
-            for change in applied:
-                note.leftovers.note_renames(change)
             noted = trace.metadata.get(NOTED_IDS, ())
             if noted and PRIVATE not in trace.metadata:
                 naming = {it.listed_as or it.key for it in applied if it.mention == CERTAIN}
@@ -159,8 +157,10 @@ class JournalErasure:
         drafted = {DRAFT_PREFIX + id for id in drafts}
         person.look_for_ids(self._note.deleted_ids, self._ids.fields)
         # Only earlier releases have journaled the values of links.
-        others = [*conversations.deleted, *drafted, *person.owners, FACT, DOCUMENT]
-        self.found = await person.find([*names, *others])
+        links = [FACT, DOCUMENT] * bool(await self._owners.owned_by([UPGRADED]))
+        self.found = await person.find(
+            {*names, *drafted, *links, *person.owners} | conversations.deleted
+        )
         writers = (await self.runs_among(runs)).values()
         for parent in filter(None, (it.whole for it in writers)):
             leftovers.add(Location("run", "", parent))
@@ -172,11 +172,7 @@ class JournalErasure:
             by_id = await self._mention_of_ids(trace, names)
             if by_id == CERTAIN or self._concerns(trace, drafted) or conversations.concerns(trace):
                 ids.add(trace.id)
-            elif (
-                by_id
-                or (trace.mention and not is_of_known_people(trace))
-                or self._has_unowned_text(trace)
-            ):
+            elif by_id or _is_doubtful(trace):
                 self._uncertain.append(trace)
                 self._found_by_id.update([trace.id] * by_id)
         ids |= {it.id for it in self._uncertain if person.is_confirmed("journal", it.id)}
@@ -193,25 +189,17 @@ class JournalErasure:
             await asyncio.sleep(_POLL_SECONDS)
             self.traces = await person.read(ids)
 
-    def _has_unowned_text(self, trace: Trace) -> bool:
-        """Whether an earlier release has journaled a derived fact without a subject."""
-        unowned = {id for id, subject in trace.metadata.get(NOTED_IDS, ()) if subject is None}
-        links = (it for it in trace.changes if it.table[-1:] == [self._links])
-        return any(it.listed_as in unowned and {FACT, DOCUMENT} & {*it.values} for it in links)
-
     def _concerns(self, trace: Trace, drafted: set[str]) -> bool:
         """Whether a coordination certainly names the person, or one of their drafts."""
         subjects = [
             trace.metadata.get(ERASING),
             *(it for _, it in trace.metadata.get(NOTED_IDS, ())),
         ]
+        owners = [*trace.metadata.get(OWNERS, ()), *trace.metadata.get(DRAFT_NAMES, ())]
         return (
             trace.mention == CERTAIN
             or any(it in self._person.spellings for it in subjects)
-            or any(
-                self._person.owners.intersection(trace.metadata.get(it, ()))
-                for it in (OWNERS, DRAFT_NAMES)
-            )
+            or not self._person.owners.isdisjoint(owners)
             or any(it.listed_as in drafted for it in trace.changes)
         )
 
@@ -434,6 +422,13 @@ def _ids_in(trace: Trace, changes: Iterable[Change], stores: list[StoreKeys]) ->
     keys = {store.name: store for store in stores}
     ids = {id for it in changes if it.store in keys for id in keys[it.store].ids_in(it)}
     return ids.union(id for id, _ in trace.metadata.get(NOTED_IDS, ()))
+
+
+def _is_doubtful(trace: Trace) -> bool:
+    """Whether it has a match without an owner, or the text of a derived fact without a subject."""
+    unowned = {id for id, subject in trace.metadata.get(NOTED_IDS, ()) if subject is None}
+    values = {it for change in trace.changes if change.listed_as in unowned for it in change.values}
+    return bool(values & {FACT, DOCUMENT} or (trace.mention and not is_of_known_people(trace)))
 
 
 def _can_be_joined(trace: Trace) -> bool:

@@ -39,7 +39,6 @@ _FOUND = {
     "unread": "{} could not be searched. Make sure that the store can read its tables",
     "shared": "facts that have held the person's data, but lack their subject: {}. Forget them",
 }
-_RENAMES = (["alter"], ["table"])
 
 
 class Location(NamedTuple):
@@ -76,7 +75,6 @@ class Leftovers:
         self.locations: set[Location] = set()
         self._rows: dict[Location, WrittenRows] = {}
         self._errors: dict[str, str] = {}
-        self._new_names: dict[tuple[str, str], set[str]] = defaultdict(set)
 
     def add(self, location: Location, change: Change | None = None, id: str = "") -> None:
         """Add a location that a change of the coordination `id` has written to."""
@@ -85,24 +83,8 @@ class Leftovers:
             return
         values = set(change.values)
         links = values.intersection(self._person.spellings) or values.intersection(self.ids)
-        # The rows may now be in a table of another name.
-        renamed = self._new_names[location.store, location.table[-1].lower()]
-        tables = [(*location.table[:-1], it) for it in renamed]
-        for it in (
-            location,
-            *(Location("table", location.store, ".".join(it), it) for it in tables),
-        ):
-            self.locations.add(it)
-            rows = self._rows.setdefault(it, WrittenRows())
-            rows.add((id, change.operation_id, *change.values), change, links)
-
-    def note_renames(self, change: Change) -> None:
-        """Remember the new names that a statement gives to tables."""
-        names = [it for it in change.names if it != "rename"]
-        if len(names) < len(change.names) and change.is_applied and names[:1] in _RENAMES:
-            for old, word, new in zip(names, names[1:], names[2:], strict=False):
-                if word == "to":
-                    self._new_names[change.store, old].add(new)
+        rows = self._rows.setdefault(location, WrittenRows())
+        rows.add((id, change.operation_id, *change.values), change, links)
 
     def restore(self, location: Location, links: set[str], marks: dict[Mark, int]) -> None:
         """Add a location that an earlier erasure has listed, with the result of `seen_in`."""

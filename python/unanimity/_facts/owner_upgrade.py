@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from .._tables import Operation, Table
 from .change_log import ChangeLog
-from .links import DOCUMENT, FACT, Links
+from .links import DOCUMENT, FACT, Links, LinkTable
 from .owners import OwnerTable, State, inherit, owners_of, recorded, with_owners
 from .provenance import document_of
 
@@ -18,8 +18,10 @@ from .provenance import document_of
 async def missing_owners(table: Table, column: str | None) -> list[Operation]:
     """Return the operations that record them. `column` has the subjects."""
     log, owners = ChangeLog(table), OwnerTable(table)
+    is_needed = await log.exists() or await LinkTable(table).exists()
+    operations = await owners.create() if is_needed and not await owners.exists() else []
     if column is None or not await log.exists() or not await log.lacks_owners():
-        return []
+        return operations
     select = f"SELECT {table.id_as_text} AS id, {table.quoted(column)} AS subject FROM {table.name}"
     current = {row["id"]: row for row in await table.fetch(select)}
     # The states at the start of the log, and the owners of each document in each change.
@@ -38,8 +40,7 @@ async def missing_owners(table: Table, column: str | None) -> list[Operation]:
         fact = with_owners(fact, owners_of(*(states[id] for it in sources for id in parts[it[:2]])))
         return with_owners(fact, of_document) if fact and fact["subject"] is None else fact
 
-    operations, deleted = [] if await owners.exists() else owners.create(), dict[str, State]()
-    change, changed = None, list[str]()
+    change, changed, deleted = None, list[str](), dict[str, State]()
     async for row, logged_old, logged_new in log.states():
         id, of_document = row["id"], rewritten.get((row["change"], row["document"]), ())
         if row["change"] != change:

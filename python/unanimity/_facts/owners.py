@@ -11,6 +11,7 @@ from hashlib import sha256
 from typing import Any
 
 from .._tables import Operation, Table
+from .links import LinkTable
 from .marks import OWN_PREFIX
 
 Owners = dict[str, str | None]
@@ -19,6 +20,8 @@ State = Mapping[str, Any] | None
 
 RUN_PREFIX = f"{OWN_PREFIX}run/"
 """With an incarnation, a slash and an id, this stands for a run."""
+UPGRADED = f"{OWN_PREFIX}upgraded"
+"""Is its own owner if an earlier release may have journaled derived facts."""
 _LISTED = {"listed_as": f"{OWN_PREFIX}owners"}
 
 
@@ -75,13 +78,14 @@ class OwnerTable:
         """Whether the table has been created."""
         return await self._table.has_column(self.name, "until")
 
-    def create(self, *, cascades: bool = True) -> list[Operation]:
+    async def create(self, *, cascades: bool = True) -> list[Operation]:
         """Return the operations that create the table, and a trigger for other programs."""
         table, text = self._table, self._table.sorted_text
         columns = f"id {text}, owner {text}, until {text}, PRIMARY KEY (id, owner)"
         create = f"CREATE TABLE {self._name} ({columns}){table.without_rowid}"
         statements = [create, *table.cascade_to(self.name) * cascades]
-        return [{"type": "execute", "statement": one} for one in statements]
+        mark = self.add(UPGRADED, {UPGRADED: None}) * await LinkTable(table).exists()
+        return [*({"type": "execute", "statement": one} for one in statements), *mark]
 
     def add(self, id: str, owners: Owners) -> list[Operation]:
         """Return the operations that record owners."""

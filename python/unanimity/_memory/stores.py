@@ -181,11 +181,11 @@ class MemoryStores:
         # Without this, a memory that lacks graph= would leave derived facts behind.
         if self.links is None and await (links := LinkTable(self.rows.table)).exists():
             self.rows.links = links
+        if self.subject_column is not None:
+            await self._create_owners()
         for companion in (self.history, self.log, self.links):
             if companion is not None:
                 await self._create_table("rows", companion.name, companion.create())
-        if self.subject_column is not None:
-            await self._create_owners()
         if self.graph is not None:
             await self.graph.create()
         await self.embeddings.refresh()
@@ -194,7 +194,7 @@ class MemoryStores:
     async def _create_owners(self) -> None:
         owners, is_ours = OwnerTable(self.rows.table), self._has_own_table or self.uses_old_state
         try:
-            await self._create_table("rows", owners.name, owners.create(cascades=is_ours))
+            await self._create_table("rows", owners.name, await owners.create(cascades=is_ours))
         except TransactionAborted as error:
             # A role that may not create tables can still read, and write facts with subjects.
             if error.code != "transaction.aborted.vote":

@@ -403,8 +403,8 @@ async def test_erase_does_not_confuse_ids_with_subjects(memory):
     await memory.put("7", "x", subject="1")
     kept = await proposed(memory.service, unrelated)
     await proposed(memory.service, lambda tx: memory.put("8", "x", derived_from=["7"], tx=tx))
-    await proposed(memory.service, lambda tx: tx.on("values").put("k", {"subject": "1"}))
-    await memory.erase("1")
+    match = await proposed(memory.service, lambda tx: tx.on("values").put("k", {"subject": "1"}))
+    await memory.erase("1", confirmed=[f"drafts/{match.id}"])
     assert [it.id for it in await memory.service.drafts()] == [kept.id]
 
 

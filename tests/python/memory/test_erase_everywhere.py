@@ -231,8 +231,8 @@ async def test_the_events_of_someone_elses_id_keep_their_data(stores, make_servi
             tx.add("ledger", "rated", stream="tea", data={"by": "ann"})
         receipt = await service.erase("ann", WITH_CACHE)
         events = await service.read_stream("tea")
-    assert [it.data for it in events] == [{"stars": 5} if has_row else {}, {}]
-    assert receipt.locations == ["store/ledger/projection", *["events/tea/1"] * has_row]
+    assert [it.data for it in events] == [{"stars": 5}, {"by": "ann"}]
+    assert receipt.locations == ["store/ledger/projection", "events/tea/1", "events/tea/2"]
 
 
 @pytest.mark.long

@@ -14,6 +14,7 @@ from uuid import UUID
 import pytest
 
 from cli_journals import run as run_command
+from suite import sized
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -80,15 +81,21 @@ class Ledger:
         pass
 
 
+# Most rules do not depend on the journal, so only the long suite gives all tests a file.
+in_full = pytest.mark.parametrize("service", ["file"], indirect=True)
+
+
 @pytest.fixture
-async def service(tmp_path):
+async def service(request, tmp_path):
     with closing(sqlite3.connect(tmp_path / "rows.db")) as rows, rows:
+        rows.execute("BEGIN")
         for statement in TABLES:
             rows.execute(statement)
     stores = {"rows": SqliteStore(tmp_path / "rows.db"), "files": FileStore(tmp_path / "files")}
-    async with CoordinationService(
-        stores, journal=tmp_path / "j.db", workflows=[onboard, propose, digest]
-    ) as it:
+    options = {"journal": "memory:"}
+    if hasattr(request, "param") or sized(gate=False, long=True):
+        options = {"journal": tmp_path / "j.db", "workflows": [onboard, propose, digest]}
+    async with CoordinationService(stores, **options) as it:
         yield it
 
 
@@ -194,6 +201,7 @@ async def test_postgres_resolves_the_names_of_tables_and_hides_what_functions_wr
 
 
 @pytest.mark.parametrize("subject", [USER, str(USER), USER.hex], ids=["UUID", "str", "hex"])
+@in_full
 async def test_a_uuid_is_found_in_every_form(service, subject):
     forms = [USER, USER.hex, USER.bytes, str(USER).upper()]
     for number, form in enumerate(forms):
@@ -212,6 +220,7 @@ async def test_a_uuid_is_found_in_every_form(service, subject):
     assert not await proposal.approve(by="bob")
 
 
+@in_full
 async def test_a_small_number_is_the_subject_only_in_a_field_named_like_the_column(service):
     await execute(service, ("INSERT INTO customer VALUES (?, NULL, ?)", 1000, 77))
     await run(service, "own", user=77)
@@ -222,6 +231,7 @@ async def test_a_small_number_is_the_subject_only_in_a_field_named_like_the_colu
     assert [it.id async for it in service.list_workflows()] == ["other"]
 
 
+@in_full
 async def test_a_name_in_an_error_is_listed_until_it_is_confirmed(service):
     await run(service, "own", failure="nna")
     await run(service, "other", failure="eiram-nna")
@@ -305,6 +315,7 @@ async def test_a_note_of_format_1_stays_readable(service):
     assert locations == ["store/files/people/{subject}.txt", "store/rows/stock"]
 
 
+@in_full
 async def test_a_console_page_that_refreshes_itself_loses_erased_data(
     service, tmp_path, monkeypatch
 ):
@@ -338,6 +349,7 @@ async def test_a_subject_is_found_in_mysql(mariadb):
         assert (await service.erase(USER, KEYS)).is_complete
 
 
+@in_full
 async def test_a_large_journal_is_listed_until_it_is_rewritten(service, monkeypatch):
     monkeypatch.setattr(erasure, "_REWRITE_BYTES_MAX", 0)
     await add_ann(service)
@@ -355,6 +367,7 @@ async def test_a_large_journal_is_listed_until_it_is_rewritten(service, monkeypa
     ],
     ids=["in another table", "with a generated id"],
 )
+@in_full
 async def test_a_computed_value_is_listed_even_after_gc(service, tmp_path, statement, table):
     await execute(service, (statement, "ann", "a secret"))
     gc = "gc", "--older-than", "0s", "--journal", str(tmp_path / "j.db")
@@ -388,6 +401,7 @@ async def test_a_later_write_with_only_the_persons_id_is_listed(service):
     assert receipt.locations == ["store/rows/visit"]
 
 
+@in_full
 async def test_a_draft_of_the_persons_run_is_listed(service):
     await (await service.start_workflow(propose, "ann", "a secret")).result()
     for _ in range(2):
@@ -397,6 +411,7 @@ async def test_a_draft_of_the_persons_run_is_listed(service):
     assert "a secret" not in (await service.history()).to_json()
 
 
+@in_full
 async def test_names_that_are_masked_alike_can_be_confirmed_separately(service):
     for id in ("ann-1", "lee-1"):
         await run(service, id, user="a letter to ann lee")
@@ -480,6 +495,7 @@ async def test_the_subject_in_the_names_of_an_event_is_listed(ledger, stream, id
     assert (await ledger.erase(USER, KEYS, checked=[*checked, location])).is_complete
 
 
+@in_full
 async def test_the_runs_that_a_debounced_run_has_joined_are_listed(service):
     runs = [await service.start_workflow(digest, it, id=f"run-{n}") for n, it in enumerate("xyz")]
     await runs[0].send("news", "a secret")
@@ -513,6 +529,7 @@ async def test_the_subject_in_the_fencing_tokens_of_a_file_store_is_listed(servi
 
 
 @pytest.mark.parametrize("id", [7, 7_000_000_000])
+@in_full
 async def test_a_record_that_has_only_the_persons_id_is_listed(service, id):
     await execute(service, ("INSERT INTO customer VALUES (?, 'ann', NULL)", id))
     async with service.transaction("metadata", metadata={"customerId": id}) as tx:
@@ -575,6 +592,7 @@ async def test_a_draft_with_a_number_that_equals_the_persons_id_is_kept(service)
 
 
 @pytest.mark.parametrize("subject", [77, "77"])
+@in_full
 async def test_a_short_number_is_as_ambiguous_in_a_string(service, subject):
     await run(service, "other", user={"room": "77"})
     assert (await service.erase(subject, KEYS)).locations == ["journal/other"]
@@ -587,6 +605,7 @@ async def test_an_operation_id_that_starts_with_the_requests_id_is_searched(serv
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
+@in_full
 async def test_a_draft_of_a_confirmed_run_is_listed(service, is_deleted):
     await (await service.start_workflow(propose, "for ann", "a secret", id="run")).result()
     if is_deleted:
@@ -723,7 +742,10 @@ async def test_a_column_that_refers_to_the_table_is_recognized(service, table, c
     await execute(service, (f"INSERT INTO {table} VALUES (7, 'ann')",))
     async with service.transaction("visit") as tx:
         tx.on("rows").execute("INSERT INTO visit VALUES (1, ?)", [7])
-    assert (await service.erase("ann", {"rows": f"{table}.id"})).locations == ["store/rows/visit", "journal/visit"]
+    assert (await service.erase("ann", {"rows": f"{table}.id"})).locations == [
+        "store/rows/visit",
+        "journal/visit",
+    ]
 
 
 @pytest.mark.parametrize("condition", ["NOT id = ?", "id <> ?", "NOT (id IN (?) OR 0)"])
@@ -759,6 +781,7 @@ async def test_what_a_compensation_has_written_is_listed(service):
 @pytest.mark.parametrize("subject", ["ann", USER])
 @pytest.mark.parametrize("text", ['{{"to": "dear\\n{}"}}\n{{}}', "?next=%2Fusers%2F{}"])
 @pytest.mark.sampled(every=3)
+@in_full
 async def test_a_subject_after_an_escape_is_found(service, subject, text):
     async with service.transaction() as tx:
         tx.on("files").put("letter", text.format(subject))
@@ -768,6 +791,7 @@ async def test_a_subject_after_an_escape_is_found(service, subject, text):
 
 @pytest.mark.parametrize("subject", ["Zoë O'Neil", 'Ann "A" Lee'])
 @pytest.mark.parametrize("depth", [2, 3])
+@in_full
 async def test_a_subject_in_nested_json_is_found(service, subject, depth):
     text = subject
     for _ in range(depth):

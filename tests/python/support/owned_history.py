@@ -116,7 +116,7 @@ class History:
         select = "SELECT content FROM unanimity_draft_parts JOIN unanimity_drafts ON draft = id"
         return [
             await rows.fetch("SELECT * FROM customers WHERE owner = ?", [self.other]),
-            vars(await self._accounts.get(f"{self.name}account")),
+            (await self._accounts.get(f"{self.name}account")).owner,
             [await self.memory.history(id) for id in self.ids if id not in self._touched],
             [it.data for it in events if it.metadata.get("subject") == self.other],
             await self.world.facts.fetch(f"{select} WHERE title = ?", [self.other]),
