@@ -9,7 +9,6 @@ use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Decision, Outcome};
 use crate::protocol::{Input, ProtocolError};
 
-use super::Waiter;
 use super::core::{Core, Message};
 use super::drive::EngineState;
 use super::error::EngineError;
@@ -18,6 +17,7 @@ use super::planted::Bug;
 use super::postponed::Task;
 use super::standing::Lookup;
 use super::table::{Entry, SlotKey};
+use super::{Coordinator, Waiter};
 
 pub(super) const NOT_WAITING: &str =
     "it is not waiting for an operator; wait for it to finish, or abort it";
@@ -70,6 +70,19 @@ impl Entry {
     }
 }
 
+impl Coordinator {
+    /// Aborts a saga of this process, because a store cannot end a step that has used up its time.
+    pub fn fail_step(&self, id: CoordinationId, reason: String) {
+        self.core.post(Message::Work(Box::new(move |state, core| {
+            if let Ok(state) = state
+                && let Lookup::Beginning(key) | Lookup::Recorded(key) = state.table.lookup(&id)
+            {
+                core.post_input(key, Input::AbortRequested { is_for_step: true, reason });
+            }
+        })));
+    }
+}
+
 impl EngineState {
     pub(super) fn command(&mut self, core: &Core, id: CoordinationId, command: Command) {
         match self.table.lookup(&id) {
@@ -104,7 +117,7 @@ impl EngineState {
         entry.stepped_at = now;
         let effects = match command {
             Command::Abort { reason, reply } => {
-                let input = Input::AbortRequested { reason: reason.clone() };
+                let input = Input::AbortRequested { is_for_step: false, reason: reason.clone() };
                 let Ok(effects) = entry.machine.step(now, input) else {
                     return reply.send(Ok(false));
                 };

@@ -49,6 +49,8 @@ pub struct Outage {
     pub message: String,
     /// The number of this process's coordinations that are waiting for the store.
     pub waiting: usize,
+    /// The replaced store because of which this one was not called, if that is the error.
+    pub replaced: Option<StoreName>,
 }
 
 /// The coordinations that are waiting for each store.
@@ -65,6 +67,8 @@ struct StoreWaiters {
     last: Option<SlotKey>,
     probed_at: Timestamp,
     outage: Option<OutagePeriod>,
+    /// See [`Outage::replaced`].
+    replaced: Option<StoreName>,
 }
 
 /// A period during which a store has not responded to any call.
@@ -128,9 +132,10 @@ impl Outages {
     pub(super) fn list(&self) -> Vec<Outage> {
         let outages = self.0.iter().filter_map(|(store, waiting)| {
             let outage = waiting.outage.as_ref()?;
+            let replaced = waiting.replaced.clone();
             let waiting = waiting.unanswered.len() + waiting.calling.len();
             let (since, message) = (outage.since, outage.message.clone());
-            Some(Outage { store: store.clone(), since, message, waiting })
+            Some(Outage { store: store.clone(), since, message, waiting, replaced })
         });
         outages.collect()
     }
@@ -156,10 +161,18 @@ impl EngineState {
     /// reachable.
     pub(super) fn machine_input(&mut self, core: &Core, key: SlotKey, input: Input) {
         let change = self.outage_change(key, &input);
+        let replaced = change.as_ref().and_then(|(store, _)| {
+            let entry = self.table.get(key)?;
+            // An abort is sent even to a replaced store.
+            let is_abort =
+                matches!(input, Input::Acknowledged { .. }) && entry.machine.is_aborting();
+            core.replaced_store(entry, store).filter(|_| !is_abort)
+        });
         self.step(core, key, input);
         match change {
             Some((store, Some(message))) => {
-                self.outages.unanswered(store, key, core.clock.now(), message);
+                self.outages.unanswered(store.clone(), key, core.clock.now(), message);
+                self.outages.0.entry(store).or_default().replaced = replaced;
                 // The step may have finished the coordination, in which case it is no longer
                 // waiting.
                 if self.table.get_mut(key).is_none() {
@@ -267,6 +280,7 @@ mod tests {
             since: Timestamp(0),
             message: "still away".to_owned(),
             waiting: 3,
+            replaced: None,
         };
         assert_eq!(outages.list(), [expected]);
         assert!(outages.answered(&store, keys[2]) && !outages.answered(&store, keys[2]));

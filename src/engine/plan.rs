@@ -148,7 +148,8 @@ impl Core {
         let machine = workflow(assignment, settings, seed).with_options(options, queue);
         let machine = machine.with_inheritance(inheritance);
         let worker = self.worker_of(&request);
-        let machine = machine.with_workflow_queue(worker.and_then(WorkflowWorker::queue));
+        let key = worker.map(WorkflowWorker::key_parameter).unwrap_or_default();
+        let machine = machine.with_workflow_queue(worker.and_then(WorkflowWorker::queue), &key);
         let code = worker.map(WorkflowWorker::code).unwrap_or_default();
         let machine = machine.with_code(code).with_stores(self.identities_for_runs());
         let role = self.role_for(&request, machine.awaits_response());

@@ -46,15 +46,20 @@ impl Core {
     /// Explains why a store cannot be the one that an earlier process's coordination used, or
     /// returns `None` if it may be. A store without an identity is judged by the others.
     pub(super) fn store_mismatch(&self, entry: &Entry, store: &StoreName) -> Option<String> {
+        self.own_mismatch(entry, &self.replaced_store(entry, store)?)
+    }
+
+    /// The store that [`Self::store_mismatch`] is about.
+    pub(super) fn replaced_store(&self, entry: &Entry, store: &StoreName) -> Option<StoreName> {
         if !entry.locks.is_resumed {
             return None;
         }
         if self.identity_of(store).is_some_and(|at| at != SUBCLASS_IDENTITY) {
-            return self.own_mismatch(entry, store);
+            return self.own_mismatch(entry, store).map(|_| store.clone());
         }
         let stores = &entry.machine.request().stores;
         let mut identified = stores.iter().filter(|_| !entry.store_identities.is_empty());
-        identified.find_map(|other| self.own_mismatch(entry, other))
+        identified.find(|other| self.own_mismatch(entry, other).is_some()).cloned()
     }
 
     fn own_mismatch(&self, entry: &Entry, store: &StoreName) -> Option<String> {

@@ -32,7 +32,7 @@ impl EngineState {
         let (id, epoch) = (request.id.clone(), entry.machine.epoch());
         let (input, reason) = match command {
             Command::Abort { ref reason, .. } => (
-                Input::AbortRequested { reason: reason.clone() },
+                Input::AbortRequested { is_for_step: false, reason: reason.clone() },
                 Reason::new(
                     "transaction.aborted.requested",
                     format!("aborted on request: {reason}"),

@@ -23,10 +23,11 @@ use super::{
 use crate::model::census::{CensusQuery, RunCount, RunFacts};
 use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
+use crate::model::older_texts;
 use crate::model::outcome::Decision;
 use crate::model::queue::QueueLoad;
 use crate::model::record::Record;
-use crate::model::run::{Kept, RunLog, RunState};
+use crate::model::run::{Kept, RunLog, RunState, Trouble};
 use crate::model::time::Timestamp;
 use crate::protocol::workflow::Outline;
 
@@ -284,6 +285,18 @@ impl StoredCoordination {
             is_asleep: self.is_asleep(),
         };
         facts.state()
+    }
+
+    /// The cause of the message of an open run, or of its note if it has no history.
+    pub fn trouble(&self) -> Trouble {
+        match &self.run {
+            _ if self.completed_at.is_some() => Trouble::default(),
+            Some(run) if run.batches > 0 => run.status.trouble(),
+            _ => {
+                let note = self.steps.iter().find_map(|step| step.note.as_deref());
+                older_texts::trouble(note.unwrap_or_default(), &[])
+            }
+        }
     }
 }
 

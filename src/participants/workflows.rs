@@ -35,6 +35,11 @@ pub trait WorkflowWorker: Send + Sync {
         None
     }
 
+    /// The parameter that is the key of its runs; empty if there is none.
+    fn key_parameter(&self) -> Text {
+        Text::default()
+    }
+
     /// The queues that the workflow's steps are known to use.
     fn step_queues(&self) -> &[QueueSpec] {
         &[]

@@ -272,6 +272,11 @@ impl Coordinator {
         self.engine.ask(py, future, plain, |engine, reply| engine.abort(id, reason, reply))
     }
 
+    fn fail_step(&self, py: Python<'_>, id: &str, reason: String) -> PyResult<()> {
+        self.engine.get(py)?.fail_step(checked_id(py, id)?, reason);
+        Ok(())
+    }
+
     /// The ids of the coordinations that this process is driving. Blocking is quick, because the
     /// engine's threads never wait for the GIL.
     fn active(&self, py: Python<'_>) -> PyResult<Vec<String>> {
@@ -299,12 +304,15 @@ impl Coordinator {
     }
 
     /// The current outages. Each has the store, the start time in microseconds, the latest error,
-    /// and the number of this process's coordinations that are waiting for the store.
-    fn outages(&self, py: Python<'_>) -> PyResult<Vec<(String, i64, String, usize)>> {
+    /// the number of this process's coordinations that are waiting, and any replaced store.
+    fn outages(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let engine = self.engine.get(py)?;
         let found: Vec<Outage> = wait_for(py, |reply| engine.outages(reply))?;
-        let rows = found.into_iter();
-        Ok(rows.map(|it| (it.store.to_string(), it.since.0, it.message, it.waiting)).collect())
+        let rows = found.into_iter().map(|it| {
+            let replaced = it.replaced.map(|store| store.to_string());
+            (it.store.to_string(), it.since.0, it.message, it.waiting, replaced)
+        });
+        Ok(rows.collect::<Vec<_>>().into_pyobject(py)?.into_any().unbind())
     }
 
     fn recover(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {

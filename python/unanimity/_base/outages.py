@@ -16,10 +16,10 @@ from typing import Any
 from .._exceptions import UnanimityError
 from .error_groups import is_group, members_of
 
-__all__ = ["is_outage", "is_unanswered", "may_have_succeeded", "replaced_store"]
+__all__ = ["is_outage", "is_unanswered", "may_have_succeeded"]
 
 # The engine's messages in `store_identities.rs`.
-_REPLACED = re.compile(r"store '(.+?)' was (?:switched between a built-in class|created at \d)")
+
 _CAUSES_MAX = 8
 # Anthropic reports an overload with 529.
 _BUSY_STATUSES = (429, 502, 503, 504, 529)
@@ -304,13 +304,3 @@ def _is_interpreter_shutdown(error: BaseException) -> bool:
     """Whether Python would not start a thread because it is exiting. The next process can."""
     is_refusal = type(error) is RuntimeError and _text(error).endswith(" shutdown")
     return is_refusal and bool(getattr(threading, "_SHUTTING_DOWN", False))
-
-
-def replaced_store(message: str) -> str | None:
-    """Return the replaced store that one of the engine's outages is about, if any.
-
-    While a coordination waits for its original store, the engine does not call its other stores
-    either, and lists them as unavailable.
-    """
-    found = _REPLACED.match(message)
-    return None if found is None else found[1]

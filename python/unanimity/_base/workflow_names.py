@@ -11,7 +11,6 @@ from .times import utc_time
 __all__ = [
     "DISPATCHERS",
     "INBOX_STORE",
-    "NEEDS_CODE",
     "NOBODY",
     "ORIGINAL_KEY",
     "RUN_KEY",
@@ -31,8 +30,6 @@ DISPATCHERS = (QUEUE_WORKFLOW, SCHEDULE_WORKFLOW)
 """The reserved workflows, as whose runs the journal stores queues and schedules."""
 INBOX_STORE = "workflows"
 """The participant through which transactions start runs and send messages."""
-NEEDS_CODE = "waits for other code: "
-"""The prefix of the note on a run or step that this process cannot resume."""
 NOBODY = "nobody"
 """The owner of a coordination that is up for adoption. See `src/engine/handover.rs`."""
 ORIGINAL_KEY = "unanimity.rerun_of"

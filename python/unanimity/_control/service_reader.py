@@ -302,7 +302,7 @@ class ServiceReader:
         rows = []
         for name, store in sorted(Internals(self.service()).participants().items()):
             paused_by, paused_at = self._paused_by.get(name, (None, None))
-            away_since, away_because, waiting = outages.get(name, (None, None, 0))
+            away_since, away_because, waiting, replaced = outages.get(name, (None, None, 0, None))
             rows.append(
                 {
                     "store": name,
@@ -312,6 +312,7 @@ class ServiceReader:
                     "paused_at": paused_at if name in paused else None,
                     "away_since": away_since,
                     "away_because": away_because,
+                    "replaced": replaced,
                     "waiting": waiting,
                     **health.get(name, _NO_CALLS),
                 }

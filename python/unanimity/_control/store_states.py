@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from .._base.outages import replaced_store
 from .._base.shell import command
 from .._base.times import utc_time_or_none
 from .._base.workflow_names import workflows_in
@@ -93,7 +92,7 @@ def _state_of(row: dict[str, Any]) -> StoreState | None:
     if row["paused"] is not None:
         since = utc_time_or_none(row["paused_at"])
         return StoreState(store, True, since, row["paused_by"], row["paused"])
-    if (replaced := replaced_store(row["away_because"] or "")) is not None:
+    if (replaced := row.get("replaced")) is not None:
         why, _, remedy = row["away_because"].removeprefix(f"store '{replaced}'").partition("; ")
         since = utc_time_or_none(row["away_since"])
         return StoreState(replaced, False, since, None, f"it{why}", remedy)

@@ -17,7 +17,6 @@ from .._base.formatting import moment
 from .._base.shell import command, quoted
 from .._base.times import utc_time
 from .._base.workflow_names import (
-    NEEDS_CODE,
     NOBODY,
     call_in,
     is_asleep,
@@ -448,17 +447,15 @@ def _classify(
     if is_asleep(record.owner):
         return None
     last_error = next((it.note for it in record.steps or () if it.note), "")
+    problem = None if run is None else run.get("code_problem")
     if run is not None and run["is_recorded"]:
         last_error = run["message"] if run["state"] == "parked" else ""
-        if last_error and not last_error.startswith(NEEDS_CODE):
+        if last_error and problem is None:
             # Its parked steps are listed instead.
             return None
-    is_held = driver is not None and last_error.startswith(NEEDS_CODE)
+    is_held = driver is not None and problem is not None
     if is_held or (record.owner == NOBODY and last_error):
-        why = (
-            "it is waiting for a process with compatible code: "
-            f"{last_error.removeprefix(NEEDS_CODE)}"
-        )
+        why = f"it is waiting for a process with compatible code: {problem or last_error}"
         cause = f"no running process has compatible code for {stores}"
         if run is not None and run.get("is_stuck"):
             abort = command("abort", record.coordination_id, reason="why")

@@ -340,8 +340,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         group, this = self._attempts, ref(self)
 
         def abort(coordination_id: str, reason: str) -> None:
-            if (service := this()) is not None and not group.is_stopped:
-                service._abort_soon(coordination_id, reason)
+            if (service := this()) is not None and service._coordinator and not group.is_stopped:
+                service._coordinator.fail_step(coordination_id, reason)
 
         native = {
             name: store_for_engine(name, it, group, abort) for name, it in self.stores.items()

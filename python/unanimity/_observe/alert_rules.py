@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from .._base.outages import replaced_store
 from .._base.shell import command
 from .._config import ConfigSection
 
@@ -55,6 +54,8 @@ class Reading:
     """Why the journal cannot be written."""
     silent: tuple[tuple[str, str], ...] = ()
     """The stores that are not responding, each with its latest error."""
+    uncalled: tuple[str, ...] = ()
+    """Those of them that are not called, because a store has been replaced."""
     members_gone: tuple[str, ...] = ()
     """If this node is the leader, the cluster members that are not responding to it."""
     certificates: tuple[tuple[str, float], ...] = ()
@@ -62,7 +63,7 @@ class Reading:
 
     @staticmethod
     def from_engine(
-        row: dict[str, Any], outages: Iterable[tuple[str, int, str, int]] = ()
+        row: dict[str, Any], outages: Iterable[tuple[str, int, str, int, str | None]] = ()
     ) -> Reading:
         """Convert the engine's reading of a service or a node."""
         lost = row["lost_majority"]
@@ -75,8 +76,9 @@ class Reading:
         for name in {"in_doubt", "undelivered", "parked"} & row.keys():
             count, oldest_seconds, ids = row[name]
             values[name] = Backlog(count, oldest_seconds, tuple(ids))
-        silent = tuple((store, message) for store, _, message, _ in outages)
-        return Reading(**values, silent=silent)
+        silent = tuple((store, message) for store, _, message, _, _ in outages)
+        uncalled = tuple(store for store, _, _, _, replaced in outages if replaced)
+        return Reading(**values, silent=silent, uncalled=uncalled)
 
 
 @dataclass(frozen=True)
@@ -269,7 +271,7 @@ def _undelivered(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     away = "; ".join(
         dict.fromkeys(
             error
-            if replaced_store(error)
+            if store in evidence.reading.uncalled
             else f"store '{store}' is not responding: " + error.removeprefix(f"store '{store}': ")
             for store, error in silent
         )

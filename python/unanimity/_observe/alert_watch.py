@@ -176,7 +176,7 @@ class AlertWatch:
             self._report_failure(error)
         self.start()
 
-    def _outages(self) -> list[tuple[str, int, str, int]]:
+    def _outages(self) -> list[tuple[str, int, str, int, str | None]]:
         coordinator = self._coordinator()
         return [] if coordinator is None else coordinator.outages()
 

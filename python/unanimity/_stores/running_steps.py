@@ -51,10 +51,8 @@ class RunningSteps:
             delay = min(_FIRST_DELAY_SECONDS * 2 ** min(count - 1, 20), _DELAY_SECONDS_MAX)
             attempt.loop.call_later(delay + seconds, self._overrun, attempt, request, count + 1)
         else:
-            # The saga takes its error code from the start of the reason.
             reason = (
-                f"transaction.aborted.step: operation '{request.operation_id}' of store "
-                f"'{self._store}' failed: no response within {seconds:g} s; it is still running "
-                "in its thread"
+                f"operation '{request.operation_id}' of store '{self._store}' failed: no response "
+                f"within {seconds:g} s; it is still running in its thread"
             )
             self._abort(request.transaction_id, reason)

@@ -35,7 +35,7 @@ async def work_on_child(worker: Worker, task: Task) -> None:
         except InvalidRequest as problem:
             return worker.hold(task, f"the child workflow cannot start: {problem}", problem)
         if task.other_stores and await describe(task.id) is None:
-            return worker.hold(task, task.other_stores[0][1])
+            return task.needs_code(task.other_stores[0][1], False, is_for_store=True)
         arguments = task.arguments()
         metadata = {**workflow.metadata(arguments), **marks_of(task), **call}
         if (inheritance := task.inheritance()) is not None:

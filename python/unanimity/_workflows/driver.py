@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._engine import CANCEL_TOPIC
 from .._exceptions import DraftOutdated, InvalidUse, TransactionFailed, UnanimityError
+from .._values.annotations import signature_of
 from .._values.tracebacks import report_of
 from .causes import is_mistake, uses_foreign_loop
 from .errors import WorkflowCancelled
@@ -29,6 +30,7 @@ from .mismatch import NEVER_IDLE, ReplayMismatch
 from .remote import options_in_effect
 from .replay import ReplayAgain, has_raised, replay
 from .run import SHARED_PRIMITIVE, Call, CallWork, Run
+from .time_parameter import check_not_an_option
 
 if TYPE_CHECKING:
     from .._engine import Activation
@@ -212,6 +214,8 @@ class Driver:
                     of_step = run.earlier_calls.setdefault(target["name"], {})
                     of_step.setdefault(path, (digest, recorded))
         self._is_new = job[0] == "start" or not (job[1].events() or job[1].calls())
+        if self._is_new and (parameter := activation.time_parameter) is not None:
+            check_not_an_option(signature_of(self.workflow.function), self.workflow.name, parameter)
         options = activation.options
         if job[0] != "start":
             is_child = self.parent_id is not None
@@ -403,6 +407,7 @@ class Driver:
     def _park(self, activation: Activation, mismatch: ReplayMismatch) -> None:
         cause = mismatch.__cause__
         is_past_pivot = self.run is not None and self.run.is_past_pivot
+        has_ended = cause is not None and self._has_no_cleanup_left()
         traceback = report_parked_run(self, activation, mismatch)
         self._activation = None
         self.evict()
@@ -411,7 +416,12 @@ class Driver:
             cause or TransactionFailed(str(mismatch), code="transaction.failed"),
             is_final=is_past_pivot,
         )
-        activation.parked(str(mismatch), cause is not None, traceback)
+        activation.parked(str(mismatch), has_ended, traceback)
+
+    def _has_no_cleanup_left(self) -> bool:
+        if (run := self.run) is None or run.task is None:
+            return self._is_new
+        return self._replaying is None and not run.pending_tasks()
 
 
 def _check_awaited(forgotten: str | None) -> None:

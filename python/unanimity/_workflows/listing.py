@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 from .._base.times import utc_time
 from .._base.workflow_names import (
     DISPATCHERS,
-    NEEDS_CODE,
     activity_of,
     is_asleep,
     is_dispatcher,
@@ -96,8 +95,7 @@ def summary_of(
     waits_for = None if ended is not None else activity_of(row)
     if not row["is_recorded"] and ended is None:
         # An earlier release has only left a note.
-        is_held = (message or "").startswith(NEEDS_CODE)
-        state, message = ("parked", message) if is_held else (state, None)
+        state, message = ("parked", message) if row["needs_code"] else (state, None)
     if state == "joined":
         message = f"joined the run '{row['joined']}'"
     is_owned = state in _OWNED_STATES and not is_asleep(row["owner"])

@@ -117,6 +117,7 @@ class RunOptions:
             "queue": self.queue and self.queue._for_engine(),
             "succession": self._succession(name),
             "key": key,
+            "key_parameter": self.key,
             "priority": self.priority,
             "start_at": self.start_at and round(self.start_at.timestamp() * 1e6),
             "held": [*self.held, *([queue, key] for queue in self._limits_per_key(name))],

@@ -16,9 +16,12 @@ _DATETIME = re.compile(r"datetime(?![.\w])", re.IGNORECASE)
 _logger = logger("unanimity.workflows")
 
 
-def check_not_an_option(signature: Signature, name: str) -> None:
-    """Raise `InvalidRequest` if the first parameter has a default, and is not declared a time."""
-    first = next(iter(signature.parameters.values()), None)
+def check_not_an_option(signature: Signature, name: str, stored: str | None = None) -> None:
+    """Raise `InvalidRequest` if the first parameter has a default, and is not declared a time.
+
+    `stored` is the parameter that was the first when the schedule was defined.
+    """
+    first = signature.parameters.get(stored or next(iter(signature.parameters), ""))
     if first is None or first.default is first.empty or isinstance(first.default, date):
         return
     if not _DATETIME.search(str(first.annotation)):

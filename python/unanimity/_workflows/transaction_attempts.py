@@ -135,7 +135,7 @@ async def _run(worker: Worker, task: Task) -> None:
             await tries.read_earlier()
         await tries.run(attempt, partial(_recover, service, task, tries, Backoff(*_OUTAGE_SECONDS)))
     except _OtherStore as error:
-        return worker.hold(task, str(error))
+        return task.needs_code(str(error), False, is_for_store=True)
     except Exception as error:
         if (seconds := requested_delay(error)) is not None and not is_mistake(error):
             return task.retry_after(seconds)

@@ -58,6 +58,7 @@ class Worker:
         self.workflows = workflows
         queue = workflow.run_options.queue
         self.queue = None if queue is None else queue._json()
+        self.key = workflow.run_options.key or ""
         self.required = workflow.shape.required
         self.code = fingerprint(workflow.function)
         self.outages: dict[tuple[str, type], float] = {}

@@ -136,6 +136,28 @@ pub struct Target {
     /// The id that the function has chosen for a child workflow.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<CoordinationId>,
+    /// Recorded for closures and for the package's own steps. Read it with [`Self::author`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub author: Option<Author>,
+}
+
+/// Whose code a call runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Author {
+    /// The application's.
+    User,
+    /// The package's, for the handle of a child.
+    Handle,
+    /// The package's, for a draft.
+    Draft,
+}
+
+impl Target {
+    /// Whose code it is.
+    pub fn author(&self) -> Author {
+        self.author.unwrap_or_else(|| super::older_texts::author(self))
+    }
 }
 
 /// A scheduled call.
@@ -338,7 +360,7 @@ pub struct Generation {
 }
 
 /// The version of the workflow function that executes a run.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Code {
     /// The function's fingerprint.
     pub fingerprint: Text,

@@ -8,6 +8,7 @@ pub mod history;
 pub mod ids;
 pub mod lock;
 pub mod notes;
+pub mod older_texts;
 pub mod operation;
 pub mod outcome;
 pub mod privacy;

@@ -57,6 +57,9 @@ pub const RESTORE_KEY: &str = "unanimity.restore";
 /// The `metadata` key for the number of the call that started a child with a chosen id.
 pub const CALL_KEY: &str = "unanimity.call";
 
+/// The `metadata` key for the parameter to which a schedule has passed its time.
+pub const TIME_PARAMETER_KEY: &str = "unanimity.time_parameter";
+
 /// The `metadata` key for the name of the schedule that waits for this run to finish.
 pub const SCHEDULE_KEY: &str = "unanimity.schedule";
 
@@ -92,6 +95,7 @@ pub(super) fn is_internal_key(key: &str) -> bool {
         || [LAST_RESOURCE_KEY, HELD_LOCKS_KEY, READ_LOCKS_KEY, OWNERS_KEY, PRIVATE_KEY]
             .contains(&key)
         || [WORKFLOW_KEY, LABELS_KEY, OPTIONS_KEY, HISTORY_KEY, RESTORE_KEY].contains(&key)
+        || key == TIME_PARAMETER_KEY
 }
 
 impl CoordinationRequest {

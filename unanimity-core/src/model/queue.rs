@@ -162,6 +162,9 @@ pub struct RunOptions {
     pub succession: Option<Succession>,
     /// A digest of the run's key. Empty if it has none.
     pub key: Text,
+    /// The parameter that the key was taken from. Earlier releases did not record it.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub key_parameter: Text,
     /// Among the runs of a key, the highest priority goes first.
     pub priority: i32,
     /// The earliest time at which the run begins.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::history::{CallNumber, Completion, Entry};
+use super::history::{CallNumber, Completion, Entry, StoreIdentities};
 use super::ids::{CoordinationId, ID_CHARACTERS_MAX, InstanceId};
 use super::outcome::Decision;
 use super::queue::{Declaration, Notice, QueueLoad, Report, TicketNumber};
@@ -139,6 +139,24 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+/// The cause of a run's message.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Trouble {
+    /// The call whose error it is, or [`super::history::FUNCTION`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub call: Option<CallNumber>,
+    /// Whether the run is parked until other code, or a retry, continues it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub needs_code: bool,
+    /// Whether the parked function has run to its end, so that it has no cleanup left.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_ended: bool,
+    /// The stores that have replaced the run's own, if it is parked because of them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub other_stores: StoreIdentities,
+}
+
 /// What the owner of a run has last reported about it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -148,6 +166,9 @@ pub struct RunStatus {
     /// Why the run is retrying, parked or being compensated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
+    /// Recorded with each message. Read it with [`Self::trouble`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trouble: Option<Box<Trouble>>,
     /// The names of the first few open calls.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub calls: Vec<Text>,
@@ -198,6 +219,15 @@ pub struct RunStatus {
     /// ended. They are counted only for a run that keeps changing its owner.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub crashes: Vec<(Text, u32)>,
+}
+
+impl RunStatus {
+    /// The cause of the message.
+    pub fn trouble(&self) -> Trouble {
+        let message = self.message.as_deref().unwrap_or_default();
+        let recorded = self.trouble.as_deref().cloned();
+        recorded.unwrap_or_else(|| super::older_texts::trouble(message, &self.parked))
+    }
 }
 
 /// The state that the journal derives from a run's records.

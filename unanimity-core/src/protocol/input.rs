@@ -104,6 +104,8 @@ pub enum Input {
     Overruled(Decision),
     /// A caller, an operator or a shutdown requested an abort.
     AbortRequested {
+        /// Whether a store requests it, because it cannot end a step that has used up its time.
+        is_for_step: bool,
         /// The stated reason.
         reason: String,
     },

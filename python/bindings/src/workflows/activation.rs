@@ -7,8 +7,8 @@ use std::sync::Arc;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyTuple};
-use unanimity::model::history::{CallKind, Target};
-use unanimity::model::notes::{OPTIONS_KEY, RERUN_KEY, WORKFLOW_KEY};
+use unanimity::model::history::{Author, CallKind, Target};
+use unanimity::model::notes::{OPTIONS_KEY, RERUN_KEY, TIME_PARAMETER_KEY, WORKFLOW_KEY};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
 use unanimity::participants::workflows::DrivenRun;
@@ -39,7 +39,7 @@ impl Policy {
     #[pyo3(signature = (
         name, module, kind, *, is_read_only = false, is_pivot = false, is_compensable = false,
         max_retries = None, delays = None, has_own_delays = false, code = "unknown",
-        compensation_code = "unknown", queue = None
+        compensation_code = "unknown", queue = None, author = None
     ))]
     #[expect(
         clippy::too_many_arguments,
@@ -59,11 +59,13 @@ impl Policy {
         code: &str,
         compensation_code: &str,
         queue: Option<&str>,
+        author: Option<&str>,
     ) -> PyResult<Self> {
         let kind = CallKind::parse(kind).ok_or_else(|| unknown("call", kind))?;
         let (name, module) = (name.into(), module.into());
+        let author = serde_json::from_value(serde_json::json!(author)).map_err(json_error)?;
         let target =
-            Target { name, module, kind, is_read_only, is_pivot, is_compensable, id: None };
+            Target { name, module, kind, is_read_only, is_pivot, is_compensable, id: None, author };
         let default = workflow::Policy::default_for(Arc::new(target));
         let delays = delays.map_or(default.delays, |(first, factor, max)| Delays {
             first: delay_of(first),
@@ -80,6 +82,12 @@ impl Policy {
             queue: queue_of(queue)?,
             ..default
         })))
+    }
+
+    /// Whether a recorded target, as JSON, is a step of a child's handle.
+    #[staticmethod]
+    fn is_internal(target: &str) -> PyResult<bool> {
+        Ok(serde_json::from_str::<Target>(target).map_err(json_error)?.author() == Author::Handle)
     }
 
     /// The policy for a call of a step with this key.
@@ -151,6 +159,12 @@ impl Activation {
     #[getter]
     fn options(&self) -> Option<&str> {
         self.run.request.metadata.get(OPTIONS_KEY)?.as_text()
+    }
+
+    /// The parameter to which a schedule has passed its time.
+    #[getter]
+    fn time_parameter(&self) -> Option<&str> {
+        self.run.request.metadata.get(TIME_PARAMETER_KEY)?.as_text()
     }
 
     /// For a rerun: the fields of its inheritance that the function needs.

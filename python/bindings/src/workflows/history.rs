@@ -186,6 +186,11 @@ fn missing() -> PyErr {
 #[pymethods]
 impl RecordedCall {
     #[getter]
+    fn number(&self) -> CallNumber {
+        self.1
+    }
+
+    #[getter]
     fn path(&self) -> &str {
         &self.call().scheduled.path
     }

@@ -19,6 +19,7 @@ use unanimity::model::queue::Declaration;
 use unanimity::model::run::{CANCEL_ID, MessageBody, RunLog, RunState};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
+use unanimity::protocol::workflow::NEEDS_CODE;
 
 use super::census;
 use super::dispatch::command_of;
@@ -350,6 +351,11 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
         (_, None) => note,
     };
     row.set_item("message", message)?;
+    let trouble = stored.trouble();
+    let problem = message.or(note).filter(|_| trouble.needs_code);
+    row.set_item("needs_code", trouble.needs_code)?;
+    row.set_item("code_problem", problem.map(|it| it.trim_start_matches(NEEDS_CODE)))?;
+    row.set_item("failed_call", trouble.call)?;
     row.set_item("calls", strings(&status.calls))?;
     row.set_item("topics", strings(&status.topics))?;
     row.set_item("due", status.due.map(|at| at.0))?;

@@ -198,15 +198,16 @@ impl Task {
         self.reply.respond(py, answer(delay_of(seconds)))
     }
 
-    #[pyo3(signature = (message, is_bug, traceback = None))]
+    #[pyo3(signature = (message, is_bug, traceback = None, *, is_for_store = false))]
     fn needs_code(
         &self,
         message: &Bound<'_, PyAny>,
         is_bug: bool,
         traceback: Option<&Bound<'_, PyAny>>,
+        is_for_store: bool,
     ) -> PyResult<()> {
         let (py, message, traceback) = (message.py(), lossy(message)?, traceback_of(traceback)?);
-        self.reply.respond(py, TaskAnswer::NeedsCode { message, is_bug, traceback })
+        self.reply.respond(py, TaskAnswer::NeedsCode { message, is_bug, traceback, is_for_store })
     }
 
     fn pending(&self, py: Python<'_>) -> PyResult<()> {

@@ -52,6 +52,7 @@ pub(crate) struct PythonWorker {
     step_queues: Vec<QueueSpec>,
     required: Vec<Text>,
     code: Text,
+    key: Text,
 }
 
 impl PythonWorker {
@@ -69,8 +70,9 @@ impl PythonWorker {
         let step_queues = step_queues.collect::<PyResult<_>>()?;
         let required = strings("required")?.into_iter().map(Text::from).collect();
         let code = worker.getattr("code")?.extract::<String>()?.into();
+        let key = worker.getattr("key")?.extract::<String>()?.into();
         let (bridge, worker) = (Arc::clone(bridge), Arc::new(worker.unbind()));
-        Ok(Self { bridge, worker, work, queue, step_queues, required, code })
+        Ok(Self { bridge, worker, work, queue, step_queues, required, code, key })
     }
 
     fn run(&self, call: impl FnOnce(&Bound<'_, PyAny>) -> PyResult<Py<PyAny>> + Send + 'static) {
@@ -90,6 +92,10 @@ impl WorkflowWorker for PythonWorker {
 
     fn required(&self) -> &[Text] {
         &self.required
+    }
+
+    fn key_parameter(&self) -> Text {
+        self.key.clone()
     }
 
     fn code(&self) -> Text {

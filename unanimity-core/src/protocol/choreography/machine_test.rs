@@ -130,7 +130,9 @@ fn after_a_takeover_the_slip_has_an_unused_attempt_number() {
 fn every_row_is_applied_and_impossible_inputs_are_errors() {
     let mut taken = BTreeSet::new();
     let (mut machine, _) = started("session");
-    machine.step(Timestamp(1), Input::AbortRequested { reason: "no".into() }).unwrap();
+    machine
+        .step(Timestamp(1), Input::AbortRequested { is_for_step: false, reason: "no".into() })
+        .unwrap();
     machine.step(Timestamp(1), Input::TimeReached).unwrap();
     let late = Timestamp(0) + 11 * MINUTE;
     machine.step(late, Input::TimeReached).unwrap();

@@ -341,6 +341,7 @@ impl<'a> Footprint<'a> {
             calls: _,
             due: _,
             is_stuck: _,
+            trouble: _,
             parked: _,
             buffered: _,
             unread: _,
@@ -387,6 +388,7 @@ impl<'a> Footprint<'a> {
                     is_read_only: _,
                     is_pivot: _,
                     is_compensable: _,
+                    author: _,
                 } = &**target;
                 self.ids.extend(id.iter().map(CoordinationId::as_str));
             }

@@ -518,12 +518,7 @@ impl Saga {
         Ok(effects)
     }
 
-    fn abort_requested(&mut self, now: Timestamp, stated_reason: &str) -> Vec<Effect> {
-        // A participant that cannot end a step that has used up its timeouts states this code.
-        let reason = match stated_reason.split_once(": ") {
-            Some((code @ "transaction.aborted.step", text)) => Reason::new(code, text.to_owned()),
-            _ => lifecycle::requested_reason(stated_reason),
-        };
+    fn abort_requested(&mut self, now: Timestamp, reason: Reason) -> Vec<Effect> {
         let is_undecided = self.lifecycle.decision.is_none();
         match self.lifecycle.state {
             State::Locking if !self.lifecycle.is_resumed => self.lifecycle.cancel_locking(reason),
@@ -767,7 +762,12 @@ impl Machine for Saga {
             Input::Proposed { taken } => self.proposed(now, taken),
             Input::DecisionRead(standing) => self.decision_read(now, standing),
             Input::Overruled(standing) => self.overruled(now, standing)?,
-            Input::AbortRequested { reason } => self.abort_requested(now, &reason),
+            Input::AbortRequested { reason, is_for_step: true } => {
+                self.abort_requested(now, Reason::new("transaction.aborted.step", reason))
+            }
+            Input::AbortRequested { reason, .. } => {
+                self.abort_requested(now, lifecycle::requested_reason(&reason))
+            }
             Input::Resolved { decision, reason } => self.resolved(now, decision, &reason)?,
             Input::TimeReached => self.time_reached(now),
             Input::Voted { .. }

@@ -997,7 +997,7 @@ impl Machine for TwoPhase {
             Input::ProposalRefused { vote } => self.proposal_refused(now, vote),
             Input::DecisionRead(standing) => self.decision_read(now, standing),
             Input::Overruled(standing) => self.overruled(now, standing)?,
-            Input::AbortRequested { reason } => self.abort_requested(now, reason),
+            Input::AbortRequested { reason, .. } => self.abort_requested(now, reason),
             Input::Resolved { decision, reason } => self.resolved(now, decision, &reason)?,
             Input::TimeReached => self.time_reached(now),
             Input::StepAnswered { .. }

@@ -85,8 +85,11 @@ impl Workflow {
                     requested_delay(least, seed),
                 );
             }
-            (Purpose::Attempt, TaskAnswer::NeedsCode { message, is_bug, traceback }) => {
-                self.hold(now, call, (shortened(message), traceback), is_bug);
+            (
+                Purpose::Attempt,
+                TaskAnswer::NeedsCode { message, is_bug, traceback, is_for_store },
+            ) => {
+                self.hold(now, call, (shortened(message), traceback), is_bug, is_for_store);
             }
             _ => {}
         }
@@ -195,7 +198,14 @@ impl Workflow {
         }
     }
 
-    fn hold(&mut self, now: Timestamp, call: CallNumber, report: Report, is_bug: bool) {
+    fn hold(
+        &mut self,
+        now: Timestamp,
+        call: CallNumber,
+        report: Report,
+        is_bug: bool,
+        is_for_store: bool,
+    ) {
         let Some(recorded) = self.history.calls.get(&call) else { return };
         let code = self.policy_of(&recorded.scheduled).code.clone();
         let bug = Failure::Bug { instance: self.assignment.owner.clone(), code };
@@ -206,7 +216,7 @@ impl Workflow {
         }
         // Missing code may still be loaded.
         let retry_at = (!is_bug).then_some(now + self.settings.code_retry_interval);
-        self.open.set(call, Activity::Held { message: report.0, retry_at });
+        self.open.set(call, Activity::Held { message: report.0, is_for_store, retry_at });
     }
 
     fn note_failure(

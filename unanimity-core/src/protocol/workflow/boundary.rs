@@ -226,7 +226,7 @@ pub enum ActivationReply {
     Parked {
         /// The reason.
         message: String,
-        /// Whether the function has a bug. Otherwise another version may match the history.
+        /// Whether a bug has ended the function and its tasks, so that no cleanup is left.
         is_bug: bool,
         /// Where the function has raised an error, or has deviated from the history.
         traceback: Option<Traceback>,
@@ -333,6 +333,8 @@ pub enum TaskAnswer {
         is_bug: bool,
         /// The traceback of that error.
         traceback: Option<Traceback>,
+        /// Whether the call needs one of [`Task::other_stores`].
+        is_for_store: bool,
     },
     /// The task ended without a result: it was cancelled, or could not run. This is not a failure.
     Interrupted,

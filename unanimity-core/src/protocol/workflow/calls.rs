@@ -274,7 +274,9 @@ impl Workflow {
                 attempts.reason_to_hold(&target.name, signature, policy.max_retries)
             {
                 self.release_step_slot(call);
-                return self.open.set(call, Activity::Held { message, retry_at: None });
+                return self
+                    .open
+                    .set(call, Activity::Held { message, is_for_store: false, retry_at: None });
             }
             let is_suspect = attempts.crashes_of(&policy.code) >= ISOLATED_FROM;
             if is_suspect && open.activity != Activity::Isolated {
@@ -309,7 +311,7 @@ impl Workflow {
             effects.late.push(Effect::Run(RunEffect::Work(Box::new(task))));
         } else {
             let message = "the arguments of a call are missing from the history".to_owned();
-            self.open.set(call, Activity::Held { message, retry_at: None });
+            self.open.set(call, Activity::Held { message, is_for_store: false, retry_at: None });
         }
     }
 

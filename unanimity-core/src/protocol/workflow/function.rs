@@ -11,14 +11,13 @@ use std::time::Duration;
 use super::boundary::{
     Activation, ActivationReply, Command, Delivery, Job, NewCall, RunEffect, Wait,
 };
-use super::dispatch::Roster;
 use super::open::Group;
 use super::rerun::Progress;
 use super::rules::function::{Rule, State};
 use super::{Effects, PAUSE, Phase, Workflow};
-use crate::model::history::{CallNumber, Cause, Completion, Entry, Event};
+use crate::model::history::{CallNumber, Cause, Completion, Entry, Event, FUNCTION};
 use crate::model::queue::Holder;
-use crate::model::run::{CLEANUP_PATCH, Message, RunState};
+use crate::model::run::{CLEANUP_PATCH, Message, RunState, Trouble};
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
@@ -26,9 +25,6 @@ use crate::protocol::Effect;
 
 /// How long a cancelled run whose code does not match waits for an owner that can run its cleanup.
 pub(super) const HANDOVER_WAIT: Duration = Duration::from_secs(5);
-
-/// Begins the patch that records a version of the code which has not delivered a cancellation.
-const UNFIT_PATCH: &str = "unanimity.cannot clean up with ";
 
 /// The state of the workflow function in the worker.
 #[derive(Clone, Debug)]
@@ -52,6 +48,7 @@ pub(super) enum Function {
     /// This code cannot continue the run.
     Parked {
         message: String,
+        trouble: Trouble,
         /// When it is replayed again.
         retry_at: Timestamp,
         /// The time from which a cancellation aborts the run; `None` once that time has passed.
@@ -195,17 +192,11 @@ impl Workflow {
             Function::Parked { retry_at, abort_from, .. } => {
                 let is_due = *retry_at <= now;
                 *abort_from = abort_from.filter(|at| *at > now);
-                if self.parked_cancellation().is_none() {
-                    if is_due {
-                        self.replay(now, effects);
-                    }
-                } else if !self.history.patches.contains(CLEANUP_PATCH) {
-                    self.abort_parked(effects);
-                } else if let Function::Parked { abort_from, retry_at, .. } = &mut self.function {
-                    // Another version of the code may be able to run the cleanup.
-                    *abort_from = Some(now + HANDOVER_WAIT);
-                    *retry_at = (*retry_at).max(now + PAUSE);
-                    effects.early.push(Effect::Run(RunEffect::FindWorkers));
+                if let Some(reason) = self.parked_cancellation() {
+                    let message = format!("aborted on request: {reason}");
+                    self.abort(message, Some(Cause::CancelledWhileParked), effects);
+                } else if is_due {
+                    self.replay(now, effects);
                 }
             }
             Function::Evicted(wait)
@@ -221,39 +212,19 @@ impl Workflow {
 
     /// The reason of a cancellation that this code cannot deliver, if it may abort the run.
     fn parked_cancellation(&self) -> Option<&str> {
-        let has_waited = matches!(self.function, Function::Parked { abort_from: None, .. });
-        // After a restore, this code may well be able to clean up once an operator accepts it.
-        let may_abort =
-            has_waited && !self.history.may_be_past_pivot() && self.reason_of_restore().is_none();
-        self.history.undelivered_cancellation().filter(|_| may_abort)
+        let Function::Parked { abort_from: None, trouble, .. } = &self.function else {
+            return None;
+        };
+        // After a restore, the history may lack a pivot that has succeeded.
+        let must_wait = self.has_cleanup_left(trouble)
+            || self.history.may_be_past_pivot()
+            || self.reason_of_restore().is_some();
+        self.history.undelivered_cancellation().filter(|_| !must_wait)
     }
 
-    fn abort_parked(&mut self, effects: &mut Effects) {
-        if let Some(reason) = self.history.undelivered_cancellation() {
-            let message = format!("aborted on request: {reason}");
-            self.abort(message, Some(Cause::CancelledWhileParked), effects);
-        }
-    }
-
-    /// Aborts a cancelled run that is parked, unless a live version of its code has not tried it.
-    pub(super) fn found_workers(&mut self, roster: &Roster, effects: &mut Effects) {
-        let is_parked = self.phase == Phase::Active
-            && matches!(self.function, Function::Parked { .. })
-            && self.history.abort_reason.is_none()
-            && !self.history.may_be_past_pivot();
-        let workflow = &self.assignment.request.operations[0].kind;
-        if !is_parked || self.is_closing {
-            return;
-        }
-        let mark = |code: &Text| Text::from(format!("{UNFIT_PATCH}{code}"));
-        let own = roster.code_of(&self.assignment.owner, workflow).map(mark);
-        let is_unfit =
-            |name: Text| own.as_ref() == Some(&name) || self.history.patches.contains(&name);
-        if roster.versions_of(workflow).map(mark).all(is_unfit) {
-            self.abort_parked(effects);
-        } else if let Some(name) = own.filter(|name| !self.history.patches.contains(name)) {
-            self.note(Entry::Patched { name });
-        }
+    /// Whether a cancellation must reach the function. Only an abort ends such a run without it.
+    pub(super) fn has_cleanup_left(&self, trouble: &Trouble) -> bool {
+        self.history.patches.contains(CLEANUP_PATCH) && !trouble.has_ended
     }
 
     /// When the function must begin or continue, unless it is waiting for a slot.
@@ -399,11 +370,16 @@ impl Workflow {
             _ if self.phase != Phase::Active => return self.interrupted(now, effects),
             ActivationReply::Resolved(options) => return self.resolved(options),
             ActivationReply::Parked { message, is_bug, traceback } => {
+                let call = traceback.is_some().then_some(FUNCTION);
                 if let Some(traceback) = traceback {
                     self.note_function_error(now, shortened(message.clone()), &traceback);
                 }
                 self.suspicion.clear();
-                return self.park_function(now, message, is_bug, effects);
+                self.park_function(now, message, is_bug, effects);
+                if let Function::Parked { trouble, .. } = &mut self.function {
+                    (trouble.call, trouble.has_ended) = (call, is_bug);
+                }
+                return;
             }
             ActivationReply::Waiting(commands, wait) => {
                 if let Some(message) = self.reason_of_size(&commands) {
@@ -469,7 +445,12 @@ impl Workflow {
         let has_waited = is_bug || self.status.state == RunState::Parked;
         let abort_from = (!has_waited).then_some(now + HANDOVER_WAIT);
         let (message, retry_at) = (shortened(message), now + self.settings.code_retry_interval);
-        self.evict(Rule::Park, Function::Parked { message, retry_at, abort_from }, effects);
+        let trouble = Trouble { needs_code: true, ..Trouble::default() };
+        self.evict(
+            Rule::Park,
+            Function::Parked { message, trouble, retry_at, abort_from },
+            effects,
+        );
         self.execution.new_calls.clear();
         self.execution.to_undo.clear();
         let is_idle = |call: &CallNumber| self.open.get(*call).is_some_and(|it| !it.has_task());

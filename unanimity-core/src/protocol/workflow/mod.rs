@@ -479,8 +479,7 @@ impl Workflow {
             RunInput::Replied(number, reply) if number == self.activations => {
                 self.replied(now, reply, effects);
             }
-            RunInput::FoundWorkers(Some(roster)) => self.found_workers(&roster, effects),
-            RunInput::Replied(..) | RunInput::IdChecked(_) | RunInput::FoundWorkers(None) => {}
+            RunInput::Replied(..) | RunInput::IdChecked(_) | RunInput::FoundWorkers(_) => {}
             RunInput::Reserved(number, is_granted) => {
                 if let Some(Holder::Call(call)) =
                     self.slots.reservations.responded(number, is_granted)

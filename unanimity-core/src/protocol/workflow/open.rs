@@ -34,6 +34,7 @@ pub(super) enum Activity {
     /// This code cannot make the call.
     Held {
         message: String,
+        is_for_store: bool,
         /// When it is tried again, in the machine's time.
         retry_at: Option<Timestamp>,
     },

@@ -17,10 +17,10 @@ impl Workflow {
             .then_some(Code { fingerprint, accepted_restore })
     }
 
-    /// The recorded code, and the restore because of which it must not change.
-    fn pinned_code(&self) -> Option<(&Code, i64)> {
+    /// The recorded code (empty if unknown), and the restore because of which it must not change.
+    fn pinned_code(&self) -> Option<(Code, i64)> {
         let restore = self.assignment.request.metadata.get(RESTORE_KEY)?.as_int()?;
-        let code = self.history.code.as_ref()?;
+        let code = self.history.code.clone().unwrap_or_default();
         (code.accepted_restore != Some(restore)).then_some((code, restore))
     }
 
@@ -28,9 +28,9 @@ impl Workflow {
     pub(super) fn reason_of_restore(&self) -> Option<String> {
         (self.pinned_code()?.0.fingerprint != self.suspicion.code).then(|| {
             format!(
-                "the run was restored from a backup, and its code has changed since, so it could \
-                 repeat a step with another idempotency key; start the code that it last ran with, \
-                 or check what it did after the backup, and then {RETRY_HINT}"
+                "the run was restored from a backup that does not record this version of its code, \
+                 so it could repeat a step with another idempotency key; start the code that it \
+                 last ran with, or check what it did after the backup, and then {RETRY_HINT}"
             )
         })
     }
@@ -46,9 +46,9 @@ impl Workflow {
     pub(super) fn accept_restore(&mut self) {
         if let Some((code, restore)) = self.pinned_code()
             && self.was_parked()
-            && self.reason_of_restore().is_some()
+            && (!self.has_code() || self.reason_of_restore().is_some())
         {
-            self.note(self.entry_of(Code { accepted_restore: Some(restore), ..code.clone() }));
+            self.note(self.entry_of(Code { accepted_restore: Some(restore), ..code }));
         }
     }
 

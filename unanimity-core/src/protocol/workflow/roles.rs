@@ -11,11 +11,10 @@ use super::capacity::Reservation;
 use super::function::{Function, HANDOVER_WAIT};
 use super::open::Group;
 use super::rules::function::Rule;
-use super::status::NEEDS_CODE;
 use super::{Effects, RunMachine, Suspension, Workflow};
 use crate::model::history::{Cause, Entry, HISTORY_VERSION_REMOTE};
 use crate::model::queue::{Holder, QueueSpec, RunOptions, Stage};
-use crate::model::run::{CANCEL_ID, CLEANUP_PATCH, RunState, RunStatus};
+use crate::model::run::{CANCEL_ID, RunState, RunStatus};
 use crate::model::sleep::{READY, WOKEN};
 use crate::model::time::Timestamp;
 
@@ -47,22 +46,32 @@ impl Workflow {
         history.began_at.is_some() || !history.events.is_empty() || !history.calls.is_empty()
     }
 
-    /// Sets the queue of the workflow's definition. Call this after [`Self::with_options`].
-    pub fn with_workflow_queue(mut self, queue: Option<&QueueSpec>) -> Self {
-        let is_same = queue.map(|it| &it.name) == self.options.queue.as_ref().map(|it| &it.name);
-        let needs_key = queue.is_some_and(|it| it.limits.max_per_key.is_some());
-        self.slots.is_request_outdated = !is_same || (needs_key && self.options.key.is_empty());
-        self.slots.workflow_queue = queue.cloned();
+    /// Sets the queue and the key parameter of the workflow's definition.
+    pub fn with_workflow_queue(mut self, queue: Option<&QueueSpec>, key: &str) -> Self {
+        (self.slots.workflow_queue, self.slots.key_parameter) = (queue.cloned(), Some(key.into()));
         self
+    }
+
+    /// Whether the request's queue or key may differ from those of this process's definition.
+    fn is_request_outdated(&self) -> bool {
+        let (options, Some(key)) = (&self.options, &self.slots.key_parameter) else { return false };
+        let queue = self.slots.workflow_queue.as_ref().map(|it| &it.name);
+        // Debouncing and replacing have already used the key.
+        let has_other_key =
+            !key.is_empty() && *key != options.key_parameter && options.succession.is_none();
+        if queue == options.queue.as_ref().map(|it| &it.name) {
+            return has_other_key;
+        }
+        // In another queue, the run could overtake those that share its key.
+        let waits_for_key = self.history.tickets.stage_of(Holder::Run).is_some()
+            && options.queue.as_ref().is_some_and(|it| it.limits.max_per_key.is_some());
+        !waits_for_key || (has_other_key && !options.key_parameter.is_empty())
     }
 
     /// Treats a start with another version of the definition like a start without one.
     pub(super) fn check_options(&mut self) {
-        let is_outdated = self.slots.is_request_outdated && self.has_code() && !self.has_begun();
-        // In another queue, the run could overtake those that share its key.
-        let waits_for_key = self.history.tickets.stage_of(Holder::Run).is_some()
-            && self.options.queue.as_ref().is_some_and(|it| it.limits.max_per_key.is_some());
-        self.options.is_remote |= (is_outdated && !waits_for_key) || self.history.options.is_some();
+        let is_outdated = self.has_code() && !self.has_begun() && self.is_request_outdated();
+        self.options.is_remote |= is_outdated || self.history.options.is_some();
     }
 
     /// Asks the worker for the options of a remote start.
@@ -74,8 +83,8 @@ impl Workflow {
 
     pub(super) fn resolved(&mut self, options: Arc<RunOptions>) {
         let name = |options: &RunOptions| options.queue.as_ref().map(|queue| queue.name.clone());
-        let has_key = !options.key.is_empty() || options.succession.is_some();
-        if has_key || name(&options) != name(&self.options) {
+        let has_new_key = options.key != self.options.key || options.succession.is_some();
+        if has_new_key || name(&options) != name(&self.options) {
             self.advance_ticket(Holder::Run, Stage::Released);
         }
         let (version, options) =
@@ -98,7 +107,7 @@ impl Workflow {
         let reason =
             history.undelivered_cancellation().filter(|_| history.abort_reason.is_none())?;
         let needs_code = history.may_be_past_pivot()
-            || (history.patches.contains(CLEANUP_PATCH) && !self.was_parked())
+            || self.has_cleanup_left(&self.status.trouble())
             || history.calls.values().any(|call| {
                 let is_open = call.completed.is_none();
                 let is_undone = call.undone_by.is_some() || call.scheduled.undoes.is_some();
@@ -138,11 +147,11 @@ impl Workflow {
     /// The status of a run that is neither queued nor aborted, in a process without its code.
     pub(super) fn status_without_code(&self, mut status: RunStatus) -> RunStatus {
         status.parked = self.parked_calls().collect();
-        let needs_code = status.message.as_ref().is_some_and(|it| it.starts_with(NEEDS_CODE));
+        let needs_code = status.trouble().needs_code;
         if status.state != RunState::Parked && !self.has_begun() {
             status.state = RunState::Queued;
         } else if status.state == RunState::Parked && status.parked.is_empty() && !needs_code {
-            (status.state, status.message) = (RunState::Running, None);
+            (status.state, status.message, status.trouble) = (RunState::Running, None, None);
         }
         status
     }

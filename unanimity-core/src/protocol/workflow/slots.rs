@@ -29,8 +29,8 @@ pub(super) struct Slots {
     pub(super) declared_queue: Option<QueueSpec>,
     /// The queue of the workflow's definition in this process.
     pub(super) workflow_queue: Option<QueueSpec>,
-    /// Whether the request's queue or key does not fit that definition.
-    pub(super) is_request_outdated: bool,
+    /// The key parameter of that definition; empty if it has none.
+    pub(super) key_parameter: Option<Text>,
     /// The queue of the latest step that had one. Its release tells the queue the current limits.
     step_queue: Option<QueueSpec>,
     pub(super) reservations: Reservations,

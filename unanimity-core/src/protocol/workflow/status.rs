@@ -5,9 +5,9 @@
 use super::function::Function;
 use super::open::{Activity, Group};
 use super::{Effects, Workflow};
-use crate::model::history::{CallNumber, Completion};
+use crate::model::history::{CallNumber, Completion, FUNCTION};
 use crate::model::outcome::{Outcome, OutcomeKind, TransactionState};
-use crate::model::run::{ParkedCall, RunState, RunStatus, call_id};
+use crate::model::run::{ParkedCall, RunState, RunStatus, Trouble, call_id};
 use crate::model::size::shortened;
 use crate::model::step::{StepState, StepSummary};
 use crate::model::time::Timestamp;
@@ -73,7 +73,8 @@ impl Workflow {
             return if self.has_code() { status } else { self.status_without_code(status) };
         }
         let parked: Vec<ParkedCall> = self.parked_calls().collect();
-        let (state, message) = self.state_and_message(parked.first());
+        let (state, problem) = self.state_and_problem(parked.first());
+        let (message, trouble) = problem.unzip();
         let name = |call: CallNumber| Some(self.target_of(call)?.name.clone());
         let is_function_parked = matches!(self.function, Function::Parked { .. });
         // An outage is not recorded with every attempt, so take the time from the history.
@@ -89,6 +90,7 @@ impl Workflow {
                 && !self.is_settling(),
             state,
             message,
+            trouble: trouble.map(Box::new),
             calls: self.open.numbers().take(CALLS_NAMED).filter_map(name).collect(),
             topics: self.function.wait().map(|wait| wait.topics.clone()).unwrap_or_default(),
             due: self.function.timer().into_iter().chain(attempt).min(),
@@ -112,19 +114,42 @@ impl Workflow {
         }
     }
 
-    fn state_and_message(&self, parked: Option<&ParkedCall>) -> (RunState, Option<String>) {
-        if let Some(reason) = self.reason_to_hold() {
-            return (RunState::Parked, Some(format!("{NEEDS_CODE}{reason}")));
+    /// The message of a run that this code cannot continue, and its cause.
+    fn code_problem(&self) -> Option<(String, Trouble)> {
+        let mut message = format!("{NEEDS_CODE}{}", self.reason_to_hold()?);
+        if let Function::Parked { trouble, .. } = &self.function {
+            if self.has_cleanup_left(trouble) && self.history.undelivered_cancellation().is_some() {
+                message.push_str("; its cancellation waits too; abort it to skip its cleanup code");
+            }
+            return Some((message, trouble.clone()));
         }
-        if let Some(call) = parked {
-            return (RunState::Parked, Some(call.message.clone()));
+        let call = self.open.of(Group::Held).next()?;
+        let mut trouble = Trouble { call: Some(call), needs_code: true, ..Trouble::default() };
+        if matches!(self.open.get(call)?.activity, Activity::Held { is_for_store: true, .. }) {
+            trouble.other_stores = self.replacements().cloned().collect();
         }
-        let error_of = |call| self.history.calls.get(&call)?.attempts.last_error();
-        if let Some(error) = self.open.of(Group::Failing).find_map(error_of) {
-            return (RunState::Retrying, Some(error.to_owned()));
+        Some((message, trouble))
+    }
+
+    fn state_and_problem(
+        &self,
+        parked: Option<&ParkedCall>,
+    ) -> (RunState, Option<(String, Trouble)>) {
+        let of = |call: Option<CallNumber>| Trouble { call, ..Trouble::default() };
+        if let Some(problem) = self.code_problem() {
+            return (RunState::Parked, Some(problem));
+        }
+        if let Some(parked) = parked {
+            return (RunState::Parked, Some((parked.message.clone(), of(Some(parked.call)))));
+        }
+        let error_of =
+            |call: CallNumber| Some((call, self.history.calls.get(&call)?.attempts.last_error()?));
+        if let Some((call, error)) = self.open.of(Group::Failing).find_map(error_of) {
+            return (RunState::Retrying, Some((error.to_owned(), of(Some(call)))));
         }
         if let Some(message) = self.completion().as_deref().and_then(Completion::error_message) {
-            return (RunState::Undoing, Some(shortened(message.to_owned())));
+            let call = self.history.abort_reason.is_none().then_some(FUNCTION);
+            return (RunState::Undoing, Some((shortened(message.to_owned()), of(call))));
         }
         let is_waiting =
             self.function.wait().is_some() && self.open.are_all(&[Group::Delegated, Group::Queued]);
@@ -138,9 +163,10 @@ impl Workflow {
         let request = &self.assignment.request;
         let (id, workflow) = (&request.id, &request.stores[0]);
         let held = self.reason_to_hold().map(|reason| {
-            let advice =
-                if reason.ends_with(RETRY_HINT) { "" } else { " start a compatible version," };
-            format!("the run '{id}' of {workflow} {NEEDS_CODE}{reason};{advice} or abort the run")
+            format!(
+                "the run '{id}' of {workflow} {NEEDS_CODE}{reason}; start a service that can \
+                 continue the run, or abort the run"
+            )
         });
         let parked = self.parked_calls().map(|call| {
             let what = if call.is_compensation { "the compensation of " } else { "" };

@@ -8,6 +8,7 @@ use super::Workflow;
 use super::status::RETRY_HINT;
 use crate::model::history::{Entry, HISTORY_VERSION, StoreIdentities};
 use crate::model::ids::StoreName;
+use crate::model::older_texts;
 use crate::model::time::Timestamp;
 
 fn find(identities: &[(StoreName, Timestamp)], store: &StoreName) -> Option<Timestamp> {
@@ -20,10 +21,17 @@ impl Workflow {
         Self { stores, ..self }
     }
 
-    /// The stores of this service that are not those of the run, each with an explanation.
+    /// The stores of this service that are not those of the run.
+    pub(super) fn replacements(&self) -> impl Iterator<Item = &(StoreName, Timestamp)> {
+        self.stores
+            .iter()
+            .filter(|it| find(&self.history.stores, &it.0).is_some_and(|at| at != it.1))
+    }
+
+    /// The same stores, each with an explanation.
     pub(super) fn other_stores(&self) -> impl Iterator<Item = (StoreName, String)> {
-        self.stores.iter().filter_map(|(store, at)| {
-            let recorded = find(&self.history.stores, store).filter(|it| it != at)?;
+        self.replacements().filter_map(|(store, at)| {
+            let recorded = find(&self.history.stores, store)?;
             let message = format!(
                 "store '{store}' was created at {at}, not at {recorded}, so the run began with a \
                  different store; correct the store's path or address, or start the service that \
@@ -44,9 +52,12 @@ impl Workflow {
 
     /// Adopts this service's stores, if an operator retries a run that is parked because of them.
     pub(super) fn rebind_stores(&mut self) {
-        // The explanation has both identities, so the operator has seen exactly this replacement.
-        let shown = self.status.message.as_deref().unwrap_or_default();
-        if self.has_code() && self.other_stores().any(|(_, message)| shown.ends_with(&message)) {
+        // The operator must have seen exactly this replacement.
+        let is_shown = self.replacements().any(|store| match &self.status.trouble {
+            Some(trouble) => trouble.other_stores.contains(store),
+            None => self.status.message.iter().any(|it| older_texts::names_store(it, store)),
+        });
+        if self.has_code() && is_shown {
             self.note(self.binding(self.stores.clone()));
         }
     }

@@ -100,7 +100,8 @@ impl EventSourcingRunner {
                 let participant = found.unwrap_or(self.stores.len());
                 self.step(Input::ProjectionParked { participant });
             }
-            ["abort", reason] => self.step(Input::AbortRequested { reason: (*reason).to_owned() }),
+            ["abort", reason] => self
+                .step(Input::AbortRequested { is_for_step: false, reason: (*reason).to_owned() }),
             ["resolve", decision, reason] => {
                 let (decision, reason) = (decision_of(decision), (*reason).to_owned());
                 self.step(Input::Resolved { decision, reason });

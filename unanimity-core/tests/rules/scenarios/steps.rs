@@ -216,7 +216,9 @@ impl StepsRunner {
                 Input::LockRefused { reason }
             }
             ["lock-lost", message] => Input::LockLost { message: (*message).to_owned() },
-            ["abort", reason] => Input::AbortRequested { reason: (*reason).to_owned() },
+            ["abort", reason] => {
+                Input::AbortRequested { is_for_step: false, reason: (*reason).to_owned() }
+            }
             ["resolve", decision, reason] => {
                 let (decision, reason) = (decision_of(decision), (*reason).to_owned());
                 Input::Resolved { decision, reason }

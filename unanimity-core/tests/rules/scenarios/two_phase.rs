@@ -142,7 +142,8 @@ impl TwoPhaseRunner {
                 self.step(Input::LockRefused { reason });
             }
             ["lock-lost", message] => self.step(Input::LockLost { message: (*message).to_owned() }),
-            ["abort", reason] => self.step(Input::AbortRequested { reason: (*reason).to_owned() }),
+            ["abort", reason] => self
+                .step(Input::AbortRequested { is_for_step: false, reason: (*reason).to_owned() }),
             ["resolve", decision, reason] => {
                 let (decision, reason) = (decision_of(decision), (*reason).to_owned());
                 self.step(Input::Resolved { decision, reason });

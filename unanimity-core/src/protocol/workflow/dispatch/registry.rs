@@ -65,18 +65,6 @@ impl Roster {
         self.workers.iter().filter(move |(_, it)| has_it(it)).map(|(instance, _)| instance)
     }
 
-    /// The fingerprint of an instance's code for this workflow.
-    pub(in super::super) fn code_of(&self, instance: &InstanceId, workflow: &str) -> Option<&Text> {
-        let own = self.workers.get(instance)?.workflows.iter().find(|it| it.name == workflow);
-        own.map(|it| &it.code)
-    }
-
-    /// The fingerprints of this workflow's code in the processes that take new work.
-    pub(in super::super) fn versions_of(&self, workflow: &str) -> impl Iterator<Item = &Text> {
-        let open = self.workers.iter().filter(|(_, it)| !it.is_closing);
-        open.filter_map(move |(instance, _)| self.code_of(instance, workflow))
-    }
-
     /// Whether the runs of `other` can only use processes that have this workflow too.
     pub(super) fn competes(&self, other: &str, workflow: &str) -> bool {
         let has_both = |instance| self.instances_with(workflow).any(|it| it == instance);

@@ -13,7 +13,7 @@ use super::timetable::Timetable;
 use super::{Roster, Rules, restored};
 use crate::model::history::Entry;
 use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::notes::SCHEDULE_KEY;
+use crate::model::notes::{SCHEDULE_KEY, TIME_PARAMETER_KEY};
 use crate::model::request::CoordinationRequest;
 use crate::model::run::{Message, MessageBody, RunLog, RunState, RunStatus};
 use crate::model::schedule::{Missed, ScheduleCommand, ScheduleDefinition, ScheduleState, Times};
@@ -58,6 +58,7 @@ pub fn run_of_schedule(
     };
     if let Some(name) = plan.time_parameter {
         let time = at.to_rfc3339().replace(".000000", "");
+        metadata.push((TIME_PARAMETER_KEY.into(), name.as_str().into()));
         arguments.insert(0, (name, Value::Typed(Box::new(Typed::new("datetime", time.as_str())))));
     }
     metadata.extend(is_awaited.then(|| (SCHEDULE_KEY.into(), plan.id.into())));

@@ -10,7 +10,7 @@ use super::super::function::PendingJob;
 use super::super::values::digest;
 use super::super::{Effects, Workflow};
 use super::branches::{lineage, task_of};
-use crate::model::history::{CallKind, CallNumber, Event, Origin, Scheduled};
+use crate::model::history::{Author, CallKind, CallNumber, Event, Origin, Scheduled};
 use crate::model::rerun::{Cue, EarlierCall, Fate, ForeignCall, Inheritance, Names, START};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
@@ -229,7 +229,7 @@ impl Workflow {
             None => target.is_read_only,
         };
         // The steps of a handle would wait for a child that is held back.
-        let needs_child = target.name.starts_with("unanimity.") && !target.is_read_only;
+        let needs_child = target.author() == Author::Handle && !target.is_read_only;
         let has_child = |it: &Held| it.new.policy.target.id.is_some();
         if is_reused || is_early && !(needs_child && progress.held.iter().any(has_child)) {
             self.check_new(heir, &call)?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::branches::{Earliest, lineage, task_of};
 use super::script::topic_of;
 use super::stops::{advice, listed};
-use crate::model::history::{CallKind, Completion};
+use crate::model::history::{Author, CallKind, Completion};
 use crate::model::rerun::{Cue, EarlierCall, Fate, Inheritance, Names, SEND, START, Seed};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
@@ -337,15 +337,13 @@ impl EarlierCall {
     }
 
     pub(super) fn is_internal(&self) -> bool {
-        self.is_closure() && self.target.name.starts_with("unanimity.")
+        self.target.author() == Author::Handle
     }
 
     /// Whether it is this step of a draft, or with an empty name, any.
     pub(super) fn is_draft(&self, step: &str) -> bool {
-        let steps = ["create", "add", "ask", "decision", "cancel", "propose", "apply"];
-        let own = self.target.name.strip_prefix("draft_").filter(|it| steps.contains(it));
-        own.is_some_and(|it| it.starts_with(step))
-            && (self.is_closure() || self.target.module.starts_with("unanimity."))
+        self.target.author() == Author::Draft
+            && (step.is_empty() || self.target.name.as_str() == format!("draft_{step}"))
     }
 
     pub(super) fn can_be_chosen(&self) -> bool {

@@ -1,0 +1,53 @@
+//! Derives the fields that the records of earlier releases lack from their texts.
+//!
+//! Invariant: no other code interprets these texts, and a record that has the field never gets
+//! here. The texts are stored data, so they do not follow changes of the current messages.
+
+use super::history::{Author, CallKind, FUNCTION, Target};
+use super::ids::StoreName;
+use super::run::{ParkedCall, Trouble};
+use super::time::Timestamp;
+
+/// The cause of a run's message, given its parked calls.
+pub fn trouble(message: &str, parked: &[ParkedCall]) -> Trouble {
+    let needs_code = message.starts_with("waits for other code: ");
+    let call = if needs_code { Some(FUNCTION) } else { parked.first().map(|it| it.call) };
+    Trouble { call, needs_code, ..Trouble::default() }
+}
+
+/// Whether a run's message says that this store has replaced one of the run's.
+pub(crate) fn names_store(message: &str, (store, at): &(StoreName, Timestamp)) -> bool {
+    message.contains(&format!("store '{store}' was created at {at}, not at "))
+}
+
+pub(super) fn author(target: &Target) -> Author {
+    let is_closure = target.kind == CallKind::Step && target.module.is_empty();
+    let of_drafts = ["create", "add", "ask", "decision", "cancel", "propose", "apply"];
+    let is_draft = target.name.strip_prefix("draft_").is_some_and(|it| of_drafts.contains(&it));
+    if is_closure && target.name.starts_with("unanimity.") {
+        Author::Handle
+    } else if is_draft && (is_closure || target.module.starts_with("unanimity.")) {
+        Author::Draft
+    } else {
+        Author::User
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::run::RunStatus;
+
+    #[test]
+    fn texts_decide_only_for_records_without_the_field() {
+        for (field, author) in [("", Author::Handle), (r#","author":"user""#, Author::User)] {
+            let stored = format!(r#"{{"name":"unanimity.send","kind":"step"{field}}}"#);
+            assert_eq!(serde_json::from_str::<Target>(&stored).unwrap().author(), author);
+        }
+        for (field, needs_code) in [("", true), (r#","trouble":{"call":3}"#, false)] {
+            let stored = format!(r#"{{"message":"waits for other code: x"{field}}}"#);
+            let status: RunStatus = serde_json::from_str(&stored).unwrap();
+            assert_eq!(status.trouble().needs_code, needs_code);
+        }
+    }
+}
