@@ -491,7 +491,7 @@ pub(crate) fn files_prepared(
     root: PathBuf,
     cluster: &str,
     store: &str,
-) -> PyResult<Vec<String>> {
+) -> PyResult<(Vec<String>, Vec<String>)> {
     // Release the GIL, because another process may briefly hold the file lock.
-    Ok(py.detach(|| participants::files::prepared_under(&root, cluster, store))?)
+    Ok(py.detach(|| participants::files::prepared_under(&root, cluster, store))?.into())
 }

@@ -1,7 +1,7 @@
 """The `doctor` check for orphans: prepared transactions in a store that have no coordination.
 
 No service is started and no store is attached, so the check never rolls back a transaction or
-delivers a decision. Invariant: only transactions that carry this journal's id are checked.
+delivers a decision. The transactions of other journals are reported, since those may be lost.
 """
 
 from __future__ import annotations
@@ -33,6 +33,9 @@ _LONG_IDS = "SELECT gid, coordination_id FROM unanimity_gids"
 _STAGED = "SELECT cluster_id, store_name, transaction_id FROM unanimity_staged"
 _HAS_STAGED = "SELECT 1 FROM sqlite_master WHERE name = 'unanimity_staged'"
 
+# The prepared transactions of this journal and store, and those of other journals.
+_Prepared = tuple[list[str], list[str]]
+
 _ASCII = "".join(chr(code) for code in range(128) if chr(code) != "%")
 
 # Kinds of stores whose prepared transactions can be listed without attaching the store.
@@ -57,16 +60,27 @@ def store_findings(reader: JournalReader, arguments: Namespace) -> Iterator[Find
             )
             continue
         try:
-            ids = _prepared_at(kind, where, name, reader.cluster())
+            ids, others = _prepared_at(kind, where, name, reader.cluster())
         except (UnanimityError, OSError, ValueError, KeyError) as error:
             yield bad(check, str(error), "check the store and its address")
             continue
-        yield from _prepared_findings(check, ids, reader)
+        if others:
+            yield warning(
+                check,
+                f"{count_of(len(others), 'prepared transaction')} of another journal, such as "
+                f"{others[0]}; no service on this journal will release their locks",
+                "if they remain, start a service on that journal; if it is lost, check what the "
+                "other stores have committed, and finish them manually"
+                + " with COMMIT PREPARED or ROLLBACK PREPARED"
+                * (kind == "postgres"),
+            )
+        if ids or not others:
+            yield from _prepared_findings(check, ids, reader)
     for name, store in stores_of_module(arguments.stores).items():
         yield from _object_findings(f"store {name}", store, reader)
 
 
-def _prepared_at(kind: str, where: str, name: str, cluster: str) -> list[str]:
+def _prepared_at(kind: str, where: str, name: str, cluster: str) -> _Prepared:
     if kind == "files":
         return _staged_files(Path(where), name, cluster)
     if kind == "sqlite":
@@ -76,13 +90,13 @@ def _prepared_at(kind: str, where: str, name: str, cluster: str) -> list[str]:
     return _gids(where, name, cluster)
 
 
-def _staged_files(root: Path, name: str, cluster: str) -> list[str]:
+def _staged_files(root: Path, name: str, cluster: str) -> _Prepared:
     if not is_dir(root):
         raise StoreError(f"the folder {root} does not exist; check the store's path")
     return files_prepared(str(root), cluster, name)
 
 
-async def _staged_rows(path: str, name: str, cluster: str) -> list[str]:
+async def _staged_rows(path: str, name: str, cluster: str) -> _Prepared:
     from ..stores import SqliteStore
 
     store = SqliteStore(path, name="doctor")
@@ -91,13 +105,12 @@ async def _staged_rows(path: str, name: str, cluster: str) -> list[str]:
         rows = await store.fetch(_STAGED) if has_table else []
     finally:
         await store.close()
-    expected = (cluster, name)
-    return [
-        row["transaction_id"] for row in rows if (row["cluster_id"], row["store_name"]) == expected
-    ]
+    own = [it for it in rows if (it["cluster_id"], it["store_name"]) == (cluster, name)]
+    others = [it for it in rows if it["cluster_id"] != cluster]
+    return [it["transaction_id"] for it in own], [it["transaction_id"] for it in others]
 
 
-def _gids(dsn: str, name: str, cluster: str) -> list[str]:
+def _gids(dsn: str, name: str, cluster: str) -> _Prepared:
     # The formats of transaction names are explained in `src/participants/postgres/gid.rs`.
     scope = f"{_escaped(cluster)}:{_escaped(name)}"
     plain, encoded = f"unanimity:{scope}:", f"unanimity%{quote(scope, safe=_ASCII)}:"
@@ -107,7 +120,13 @@ def _gids(dsn: str, name: str, cluster: str) -> list[str]:
     ids += [unquote(gid[len(encoded) :]) for gid in gids if gid.startswith(encoded)]
     if long := {gid for gid in gids if gid.startswith(hashed)}:
         ids += [row["coordination_id"] for row in query(dsn, _LONG_IDS) if row["gid"] in long]
-    return ids
+    own = (
+        f"unanimity:{_escaped(cluster)}:",
+        f"unanimity%{quote(_escaped(cluster), _ASCII)}:",
+        hashed,
+    )
+    ours = [gid for gid in gids if gid.startswith(("unanimity:", "unanimity%", "unanimity#"))]
+    return ids, [gid for gid in ours if not gid.startswith(own)]
 
 
 def _escaped(text: str) -> str:

@@ -144,16 +144,23 @@ pub(super) fn queue_for(text: &str) -> u64 {
 
 /// Lists the ids that a journal's store has prepared under a root, without opening the store or
 /// changing anything.
-pub fn prepared_under(root: &Path, cluster: &str, store: &str) -> io::Result<Vec<String>> {
+/// The second list has those of other journals.
+pub fn prepared_under(root: &Path, cluster: &str, store: &str) -> io::Result<[Vec<String>; 2]> {
     let folder = staging::folder_of(cluster, store);
-    let mut ids = Vec::new();
+    let journal = folder.split('/').next();
+    let (mut own, mut others) = (Vec::new(), Vec::new());
     if Log::exists_under(root) {
         let (mut log, guard) = (Log::new(root), root_lock::lock(root)?);
         log.catch_up(&guard)?;
-        let own = log.ledger()?.open().filter(|manifest| manifest.name.store == folder);
-        ids.extend(own.map(|manifest| manifest.name.transaction.clone()));
+        for manifest in log.ledger()?.open() {
+            if manifest.name.store == folder {
+                own.push(manifest.name.transaction.clone());
+            } else if manifest.name.store.split('/').next() != journal {
+                others.push(manifest.name.transaction.clone());
+            }
+        }
     }
-    Ok(ids)
+    Ok([own, others])
 }
 
 impl Participant for FileStore {

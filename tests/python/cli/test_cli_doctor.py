@@ -282,7 +282,7 @@ def test_prepared_work_is_compared_with_the_journal(
         told_of = [what for _, what in of(findings, f"store {name}") if "prepared" in what]
         assert any("1 prepared transaction" in what for what in told_of), (name, told_of)
     assert any("max_prepared_transactions" in what for _, what in of(findings, "store bank"))
-    # The work of another journal is ignored.
+    # The work of another journal is reported, because that journal may be lost.
     other = tmp_path / "other"
     other.mkdir()
 
@@ -293,9 +293,8 @@ def test_prepared_work_is_compared_with_the_journal(
     asyncio.run(begin_another())
     _, findings = told("--journal", str(other / "journal.db"), *stores)
     for name in ("rows", "blobs", "bank"):
-        assert ("ok", "0 prepared transactions, none of them orphaned") in of(
-            findings, f"store {name}"
-        )
+        (found,) = (it for it in of(findings, f"store {name}") if "prepared transaction" in it[1])
+        assert found[0] != "ok" and "1 prepared transaction of another journal" in found[1]
 
     async def recover() -> None:
         made = {
