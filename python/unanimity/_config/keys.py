@@ -294,6 +294,12 @@ TABLE = (
         900,
     ),
     Key(
+        "monitoring.alerts.backlog_age_threshold_seconds",
+        _SECONDS,
+        "How long a run or a step may wait in a queue before an alert is sent.",
+        900,
+    ),
+    Key(
         "monitoring.alerts.member_gone_threshold_seconds",
         _SECONDS,
         "How long a cluster node may fail to respond to the leader before an alert is sent.",

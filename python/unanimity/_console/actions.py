@@ -9,6 +9,7 @@ contains. Ids are therefore percent-encoded once before the form's own encoding.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 WITHOUT_REASON = ("plan-rerun", "count-runs", "stop-job")
 """The actions that change no data, and therefore ask for neither a reason nor a name."""
+SELECTED = "run:"
+"""Precedes the id of a run in the name of its checkbox."""
 _STEPS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.EVENTUAL_CONSISTENCY)
 
 
@@ -43,18 +46,13 @@ def action(
     `instance_key` distinguishes buttons on one page that perform the same action. `inputs` are
     fields that the user fills in, in addition to the reason and the name.
     """
-    hidden = [
-        tag("input", type="hidden", name=name, value=quote(value, safe=""))
-        for name, value in fields.items()
-    ]
-    hidden.append(tag("input", type="hidden", name="key"))
     reason = tag("input", name="reason", required=True, maxlength="1000", autocomplete="off")
     name = tag("input", name="by", required=True, maxlength="80", autocomplete="name")
     signature = tag("label", "Reason", reason, class_="wide"), tag("label", "Your name", name)
     form = tag(
         "form",
         tag("p", explanation),
-        hidden,
+        _hidden(fields),
         inputs,
         None if path in WITHOUT_REASON else signature,
         tag("button", words),
@@ -66,6 +64,13 @@ def action(
     close = "Close" if words.startswith("Cancel") else "Cancel"
     summary = tag("summary", tag("span", words), tag("span", close, class_="cancel"))
     return tag("details", summary, form, class_=kind or None, data_id=known)
+
+
+def _hidden(fields: Mapping[str, str]) -> list[Markup]:
+    given = [
+        tag("input", type="hidden", name=k, value=quote(it, safe="")) for k, it in fields.items()
+    ]
+    return [*given, tag("input", type="hidden", name="key")]
 
 
 def actions(buttons: Iterable[Markup]) -> Markup | None:
@@ -230,6 +235,38 @@ def count_runs(kind: str, filters: Mapping[str, str]) -> Markup:
         inputs.append(tag("label", "Only cancelled and aborted runs", box))
     words, fields = f"{kind.capitalize()} all…", {"bulk": kind, **filters}
     return action(words, explanation, "count-runs", "", instance_key="", inputs=inputs, **fields)
+
+
+def rerun_cause(filters: Mapping[str, str], since: datetime) -> Markup:
+    """Create the button that leads to the preview of a rerun of all failures with one cause."""
+    fields = {**filters, "bulk": "rerun", "since": since.isoformat(timespec="minutes")}
+    button = tag("button", "Rerun these…")
+    return tag("form", _hidden(fields), button, method="post", action="/act/count-runs")
+
+
+def for_selected() -> Markup | None:
+    """Create the form to which the checkboxes of a list of runs belong."""
+    buttons = [
+        tag("button", f"{it.capitalize()} selected…", name="bulk", value=it)
+        for it in ("rerun", "retry", "cancel")
+    ]
+    hidden = _hidden({"selected": "yes"})
+    form = tag("form", hidden, buttons, id="selected", method="post", action="/act/count-runs")
+    return form if visit.get().can_change else None
+
+
+def checkbox(run_id: str) -> Markup | None:
+    """Create the box that selects a run. A refresh never gives it to another run."""
+    name = SELECTED + quote(run_id, safe="")
+    box = tag(
+        "input",
+        type="checkbox",
+        name=name,
+        form="selected",
+        aria_label=f"Select {run_id}",
+        data_id=name,
+    )
+    return box if visit.get().can_change else None
 
 
 def send_message(run_id: str, topics: Sequence[str]) -> Markup:

@@ -12,13 +12,14 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, unquote
 
 from .._base import erasures
 from .._base.forks import cached_property
 from .._base.formatting import count_of, is_blank
 from .._exceptions import UnanimityError
+from .._history.census import COUNT_MAX, RUN_STATES, Census
 from .._history.disk_space import full_disk
 from .._history.operators import signed
 from .._runtime.http_server import Request, Response
@@ -42,7 +43,6 @@ from .message_form import FormError, message_in
 from .open_work import OpenWorkView
 from .page_cache import PageCache
 from .refused import RecentRejections
-from .status import StatusCache
 
 if TYPE_CHECKING:
     from .._control.source import Source
@@ -68,12 +68,12 @@ class PageContext:
         self,
         source: Source,
         query: Query,
-        status: dict[str, Any],
+        census: Census,
         jobs: jobs.Jobs,
         changed: Sequence[str] = (),
         etag: str | None = None,
     ) -> None:
-        """`status` is the journal's status, which may be slightly stale. Nothing is read yet.
+        """`census` counts runs only for the overview. Nothing else is read yet.
 
         `changed` has the ids that this console's buttons have recently acted on. `etag` identifies
         the version that the browser is showing, and is None unless this is an automatic refresh.
@@ -82,7 +82,7 @@ class PageContext:
         self.source = replace(source, services=cache(source.services))
         self.reader = source.reader
         self.query = query
-        self.status = status
+        self.census, self.status = census, census.status
         self.jobs = jobs
         self.changed = changed
         self.etag = etag
@@ -90,7 +90,7 @@ class PageContext:
     @cached_property
     def alive(self) -> frozenset[str]:
         """The processes that can own a run, which excludes one that only reads the journal."""
-        # A service that has just started may be missing from the cached status.
+        # A service that has just started may be missing from the status.
         known = frozenset((*self.status["instances_alive"], *self.source.services()))
         return known - {self.reader.instance()}
 
@@ -106,7 +106,7 @@ class PageContext:
     @cached_property
     def open_work(self) -> OpenWorkView:
         """The open coordinations."""
-        return OpenWorkView(self.source, self.status)
+        return OpenWorkView(self.source, self.census)
 
     @cached_property
     def refused(self) -> RecentRejections:
@@ -120,7 +120,6 @@ class Console:
     def __init__(self, source: Source) -> None:
         """Serve this source. Nothing is read yet."""
         self._source = source
-        self._status = StatusCache(source.reader)
         self._pages = PageCache()
         self._confirmations: dict[str, str] = {}
         """Confirmation messages of recent actions, for the pages that they redirect to."""
@@ -169,8 +168,10 @@ class Console:
         query = {name: given[-1] for name, given in parse_qs(request.query).items()}
         etag = request.headers.get("if-none-match", "") if "x-renew" in request.headers else None
         try:
+            counted = [*RUN_STATES] if request.path == "/" else []
+            census = Census(self._source.reader.census(counted, COUNT_MAX))
             context = PageContext(
-                self._source, query, self._status.read(), self._jobs, tuple(self._changed), etag
+                self._source, query, census, self._jobs, tuple(self._changed), etag
             )
             location = str(context.status["location"])
             count = self._count_stuck(context, is_exact=request.path in _PAGES_OF_OPEN_WORK)

@@ -1,4 +1,4 @@
-"""Recent failures, grouped by the store that caused them.
+"""Recent failures, grouped by the store that caused them. `run_overview` has those of runs.
 
 Invariant: it reads a bounded number of coordinations, and a rate covers only the period read.
 """
@@ -75,8 +75,6 @@ class StoreFailures:
         them = url_of(
             "/coordinations", store=self.store, state=BAD, since=f"{since:%Y-%m-%dT%H:%M}"
         )
-        if (run := self.last._run) is not None and self.store is not None:
-            them = url_of("/workflows", workflow=run["workflow"], state="failed")
         count = f"{'at least ' if self.is_truncated else ''}{count_of(self.count, 'failure')}"
         buttons = [pause(self.store)] if self.is_alarming and is_running and self.store else []
         share = tag("span", self._share(), class_=f"pill {'bad' if self.is_alarming else 'quiet'}")
@@ -95,18 +93,18 @@ def recent_failures(
 ) -> list[StoreFailures]:
     """Find recent failures, grouped by store, with the most failures first.
 
-    `sample` holds the most recently finished coordinations; there may be more. Coordinations from
+    `sample` holds the most recently started coordinations; there may be more. Coordinations from
     before a store was `resumed` do not count toward whether it is failing now.
     """
     since = datetime.now(timezone.utc) - timedelta(minutes=_MINUTES)
     # A coordination that needs an operator is failed but not finished.
-    ended = [one for one in sample if one.created_at >= since and one.completed_at is not None]
+    ended = [it for it in sample if it.created_at >= since and it.completed_at and not it._run]
     failed = [one for one in ended if one.state.value in _ENDED[1:]]
-    if len(sample) >= _READ_MAX and sample[-1].created_at >= since:
+    if ended and len(sample) >= _READ_MAX and sample[-1].created_at >= since:
         # The sample does not cover the entire period, so query for the failures.
         chosen = history_filter(_ENDED[1:], None, None, since, _READ_MAX, outline=True)
         rows = (CoordinationRecord.from_engine(row) for row in reader.history(chosen))
-        failed = [one for one in rows if one.completed_at is not None]
+        failed = [one for one in rows if one.completed_at and not one._run]
     by_store: dict[str | None, list[tuple[CoordinationRecord, str]]] = {}
     for record in failed:
         store, message = failing_store(record)

@@ -42,8 +42,8 @@ class Frame:
 
 PAGES = (
     ("/", "Overview"),
-    ("/coordinations", "Coordinations"),
     ("/workflows", "Workflows"),
+    ("/coordinations", "Coordinations"),
     ("/drafts", "Drafts"),
     ("/stuck", "Stuck"),
     ("/waits", "Locks"),
@@ -353,9 +353,20 @@ section > p:first-child { margin-top: 0; }
 .whole { white-space: pre-wrap; max-height: 24rem; overflow: auto; }
 .message { border-left: 4px solid var(--accent); }
 .message.bad { border-color: var(--bad); }
-.bars { display: flex; align-items: flex-end; gap: 2px; height: 4.5rem; }
-.bars i { flex: 1; background: var(--accent); border-radius: 2px 2px 0 0; min-height: 1px;
-  opacity: .8; }
+.bars { display: flex; gap: 2px; height: 5.5rem; border-bottom: 1px solid var(--line); }
+.bars span { flex: 1; display: flex; flex-direction: column; justify-content: flex-end; gap: 1px; }
+.bars i { background: var(--good); min-height: 2px; opacity: .45; }
+.bars .bad { background: var(--bad); opacity: 1; }
+.axis { display: flex; justify-content: space-between; gap: 1rem; font-size: .87rem; }
+.cause { margin: .35rem 0; color: var(--bad); overflow-wrap: anywhere; }
+.part > h2 { margin: 1.6rem 0 .7rem; }
+input[type=checkbox] { width: 1rem; height: 1rem; margin: 0 .5rem 0 0; vertical-align: -.15em; }
+.choice { display: flex; align-items: center; }
+.choice input { flex: none; }
+.period { display: flex; flex-wrap: wrap; gap: .6rem; }
+#selected { position: sticky; bottom: 0; padding: .7rem 0; background: var(--card);
+  border-top: 1px solid var(--line); }
+section:not(:has(td :checked)) #selected { display: none; }
 .login { max-width: 26rem; margin: 14vh auto; padding: 0 1.2rem; }
 #done { position: fixed; left: 50%; bottom: 1.2rem; transform: translateX(-50%); z-index: 3;
   margin: 0; max-width: 90vw; background: var(--good); color: var(--card); padding: .6rem 1.1rem;

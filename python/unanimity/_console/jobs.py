@@ -13,15 +13,16 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from threading import Lock
 from typing import TYPE_CHECKING
+from urllib.parse import unquote
 
 from .._base.formatting import count_of, moment
 from .._base.log import logger
 from .._exceptions import InvalidRequest, UnanimityError
 from .._runtime.http_server import Response
 from .._runtime.threads import Threads
-from .._workflows.bulk import BulkResult, Selection
+from .._workflows.bulk import STATES, BulkResult, Selection
 from .._workflows.reruns import Answers, RerunPlan, note_on_cleanup
-from .actions import action, actions
+from .actions import SELECTED, action, actions
 from .coordinations import parse_time
 from .frame import Frame, notice, page, section
 from .markup import Markup, facts, link_to_run, sentence, table, tag, url_of
@@ -119,24 +120,44 @@ class Jobs:
     def count_runs(self, source: Source, values: Mapping[str, str], _: str) -> _Next:
         """Show what a bulk action would do to the runs that match a filter of the run list."""
         kind, answers = values["bulk"], _answers_in(values)
-        workflow, state, label = (values.get(name, "") for name in FILTERS)
-        since, now = parse_time("since", values.get("since", "")), datetime.now(timezone.utc)
+        workflow, state, label, cause, after, before = (values.get(name, "") for name in FILTERS)
+        times = parse_time("since", values.get("since", "")), parse_time("after", after)
+        since, now = max(filter(None, times), default=None), datetime.now(timezone.utc)
+        now = min(now, parse_time("before", before) or now)
         states = states_for(kind, state) if state else None
         if values.get("cancelled"):
             states = ["cancelled"]
-        selection = Selection(workflow.strip() or None, states, label_in(label), since)
+        selection = Selection(
+            workflow.strip() or None, states, label_in(label), since, cause=cause or None
+        )
+        if values.get("selected"):
+            ids = [unquote(it.removeprefix(SELECTED)) for it in values if it.startswith(SELECTED)]
+            if not ids:
+                raise InvalidRequest("no run is selected; go back and select some")
+            selection = Selection(state=STATES[kind], ids=ids)
         # With `until`, a selection without any filter would be accepted.
-        selection.filter_for(kind)
+        replace(selection, until=now if before else None).filter_for(kind)
         selection = replace(selection, until=now)
         about: list[tuple[str, object]] = [
             ("workflow", selection.workflow),
+            ("runs", ", ".join(selection.ids or ())),
+            (
+                "cause",
+                cause
+                and tag(
+                    "a",
+                    "runs with the same error",
+                    href=url_of("/workflows", workflow=workflow, state=state, cause=cause),
+                ),
+            ),
             ("state", ", ".join(selection.states_for(kind))),
             *(("label", label), ("since", since and moment(since)), ("until", moment(now))),
             *_facts_of(answers),
         ]
 
         def start(reason: str, confirm: Callable[[str], _Next] | None = None) -> _Next:
-            job, dry_run = Job(f"{kind.capitalize()} all", about, confirm), confirm is not None
+            title = f"{kind.capitalize()} {'selected' if selection.ids else 'all'}"
+            job, dry_run = Job(title, about, confirm), confirm is not None
             return self._start(
                 job,
                 lambda: source.operator().change_runs(

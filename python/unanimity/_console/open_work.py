@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta, timezone
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from .._base.shell import command, journal_options
 from .._base.times import utc_time
 from .._base.workflow_names import call_in, workflows_in
 from .._control.causes import Cause, causes_of
 from .._control.stuck import AFTER_SECONDS, OpenWork, Stuck, find_open_work
-from .._workflows.listing import summary_of
+from .._workflows.dispatchers import queue_of
 from .actions import (
     actions,
     cancel_run,
@@ -35,6 +35,7 @@ from .words import in_words
 if TYPE_CHECKING:
     from .._control.source import Service, Source
     from .._control.store_states import StoreState
+    from .._history.census import Census
     from .refused import RecentRejections
 
 _OPEN_MAX = 1_000
@@ -47,18 +48,20 @@ _RESUMED = "resumed "
 class OpenWorkView:
     """The open coordinations, and which of them are stuck."""
 
-    def __init__(self, source: Source, status: dict[str, Any]) -> None:
+    def __init__(self, source: Source, census: Census) -> None:
         """Read the open coordinations from `source`."""
         # Suggested commands include these options, and this thread has no command line to supply
         # them.
         journal_options.set(source.options)
+        self.queues = [queue_of(*it) for it in census.loads.items()]
         found = find_open_work(
             source.reader,
             AFTER_SECONDS,
-            status["instances_alive"],
-            status["processes"],
+            census.status["instances_alive"],
+            census.status["processes"],
             source.services,
             _OPEN_MAX,
+            queues=self.queues,
         )
         found = replace(found, stuck=_without_resumed(found, source))
         self.stuck = found.stuck
@@ -84,7 +87,7 @@ class OpenWorkView:
         record = self.records.get(one.coordination_id)
         if record is None or record._run is None or one.kind != "waiting":
             return one.kind
-        return summary_of(record._run).state
+        return one.state
 
     def title_of(self, cause: Cause) -> Markup:
         """Describe a cause, with the number of coordinations or runs that it affects."""

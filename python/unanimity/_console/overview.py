@@ -10,19 +10,23 @@ from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of, duration
-from .._base.workflow_names import is_run_of_workflow
+from .._base.workflow_names import INBOX_STORE, is_run_of_workflow
+from .._config import CoordinationConfig
 from .._history.latency import Latency
 from .._history.records import CoordinationRecord, history_filter
+from .._observe.alert_rules import AlertRules, Reading
 from .._runtime.http_server import Response
 from .._views.model import Table
 from .._workflows.listing import summary_of
 from .actions import actions
+from .chart import chart
 from .failures import StoreFailures, failures_section, recent_failures
 from .frame import Frame, page, pager, section
 from .lock_waits import blocking_holders, describe_blocking, lock_section
-from .markup import Markup, link_to_run, pill, table, tag, time_ago, url_of
+from .markup import Markup, link_to_run, pill, sentence, table, tag, time_ago, url_of
 from .open_work import link_to, resumed_stores, state_of
 from .refused import REFUSED
+from .run_overview import OpenFailures, activity, queues_section, workflows_section
 from .words import in_words
 
 if TYPE_CHECKING:
@@ -38,7 +42,6 @@ _FINISHED = ("committed", "aborted", "failed")
 _SAMPLE = 500
 # The overview refreshes constantly, so it reads a smaller sample.
 _OVERVIEW_SAMPLE = 200
-_BARS = 60
 _NAMES_MAX = 3
 
 
@@ -92,9 +95,11 @@ def _recent(
 
 
 def overview(context: PageContext, frame: Frame) -> Response:
-    """Show failures and stuck work first, then running work and throughput."""
+    """Show what is wrong first, then workflows and queues, and then other coordinations."""
     open_work, services = context.open_work, context.source.services()
-    sample = _recent(context, _OVERVIEW_SAMPLE, _FINISHED)
+    sample = _recent(context, _OVERVIEW_SAMPLE, None)
+    alerts, failed_runs = _alerts(context), OpenFailures(context)
+    running = _without_runs(open_work.running)
     unavailable = {state.store for state in open_work.stores}
     resumed = resumed_stores(services.values())
     failures = recent_failures(context.reader, sample, resumed)
@@ -108,7 +113,7 @@ def overview(context: PageContext, frame: Frame) -> Response:
     stuck, waiting = open_work.stuck, sum(len(one.waiting) for one in locks)
     figures = tag(
         "div",
-        _figure(open_work.shown(len(open_work.running)), "running"),
+        _figure(open_work.shown(len(running)), "running"),
         _figure(open_work.shown(len(stuck)) if stuck else 0, "stuck", is_alarm=bool(stuck)),
         _figure(waiting, "waiting for a lock", is_alarm=True) if waiting else None,
         _figure(_rate(sample), "finished per second"),
@@ -116,27 +121,59 @@ def overview(context: PageContext, frame: Frame) -> Response:
         class_="figures",
     )
     parts: list[object] = [
+        tag("section", [_alert(*it) for it in alerts.items()], class_="message bad")
+        if alerts
+        else None,
+        failed_runs.section(),
         failures_section(alarming, is_running=bool(services)),
         lock_section(locks, context.source),
         open_work.stores_section(context.refused),
         open_work.causes_section(),
-        figures,
+        workflows_section(context.census, failed_runs),
+        queues_section(context),
+        activity(context),
     ]
-    if open_work.running:
-        running = coordination_table(context, open_work.running[:_ROWS], "")
-        parts.append(section("Running", running))
-    others = [one for one in failures if one not in alarming]
-    parts += [context.refused.section(reported), failures_section(others, is_running=False)]
-    latest = coordination_table(
-        context, _recent(context, _ROWS, None), "No coordinations have started yet."
-    )
-    parts.append(section("Latest", latest, note=tag("a", "All", href="/coordinations")))
-    return page(frame, "/", _title(alarming, locks, context), parts)
+    # A transaction that only starts a run, such as a rerun, is represented by that run.
+    latest = [it for it in _without_runs(sample) if [*it.participating_stores] != [INBOX_STORE]][
+        :_ROWS
+    ]
+    has_others = latest or running or not context.census.runs
+    listed = coordination_table(context, latest, "No coordinations have started yet.")
+    parts += [
+        tag("h2", "Transactions and sagas") if has_others and context.census.runs else None,
+        figures if has_others else None,
+        section("Running", coordination_table(context, running[:_ROWS], "")) if running else None,
+        context.refused.section(reported),
+        failures_section([one for one in failures if one not in alarming], is_running=False),
+        section("Latest", listed, note=tag("a", "All", href="/coordinations"))
+        if has_others
+        else None,
+    ]
+    problems = [*failed_runs.headline(), *_problems(alarming, locks, context)]
+    title = ": ".join(", ".join(it) for it in (alerts, problems) if it)
+    # Each part keeps its position, so that a refresh does not disturb an open form.
+    content = [tag("div", it, data_id=index, class_="part") for index, it in enumerate(parts)]
+    return page(frame, "/", title or "Everything is running normally", content)
 
 
-def _title(
+def _alert(title: str, message: str) -> Markup:
+    finding, _, advice = message.partition("; ")
+    summary = tag("summary", tag("b", f"{title}: "), finding)
+    return tag("details", summary, tag("p", sentence(advice)), data_id=title)
+
+
+def _alerts(context: PageContext) -> dict[str, str]:
+    """Return the alerts of the services on this machine, or else those that the journal implies."""
+    if services := context.source.services().values():
+        return {title: message for it in services for title, message in it.alerts().items()}
+    rules = AlertRules(CoordinationConfig.from_mapping({}, environment={}).monitoring.alerts)
+    rules.evaluate(0, Reading().with_runs(context.census))
+    return rules.messages()
+
+
+def _problems(
     failing: Sequence[StoreFailures], locks: list[BlockingHolder], context: PageContext
-) -> str:
+) -> list[str]:
     """Summarize the current problems, most severe first."""
     open_work = context.open_work
     parts = (
@@ -156,7 +193,7 @@ def _title(
         parts.append(f"{_subject(open_work, still, 'is', 'are')} stuck")
     if not parts and locks:
         parts.append(f"{locks[0].holder} has held a lock for a long time")
-    return ", ".join(parts) or "Everything is running normally"
+    return parts
 
 
 def _subject(open_work: OpenWorkView, stuck: Sequence[Stuck], singular: str, plural: str) -> str:
@@ -173,11 +210,11 @@ def _figure(number: object, words: str, *, is_alarm: bool = False) -> Markup:
 def _rate(sample: Sequence[CoordinationRecord]) -> str:
     """Return completions per second over the last minute, or over the part of it in the sample."""
     now = datetime.now(timezone.utc)
-    ends = [one.completed_at for one in sample if one.completed_at is not None]
+    ends = [one.completed_at for one in _without_runs(sample) if one.completed_at is not None]
     recent = [at for at in ends if now - at < timedelta(minutes=1)]
     if not recent:
         return "0"
-    span = 60.0 if len(recent) < len(ends) or len(ends) < _OVERVIEW_SAMPLE else 0.0
+    span = 60.0 if len(recent) < len(ends) or len(sample) < _OVERVIEW_SAMPLE else 0.0
     span = span or max((now - min(recent)).total_seconds(), 0.001)
     return f"{len(recent) / span:.3g}"
 
@@ -241,25 +278,11 @@ def speed(context: PageContext, frame: Frame) -> Response:
         frame,
         "/speed",
         "Speed",
-        section("Throughput", _bars(sample)),
+        section(
+            "Throughput",
+            chart(
+                (it.completed_at, it.state.value != "committed") for it in sample if it.completed_at
+            ),
+        ),
         section("Latency", lengths, note=tag("span", about, class_="note")),
     )
-
-
-def _bars(sample: Sequence[CoordinationRecord]) -> Markup:
-    """Draw a histogram of completion times over the sample's period."""
-    ends = sorted(one.completed_at for one in sample if one.completed_at is not None)
-    if len(ends) < 2:
-        return tag("p", "Too few coordinations have finished to draw a chart.", class_="empty")
-    first, last = ends[0], ends[-1]
-    part = max((last - first) / _BARS, timedelta(microseconds=1))
-    counts = [0] * _BARS
-    for at in ends:
-        counts[min(int((at - first) / part), _BARS - 1)] += 1
-    most = max(counts)
-    bars = [tag("i", style=f"height:{100 * count // most}%") for count in counts]
-    words = (
-        f"{len(ends)} finished within {duration(last - first)}, with a peak of {most} per "
-        f"{duration(part)}"
-    )
-    return tag("figure", tag("div", bars, class_="bars", aria_hidden="true"), tag("p", words))

@@ -18,6 +18,7 @@ from .._views.masked import masked
 from .._views.svg import svg_of_picture
 from .._workflows.describing import read_run
 from .._workflows.description import WorkflowDescription, format_counts
+from .._workflows.repairs import latest_reruns
 from .actions import (
     abort_run,
     actions,
@@ -138,6 +139,8 @@ def _page(
     context: PageContext, frame: Frame, record: CoordinationRecord, run: WorkflowDescription
 ) -> Response:
     records, is_open = context.reader.read_run(run.id), record.completed_at is None
+    reruns = latest_reruns(context.reader.states, [record._run] if record._run else [])
+    is_repaired = any(it.state == "completed" for it in reruns.values())
     summary = tag(
         "p",
         pill(run.state),
@@ -148,6 +151,7 @@ def _page(
         None if run.parent is None else (", called by ", link_to_run(run.parent)),
         None if run.rerun_of is None else (", a rerun of ", link_to_run(run.rerun_of)),
         None if run.rerun_as is None else (", rerun as ", link_to_run(run.rerun_as)),
+        (" ", tag("span", "repaired", class_="pill good")) if is_repaired else None,
         None if run.process is None else f", in {_process(run.process)}",
     )
     timeline = drawing(svg_of_picture(run._lanes()), "timeline of the steps in the table below")

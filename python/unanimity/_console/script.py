@@ -56,7 +56,7 @@ addEventListener("pageshow", prepare);
 const typed = node => node.nodeType === 1 &&
   [...node.querySelectorAll("input:not([type=hidden], [name=by]), select, textarea")].some(one =>
     one.matches("select") ? !one.selectedOptions[0]?.defaultSelected && one.selectedIndex > 0
-      : one.value !== one.defaultValue);
+      : one.type === "checkbox" ? one.checked : one.value !== one.defaultValue);
 const inUse = node => node.contains(document.activeElement) || typed(node) || selected(node);
 const selected = node => {
   const now = getSelection();
@@ -127,7 +127,8 @@ let tag = "";
 async function renew() {
   const main = document.querySelector("main[data-live]");
   if (!main) return;
-  if (!document.hidden) {
+  // Rows must not move while some are being selected.
+  if (!document.hidden && !main.querySelector("td :checked")) {
     try {
       const answer = await fetch(location.href, {
         headers: {accept: "text/html", "x-renew": "1", "if-none-match": tag}, cache: "no-store",

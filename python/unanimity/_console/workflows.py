@@ -1,6 +1,6 @@
 """The list of workflow runs, below the queues and schedules.
 
-Invariant: it reads one page of the journal's index of runs, and never a run's history.
+Invariant: it reads one page of the journal's index of runs, and the inputs of those runs.
 """
 
 from __future__ import annotations
@@ -9,14 +9,22 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import duration
+from .._base.formatting import begin_of, duration
 from .._base.workflow_names import DISPATCHERS, is_dispatcher, workflows_in
+from .._engine import RunHistory
 from .._exceptions import InvalidRequest
 from .._runtime.http_server import Response
-from .._workflows.bulk import STATES
+from .._values.credentials import secrets_in_value
+from .._views.data import as_json
+from .._views.masked import masked
+from .._views.shortened import shortened
+from .._workflows.bulk import STATES, Selection
 from .._workflows.listing import OPEN_STATES, RUN_STATES, WorkflowSummary, run_filter, summary_of
+from .._workflows.remote import REMOTE_ARGUMENTS, named_arguments
+from .._workflows.repairs import Rerun, cause_of, latest_reruns
 from .._workflows.unserved import read_roster
-from .actions import actions, count_runs
+from .actions import actions, checkbox, count_runs, for_selected
+from .coordinations import parse_time
 from .dispatchers import KINDS, full_list, preview
 from .frame import Frame, notice, page, pager
 from .markup import Markup, age, join, link_to_run, pill, sentence, table, tag, time_ago, url_of
@@ -26,13 +34,17 @@ if TYPE_CHECKING:
     from .console import PageContext
 
 _ROWS = 50
-FILTERS = ("workflow", "state", "label")
+_ARGUMENT_CHARACTERS = 60
+FILTERS = ("workflow", "state", "label", "cause", "after", "before")
 _FIELDS = ("id", *FILTERS)
 _OPEN = "open"
 _SEARCH_SECONDS = 4.0
-_HEADERS = ("run", "state", "workflow", "labels", "started", "duration", "message")
+_HEADERS = ("run", "state", "workflow", "arguments", "labels", "started", "duration", "message")
 # A time in microseconds with more digits does not fit the journal's integers.
 _TIME_DIGITS_MAX = 18
+
+# A run, with the engine's row.
+_Listed = tuple[WorkflowSummary, dict[str, Any]]
 
 
 def listing(context: PageContext, frame: Frame) -> Response:
@@ -45,7 +57,7 @@ def listing(context: PageContext, frame: Frame) -> Response:
         listed = full_list(context, kind, _position(cursor))
         return page(frame, "/workflows", kind.capitalize(), listed)
     try:
-        runs, following = _read_page(context, _filter(query, cursor))
+        found, following = _read_page(context, query, cursor)
     except InvalidRequest as error:
         content = _form(context, query, ()), notice(sentence(str(error)), is_bad=True)
         return page(frame, "/workflows", "Workflows", content, status=400, is_live=False)
@@ -53,7 +65,12 @@ def listing(context: PageContext, frame: Frame) -> Response:
     if following is not None:
         empty = "No runs match so far. Earlier runs have not been searched yet."
     links = pager("/workflows", {**query, "from": context.query.get("from")}, following)
-    rows = tag("section", table(_HEADERS, map(_row, runs), empty), links)
+    runs, reruns = (
+        [it for it, _ in found],
+        latest_reruns(context.reader.states, (it for _, it in found)),
+    )
+    cells = [_row(it, _arguments(context, it.id), reruns.get(it.id)) for it in runs]
+    rows = tag("section", table(_HEADERS, cells, empty), for_selected() if runs else None, links)
     kinds = () if cursor or any(query.values()) else KINDS
     # Each part keeps its position, so that a refresh does not disturb the form below it.
     parts = [tag("div", preview(context, it), data_id=it, class_="part") for it in kinds]
@@ -100,13 +117,17 @@ def _position(cursor: str) -> dict[str, Any]:
 
 
 def _read_page(
-    context: PageContext, chosen: dict[str, Any]
-) -> tuple[list[WorkflowSummary], str | None]:
+    context: PageContext, query: Mapping[str, str], start: str
+) -> tuple[list[_Listed], str | None]:
     """Return the runs of one page, and the cursor of the next.
 
-    The index does not know which runs are orphaned, so such a filter may need several reads.
+    The index knows neither orphans, causes nor ends, so such a filter may need several reads.
     """
-    found: list[WorkflowSummary] = []
+    found: list[_Listed] = []
+    after, before = (parse_time(name, query[name]) for name in ("after", "before"))
+    if before is not None and not start:
+        start = f"{max(int(before.timestamp() * 1e6), 0)}-0"
+    chosen, period = _filter(query, start), Selection(since=after, until=before)
     end, cursor = time.monotonic() + _SEARCH_SECONDS, None
     roster = read_roster(context.reader, context.alive)
     while True:
@@ -114,10 +135,11 @@ def _read_page(
         for row in rows:
             run = summary_of(row, context.alive, roster)
             is_wanted = not chosen["wanted"] or run.state in chosen["wanted"]
-            if is_wanted and not is_dispatcher(run.id):
+            has_cause = not query["cause"] or query["cause"] == cause_of(run)
+            if is_wanted and has_cause and period.includes(run) and not is_dispatcher(run.id):
                 if len(found) == _ROWS:
                     return found, cursor
-                found.append(run)
+                found.append((run, row))
             cursor = f"{row['started_at']}-{row['id']}"
         if len(rows) < chosen["limit"]:
             return found, None
@@ -126,12 +148,33 @@ def _read_page(
         chosen = {**chosen, "before_time": rows[-1]["started_at"], "before_id": rows[-1]["id"]}
 
 
-def _row(run: WorkflowSummary) -> tuple[object, ...]:
+def _arguments(context: PageContext, run_id: str) -> str:
+    """Summarize the input of a run, without its credentials."""
+    row = context.reader.describe(run_id)
+    given = {} if row is None else row["operations"][0].get("arguments") or {}
+    if REMOTE_ARGUMENTS[0] in given:
+        given = named_arguments(given, RunHistory(context.reader.read_run(run_id) or "[[], []]"))
+    values = masked(given, secrets_in_value(given))
+    text = ", ".join(f"{name}={as_json(shortened(it))}" for name, it in values.items())
+    is_long = len(text) > _ARGUMENT_CHARACTERS
+    return f"{begin_of(text, _ARGUMENT_CHARACTERS)}…" if is_long else text
+
+
+def _state(run: WorkflowSummary, rerun: Rerun | None) -> Markup:
+    if rerun is None:
+        return pill(run.state)
+    words, tone = ("repaired", "good") if rerun.state == "completed" else ("rerun", "quiet")
+    link = tag("a", words, href=url_of("/run", id=rerun.id), class_=f"pill {tone}")
+    return tag("span", tag("span", run.state, class_="pill quiet"), " ", link, class_="number")
+
+
+def _row(run: WorkflowSummary, arguments: str, rerun: Rerun | None) -> tuple[object, ...]:
     so_far = tag("span", age(run.started_at), " so far", class_="number note")
     return (
-        link_to_run(run.id),
-        pill(run.state),
+        tag("span", checkbox(run.id), link_to_run(run.id), class_="choice"),
+        _state(run, rerun),
         link_to_workflow(run.workflow),
+        arguments,
         labels_of(run.labels) or "",
         time_ago(run.started_at),
         so_far if run.duration is None else tag("span", duration(run.duration), class_="number"),
@@ -167,6 +210,15 @@ def _form(
         tag("datalist", [tag("option", value=name) for name in names], id="workflows"),
         tag("label", "State", tag("select", states, name="state")),
         tag("label", "Label", field("label", placeholder="name=value")),
+        tag(
+            "div",
+            tag("label", "After (UTC)", field("after", type="datetime-local")),
+            tag("label", "Before (UTC)", field("before", type="datetime-local")),
+            class_="period",
+        ),
+        tag("label", "Same error", field("cause", type="checkbox", checked=True))
+        if query["cause"]
+        else None,
         tag("button", "Search"),
         tag("a", "Clear", href=url_of("/workflows")) if any(query.values()) else None,
         method="get",

@@ -101,6 +101,7 @@ class ServiceClient:
     history = _remote(ServiceReader.history)
     describe = _remote(ServiceReader.describe)
     list_runs = _remote(ServiceReader.list_runs)
+    states = _remote(ServiceReader.states)
     read_run = _remote(ServiceReader.read_run)
     send = _remote(ServiceReader.send)
     change_schedule = _remote(ServiceReader.change_schedule)
@@ -112,6 +113,13 @@ class ServiceClient:
     stream_version = _remote(ServiceReader.stream_version)
     last_event = _remote(ServiceReader.last_event)
     cluster = _remote(ServiceReader.cluster)
+
+    def census(self, states: list[str], limit: int) -> dict[str, Any]:
+        """Count the runs in these states. An older service reports only its status."""
+        try:
+            return dict(self._call("census", states=states, limit=limit))
+        except ServiceClosed:
+            return {"status": self.status(), "counts": [], "queues": {}}
 
     def dead_letters(
         self, most: int | None = None, coordination_id: str | None = None
@@ -204,6 +212,13 @@ class ServiceClient:
         except UnanimityError:
             return {"causes": [], "latest": []}
         return report
+
+    def alerts(self) -> dict[str, str]:
+        """Return the message of each firing alert, by title; none for an older service."""
+        try:
+            return dict(self._call("alerts", _QUICK_RESPONSE_SECONDS))
+        except UnanimityError:
+            return {}
 
     def interventions(self) -> list[dict[str, Any]]:
         """List recent pauses, resumes and lock releases; none for an older service."""

@@ -122,7 +122,8 @@ async def _operate_before_closing(
     result = await operate(service, kind, arguments, report)
     if result.get("action") == "cancel" and result["matched"] and not result["is_dry_run"]:
         selection = bulk.Selection(**arguments["selection"])
-        result["note"] = await bulk.wait_for_queued(workflows, selection, begun_at)
+        notes = result["note"], await bulk.wait_for_queued(workflows, selection, begun_at)
+        result["note"] = "; ".join(filter(None, notes)) or None
     return result
 
 
@@ -183,7 +184,9 @@ class Operator:
         progress: bulk.Progress,
     ) -> bulk.BulkResult:
         """Cancel, retry or rerun the selected runs. An error from `progress` stops the action."""
-        arguments = {"action": action, "selection": asdict(selection), "reason": reason}
+        # Older services reject the fields that they do not know.
+        given = {name: it for name, it in asdict(selection).items() if it is not None}
+        arguments = {"action": action, "selection": given, "reason": reason}
         found = self._call(
             "change_runs",
             {**arguments, **answers.given(), "dry_run": dry_run},

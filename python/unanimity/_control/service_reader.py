@@ -132,6 +132,14 @@ class ServiceReader:
         )
         return rows.take(filter["limit"])
 
+    def census(self, states: list[str], limit: int) -> dict[str, Any]:
+        """Count the runs in these states, up to `limit` for each workflow and state."""
+        return self._call_coordinator(lambda it, future: it.runs().census(states, limit, future))
+
+    def states(self, ids: list[str], key: str) -> dict[str, Any]:
+        """Read the states of many coordinations, each with one value of its metadata."""
+        return self._call_coordinator(lambda it, future: it.runs().states(ids, key, future))
+
     def read_run(self, id: str) -> str | None:
         """Return the records of a workflow run."""
         return self._call_coordinator(
@@ -411,6 +419,10 @@ class ServiceReader:
     def refusals(self) -> dict[str, list[dict[str, Any]]]:
         """Return the recent requests that were rejected or timed out waiting for a lock."""
         return Internals(self.service()).rejections()
+
+    def alerts(self) -> dict[str, str]:
+        """Return the message of each firing alert, by title."""
+        return Internals(self.service()).firing_alerts()
 
     def nodes(self) -> dict[str, Any] | None:
         """Return the status of the cluster, or None if there is no cluster."""

@@ -30,7 +30,7 @@ from .._history.records import CoordinationRecord, history_filter
 from .._history.steps import DeadLetter, StepRecord, cause_of, is_projection
 from .._types import CoordinationType, TransactionState
 from .._workflows.dispatchers import QueueSummary, ScheduleSummary, queues_in, schedule_of
-from .._workflows.listing import OPEN_STATES, read_runs, run_filter
+from .._workflows.listing import OPEN_STATES, read_runs, run_filter, summary_of
 from .._workflows.unserved import Roster, needs_process, no_process_has, read_roster
 from .causes import grouped
 from .store_states import States, StoreState, one_per_store, states_of
@@ -111,12 +111,14 @@ def find_open_work(
     services: Callable[[], Mapping[str, Service]] = dict,
     most: int = OPEN_MAX,
     only: CoordinationRecord | None = None,
+    queues: Collection[QueueSummary] | None = None,
 ) -> OpenWork:
     """Read the open coordinations and find those that are stuck.
 
     `alive` holds the instance ids of live processes, and `processes` maps them to names. `services`
     returns the running services; it is called only if a process is alive. At most `most`
-    coordinations of each kind are read, or only the one given as `only`.
+    coordinations of each kind are read, or only the one given as `only`. The `queues` are read
+    unless they are given.
     """
     records = open_coordinations(reader, most) if only is None else [only]
     only_id = None if only is None else only.coordination_id
@@ -133,11 +135,12 @@ def find_open_work(
         it for it in _unserved(reader, roster, most, only) if it.coordination_id not in listed
     ]
     needs_queues = only is None or (only._run or {}).get("calls")
-    queues = queues_in(_dispatchers(reader, QUEUE_WORKFLOW) if needs_queues else [])
+    if queues is None:
+        queues = queues_in(_dispatchers(reader, QUEUE_WORKFLOW) if needs_queues else [])
     if only is None:
         stuck += _paused_queues(queues, after_seconds)
     listed = {one.coordination_id for one in stuck}
-    stalled = _stalled(reader, queues, alive)
+    stalled = _stalled(reader, [it for it in queues if it.waiting <= most], alive)
     stuck += [
         it
         for it in stalled
@@ -410,8 +413,10 @@ def _classify(
     after_seconds: float,
 ) -> Stuck | None:
     """Determine why a coordination is stuck. Returns None if it is making progress."""
-    stuck = partial(_entry, record.coordination_id, record.state.value, record.updated_at)
     driver, is_silent = driven
+    alive = () if driver is None else (record.owner,)
+    shown = record.state.value if record._run is None else summary_of(record._run, alive).state
+    stuck = partial(_entry, record.coordination_id, shown, record.updated_at)
     stores = ", ".join(record.participating_stores)
     if record.state is TransactionState.FAILED:
         word = record.error_message or "a store contradicts the decision"

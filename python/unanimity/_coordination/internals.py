@@ -185,6 +185,17 @@ class Internals:
         """Read the journal's counts and live processes, as the engine returns them."""
         return await self.call_engine(lambda it, future: it.journal_status(future))
 
+    async def processes(self) -> dict[str, str]:
+        """Read the names of the live processes, by instance id. This counts nothing."""
+        row: Any = await self.call_engine(lambda it, future: it.runs().census((), 0, future))
+        return {
+            it: row["status"]["processes"].get(it, it) for it in row["status"]["instances_alive"]
+        }
+
+    def firing_alerts(self) -> dict[str, str]:
+        """Return the message of each firing alert, by title."""
+        return {} if self._service._watch is None else self._service._watch.firing()
+
     async def run_records(self, id: str) -> str | None:
         """Read the records of a run, a queue or a schedule, as JSON."""
         return await self.call_engine(lambda it, future: it.runs().read(id, future))

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from .._base.shell import command
 from .._config import ConfigSection
+from .._history.census import Census, Count
 
 _HOUR = 3_600.0
 _DAY = 86_400.0
@@ -60,6 +61,14 @@ class Reading:
     """If this node is the leader, the cluster members that are not responding to it."""
     certificates: tuple[tuple[str, float], ...] = ()
     """The certificate files, each with the number of seconds until it expires."""
+    queues: tuple[tuple[str, Count], ...] = ()
+    """The queues, each with the work that is waiting in it."""
+
+    def with_runs(self, census: Census, parked_ids: Iterable[str] = ()) -> Reading:
+        """Add the parked runs and the queues of all processes."""
+        ids = (*self.parked.ids, *parked_ids)[:_EXAMPLES_MAX]
+        parked = replace(self.parked, count=self.parked.count + census.totals()["parked"], ids=ids)
+        return replace(self, parked=parked, queues=tuple(census.waiting.items()))
 
     @staticmethod
     def from_engine(
@@ -305,6 +314,24 @@ def _parked(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     )
 
 
+def _queue_backlog(evidence: _RuleInput, is_firing: bool) -> Finding | None:
+    threshold = evidence.settings.backlog_age_threshold_seconds
+    late = {name: it for name, it in evidence.reading.queues if it.oldest_seconds > threshold}
+    if not late:
+        return None
+    name, worst = max(late.items(), key=lambda it: it[1].oldest_seconds)
+    return Finding(
+        f"{worst.count:,} waiting in the queue '{name}', the oldest for "
+        f"{worst.oldest_seconds:.0f} s (threshold {threshold:g} s); add workers or raise the "
+        f"queue's limits, unless {evidence.command('stuck')} shows another cause",
+        {
+            "queues": {name: it.count for name, it in late.items()},
+            "oldest_seconds": worst.oldest_seconds,
+            "threshold_seconds": threshold,
+        },
+    )
+
+
 def _journal(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     why = evidence.reading.journal_trouble
     if why is None:
@@ -368,6 +395,7 @@ RULES = (
     Rule("in_doubt", "high", "Coordinations in doubt", _in_doubt),
     Rule("undelivered", "high", "Decisions not delivered", _undelivered),
     Rule("parked", "medium", "Parked work", _parked),
+    Rule("backlog", "medium", "Queue backlog", _queue_backlog),
     Rule("journal", "high", "Journal cannot be written", _journal),
     Rule("lost_majority", "high", "Majority unreachable", _lost_majority),
     Rule("member_gone", "high", "Cluster node not responding", _member_unresponsive),
@@ -382,6 +410,7 @@ class _FiringAlert:
     since: float
     seen_at: float
     sent_at: float
+    message: str
 
 
 class AlertRules:
@@ -400,6 +429,11 @@ class AlertRules:
     def firing(self) -> frozenset[str]:
         """The names of the firing alerts."""
         return frozenset(self._firing)
+
+    def messages(self) -> dict[str, str]:
+        """Return the latest message of each firing alert, by title. Any thread may call this."""
+        firing = dict(self._firing)
+        return {rule.title: firing[rule.name].message for rule in RULES if rule.name in firing}
 
     def evaluate(self, now: float, reading: Reading) -> list[Alert]:
         """Evaluate a reading, and return the alerts to send now."""
@@ -435,9 +469,9 @@ class AlertRules:
             del self._firing[rule.name]
             return _resolved_alert(rule, firing, now)
         if firing is None:
-            firing = self._firing[rule.name] = _FiringAlert(now, now, now)
+            firing = self._firing[rule.name] = _FiringAlert(now, now, now, finding.message)
             return _firing_alert(rule, finding, 0.0)
-        firing.seen_at = now
+        firing.seen_at, firing.message = now, finding.message
         if now - firing.sent_at < self._settings.repeat_interval_seconds:
             return None
         firing.sent_at = now

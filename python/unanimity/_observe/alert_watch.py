@@ -26,6 +26,7 @@ from .._exceptions import ServiceClosed
 from .alerting import ALERT_LOGGER
 
 if TYPE_CHECKING:
+    from .._history.census import Census
     from .alert_rules import Alert, AlertRules
 
 _log = logger(ALERT_LOGGER)
@@ -60,6 +61,9 @@ class AlertWatch:
         self._timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
         self._last_error = ""
+        self._runs: tuple[Census, list[str]] | None = None
+        """The latest census, and the ids of some parked runs."""
+        self._is_counting = False
 
     def _coordinator(self) -> _engine.Coordinator | None:
         service = self._service()
@@ -78,6 +82,10 @@ class AlertWatch:
         from .alert_rules import AlertRules
 
         return AlertRules(self._settings, self._journal)
+
+    def firing(self) -> dict[str, str]:
+        """Return the message of each firing alert, by title."""
+        return self._rules.messages()
 
     def start(self) -> None:
         """Schedule the next reading after the interval."""
@@ -105,6 +113,7 @@ class AlertWatch:
         )
         try:
             coordinator.read_alerts(age, future)
+            self._count_runs(coordinator.runs())
         except ServiceClosed:
             # The service has not started yet, or is closed.
             self.start()
@@ -112,6 +121,32 @@ class AlertWatch:
         if not self._has_searched_journal:
             self._has_searched_journal = True
             self._find_missing_stores(coordinator)
+
+    def _count_runs(self, runs: _engine.Runs) -> None:
+        """Take a census for the next evaluation, which must not wait for a journal that hangs."""
+        from .._base.workflow_names import INBOX_STORE
+
+        service = self._service()
+        if (
+            self._is_counting
+            or service is None
+            or INBOX_STORE not in self._read.participants(service)
+        ):
+            return
+        from .._history.census import UNLIMITED, Census
+
+        def keep(both: asyncio.Future[Any]) -> None:
+            self._is_counting = False
+            # A separate rule reports the errors of the journal.
+            if not both.cancelled() and both.exception() is None:
+                ids = [it["id"] for it in parked.result().take(_ROWS_PER_BATCH)]
+                self._runs = Census(census.result(), UNLIMITED), ids
+
+        census, parked = asyncio.Future[dict[str, Any]](), asyncio.Future[_engine.Rows]()
+        runs.census(["parked"], UNLIMITED, census)
+        runs.list({"states": ["parked"], "limit": _ROWS_PER_BATCH}, parked)
+        self._is_counting = True
+        asyncio.gather(census, parked).add_done_callback(keep)
 
     def _find_missing_stores(self, coordinator: _engine.Coordinator) -> None:
         """Report open coordinations of dead processes if this service lacks one of their stores."""
@@ -166,6 +201,8 @@ class AlertWatch:
         try:
             now = asyncio.get_running_loop().time()
             reading = Reading.from_engine(future.result(), self._outages())
+            if self._runs is not None:
+                reading = reading.with_runs(*self._runs)
             for alert in self._rules.evaluate(now, reading):
                 self._send(alert)
             self._last_error = ""

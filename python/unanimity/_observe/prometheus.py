@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from .. import _engine
+from .._base.forks import cached_property
 from .._base.log import logger
 from .._base.module_names import keep_module_name
 from .._base.weak import reset_in_child
@@ -33,6 +34,7 @@ from .metrics import IMetricsCollector
 
 if TYPE_CHECKING:
     from .metrics_server import MetricsServer
+    from .run_gauges import RunGauges
 
 __all__ = ["PrometheusMetrics"]
 
@@ -66,9 +68,17 @@ class EngineMetrics:
         self._last: list[_engine._Sample] = []
         self.is_closed = False
 
+    @cached_property
+    def _runs(self) -> RunGauges:
+        from .run_gauges import RunGauges
+
+        return RunGauges()
+
     def read(self) -> list[_engine._Sample]:
         """Return all current samples."""
         source = self.source
+        if isinstance(source, _engine.Coordinator):
+            return [*source.numbers(), *self._runs.read(source)]
         return self._last if source is None else source.numbers()
 
     def close(self) -> None:

@@ -25,8 +25,9 @@ from .._coordination.attempts import ANSWER_KEY
 from .._engine import RERUN_KEY, RETRY_TOPIC
 from .._exceptions import InvalidRequest
 from .._runtime.cleanup import run_to_completion
-from .cancellations import has_cancellation, was_ended_on_purpose
+from .cancellations import has_cancellation, may_complete, was_ended_on_purpose
 from .listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter, summary_of
+from .repairs import cause_of
 from .reruns import Answers, find_link, finished_run, note_on_cleanup, plan_of, rerun
 
 if TYPE_CHECKING:
@@ -68,8 +69,8 @@ class BulkResult:
     `matched` is the number of runs that the filter has found. Of these, `changed` were cancelled,
     retried or rerun, `skipped` needed no action, and `failed` could not be changed. `errors` has
     the reasons for the first 20 of those, by run id. `note` explains a result that might
-    mislead, such as that of a misspelled workflow name. A run counts as cancelled once it has the
-    request, even if it completes because it is past its pivot. `cleanup` is as in a `RerunPlan`.
+    mislead, such as that of a misspelled workflow name. A run whose pivot has begun may complete
+    despite a cancellation, so it counts as skipped. `cleanup` is as in a `RerunPlan`.
 
     Examples:
         >>> service = memory_service(workflows=[])
@@ -110,6 +111,10 @@ class Selection:
     labels: Mapping[str, str] | None = None
     since: datetime | None = None
     until: datetime | None = None
+    cause: str | None = None
+    """Only the runs with this result of `cause_of`."""
+    ids: list[str] | None = None
+    """Only these runs. The workflow and the labels are then ignored."""
 
     def __post_init__(self) -> None:
         if not (self.state is None or isinstance(self.state, str)):
@@ -154,6 +159,8 @@ class Selection:
 
     def includes(self, run: WorkflowSummary) -> bool:
         """Whether a run has finished in the range, or else was started in it."""
+        if self.ids is not None and run.id not in self.ids:
+            return False
         at = run.started_at + (run.duration or timedelta())
         return (self.since is None or at >= self.since) and (self.until is None or at < self.until)
 
@@ -170,7 +177,7 @@ async def _is_cancelled(workflows: Workflows, run: WorkflowSummary) -> bool:
 async def _matches(
     workflows: Workflows, selection: Selection, action: str, run: WorkflowSummary
 ) -> bool:
-    if not selection.includes(run):
+    if not selection.includes(run) or (selection.cause and selection.cause != cause_of(run)):
         return False
     return run.state in selection.states_for(action) or await _is_cancelled(workflows, run)
 
@@ -195,6 +202,13 @@ async def _apply(
     progress: Progress | None,
 ) -> BulkResult:
     """Count the runs, and then apply an action to each."""
+    if selection.ids is not None:
+        records = [await workflows.internals.describe(id) for id in selection.ids]
+        named = sorted((summary_of(it._run) for it in records if it and it._run), key=_position)
+        named = [it for it in named if await _matches(workflows, selection, result.action, it)]
+        result = await _apply_to(named[:: -1 if result.action == "cancel" else 1], act, result)
+        skipped = len(records) - result.changed - result.failed
+        return replace(result, matched=len(records), skipped=skipped)
     # The positions of the newest and of the oldest run of each page.
     pages: list[list[tuple[int, str]]] = []
     matched = 0
@@ -306,15 +320,21 @@ async def cancel_all(
 
     alive = None
     if selection.state is not None and "orphaned" in chosen["wanted"]:
-        alive = (await workflows.internals.journal_status())["instances_alive"]
+        alive = await workflows.internals.processes()
     # Siblings get to their parent concurrently.
     locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    uncertain = set[str]()
 
     async def cancel_one(id: str) -> bool:
         async with locks.setdefault(id, asyncio.Lock()):
             if await has_cancellation(workflows.internals, id):
                 return False
-            return dry_run or await workflows.cancel(id, reason)
+            is_sent = dry_run or await workflows.cancel(id, reason)
+            # A pivot may begin until the run has the request, so look afterwards.
+            if await may_complete(workflows.internals, id):
+                uncertain.add(id)
+            return is_sent and id not in uncertain
 
     async def cancel(run: WorkflowSummary) -> int:
         # A parent that got the error of its child first could handle it, and continue.
@@ -322,9 +342,13 @@ async def cancel_all(
         ids = [it.id for it in ancestors if _is_chosen(chosen, it) and selection.includes(it)]
         return sum([await cancel_one(id) for id in (*ids, run.id)])
 
-    return await _apply(
+    result = await _apply(
         workflows, selection, chosen, BulkResult("cancel", dry_run, 0), cancel, progress
     )
+    note = (
+        f"{count_of(len(uncertain), 'skipped run')} may still complete, because a pivot has begun"
+    )
+    return replace(result, note=note) if uncertain else result
 
 
 async def wait_for_queued(

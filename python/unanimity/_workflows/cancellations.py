@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from .._coordination.internals import Internals
     from .._history.records import CoordinationRecord
 
-__all__ = ["has_cancellation", "was_ended_on_purpose"]
+__all__ = ["has_cancellation", "may_complete", "was_ended_on_purpose"]
 
 _CANCELLED = f"{WorkflowCancelled.__module__}:{WorkflowCancelled.__qualname__}"
 
@@ -35,6 +35,18 @@ async def has_cancellation(internals: Internals, run_id: str) -> bool:
         return True
     history = await _history(internals, run_id)
     return history.is_aborted or _is_cancelled(history)
+
+
+async def may_complete(internals: Internals, run_id: str) -> bool:
+    """Whether a run, or a child that it waits for, has a pivot that succeeded or is in progress."""
+    history = await _history(internals, run_id)
+    if history.may_be_past_pivot:
+        return True
+    for call in history.calls():
+        is_open_child = call.kind == "child" and call.completed_at is None
+        if is_open_child and await may_complete(internals, call.id_in(run_id)):
+            return True
+    return False
 
 
 async def was_ended_on_purpose(internals: Internals, run: CoordinationRecord) -> bool:

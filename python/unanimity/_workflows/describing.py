@@ -46,7 +46,7 @@ _ERRORS_MAX = 20
 _CALLS_SEARCHED = 50
 _STREAMS_MAX = 50
 _STREAM_VALUES_MAX = 100
-# The process of an instance never changes, and the journal's status is expensive to read.
+# The name of each service's own process, which is certainly alive.
 _processes: WeakKeyDictionary[ServiceCore, dict[str, str]] = WeakKeyDictionary()
 
 
@@ -78,9 +78,10 @@ async def describe_in(service: ServiceCore, run: CoordinationRecord) -> Workflow
         roster = None if is_served else Roster(frozenset())
     processes = _processes.get(service, {})
     if _is_owned(run) and run.owner not in processes:
-        status = await Internals(service).journal_status()
-        processes = _processes[service] = {run.owner: run.owner, **status["processes"]}
-    found = _description(run, history, {run.owner} - {NOBODY}, roster, processes)
+        processes = await Internals(service).processes()
+        if (engine := Internals(service).coordinator) and engine.identity()[1] == run.owner:
+            processes = _processes[service] = {run.owner: processes.get(run.owner, run.owner)}
+    found = _description(run, history, processes, roster, processes)
     if found.queue is None:
         return await _with_rerun(found, Internals(service).describe, run)
     queue = await Internals(service).run_records(queue_id(found.queue))
@@ -174,6 +175,7 @@ def _description(
         },
         process=processes.get(record.owner, record.owner) if is_here else None,
         rerun_of=inherited["of"] if inherited and is_rerun else None,
+        began_at=None if history.generation else utc_time_or_none(history.began_at),
     )
 
 

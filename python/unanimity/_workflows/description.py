@@ -174,6 +174,7 @@ class WorkflowDescription(Drawn):
     `stream_values` of each stream are plain data, with `***` in place of credentials.
     `queue_position` starts at 1. `process` names the process that has the run, if one has.
     `rerun_of` is the id of the run that this one repeats, and `rerun_as` that of its own rerun.
+    `began_at` is when a run that was queued began.
 
     Examples:
         >>> from unanimity import durable
@@ -213,6 +214,7 @@ class WorkflowDescription(Drawn):
     process: str | None = None
     rerun_of: str | None = None
     rerun_as: str | None = None
+    began_at: datetime | None = field(default=None, repr=False)
 
     def _facts(self) -> list[tuple[str, object]]:
         facts: list[tuple[str, object]] = [
@@ -304,6 +306,10 @@ class WorkflowDescription(Drawn):
             sent = self.messages[-_LANES_MAX:]
             spans = [Span("decide", it.sent_at, it.sent_at, it.topic) for it in sent]
             lanes.append(Lane("messages", spans, count_of(len(self.messages), "message")))
+        if self.began_at is not None or self.state == "queued":
+            began = self.began_at and max(self.began_at, self.started_at)
+            words = "queued" if began is None else f"queued for {duration(began - self.started_at)}"
+            lanes.insert(0, Lane("queue", [Span("wait", self.started_at, began, "queued")], words))
         whole = Span("wait", self.started_at, ended, self.state)
         lanes.insert(0, Lane(f"{self.workflow}()", [whole], self.state))
         times = [it for lane in lanes for span in lane.spans for it in (span.begin, span.end) if it]

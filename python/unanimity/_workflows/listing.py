@@ -11,12 +11,12 @@ from .._base.times import utc_time
 from .._base.workflow_names import (
     DISPATCHERS,
     activity_of,
-    is_asleep,
     is_dispatcher,
     store_name,
 )
 from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest
+from .._history.census import OPEN_STATES, OWNED_STATES, RUN_STATES, state_of
 from .._runtime.portions import taken
 from .._views.model import State, Table
 from .labels import checked_labels
@@ -40,19 +40,6 @@ __all__ = [
     "summary_of",
 ]
 
-OPEN_STATES = (
-    "queued",
-    "running",
-    "waiting",
-    "asleep",
-    "retrying",
-    "parked",
-    "orphaned",
-    "undoing",
-)
-RUN_STATES = (*OPEN_STATES, "completed", "failed", "joined")
-# The journal's states in which a run is orphaned if its process has died.
-_OWNED_STATES = ("running", "waiting", "retrying", "undoing")
 _COLUMNS = ("run", "workflow", "state", "began", "took", "message")
 _PAGE = 200
 
@@ -98,8 +85,7 @@ def summary_of(
         state, message = ("parked", message) if row["needs_code"] else (state, None)
     if state == "joined":
         message = f"joined the run '{row['joined']}'"
-    is_owned = state in _OWNED_STATES and not is_asleep(row["owner"])
-    if is_owned and alive is not None and row["owner"] not in alive:
+    if state_of(state, row["owner"], alive) == "orphaned":
         state, message = "orphaned", "no process owns it"
     elif (
         ended is None
@@ -135,7 +121,7 @@ def run_filter(
     for one in wanted:
         if one not in RUN_STATES:
             raise InvalidRequest(f"state must be one of {', '.join(RUN_STATES)}, got {one!r}")
-    states = {*wanted, *(_OWNED_STATES if "orphaned" in wanted else ())} - {"orphaned"}
+    states = {*wanted, *(OWNED_STATES if "orphaned" in wanted else ())} - {"orphaned"}
     return {
         "store": None if name is None else store_name(name),
         "states": sorted(states),
@@ -192,11 +178,17 @@ async def list_runs(
     service: ServiceCore, chosen: dict[str, Any]
 ) -> AsyncGenerator[WorkflowSummary, None]:
     """Like `find_runs`, through a service."""
-    alive, wanted = None, chosen["wanted"]
-    if "orphaned" in wanted:
-        status = await Internals(service).journal_status()
-        alive = status["instances_alive"]
+    wanted, coordinator = chosen["wanted"], Internals(service).coordinator
+    alive = set() if coordinator is None else {coordinator.identity()[1]}
+    checked = set[str]()
     async for row in list_rows(service, chosen):
+        # An owner is looked up after its row was read, because it may just have started.
+        if (
+            row["owner"] not in checked
+            and state_of(row["state"], row["owner"], alive) != row["state"]
+        ):
+            alive.update(await Internals(service).processes())
+            checked.add(row["owner"])
         run = summary_of(row, alive)
         if not wanted or run.state in wanted:
             yield run

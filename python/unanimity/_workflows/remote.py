@@ -177,10 +177,12 @@ def options_in_effect(
 
 
 def named_arguments(arguments: Any, history: RunHistory) -> Any:
-    """Return a run's arguments by name, if a worker has named those of its remote start."""
-    if (names := history.parameters()) is None or REMOTE_ARGUMENTS[0] not in arguments:
+    """Return a run's arguments by name. Those of a remote start are numbered until it begins."""
+    if REMOTE_ARGUMENTS[0] not in arguments:
         return arguments
     listed, named = (arguments[key] for key in REMOTE_ARGUMENTS)
     listed = [arguments[REMOTE_TIME], *listed] if REMOTE_TIME in arguments else listed
+    if (names := history.parameters()) is None:
+        names = [f"argument {number + 1}" for number in range(len(listed))]
     rest = {REMOTE_ARGUMENTS[0]: listed[len(names) :]} if listed[len(names) :] else {}
     return {**dict(zip(names, listed, strict=False)), **rest, **named}

@@ -162,7 +162,12 @@ def note_on_cleanup(names: Iterable[str]) -> str:
 
 
 def _link_id(run: CoordinationRecord) -> str:
-    identity = f"{run.coordination_id} {run.metadata[WORKFLOW_KEY]}"
+    return link_id(run.coordination_id, run.metadata[WORKFLOW_KEY])
+
+
+def link_id(run_id: str, incarnation: object) -> str:
+    """Return the id of the transaction that starts the rerun of a run."""
+    identity = f"{run_id} {incarnation}"
     return f"{RERUN_KEY}/{sha256(identity.encode()).hexdigest()[:32]}"
 
 

@@ -325,8 +325,12 @@ class Workflows:
         known = self.known.get(name) if isinstance(name, str) else None
         if known is None:
             names = ", ".join(sorted(self.known)) or "none"
-            is_name = isinstance(name, str) and self._can_start(name)
-            remote = f", or pass durable.remote({name!r})" if is_name else ""
+            remote = f", or pass durable.remote({name!r})" if isinstance(name, str) else ""
+            if remote and not self._can_start(name):
+                remote = (
+                    ", or use a journal in a file: no other process can execute the runs of "
+                    'journal="memory:"'
+                )
             raise InvalidRequest(
                 f"the workflow {workflow!r} is not registered with the service (registered: "
                 f"{names}); add it to CoordinationService(..., workflows=[...]){remote}"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import platform
 from argparse import Namespace
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import datetime, timezone
@@ -23,6 +24,7 @@ from .._control.client import ServiceClient
 from .._control.store_states import StoreState, one_per_store, states_of
 from .._engine import without_secrets
 from .._exceptions import InvalidRequest, JournalError
+from .._history.census import RUN_STATES, UNLIMITED, Census
 from .._history.disk_space import full_disk
 from .._history.records import ALL, CoordinationRecord, History, history_filter
 from .._values.credentials import secrets_in_value
@@ -43,6 +45,12 @@ if TYPE_CHECKING:
 
 # Stands in for the path when the journal is in a cluster.
 CLUSTER = IN_CLUSTER
+_OPEN = ("preparing", "committing", "aborting")
+_AS_COORDINATION = {
+    "completed": ("committed",),
+    "joined": ("committed",),
+    "failed": ("aborted",),
+}
 
 
 @contextmanager
@@ -112,6 +120,7 @@ def status_verb(arguments: Namespace) -> int:
     """Count the coordinations by state."""
     with open_reader(arguments.journal) as reader:
         status = reader.status()
+        census = Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED)
         # A failed coordination that is still open is waiting for an operator.
         chosen = history_filter("failed", None, None, None, ALL, only_open=True, outline=True)
         failed = reader.history(chosen)
@@ -120,6 +129,7 @@ def status_verb(arguments: Namespace) -> int:
         others = len(set(status["instances_alive"]) - {reader.instance()})
         stores = stores_held_up(reader, arguments.journal)
     waiting = list(dict.fromkeys([*(row["coordination_id"] for row in failed), *parked]))
+    status["runs"] = dict(census.totals())
     status["needs_operator"] = waiting
     status["stores_held_up"] = stores
     if arguments.json:
@@ -136,18 +146,18 @@ def stores_held_up(reader: Reader, journal: str) -> list[StoreState]:
 
 
 def _print_status(status: dict[str, Any], waiting: list[str], processes: int) -> None:
-    states = {str(name): int(count) for name, count in status["states"].items()}
-    say(
-        pairs(
-            {
-                "journal": status["location"],
-                "schema": status["schema"],
-                "processes": processes,
-                "coordinations": sum(states.values()),
-                **{f"  {name}": count for name, count in sorted(states.items()) if count},
-            }
-        )
-    )
+    states, runs = Counter(status["states"]), status["runs"]
+    # The journal also counts each run as a coordination, in the terms of a transaction.
+    for state, count in runs.items():
+        for name in _AS_COORDINATION.get(state, _OPEN):
+            taken = min(count, states[name])
+            states[name], count = states[name] - taken, count - taken
+    facts = {"journal": status["location"], "schema": status["schema"], "processes": processes}
+    facts["coordinations"] = states.total()
+    say(pairs(facts | {f"  {name}": count for name, count in sorted(states.items()) if count}))
+    if runs:
+        counts = {f"  {state}": runs[state] for state in RUN_STATES if state in runs}
+        say(pairs({"workflow runs": sum(runs.values()), **counts}))
     if waiting:
         first = plain(waiting[0])
         count = count_of(len(waiting), "coordination is", "coordinations are")
@@ -160,8 +170,9 @@ def list_verb(arguments: Namespace) -> int:
         from .workflows import list_runs
 
         return list_runs(arguments)
-    if getattr(arguments, "label", None):
-        raise UsageError("--label requires --runs")
+    for option in ("label", "workflow"):
+        if getattr(arguments, option, None):
+            raise UsageError(f"--{option} requires --runs")
     if arguments.queues or arguments.schedules:
         from .workflows import list_dispatchers
 

@@ -119,6 +119,7 @@ def _add_inspection(verbs: Verbs) -> None:
     kinds.add_argument(
         "--schedules", action="store_true", help="list workflow schedules, with their next times"
     )
+    listing.add_argument("--workflow", metavar="NAME", help="with --runs: list only this workflow")
     _add_label(listing, "with --runs: list ")
     _add_short(listing)
     show = _add_journal_command(verbs, "show", "show the details of one coordination", "order-4711")

@@ -38,7 +38,7 @@ _LAST_ID = "\U0010fffd"
 def list_runs(arguments: Namespace) -> int:
     """List runs without their steps, newest first."""
     with open_reader(arguments.journal) as reader:
-        table = runs_table(chosen_runs(reader, arguments))
+        table = runs_table(chosen_runs(reader, arguments, getattr(arguments, "workflow", None)))
     if arguments.json:
         print_json([dict(zip(table.columns, row, strict=True)) for row in table.rows])
     else:

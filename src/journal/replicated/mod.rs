@@ -190,6 +190,7 @@ fn history(replica: &Replica, filter: &HistoryFilter) -> Vec<StoredCoordination>
     if filter.excludes_sleeping() {
         // These coordinations are all in memory.
         let mut open: Vec<_> = replica.open_coordinations().collect();
+        open.retain(|it| !it.request.is_dispatcher());
         open.sort_by_key(|it| std::cmp::Reverse((began(it), it.order)));
         open.into_iter().all(visit);
     } else {

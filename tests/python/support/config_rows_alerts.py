@@ -27,6 +27,7 @@ from unanimity import (
     RaftConsensusService,
     UnanimityError,
     WebhookAlerting,
+    durable,
 )
 from waiting import until
 from webhook_receiver import WebhookReceiver
@@ -168,6 +169,21 @@ async def _(world: World) -> None:
             else:
                 await _looks(service, 5)
         assert bool(heard.of("parked", "firing")) == fires
+
+
+@durable.workflow(queue=durable.Queue("held", max_running=1))
+async def _held() -> None: ...
+
+
+@row("monitoring.alerts.backlog_age_threshold_seconds")
+async def _(world: World) -> None:
+    for threshold, fires in ((0.01, True), (3_600, False)):
+        heard, config = Heard(), settings(backlog_age_threshold_seconds=threshold)
+        async with world.service(config, {}, alerting_service=heard, workflows=[_held]) as service:
+            await service.get_queue("held").pause()
+            await service.start_workflow(_held)
+            await (heard.hear("backlog", "firing") if fires else _looks(service, 5))
+        assert bool(heard.of("backlog", "firing")) == fires
 
 
 async def _leads(node: Any) -> bool:

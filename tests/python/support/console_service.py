@@ -45,6 +45,7 @@ def running_service(
     stores: Mapping[str, Any],
     lock_manager: Any = None,
     workflows: Sequence[Any] | None = None,
+    alerts: Mapping[str, Any] | None = None,
     **control: Any,
 ) -> Iterator[RunningService]:
     """Start a service with its console, and close it at the end; `control` are its settings."""
@@ -59,7 +60,7 @@ def running_service(
             dict(stores),
             journal=journal,
             lock_manager=lock_manager,
-            config=settings,
+            config={**settings, "monitoring": {"alerts": dict(alerts or {})}},
             workflows=workflows,
         )
         await service.start()

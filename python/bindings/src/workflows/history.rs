@@ -86,6 +86,12 @@ impl RunHistory {
         self.0.generation_number()
     }
 
+    /// Whether a pivot has succeeded, or is in progress.
+    #[getter]
+    fn may_be_past_pivot(&self) -> bool {
+        self.0.may_be_past_pivot()
+    }
+
     /// When the function began, if that was later than the start of the run.
     #[getter]
     fn began_at(&self) -> Option<i64> {

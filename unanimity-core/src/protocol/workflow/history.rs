@@ -383,7 +383,7 @@ impl History {
     }
 
     /// Whether a pivot has succeeded, or may still succeed.
-    pub(super) fn may_be_past_pivot(&self) -> bool {
+    pub fn may_be_past_pivot(&self) -> bool {
         let is_open_pivot =
             |call: &Call| call.scheduled.target.is_pivot && call.completed.is_none();
         self.is_past_pivot || self.calls.values().any(is_open_pivot)

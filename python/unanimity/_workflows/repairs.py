@@ -1,0 +1,69 @@
+"""Groups failed runs by their cause, and finds out whether reruns have repaired them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from .._coordination.attempts import ANSWER_KEY, attempt_id
+from .._engine import WORKFLOW_KEY
+from .errors import WorkflowCancelled
+from .listing import WorkflowSummary
+from .reruns import link_id
+
+__all__ = ["Rerun", "cause_of", "is_failure", "latest_reruns"]
+
+# Quoted values, addresses, and words with digits.
+_DETAILS = re.compile(r"""(?<!\w)'[^']*'|"[^"]*"|(?<![\w.-])[\w.-]*[\d@][\w.@-]*""")
+_CANCELLED = f"{WorkflowCancelled.__module__}:{WorkflowCancelled.__qualname__}"
+
+
+class Rerun(NamedTuple):
+    """The last of a run's successive reruns. Its state is None if it is not in the journal."""
+
+    id: str
+    state: str | None
+
+
+def cause_of(run: WorkflowSummary) -> str:
+    """Return the key of the runs of a workflow whose errors differ only in their details."""
+    pattern = _DETAILS.sub("*", (run.message or "").partition("\n")[0])
+    return sha256(f"{run.workflow} {pattern}".encode(errors="replace")).hexdigest()[:12]
+
+
+def is_failure(row: Mapping[str, Any]) -> bool:
+    """Whether a run has ended with an error, as opposed to being cancelled or aborted."""
+    is_requested = row.get("code") == "transaction.aborted.requested"
+    return row["state"] == "failed" and not is_requested and row.get("error_type") != _CANCELLED
+
+
+def latest_reruns(
+    read_states: Callable[[list[str], str], Mapping[str, Any]], rows: Iterable[Mapping[str, Any]]
+) -> dict[str, Rerun]:
+    """Find the reruns of the failed runs among these, with two reads for each round of reruns."""
+    found: dict[str, Rerun] = {}
+    # For each original: the id of the link to follow, and the number of its attempt.
+    pending = {
+        it["id"]: (link_id(it["id"], it["incarnation"]), 1)
+        for it in rows
+        if it["state"] == "failed" and "incarnation" in it
+    }
+    while pending:
+        links = read_states([attempt_id(*it) for it in pending.values()], ANSWER_KEY)
+        started, current, pending = {}, pending, {}
+        for id, (link, attempt) in current.items():
+            state, answer = links.get(attempt_id(link, attempt), (None, None))
+            if state in ("committing", "committed"):
+                started[id] = answer
+            elif state is not None:
+                pending[id] = link, attempt + 1
+        runs = read_states([it["id"] for it in started.values()], WORKFLOW_KEY) if started else {}
+        for id, answer in started.items():
+            state, incarnation = runs.get(answer["id"], (None, None))
+            is_same = incarnation == answer.get("incarnation")
+            found[id] = Rerun(answer["id"], state if is_same else None)
+            if found[id].state == "failed":
+                pending[id] = link_id(answer["id"], incarnation), 1
+    return found

@@ -1,0 +1,301 @@
+"""Every report has the same states and counts of runs, in a process that owns none of them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import re
+from collections import Counter
+from contextlib import AsyncExitStack
+
+import pytest
+
+import suite
+from alert_recorder import Heard
+from cli_journals import run
+from console_client import Outline, console
+from metric_readings import Reading, reading_when
+from server_places import free_ports
+from unanimity import CoordinationService, RaftConsensusService, durable
+from unanimity._history.census import OPEN_STATES, RUN_STATES, Census
+from unanimity._observe.run_gauges import NAMES_MAX
+from unanimity.cli.journal import open_reader
+from waiting import until
+
+HOUR = 3_600
+charges: list[str] = []
+ALERTS = {
+    "evaluation_interval_seconds": 0.1,
+    "parked_age_threshold_seconds": 0.01,
+    "backlog_age_threshold_seconds": 0.01,
+}
+
+
+async def hang() -> None:
+    await asyncio.Event().wait()
+
+
+@durable.step
+async def work() -> None:
+    await hang()
+
+
+@durable.step(compensation=hang)
+async def reserve() -> None: ...
+
+
+@durable.step(pivot=True)
+async def charge(hangs: bool = False) -> None:
+    charges.append(durable.run_id())
+    if hangs:
+        await hang()
+
+
+@durable.step(max_retries=0)
+async def reject() -> None:
+    raise ValueError("no such street")
+
+
+@durable.step(max_retries=5, backoff=durable.Backoff(first_seconds=HOUR, max_seconds=HOUR))
+async def flaky() -> None:
+    raise ValueError("try later")
+
+
+@durable.workflow
+async def job(*actions: str) -> None:
+    for action in actions:
+        if action == "bug":
+            raise NameError("name 'adress' is not defined")
+        await ACTIONS[action]()
+
+
+ACTIONS = {
+    **{"work": work, "reserve": reserve, "charge": charge, "reject": reject, "flaky": flaky},
+    "receive": lambda: durable.receive("go"),
+    "charging": lambda: charge(True),
+    "child": lambda: job("charge", "receive"),
+}
+
+
+@durable.workflow(queue=durable.Queue("imports", max_running=1))
+async def ingest(hangs: bool = True) -> None:
+    if hangs:
+        await work()
+
+
+@durable.workflow(key="name", debounce_seconds=HOUR)
+async def index(name: str) -> None: ...
+
+
+@pytest.fixture(params=["file", "postgres", "cluster"])
+async def journal(request, tmp_path):
+    """Functions that return `--journal` for the latest service, and that start another one."""
+    async with AsyncExitStack() as stack:
+        where, nodes = str(tmp_path / "journal.db"), []
+        if request.param == "postgres":
+            postgres = request.getfixturevalue("postgres")
+            where = postgres.dsn(postgres.create_database())
+        elif request.param == "cluster":
+            members = [f"{it}=127.0.0.1:{n}" for it, n in zip("abc", free_ports(3), strict=True)]
+            for name in "abc":
+                # Frequent snapshots spread the runs over the memory and the archive.
+                node = RaftConsensusService(
+                    name,
+                    members,
+                    3_000,
+                    100,
+                    data_dir=tmp_path / name,
+                    log_compaction_threshold=20,
+                    secret="s" * 32,
+                )
+                nodes.append(await stack.enter_async_context(node))
+
+        async def start(workflows, alerts=None):
+            config = {
+                "timeouts": {"drain_seconds": 0},
+                "monitoring": {"alerts": ALERTS if alerts else {"enabled": False}},
+            }
+            more = {"workflows": workflows, "config": config, "alerting_service": alerts}
+            service = (
+                CoordinationService({}, nodes.pop(0), **more)
+                if nodes
+                else CoordinationService({}, journal=where, **more)
+            )
+            return await stack.enter_async_context(service)
+
+        is_cluster = bool(nodes)
+        yield lambda: str(tmp_path / "cba"[len(nodes)]) if is_cluster else where, start
+
+
+async def reach(service, states):
+    async def are_reached():
+        return states.items() <= {(it.id, it.state) async for it in service.list_workflows()}
+
+    await until(are_reached)
+
+
+async def fill(worker):
+    """Bring runs into every state but "orphaned". Returns the workflow and the state of each."""
+    chance, runs = random.Random(suite.seed()), {}
+
+    async def add(service, state, workflow, *args, count=None):
+        ids = [
+            (await service.start_workflow(workflow, *args)).id
+            for _ in range(count or chance.randint(1, 3))
+        ]
+        await reach(service, dict.fromkeys(ids, state))
+        runs.update(dict.fromkeys(ids, (workflow.name, state)))
+        return ids
+
+    worker._coordinator.runs().suspend_after(10)
+    await add(worker, "asleep", job, "receive")
+    await add(worker, "running", ingest, count=1)
+    await add(worker, "queued", ingest)
+    (first,) = await add(worker, "queued", index, "a", count=1)
+    await add(worker, "queued", index, "a", count=1)
+    runs[first] = "index", "joined"
+    worker._coordinator.runs().suspend_after(HOUR * 1000)
+    for state, *actions in (
+        *(("completed",), ("failed", "reject"), ("waiting", "receive"), ("retrying", "flaky")),
+        *(("parked", "bug"), ("parked", "charge", "reject"), ("undoing", "reserve", "reject")),
+    ):
+        await add(worker, state, job, *actions)
+    return runs
+
+
+async def check_service(observer, runs):
+    found, counts = await observer.stuck(after_seconds=0), Counter(runs.values())
+    stuck = {it.coordination_id.partition("//")[0]: it.state for it in found}
+    assert stuck == {
+        id: state
+        for id, (_, state) in runs.items()
+        if id in stuck or state in ("parked", "retrying", "orphaned")
+    }
+    metrics = Reading(observer.metrics.render())
+    assert (
+        metrics.value("coordination_queue_waiting", queue="imports") == counts["ingest", "queued"]
+    )
+    assert metrics.value("coordination_queue_running", queue="imports") == 1
+    assert metrics.value("coordination_queue_oldest_waiting_age_seconds", queue="imports") > 0
+    for name, _ in counts:
+        for state in OPEN_STATES:
+            labels = {"workflow": name, "state": state}
+            assert metrics.value("coordination_workflow_open_runs", **labels) == counts[name, state]
+            age = metrics.value("coordination_workflow_oldest_run_age_seconds", **labels)
+            assert bool(age) == bool(counts[name, state])
+
+
+def listed(where, *options):
+    rows = json.loads(run("list", "--runs", *options, "--json", "--journal", where).stdout)
+    return {it["run"]: (it["workflow"], it["state"]) for it in rows}
+
+
+def check_tools(where, runs):
+    """Check the commands and the console, and return the overview."""
+    counts = Counter(runs.values())
+    status = re.findall(r"^  (\w+) +(\d+)$", run("status", "--journal", where).stdout, re.M)
+    assert {state: int(count) for state, count in status} == Counter(it[1] for it in runs.values())
+    assert listed(where, "--workflow", "job") == {k: it for k, it in runs.items() if it[0] == "job"}
+    with open_reader(where) as reader:
+        limited = Census(reader.census(["parked", "completed"], 1), 1)
+        assert limited.totals() == {"parked": 1, "completed": 1}
+    with console(where) as ask:
+        overview = ask("/")
+        links = re.findall(r'workflow=(\w+)&amp;state=(\w+)"[^>]*>(\d+)<', overview.body)
+        assert {(name, state): int(count) for name, state, count in links} == counts
+        for (name, state), count in counts.items():
+            text = ask("/workflows", workflow=name, state=state).body
+            assert [runs[id] for id in re.findall('"Select (.*?)"', text)] == [
+                (name, state)
+            ] * count
+    assert f"importsactive{counts['ingest', 'queued']}" in Outline(overview).text
+    return overview.body
+
+
+async def test_all_reports_agree_about_runs_in_every_state(journal):
+    where, start = journal
+    worker = await start([job, ingest, index])
+    runs, heard = await fill(worker), Heard()
+    states = {id: it[1] for id, it in runs.items()}
+    totals, backlog = Counter(states.values()), Counter(runs.values())["ingest", "queued"]
+    assert {*totals, "orphaned"} == set(RUN_STATES)
+
+    observer = await start([], alerts=heard)
+    await reach(observer, states)
+    assert {id: (await observer.get_workflow(id).describe()).state for id in runs} == states
+    for state in RUN_STATES:
+        assert len([it async for it in observer.list_workflows(state=state)]) == totals[state]
+    assert [(it.waiting, it.running) for it in await observer.queues()] == [(backlog, 1)]
+    parked = (await heard.hear("parked", "firing"))["details"]
+    assert parked["count"] == totals["parked"]
+    assert {states[id] for id in parked["coordination_ids"]} == {"parked"}
+    assert (await heard.hear("backlog", "firing"))["details"]["queues"] == {"imports": backlog}
+    await check_service(observer, runs)
+    assert "<h1>Parked work, Queue backlog: " in await asyncio.to_thread(check_tools, where(), runs)
+
+    # Any service with `workflows=` would take over the orphans.
+    await observer.close()
+    await worker.close()
+    observer = await start(None)
+    runs = await asyncio.to_thread(listed, where())
+    assert ("ingest", "orphaned") in runs.values()
+    await check_service(observer, runs)
+    await asyncio.to_thread(check_tools, where(), runs)
+
+
+async def test_finished_runs_are_measured_by_workflow_and_queue(make_service):
+    async with make_service({}, workflows=[job, ingest]) as service:
+        runs = [await service.start_workflow(ingest, False) for _ in range(3)]
+        runs.append(await service.start_workflow(job, "reject"))
+        await asyncio.gather(*(it.result() for it in runs), return_exceptions=True)
+        name, queued = (
+            "coordination_workflow_outcomes_total",
+            {"workflow": "ingest", "queue": "imports"},
+        )
+        await reading_when(
+            service.metrics,
+            lambda it: it.value(name, workflow="job", queue="", outcome="failed") == 1,
+        )
+        metrics = await reading_when(
+            service.metrics, lambda it: it.value(name, **queued, outcome="completed") == 3
+        )
+        described = [await it.describe() for it in runs[:3]]
+    waited = sum((it.began_at - it.started_at).total_seconds() for it in described)
+    assert metrics.value("coordination_queue_wait_seconds_sum", **queued) == pytest.approx(
+        waited, abs=0.004
+    )
+    assert metrics.value("coordination_workflow_duration_seconds_count", **queued) == 3
+    assert "queued for" in described[2].to_svg()
+
+
+async def test_the_number_of_label_values_is_bounded(make_service):
+    async with make_service({}, workflows=[]) as service:
+        names = [f"flow{number}" for number in range(NAMES_MAX + 5)]
+        await asyncio.gather(*(service.start_workflow(durable.remote(it)) for it in names))
+        gauge, counter = "coordination_workflow_open_runs", "coordination_workflow_outcomes_total"
+        await reading_when(
+            service.metrics, lambda it: it.value(gauge, workflow="_other", state="queued") == 5
+        )
+        await service.cancel_workflows(state="queued")
+        other = {"workflow": "_other", "queue": "_other", "outcome": "failed"}
+        metrics = await reading_when(service.metrics, lambda it: it.value(counter, **other) == 5)
+    for name in (gauge, counter):
+        assert len({it["workflow"] for it in metrics.labels(name)}) == NAMES_MAX + 1
+
+
+@pytest.mark.parametrize("actions", [("charge", "receive"), ("charging",), ("child",)])
+async def test_a_run_whose_pivot_has_begun_is_not_counted_as_cancelled(make_service, actions):
+    async with make_service(
+        {}, workflows=[job], config={"timeouts": {"drain_seconds": 0}}
+    ) as service:
+        chosen = job.options(labels={"batch": "1"})
+        await service.start_workflow(chosen, "receive")
+        charges.clear()
+        await service.start_workflow(chosen, *actions)
+        await until(lambda: charges)
+        for dry_run in (True, False):
+            result = await service.cancel_workflows(chosen, dry_run=dry_run)
+            assert (
+                result.changed == 1 and result.skipped >= 1 and "may still complete" in result.note
+            )
