@@ -81,6 +81,23 @@ groups:
           summary: "{{ $value | humanize }} coordinations or operations are parked on {{ $labels.instance }}"
           description: "Manual action is required. Run `unanimity stuck`."
           runbook: docs/operate/alerting.md#parked
+      - alert: WorkflowRunsParked
+        expr: max by (job, workflow) (coordination_workflow_open_runs{state="parked"}) > 0
+        for: 15m
+        labels:
+          severity: medium
+        annotations:
+          summary: "{{ $value | humanize }} runs of {{ $labels.workflow }} are parked"
+          description: "They need an operator or a code fix. Run `unanimity stuck`."
+          runbook: docs/operate/alerting.md#parked
+      - alert: WorkflowQueueBacklog
+        expr: max by (job, queue) (coordination_queue_oldest_waiting_age_seconds) > 900
+        labels:
+          severity: medium
+        annotations:
+          summary: "Work has waited in the queue {{ $labels.queue }} for {{ $value | humanizeDuration }}"
+          description: "Add workers, or raise the queue's limits."
+          runbook: docs/operate/alerting.md#backlog
       - alert: CoordinationQueueing
         expr: min_over_time(coordination_transactions_queued[10m]) > 0
         labels:
