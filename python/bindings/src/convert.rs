@@ -3,7 +3,6 @@
 //! JSON types and bytes are converted here, and `unanimity._values` encodes and decodes all others.
 //! Invariant: the error for an unsupported value includes the path to that value.
 
-use std::collections::HashMap;
 use std::sync::Mutex;
 
 use pyo3::exceptions::PyNotImplementedError;
@@ -14,8 +13,8 @@ use pyo3::types::{
 use unanimity::model::value::{Text, Typed, Value};
 
 use crate::budget::{Budget, LimitExceeded};
-use crate::errors;
 use crate::once::{OnceCell, intern};
+use crate::{errors, tagged, value_size};
 
 /// The maximum nesting depth of lists and dicts. Each level uses stack space in every thread that
 /// handles the value.
@@ -94,7 +93,7 @@ pub(crate) fn value_within(
     budget: &mut Budget,
 ) -> Result<Value, BadValue> {
     if let Some(left) = budget.bytes_left() {
-        SizeEstimator { left, lists: HashMap::new() }.add(object, 0)?;
+        value_size::check(object, left)?;
     }
     value_at(object, 0, budget)
 }
@@ -107,70 +106,6 @@ pub(crate) fn is_scalar(value: &Bound<'_, PyAny>) -> bool {
         || value.is_none()
         || value.is_exact_instance_of::<PyBool>()
         || value.is_exact_instance_of::<PyBytes>()
-}
-
-/// How many values are measured before yielding to other threads.
-const MEASURE_YIELD_INTERVAL: usize = 1 << 16;
-/// A list with at least this many values is measured only once, however often it occurs.
-const CACHED_LIST_LEN_MIN: usize = 1 << 10;
-
-/// Rejects a value whose JSON would be too large, before anything is copied. A copy of a list of
-/// small numbers takes many times the size of its JSON.
-struct SizeEstimator {
-    /// The number of bytes remaining.
-    left: usize,
-    /// The sizes of long lists, keyed by the list's address.
-    lists: HashMap<usize, usize>,
-}
-
-impl SizeEstimator {
-    fn spend(&mut self, bytes: usize) -> Result<(), BadValue> {
-        self.left = self.left.checked_sub(bytes).ok_or(LimitExceeded::Size)?;
-        Ok(())
-    }
-
-    fn add(&mut self, object: &Bound<'_, PyAny>, depth: usize) -> Result<(), BadValue> {
-        let own = if let Ok(text) = object.cast_exact::<PyString>() {
-            text.len()?
-        } else if let Ok(bytes) = object.cast_exact::<PyBytes>() {
-            bytes.as_bytes().len()
-        } else {
-            0
-        };
-        // Every value takes at least one character and a trailing comma.
-        self.spend(own + 2)?;
-        if depth >= DEPTH_MAX {
-            return Ok(());
-        }
-        if let Ok(dict) = object.cast_exact::<PyDict>() {
-            // Iterate over copies, because the dict may change concurrently.
-            self.add_all(dict.keys().as_any(), depth)?;
-            return self.add_all(dict.values().as_any(), depth);
-        }
-        if object.cast_exact::<PyList>().is_err() && object.cast_exact::<PyTuple>().is_err() {
-            return Ok(());
-        }
-        let address = object.as_ptr() as usize;
-        if let Some(bytes) = self.lists.get(&address).copied() {
-            return self.spend(bytes);
-        }
-        let before = self.left;
-        self.add_all(object, depth)?;
-        if object.len()? >= CACHED_LIST_LEN_MIN {
-            self.lists.insert(address, before - self.left);
-        }
-        Ok(())
-    }
-
-    fn add_all(&mut self, items: &Bound<'_, PyAny>, depth: usize) -> Result<(), BadValue> {
-        for (index, item) in items.try_iter()?.enumerate() {
-            self.add(&item?, depth + 1)?;
-            if index % MEASURE_YIELD_INTERVAL == MEASURE_YIELD_INTERVAL - 1 {
-                items.py().detach(|| ());
-            }
-        }
-        Ok(())
-    }
 }
 
 fn value_at(
@@ -289,6 +224,14 @@ fn other_at(
     static ENCODE: Class = Class::new("unanimity._values", "encode");
     if let Some(value) = common_of(object, budget)? {
         return Ok(value);
+    }
+    if let Some((tag, stored)) = tagged::to_engine(object)? {
+        return Ok(Typed::new(&tag, value_at(&stored, depth + TYPED_DEPTH, budget)?).into());
+    }
+    if budget.bytes_left().is_none() {
+        // Encoding copies an array, so a large one must be left to the thread that measures first.
+        let bytes = value_size::buffer_bytes(object)?;
+        budget.spend(object.py(), if bytes > COPIED_MAX { bytes } else { 0 })?;
     }
     budget.spend_call(object.py())?;
     let encoded = ENCODE.get(object.py())?.call1((object,))?;
@@ -467,10 +410,23 @@ fn key_of<'py>(py: Python<'py>, key: &Text) -> Bound<'py, PyString> {
     made.bind(py).clone()
 }
 
-fn typed_object(py: Python<'_>, typed: &Typed, on_missing: OnMissingClass) -> PyResult<Py<PyAny>> {
+fn decode<'py>(tag: &Text, plain: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    static COMMON: Class = Class::new("unanimity._values", "common_decoders");
     static DECODE: Class = Class::new("unanimity._values", "decode");
+    if let Some(record) = tagged::from_engine(tag, plain)? {
+        return Ok(record);
+    }
+    let py = plain.py();
+    let tag = key_of(py, tag);
+    match COMMON.get(py)?.cast::<PyDict>()?.get_item(&tag)? {
+        Some(decoder) => decoder.call1((plain,)),
+        None => DECODE.get(py)?.call1((tag, plain)),
+    }
+}
+
+fn typed_object(py: Python<'_>, typed: &Typed, on_missing: OnMissingClass) -> PyResult<Py<PyAny>> {
     let plain = object_of(py, &typed.value, on_missing)?;
-    match DECODE.get(py)?.call1((typed.tag.as_str(), plain.bind(py))) {
+    match decode(&typed.tag, plain.bind(py)) {
         Ok(made) if made.is(py.NotImplemented()) => {
             // Without numpy, its numbers are converted to Python numbers.
             let numbers = Value::from(typed.clone()).numbers();

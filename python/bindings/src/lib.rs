@@ -29,6 +29,7 @@ mod moving;
 mod numbers;
 mod once;
 mod pictures;
+mod plan;
 mod ports;
 mod private;
 mod python_store;
@@ -46,9 +47,11 @@ mod store_kinds;
 mod store_lease;
 mod stores;
 mod streams;
+mod tagged;
 mod traces;
 mod value_copy;
 mod value_json;
+mod value_size;
 mod wake;
 mod watch;
 mod whole_reads;
@@ -93,6 +96,7 @@ mod _engine {
         moving::JournalMove,
         numbers::metric_table,
         pictures::{draw_steps, draw_waits, wait_circles},
+        plan::run_plan,
         private::{LockFile, make_private_file, make_private_folder, sync_folder},
         reader::{
             JournalReader, make_operations_view, migrate_postgres, postgres_ddl,
@@ -106,8 +110,9 @@ mod _engine {
         stores::{ManyRows, NativeStore, files_prepared},
         streams::Streams,
         traces::Tracer,
-        value_copy::copy_value,
+        value_copy::{copy_value, copy_within},
         value_json::{values_from_json, values_to_json},
+        value_size::is_small,
         version,
         watch::certificate_expiries,
         whole_reads::WholeRead,
@@ -117,7 +122,6 @@ mod _engine {
             schedule_id, schedule_in, workflows_by_roster,
         },
         workflows::history::{RecordedCall, RunHistory},
-        workflows::plain::{is_small, plain_copy},
         workflows::reruns::{children_in, plan_rerun},
         workflows::{Runs, stalls::slot_stalls, task::Task},
     };

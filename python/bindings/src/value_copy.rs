@@ -8,6 +8,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
 
 use crate::convert::{Class, DEPTH_MAX, is_scalar};
+use crate::{errors, value_size};
 
 /// A container with at most this many items is cheaper to copy again than to look up.
 const SHORT_MAX: usize = 16;
@@ -25,8 +26,28 @@ pub(crate) fn copy_value<'py>(
     seen: Option<Bound<'py, PyDict>>,
     depth: usize,
 ) -> PyResult<Bound<'py, PyAny>> {
-    Copier { copy_object, tracks_all: seen.is_some(), seen, untracked: UNTRACKED_MAX }
-        .copy(value, depth)
+    Copier {
+        copy_object,
+        tracks_all: seen.is_some(),
+        seen,
+        untracked: UNTRACKED_MAX,
+        unmeasured: None,
+    }
+    .copy(value, depth)
+}
+
+/// Like [`copy_value`], for a part of a request. If the value has more than `bytes_max`, raises
+/// `InvalidRequest` instead of copying any object, such as an array.
+#[pyfunction]
+#[pyo3(signature = (value, copy_object, bytes_max, /))]
+pub(crate) fn copy_within<'py>(
+    value: &Bound<'py, PyAny>,
+    copy_object: Bound<'py, PyAny>,
+    bytes_max: usize,
+) -> PyResult<Bound<'py, PyAny>> {
+    let unmeasured = Some((value.clone(), bytes_max));
+    Copier { copy_object, tracks_all: false, seen: None, untracked: UNTRACKED_MAX, unmeasured }
+        .copy(value, 0)
 }
 
 struct Copier<'py> {
@@ -34,6 +55,8 @@ struct Copier<'py> {
     tracks_all: bool,
     seen: Option<Bound<'py, PyDict>>,
     untracked: usize,
+    /// The whole value and its limit, until they have been compared.
+    unmeasured: Option<(Bound<'py, PyAny>, usize)>,
 }
 
 impl<'py> Copier<'py> {
@@ -81,8 +104,21 @@ impl<'py> Copier<'py> {
         match value.cast_exact::<PyTuple>() {
             Ok(tuple) if tuple.iter().all(|item| is_immutable(&item)) => Ok(value.clone()),
             Ok(tuple) => Ok(self.copy_items(tuple.to_list(), depth)?.to_tuple().into_any()),
-            Err(_) => self.copy_object.call1((value, self.seen.as_ref(), depth + 1)),
+            Err(_) => {
+                self.check_size()?;
+                self.copy_object.call1((value, self.seen.as_ref(), depth + 1))
+            }
         }
+    }
+
+    fn check_size(&mut self) -> PyResult<()> {
+        let Some((whole, bytes_max)) = self.unmeasured.take() else { return Ok(()) };
+        let Err(bad) = value_size::check(&whole, bytes_max) else { return Ok(()) };
+        if bad.excess.is_some() {
+            return Err(errors::invalid(whole.py(), unanimity::engine::too_large(bytes_max)));
+        }
+        // The conversion reports any other problem, with its path.
+        bad.raised.map_or(Ok(()), Err)
     }
 
     fn copy_items(
@@ -114,7 +150,7 @@ fn shape_of(value: &Bound<'_, PyAny>) -> (bool, bool) {
 }
 
 /// Whether a value is a scalar, or of another common class that cannot change.
-fn is_immutable(value: &Bound<'_, PyAny>) -> bool {
+pub(crate) fn is_immutable(value: &Bound<'_, PyAny>) -> bool {
     static COMMON: Class = Class::new("unanimity._values", "common_types");
     if is_scalar(value) {
         return true;

@@ -17,9 +17,10 @@ from functools import cache
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, TypeVar
 
-from .._engine import copy_value
+from .._engine import copy_within
 from .._types import CoordinationRequest, CoordinationType
 from .._values.capture import copy_object
+from .._values.limits import BYTES_MAX
 from .._values.operation_id import OperationId
 from .._values.tags import SCALARS
 
@@ -182,7 +183,7 @@ class SqlOperations(Operations):
     ) -> str:
         """Add a statement that runs once for each row, like `execute` with `many=True`."""
         # A generator may yield the same list again and again.
-        values = [copy_value(_as_row(row), copy_object) for row in rows]
+        values = [copy_within(_as_row(row), copy_object, BYTES_MAX) for row in rows]
         return self.execute(
             statement,
             values,
@@ -389,7 +390,7 @@ def add_to(
     operation_id = fields.get("operation_id") or f"{request.coordination_id}:{len(operations)}"
     operation = {"store": store, "type": type, **fields}
     is_immutable = _are_scalars(map(_type_of, fields.values()))
-    operations.append(operation if is_immutable else copy_value(operation, copy_object))
+    operations.append(operation if is_immutable else copy_within(operation, copy_object, BYTES_MAX))
     if store not in stores:
         stores.append(store)
     return OperationId(operation_id)

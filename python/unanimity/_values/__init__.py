@@ -30,6 +30,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from .._exceptions import ConfigError
+from .caching import clear_class_caches
 from .lazy import advice_for, is_mapped, load_columns
 from .operation_id import OperationId
 from .problems import Problem
@@ -84,6 +85,7 @@ def register_type(
         del common_types[one]
     _registered[kind] = lambda value: (tag, encode(value))
     _registered_decoders[known] = decode
+    clear_class_caches()
 
 
 common_types: dict[type, str] = {
@@ -93,6 +95,8 @@ common_types: dict[type, str] = {
     UUID: "uuid",
 }
 """The classes that the engine encodes natively, exactly as `encode` would, with their tags."""
+common_decoders = {tag: getattr(kind, "fromisoformat", kind) for kind, tag in common_types.items()}
+"""The functions that the engine calls for those tags, instead of `decode`."""
 
 _registered: dict[type, Callable[[Any], _Encoded]] = {}
 _registered_decoders: dict[str, Callable[[Any], Any]] = {}

@@ -14,10 +14,8 @@ from collections import abc
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, ForwardRef, NamedTuple, TypeVar, get_args, get_origin
 
-from .._base.forks import cached_property
 from .annotations import Unresolved, annotations_of, evaluated, namespace_of
 from .caching import by_class
-from .tags import SCALARS
 
 __all__ = ["ANY", "Choice", "Hint", "hint_of", "hints_of", "is_subclass"]
 
@@ -108,6 +106,8 @@ class Hint:
         self._list_choices = choices
         self._choices: tuple[Choice, ...] | None = None
         self._known: dict[Any, Any] = {}
+        self.plans: dict[Any, Any] = {}
+        """The cache of `plans.plan_of`."""
 
     @property
     def choices(self) -> tuple[Choice, ...]:
@@ -115,16 +115,6 @@ class Hint:
         if self._choices is None:
             self._choices = tuple(dict.fromkeys(self._list_choices()))
         return self._choices
-
-    @cached_property
-    def allows_anything(self) -> bool:
-        """Whether the only alternative is `Any` or `object`."""
-        return self.choices == (_OBJECT,)
-
-    @cached_property
-    def scalars(self) -> frozenset[type]:
-        """The classes of scalars that are recorded and read without a conversion."""
-        return frozenset(it for it in SCALARS if it is type(None) or self.matching(it))
 
     def matching(self, kind: type) -> tuple[Choice, ...]:
         """The alternatives that allow an instance of this class."""

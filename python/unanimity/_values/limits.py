@@ -11,11 +11,11 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from . import encode, is_registered
-from .objects import fields_of, is_model, model_state, state_of
+from .objects import attributes_of, fields_of, is_model, model_state, state_of
 from .problems import Problem
 from .tags import SCALARS, Tagged
 
-__all__ = ["BYTES_MAX", "DEPTH_MAX", "check_limits", "parts_of"]
+__all__ = ["BYTES_MAX", "DEPTH_MAX", "check_limits", "parts_of", "stored_parts"]
 
 DEPTH_MAX = 400
 BYTES_MAX = 400 << 20
@@ -50,6 +50,21 @@ def parts_of(value: Any) -> Mapping[Any, Any] | Collection[Any] | None:
         return None
     found = {name: item for name, item in state_of(value).items() if name in fields}
     return {**found, **model_state(value)[1]} if is_model(kind) else found
+
+
+def stored_parts(value: Any) -> int | list[Any]:
+    """Return the size of a buffer, or the values that a request certainly stores for an object."""
+    kind = type(value)
+    # Encoders and serializers may omit anything.
+    if is_registered(kind) or is_model(kind):
+        return 0
+    if kind is memoryview or hasattr(kind, "__array_interface__"):
+        return int(getattr(value, "nbytes", 0))
+    if (fields := fields_of(kind)) is not None:
+        return [item for name, item in attributes_of(value).items() if name in fields]
+    if isinstance(value, (dict, list, tuple, set, frozenset)):
+        return list(dict.values(value) if isinstance(value, dict) else value)
+    return len(value) if kind is bytearray else 0
 
 
 def _step_to(container: Any, key: Any) -> str:

@@ -11,9 +11,17 @@ from collections.abc import Iterable, Iterator
 from weakref import WeakValueDictionary
 
 from . import is_main_file, module_of
-from .caching import by_class
+from .caching import by_class, clear_class_caches
 
-__all__ = ["loaded_class", "name_of", "names_of", "short_name", "shown", "subclasses_named"]
+__all__ = [
+    "loaded_class",
+    "name_of",
+    "names_of",
+    "recorded_class",
+    "short_name",
+    "shown",
+    "subclasses_named",
+]
 
 # Modules whose base classes carry no information about a value.
 _IGNORED_BASE_MODULES = frozenset(("builtins", "abc", "typing", "typing_extensions", "enum"))
@@ -31,9 +39,16 @@ def name_of(kind: type) -> str:
 def names_of(kind: type) -> tuple[str, ...]:
     """Return the names of a class and its bases for a record, and remember the class."""
     names = _names_of(kind)
-    if _recorded.get(names[0]) is not kind:
+    if (known := _recorded.get(names[0])) is not kind:
         _recorded[names[0]] = kind
+        if known is not None:
+            clear_class_caches()
     return names
+
+
+def recorded_class(name: str) -> type | None:
+    """Return the class that this process has last recorded under a name."""
+    return _recorded.get(name)
 
 
 @by_class

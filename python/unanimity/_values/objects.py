@@ -22,6 +22,7 @@ from .problems import Problem
 __all__ = [
     "Field",
     "attributes_of",
+    "caches_hash",
     "constructed",
     "fields_of",
     "has_aliases",
@@ -201,7 +202,7 @@ def restored(kind: Any, fields: dict[str, Any], state: Mapping[str, Any]) -> Any
         value = object.__new__(kind)
         if hasattr(kind, "__pydantic_fields_set__"):
             _start_model(value)
-        elif _caches_hash(kind):
+        elif caches_hash(kind):
             set_attributes(value, {"_attrs_cached_hash": None})
     set_attributes(value, {name: fields[name] for name in declared if name in fields})
     for name, field in declared.items():
@@ -219,7 +220,8 @@ def restored(kind: Any, fields: dict[str, Any], state: Mapping[str, Any]) -> Any
 
 
 @by_class
-def _caches_hash(kind: type) -> bool:
+def caches_hash(kind: type) -> bool:
+    """Whether this is an attrs class whose instances keep their hash."""
     code = getattr(kind.__hash__, "__code__", None)
     return code is not None and "_attrs_cached_hash" in code.co_names
 

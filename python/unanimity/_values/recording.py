@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .._base.contexts import contextmanager
+from .._engine import run_plan
 from .._exceptions import InvalidRequest
 from .checks import check_value
 from .compare import difference
@@ -18,7 +19,7 @@ from .conversions import Conversions, ConvertingReader
 from .hints import ANY, Hint
 from .limits import BYTES_MAX, check_limits
 from .names import shown
-from .plain_data import plain_record, plain_value
+from .plans import plan_of
 from .problems import ADVICE, MissingClass, NotRebuilt, Problem
 from .sets import stabilized
 from .tags import Tag, tagged
@@ -37,7 +38,6 @@ __all__ = [
     "with_stable_sets",
 ]
 
-_SMALL_TEXT = 1 << 20
 _MESSAGES = Conversions(collections=True, numbers=True, objects=True, is_checked=True)
 _PYDANTIC_PATCH = "unanimity.pydantic input"
 _SETS_PATCH = "unanimity.built sets"
@@ -86,14 +86,10 @@ class Codec:
         self, value: Any, hint: Hint, what: str, root: str, bytes_max: int = BYTES_MAX
     ) -> Any:
         """Return the record of a value. `what` describes it, and `root` starts its path."""
-        kind = type(value)
-        if value is None or kind in hint.scalars:
-            is_long = kind in (str, bytes) and len(value) > _SMALL_TEXT
-            if not is_long and (kind is not str or value.isascii()):
-                return value
+        plan = plan_of(hint, "write public" if self.is_public else "write")
+        if (record := run_plan(value, plan, bytes_max)) is not NotImplemented:
+            return record
         with recording(what, root):
-            if (record := plain_record(value, hint, bytes_max)) is not NotImplemented:
-                return record
             check_limits(value, bytes_max)
             return self._checked(value, hint, is_built=False)
 
@@ -132,9 +128,7 @@ class Codec:
 
     def read(self, record: Any, hint: Hint, root: str, *, stable_sets: bool = False) -> Any:
         """Rebuild a recorded value, or raise `InvalidRequest`."""
-        if record is None or type(record) in hint.scalars:
-            return record
-        if (value := plain_value(record, hint)) is not NotImplemented:
+        if (value := run_plan(record, plan_of(hint, "read"))) is not NotImplemented:
             return value
         try:
             return ConvertingReader(self.conversions, stable_sets=stable_sets).read(record, hint)
@@ -177,7 +171,8 @@ def with_stable_sets(value: Any, patched: Callable[[str], bool] | None) -> Any:
 
 def _checked_message(reader: ConvertingReader, record: Any, hint: Hint) -> Any:
     try:
-        value = reader.read(record, hint)
+        if (value := run_plan(record, plan_of(hint, "read"))) is NotImplemented:
+            value = reader.read(record, hint)
         check_value(value, hint)
     except Problem as problem:
         error = UnknownClass if isinstance(problem, MissingClass) else WrongMessage

@@ -14,7 +14,7 @@ from types import MethodType, UnionType
 from typing import Annotated, Any, get_origin
 
 from .._base.forks import cached_property
-from .._engine import REMOTE_ARGUMENTS
+from .._engine import REMOTE_ARGUMENTS, run_plan
 from .._exceptions import InvalidRequest
 from .._values import errors
 from .._values.annotations import signature_of
@@ -22,7 +22,8 @@ from .._values.binder import Binder, CallForm, accepts_call, unmarked
 from .._values.compare import is_same
 from .._values.declarations import computed_defaults, may_alter_arguments
 from .._values.hints import ANY, Hint, hint_of, hints_of
-from .._values.limits import check_limits
+from .._values.limits import BYTES_MAX, check_limits
+from .._values.plans import Plan, plan_of
 from .._values.recording import WORKFLOWS, recording, with_stable_sets
 from .._values.sets import has_unstable_sets
 from .._values.tags import SCALARS, untagged
@@ -44,8 +45,6 @@ record_of_error = errors.record_of_error
 
 # The largest result that any journal can store.
 _RESULT_BYTES_MAX = 100 << 20
-# The scalars whose size and encoding need no check.
-_UNLIMITED = frozenset((type(None), bool, int, float))
 _DEFAULTS_PATCH = "unanimity.default objects"
 REMOTE_TIME = "*time"
 """The key of the scheduled time among the arguments of a remote start."""
@@ -108,6 +107,7 @@ class Shape:
         """Return the shape for one call."""
         shape = copy(self)
         shape._hints, shape._form = self._hints, form
+        shape._writing, shape._reading = self._writing, self._reading
         return shape
 
     def _record(self, name: str, value: Any) -> Any:
@@ -117,6 +117,14 @@ class Shape:
     def _hints(self) -> dict[str, Hint]:
         hints = hints_of(self._function)
         return {name: hints.get(name, ANY) for name in (*self._signature.parameters, "return")}
+
+    @cached_property
+    def _writing(self) -> dict[str, Plan]:
+        return {name: plan_of(hint, "write") for name, hint in self._hints.items()}
+
+    @cached_property
+    def _reading(self) -> dict[str, Plan]:
+        return {name: plan_of(hint, "read") for name, hint in self._hints.items()}
 
     @cached_property
     def of_method(self) -> Shape:
@@ -168,8 +176,10 @@ class Shape:
         record, hints = WORKFLOWS.record, self._hints
         unrecorded: tuple[str, ...] = ()
         for key, value in named.items():
-            if type(value) in _UNLIMITED and type(value) in hints[key].scalars:
-                continue
+            if self._simple and not shared:
+                named[key] = run_plan(value, self._writing[key], BYTES_MAX)
+                if named[key] is not NotImplemented:
+                    continue
             what = f"the argument {key} of {name}()"
             kind = None if self._simple else self._signature.parameters[key].kind
             if kind is Parameter.VAR_POSITIONAL or kind is Parameter.VAR_KEYWORD:
@@ -256,7 +266,8 @@ class Shape:
         args: list[Any] = []
         if tuple(recorded) == self._simple and not self._computed:
             for name, record in recorded.items():
-                args.append(record if type(record) in hints[name].scalars else read(record, name))
+                value = run_plan(record, self._reading[name])
+                args.append(read(record, name) if value is NotImplemented else value)
             return args, {}
         if is_remote:
             recorded = self._named_remotely(recorded)
@@ -353,14 +364,14 @@ class Shape:
 
     def record_result(self, value: Any, name: str) -> Any:
         """Record what the function `name` has returned."""
+        record = run_plan(value, self._writing["return"], _RESULT_BYTES_MAX)
+        if record is not NotImplemented:
+            return record
         hint = self._hints["return"]
-        if type(value) in _UNLIMITED and type(value) in hint.scalars:
-            return value
         return WORKFLOWS.record(value, hint, f"the result of {name}()", "result", _RESULT_BYTES_MAX)
 
     def result(self, recorded: Any, *, stable_sets: bool = False) -> Any:
         """Rebuild a recorded result."""
-        hint = self._hints["return"]
-        if type(recorded) in hint.scalars:
-            return recorded
-        return WORKFLOWS.read(recorded, hint, "result", stable_sets=stable_sets)
+        if (value := run_plan(recorded, self._reading["return"])) is not NotImplemented:
+            return value
+        return WORKFLOWS.read(recorded, self._hints["return"], "result", stable_sets=stable_sets)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import random
 import sys
 from collections import ChainMap, OrderedDict, UserDict, defaultdict
 from collections.abc import Mapping
@@ -16,12 +15,9 @@ import pytest
 import sqlalchemy
 from requests.structures import CaseInsensitiveDict
 
-from suite import seed, sized
-from unanimity import InvalidRequest
 from unanimity._engine import values_from_json, values_to_json
-from unanimity._values import decode, recording
+from unanimity._values import decode
 from unanimity._values.hints import ANY, hint_of
-from unanimity._values.plain_data import plain_record, plain_value
 from unanimity._values.recording import EVENTS, SAGAS, WORKFLOWS, Codec
 from unanimity._values.tags import untagged
 
@@ -89,44 +85,3 @@ def test_a_stored_name_triggers_no_import_and_no_call(monkeypatch: pytest.Monkey
     assert "Size" not in asked
     value = decode("range:sqlalchemy:array", {"lower": 1, "upper": 2, "bounds": "[)"})
     assert type(value).__name__ == "Range"
-
-
-def generated(rng: random.Random, depth: int) -> Any:
-    if depth and rng.random() < 0.8:
-        items = [generated(rng, depth - 1) for _ in range(rng.randrange(3))]
-        if rng.random() < 0.5:
-            return rng.choice([items] * 8 + [items * 2, tuple(items)])
-        return {
-            rng.choice(["s", "price", "\xe9"] * 5 + [1, Size.SMALL, "\udc80"]): it for it in items
-        }
-    return rng.choice([None, True, 1, 1.5, float("nan"), "s", "\xe9", b"b"] * 3 + ["\udc80"])
-
-
-def test_the_fast_path_changes_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    rng = random.Random(seed())
-    annotations = [Any, dict, list[Any], list[float], list[Item], Item, dict[str, list[Size]]]
-    annotations += [list[Line] | Line, tuple[float, str] | list[str], dict[str, float] | Item]
-    annotations += [object, list[object], dict[str, object], dict[str, "Any"], object | Item]
-    hints = list(map(hint_of, annotations))
-    cases = [(generated(rng, 3), rng.choice(hints)) for _ in range(sized(gate=400, long=50_000))]
-
-    def outcome(value: Any, hint: Any) -> Any:
-        try:
-            record = WORKFLOWS.record(value, hint, "it", "value")
-            read = WORKFLOWS.read(record, hint, "value"), WORKFLOWS.read(value, hint, "value")
-        except InvalidRequest as error:
-            return str(error)
-        return values_to_json(record, "value"), repr(read)
-
-    fast = [outcome(*case) for case in cases]
-    monkeypatch.setattr(recording, "plain_record", lambda *_: NotImplemented)
-    monkeypatch.setattr(recording, "plain_value", lambda *_: NotImplemented)
-    assert fast == [outcome(*case) for case in cases]
-
-
-def test_the_fast_path_copies_and_respects_the_size_limit() -> None:
-    rows, hint = [{"tags": ["a" * 100]}], hint_of(list[dict[str, Any]])
-    for copy in (plain_record(rows, hint, 1000), plain_value(rows, hint)):
-        assert copy == rows
-        assert copy[0]["tags"] is not rows[0]["tags"]
-    assert plain_record(rows, hint, 100) is NotImplemented

@@ -10,7 +10,6 @@ pub(crate) mod activation;
 pub(crate) mod census;
 pub(crate) mod dispatch;
 pub(crate) mod history;
-pub(crate) mod plain;
 mod queries;
 pub(crate) mod reruns;
 pub(crate) mod stalls;

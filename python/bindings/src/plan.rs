@@ -1,0 +1,280 @@
+//! Runs a conversion plan, which checks, copies and measures a value in one pass.
+//!
+//! `unanimity._values.plans` compiles the plans, and defines their rules. Invariants: anything
+//! that a plan does not cover is declined, and left to the general path, which reports the errors.
+//! The work is proportional to the memory that the value occupies.
+
+use std::collections::HashSet;
+
+use pyo3::exceptions::PyException;
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyList, PySet, PyString, PyTuple};
+
+use crate::convert::Class;
+use crate::once::intern;
+use crate::tagged;
+
+// The first item of a rule, as in `plans.Action`.
+const KEEP: u8 = 0;
+const MEASURE: u8 = 1;
+const ITEMS: u8 = 2;
+const ENTRIES: u8 = 3;
+const CALL: u8 = 4;
+const BY_TAG: u8 = 5;
+const WRITE_OBJECT: u8 = 6;
+const READ_OBJECT: u8 = 7;
+
+/// A value of this depth is within the journal's limit, whatever its containers are.
+const DEPTH_MAX: usize = 64;
+/// After this many items, a container that occurs again is declined.
+const UNTRACKED_ITEMS: usize = 1 << 16;
+/// The most that the general path counts for an item, apart from its text.
+const ITEM_BYTES: usize = 4;
+
+type Object<'py> = Bound<'py, PyAny>;
+type Rule<'py> = Bound<'py, PyTuple>;
+/// `None` if the value is declined.
+type Converted<'py> = PyResult<Option<Object<'py>>>;
+
+/// Returns the converted value, or `NotImplemented` if the plan does not cover it.
+#[pyfunction]
+#[pyo3(signature = (value, plan, bytes_max = None, /))]
+pub(crate) fn run_plan<'py>(
+    value: &Bound<'py, PyAny>,
+    plan: &Bound<'py, PyAny>,
+    bytes_max: Option<usize>,
+) -> PyResult<Bound<'py, PyAny>> {
+    let (py, bytes_max) = (value.py(), bytes_max.unwrap_or(usize::MAX));
+    let mut pass = Pass { bytes_max, bytes: ITEM_BYTES, ..Pass::default() };
+    match pass.convert(value, plan) {
+        Ok(Some(converted)) => Ok(converted),
+        Err(error) if !error.is_instance_of::<PyException>(py) => Err(error),
+        _ => Ok(py.NotImplemented().into_bound(py)),
+    }
+}
+
+#[derive(Default)]
+struct Pass {
+    bytes_max: usize,
+    bytes: usize,
+    items: usize,
+    depth: usize,
+    /// The addresses of containers.
+    seen: HashSet<usize>,
+}
+
+/// Returns the rule for a class or a tag. The plan compiles a missing one.
+fn rule_of<'py>(plan: &Object<'py>, key: &Object<'py>) -> PyResult<Option<(u8, Rule<'py>)>> {
+    let found = match plan.cast::<PyDict>()?.get_item(key)? {
+        Some(found) => found,
+        None => plan.get_item(key)?,
+    };
+    let Ok(rule) = found.cast_into::<PyTuple>() else { return Ok(None) };
+    let action: u8 = rule.get_item(0)?.extract()?;
+    Ok(Some((action, rule)))
+}
+
+impl Pass {
+    fn convert<'py>(&mut self, value: &Object<'py>, plan: &Object<'py>) -> Converted<'py> {
+        let py = value.py();
+        let mut found = rule_of(plan, value.get_type().as_any())?;
+        if matches!(found, Some((BY_TAG, _))) {
+            found = rule_of(plan, &value.getattr(intern!(py, "tag"))?)?;
+        }
+        let Some((action, rule)) = found else { return Ok(None) };
+        self.depth += 1;
+        let converted = match action {
+            KEEP => Some(value.clone()),
+            MEASURE => self.fits_text(value)?.then(|| value.clone()),
+            ITEMS => self.items(value, &rule)?,
+            ENTRIES => self.entries(value.cast::<PyDict>()?, &rule)?,
+            CALL => {
+                let result = rule.get_item(1)?.call1((value,))?;
+                (!result.is(py.NotImplemented())).then_some(result)
+            }
+            WRITE_OBJECT => self.write_object(value, &Layout::of(&rule)?)?,
+            READ_OBJECT => self.read_object(value, &Layout::of(&rule)?)?,
+            _ => None,
+        };
+        self.depth -= 1;
+        Ok(converted)
+    }
+
+    /// Counts a `str` or `bytes`. Returns whether it is within the limit, and can be encoded.
+    fn fits_text(&mut self, text: &Object<'_>) -> PyResult<bool> {
+        self.bytes = self.bytes.saturating_add(text.len()?);
+        Ok(self.bytes <= self.bytes_max
+            && !text.cast_exact::<PyString>().is_ok_and(|it| it.to_str().is_err()))
+    }
+
+    /// Counts a container before it is copied. Returns whether it is within the limits.
+    fn fits(&mut self, container: &Object<'_>, length: usize) -> bool {
+        self.items += length;
+        self.bytes = self.bytes.saturating_add(ITEM_BYTES * length);
+        let is_new = self.items <= UNTRACKED_ITEMS || self.seen.insert(container.as_ptr() as usize);
+        is_new && self.depth <= DEPTH_MAX && self.bytes <= self.bytes_max
+    }
+
+    /// Converts a list or a tuple. The rule's last plan applies to all further items.
+    fn items<'py>(&mut self, value: &Object<'py>, rule: &Rule<'py>) -> Converted<'py> {
+        let length = value.len()?;
+        if !self.fits(value, length) {
+            return Ok(None);
+        }
+        // Only private copies are iterated, because Python code may change the original.
+        let tuple = value.cast_exact::<PyTuple>().ok();
+        let copy = match tuple {
+            Some(tuple) => tuple.to_list(),
+            None => value.cast::<PyList>()?.get_slice(0, length),
+        };
+        let (last, mut kept_class) = (rule.len() - 1, None);
+        for (index, item) in copy.iter().enumerate() {
+            if kept_class == Some(item.get_type_ptr()) {
+                continue;
+            }
+            let plan = rule.get_item(last.min(index + 1))?;
+            let Some(converted) = self.convert(&item, &plan)? else { return Ok(None) };
+            if !converted.is(&item) {
+                copy.set_item(index, converted)?;
+            } else if index + 1 == last
+                && matches!(rule_of(&plan, item.get_type().as_any())?, Some((KEEP, _)))
+            {
+                // An embedding needs one lookup, not one for each number.
+                kept_class = Some(item.get_type_ptr());
+            }
+        }
+        Ok(Some(if tuple.is_some() { copy.to_tuple().into_any() } else { copy.into_any() }))
+    }
+
+    fn entries<'py>(&mut self, dict: &Bound<'py, PyDict>, rule: &Rule<'py>) -> Converted<'py> {
+        if !self.fits(dict.as_any(), dict.len()) {
+            return Ok(None);
+        }
+        let (known, other) = (rule.get_item(1)?.cast_into::<PyDict>()?, rule.get_item(2)?);
+        let copy = dict.copy()?;
+        for (key, item) in &copy {
+            if !key.is_exact_instance_of::<PyString>() || !self.fits_text(&key)? {
+                return Ok(None);
+            }
+            let own = known.get_item(&key)?;
+            let plan = own.as_ref().unwrap_or(&other);
+            let Some(converted) = self.convert(&item, plan)? else { return Ok(None) };
+            if !converted.is(&item) {
+                copy.set_item(key, converted)?;
+            }
+        }
+        Ok(Some(copy.into_any()))
+    }
+
+    /// Converts the fields in their declared order. Returns whether `from` has exactly those.
+    fn fields<'py>(
+        &mut self,
+        owner: &Object<'py>,
+        from: &Bound<'py, PyDict>,
+        to: &Bound<'py, PyDict>,
+        layout: &Layout<'py>,
+    ) -> PyResult<bool> {
+        if from.len() != layout.fields.len() || !self.fits(owner, from.len()) {
+            return Ok(false);
+        }
+        for (name, plan) in &layout.fields {
+            let Some(item) = from.get_item(&name)? else { return Ok(false) };
+            let Some(converted) = self.convert(&item, &plan)? else { return Ok(false) };
+            self.bytes = self.bytes.saturating_add(name.len()?);
+            to.set_item(name, converted)?;
+        }
+        Ok(self.bytes <= self.bytes_max)
+    }
+
+    fn write_object<'py>(&mut self, value: &Object<'py>, layout: &Layout<'py>) -> Converted<'py> {
+        let py = value.py();
+        let attributes = match &layout.slots {
+            None => value.getattr(intern!(py, "__dict__"))?.cast_into::<PyDict>()?,
+            Some(slots) => {
+                let attributes = PyDict::new(py);
+                for (name, get) in slots {
+                    attributes.set_item(name, get.call1((value,))?)?;
+                }
+                attributes
+            }
+        };
+        let mut state = py.None().into_bound(py);
+        if layout.model.is_some() {
+            if value.getattr(intern!(py, "__pydantic_extra__"))?.is_truthy()?
+                || !value.getattr(intern!(py, "__pydantic_private__"))?.is_none()
+            {
+                return Ok(None);
+            }
+            let was_set = value.getattr(intern!(py, "__pydantic_fields_set__"))?;
+            let mut unset = Vec::new();
+            for (name, _) in &layout.fields {
+                if !was_set.contains(&name)? {
+                    unset.push(name);
+                }
+            }
+            if !unset.is_empty() {
+                state = PyDict::new(py).into_any();
+                state.set_item(intern!(py, "unset"), unset)?;
+            }
+        }
+        let record = tagged::new_dict(&layout.subject, &state)?;
+        let is_written = self.fields(value, &attributes, &record, layout)?
+            && (layout.check.is_none() || layout.check.call1((value, &record))?.is_truthy()?);
+        Ok(is_written.then(|| record.into_any()))
+    }
+
+    fn read_object<'py>(&mut self, record: &Object<'py>, layout: &Layout<'py>) -> Converted<'py> {
+        static NEW: Class = Class::new("unanimity._values.plans", "new_object");
+        let py = record.py();
+        let state = record.getattr(intern!(py, "state"))?;
+        let unset = intern!(py, "unset");
+        let is_covered = state.is_none() || state.len()? == 1 && state.contains(unset)?;
+        let fields = PyDict::new(py);
+        if !is_covered || !self.fields(record, record.cast::<PyDict>()?, &fields, layout)? {
+            return Ok(None);
+        }
+        let value = NEW.get(py)?.call1((&layout.subject,))?;
+        if let Some(slots) = &layout.slots {
+            for (name, set) in slots {
+                set.call1((&value, fields.as_any().get_item(name)?))?;
+            }
+        } else {
+            let attributes = value.getattr(intern!(py, "__dict__"))?.cast_into::<PyDict>()?;
+            attributes.update(fields.as_mapping())?;
+        }
+        if let Some(model) = &layout.model {
+            let was_set = PySet::new(py, fields.iter().map(|(name, _)| name))?;
+            if !state.is_none() {
+                for name in state.get_item(unset)?.try_iter()? {
+                    was_set.discard(name?)?;
+                }
+            }
+            let extra = model.get_item(3)?.is_truthy()?.then(|| PyDict::new(py));
+            model.get_item(0)?.call1((&value, was_set))?;
+            model.get_item(1)?.call1((&value, extra))?;
+            model.get_item(2)?.call1((&value, py.None()))?;
+        }
+        Ok(Some(value))
+    }
+}
+
+/// The rule for an object. See `plans.Layout`.
+struct Layout<'py> {
+    subject: Object<'py>,
+    fields: Bound<'py, PyDict>,
+    slots: Option<Bound<'py, PyDict>>,
+    model: Option<Bound<'py, PyTuple>>,
+    check: Object<'py>,
+}
+
+impl<'py> Layout<'py> {
+    fn of(rule: &Rule<'py>) -> PyResult<Self> {
+        Ok(Self {
+            subject: rule.get_item(1)?,
+            fields: rule.get_item(2)?.cast_into::<PyDict>()?,
+            slots: rule.get_item(3)?.cast_into::<PyDict>().ok(),
+            model: rule.get_item(4)?.cast_into::<PyTuple>().ok(),
+            check: rule.get_item(5)?,
+        })
+    }
+}

@@ -1,0 +1,205 @@
+"""A conversion plan gives the records and the values of the general path."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import random
+import tracemalloc
+from datetime import date, datetime, timedelta, timezone
+from decimal import Decimal
+from typing import Annotated, Any, TypedDict
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import attrs
+import numpy
+import pydantic
+import pytest
+
+from generated_values import Generator, fingerprint
+from ledger import request
+from suite import budgeted, seed, sized
+from unanimity import CoordinationService, InvalidRequest, MemoryStore, register_type
+from unanimity._engine import run_plan, values_from_json, values_to_json
+from unanimity._values import recording
+from unanimity._values.hints import ANY, hint_of
+from unanimity._values.plans import plan_of
+from unanimity._values.recording import EVENTS, SAGAS, WORKFLOWS
+
+
+class Size(str, enum.Enum):
+    SMALL = "s"
+
+
+class Item(TypedDict, total=False):
+    s: Size
+    price: float
+
+
+@dataclasses.dataclass
+class Line:
+    price: float
+    s: Any = None
+
+
+@dataclasses.dataclass(slots=True, frozen=True)
+class Slotted:
+    price: list[Line]
+    s: Any = None
+
+
+@attrs.define
+class Attributed:
+    price: Any
+    s: Any = None
+
+
+class Model(pydantic.BaseModel):
+    price: Any
+    s: Any = None
+
+
+class Open(Model, extra="allow"): ...
+
+
+class Hidden(Model):
+    s: Any = pydantic.Field(None, exclude=True)
+
+
+class Serialized(Model):
+    price: Annotated[Any, pydantic.PlainSerializer(bool)]
+
+
+class Private(Model):
+    _visits: int = 0
+
+
+class Order(pydantic.BaseModel):
+    id: UUID
+    at: datetime
+    size: Size = Size.SMALL
+    lines: list[Line]
+
+
+CLASSES = [Line, Slotted, Attributed, Model, Open, Hidden, Serialized, Private]
+ZONES = [None, timezone.utc, timezone(timedelta(hours=1), "CET"), ZoneInfo("Europe/Paris")]
+LEAVES = [None, True, 1, 2**70, 1.5, float("nan"), "s", "\xe9", b"b", Size.SMALL] * 3
+LEAVES += ["\udc80", Decimal("1.50"), UUID(int=1), date(2030, 1, 2), timedelta(1), {1}]
+LEAVES += [datetime(2030, 10, 27, 2, 30, tzinfo=it, fold=n) for it in ZONES for n in (0, 1)]
+ANNOTATIONS = [Any, dict, list[Any], list[float], list[Item], Item, dict[str, list[Size]], Model]
+ANNOTATIONS += [list[Line] | Line, tuple[float, str] | list[str], dict[str, float] | Item]
+ANNOTATIONS += [object, list[object], dict[str, object], dict[str, "Any"], object | Item]
+HINTS = list(map(hint_of, ANNOTATIONS))
+
+
+def generated(rng, depth):
+    if not depth or rng.random() < 0.2:
+        return rng.choice(LEAVES)
+    items, shape = [generated(rng, depth - 1) for _ in range(rng.randrange(3))], rng.random()
+    if shape < 0.4 and items:
+        value = rng.choice(CLASSES)(**dict(zip(("price", "s"), items, strict=False)))
+        if type(value) in (Line, Open) and rng.random() < 0.3:
+            value.other = 1
+        if type(value) in (Line, Attributed) and rng.random() < 0.2:
+            del value.s
+        return value
+    if shape < 0.7:
+        return rng.choice([items] * 4 + [items * 2, tuple(items)])
+    return {rng.choice(["s", "price", "\xe9"] * 5 + [1, Size.SMALL, "\udc80"]): it for it in items}
+
+
+def cases(chosen):
+    rng = random.Random(chosen)
+    for number in budgeted(range(sized(gate=300, long=30_000))):
+        value = generated(rng, 3)
+        yield value, rng.choice([ANY, hint_of(type(value)), rng.choice(HINTS)]), rng.choice(HINTS)
+        if number % 20 == 0:
+            kind = Generator(chosen, number).kind()
+            yield kind.make(), hint_of(kind.annotation), ANY
+
+
+def outcome(codec, value, hint, later_hint):
+    found = []
+    try:
+        record = codec.record(value, hint, "it", "value")
+        found.append(values_to_json(record, "value"))
+        for source, its_hint in (record, hint), (values_from_json(found[0]), later_hint):
+            read = codec.read(source, its_hint, "value")
+            found += [repr(read), values_to_json(codec.record(read, ANY, "it", "value"), "value")]
+    except InvalidRequest as error:
+        found.append(str(error))
+    return found
+
+
+@pytest.mark.parametrize("codec", [WORKFLOWS, SAGAS, EVENTS], ids=["workflows", "sagas", "events"])
+def test_a_plan_changes_no_result(codec, monkeypatch):
+    for case in cases(seed()):
+        with monkeypatch.context() as patch:
+            patch.setattr(recording, "run_plan", lambda *_: NotImplemented)
+            general = outcome(codec, *case)
+        assert outcome(codec, *case) == general
+
+
+@pytest.mark.parametrize("mode", ["write", "write public"])
+@pytest.mark.parametrize(
+    "value",
+    [
+        Order(id=UUID(int=1), at=datetime.now(timezone.utc), lines=[Line(Decimal("1.50"))]),
+        *(kind(price=[Line(1)]) for kind in (Slotted, Attributed, Open)),
+        [{"role": "user", "content": "\xe9"}] * 50,
+        [0.5] * 1536,
+    ],
+    ids=lambda it: type(it).__name__,
+)
+def test_ordinary_values_are_covered(value, mode):
+    WORKFLOWS.record(value, ANY, "it", "value")
+    for hint in ANY, hint_of(type(value)):
+        read = run_plan(run_plan(value, plan_of(hint, mode)), plan_of(hint, "read"))
+        assert (read, fingerprint(read)) == (value, fingerprint(value))
+
+
+def test_a_plan_copies_and_respects_the_size_limit():
+    rows = [{"tags": ["a" * 100]}]
+    for mode in ("read", "write"):
+        assert run_plan(rows, plan_of(ANY, mode), 1000)[0]["tags"] is not rows[0]["tags"]
+    assert run_plan(rows, plan_of(ANY, "write"), 100) is NotImplemented
+
+
+def test_plans_follow_a_redefinition_and_a_registration():
+    old, new = (dataclasses.make_dataclass("Redefined", ["x"]) for _ in range(2))
+    for kind in (old, old, new, new, old, old):
+        record = WORKFLOWS.record(kind(1), ANY, "it", "value")
+        assert type(WORKFLOWS.read(record, ANY, "value")) is kind
+    register_type(old, lambda it: it.x, old)
+    assert WORKFLOWS.record(old(1), ANY, "it", "value").tag.kind == "registered"
+
+
+@pytest.mark.parametrize("wrap", [lambda it: it, list, memoryview, Line, lambda it: {"a": (it,)}])
+async def test_an_oversized_array_is_rejected_before_it_is_copied(wrap):
+    value = wrap(numpy.zeros((100, 5 << 20), numpy.uint8))
+    operation = {"store": "a", "type": "put", "key": "k", "value": value}
+    async with CoordinationService({"a": MemoryStore()}, journal="memory:") as service:
+        tracemalloc.start()
+        try:
+            with pytest.raises(InvalidRequest, match="400 MiB"):
+                async with service.transaction() as tx:
+                    tx.on("a").put("k", value)
+            result = await service.coordinate_transaction(request("t", "a", operations=[operation]))
+            assert result.code == "request.invalid"
+            assert tracemalloc.get_traced_memory()[1] < 5 << 20
+        finally:
+            tracemalloc.stop()
+
+
+@pytest.mark.parametrize("pair", [lambda *it: it, lambda a, b: {"a": a, "b": [b]}, Line])
+async def test_shared_parts_are_measured_once(pair):
+    value = 1
+    for _ in range(40):
+        value = pair(value, value)
+    with pytest.raises(InvalidRequest):
+        WORKFLOWS.record(value, ANY, "it", "value")
+    async with CoordinationService({"a": MemoryStore()}, journal="memory:") as service:
+        with pytest.raises(InvalidRequest, match="400 MiB"):
+            async with service.transaction() as tx:
+                tx.on("a").put("k", value)
