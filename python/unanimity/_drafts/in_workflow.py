@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 __all__ = ["Draft", "DraftDecision"]
 
 _Result = TypeVar("_Result")
-_OPTIONS = step_options(None, (InvalidRequest,), None)
+_OPTIONS = step_options(None, (InvalidRequest,), None, author="draft")
 _RETRY_SECONDS = 2
 _RECORDED_COLUMNS = (
     *("id", "state", "decided_by", "decided_at", "reason", "outdated_keys", "transaction_id"),
@@ -109,7 +109,7 @@ async def _cancel(id: str) -> None:
 
 
 _create_step: StepFunction[[str, str], None] = StepFunction(
-    _create, step_options(None, (), None, compensation=_cancel), "draft_create"
+    _create, step_options(None, (), None, compensation=_cancel, author="draft"), "draft_create"
 )
 
 

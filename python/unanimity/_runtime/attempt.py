@@ -16,12 +16,14 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import partial
+from inspect import CORO_CREATED, getcoroutinestate
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 from .._base.error_groups import members_of
 from .._base.log import logger
 from .._engine import StepThreads
+from .._exceptions import InvalidUse, Permanent
 from .cleanup import run_to_completion
 from .loop_thread import waiting_thread
 from .thread_hooks import watch_threads
@@ -34,6 +36,7 @@ __all__ = [
     "AttemptGroup",
     "Interrupted",
     "UserCode",
+    "check_none_dropped",
     "is_loop_ending",
     "join_threads",
 ]
@@ -125,6 +128,8 @@ class Attempt:
     """The name and the limit of a queue that decides how many threads such steps need."""
     on_overrun: Callable[[], object] | None = None
     """Called if the timeout cannot cancel the function, because that is synchronous."""
+    unstarted: dict[object, Any] | None = None
+    """The coroutines of the synchronous steps that it has called, until they start."""
     is_over = has_failed = is_cancelled = _has_returned = False
     _name = ""
     # Creates the error that replaces the cancellation.
@@ -176,7 +181,11 @@ class Attempt:
                 else:
                     waited_for = context.run(coroutine.send, sent)
         except StopIteration as stop:
+            self.check_none_dropped()
             return stop.value
+        except Permanent:
+            self.check_none_dropped()
+            raise
         except asyncio.CancelledError as error:
             if self._reason is None or not self.is_cancelled:
                 raise
@@ -205,6 +214,26 @@ class Attempt:
         finally:
             if group is not None and group.running:
                 group._remove(self)
+
+    def unstarted_steps(self) -> dict[object, Any]:
+        """Return `unstarted`, which any thread may create."""
+        found: dict[object, Any] | None = vars(self).setdefault("unstarted", {})
+        return {} if found is None or self._has_returned else found
+
+    def check_none_dropped(self) -> None:
+        """Raise `InvalidUse` if a step can never start, because nothing refers to its coroutine."""
+        if not (unstarted := self.unstarted):
+            return
+        for key in list(unstarted):
+            call = unstarted.pop(key, None)
+            if call is not None and getcoroutinestate(call) == CORO_CREATED:
+                name, reference = call.__name__, ref(call)
+                del call
+                if reference() is None:
+                    raise InvalidUse(
+                        f"the step {name}() was called but never awaited, so it has not run; await "
+                        f"it, or in synchronous code call {name}.function(...)"
+                    )
 
     # ---- cancellation --------------------------------------------------------------------------
 
@@ -304,6 +333,12 @@ class Attempt:
             futures.pop().add_done_callback(done)
         else:
             then()
+
+
+def check_none_dropped() -> None:
+    """Check the current attempt early, because it is about to record its outcome."""
+    if (attempt := CURRENT.get()) is not None:
+        attempt.check_none_dropped()
 
 
 async def join_threads(*, has_failed: bool = False) -> None:

@@ -26,6 +26,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from .. import _engine
 from .._base.log import logger
 from .._base.weak import live_members
+from .._exceptions import Permanent
 from .attempt import CURRENT, Attempt, Interrupted, UserCode, is_loop_ending
 from .django_connections import call_like_request, uses_django
 from .exits import is_for_program
@@ -288,7 +289,11 @@ class Runners:
         try:
             waited_for = context.run(coroutine.send, None)
         except StopIteration as stop:
+            attempt.check_none_dropped()
             return False, stop.value
+        except Permanent:
+            attempt.check_none_dropped()
+            raise
         return True, attempt.resume(coroutine, waited_for, context, timeout, suspends, given)
 
     async def in_thread(

@@ -15,7 +15,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
 from functools import partial, update_wrapper
+from importlib.machinery import PathFinder
 from inspect import isasyncgenfunction, isgeneratorfunction
+from pathlib import Path
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -44,18 +46,18 @@ from .inbox import checked_id
 from .keys import IS_DYNAMIC_TOOL, unrecorded
 from .labels import checked_labels
 from .methods import bind, bind_step, class_of, is_called_on_object, location_of
-from .nested_calls import UNSTARTED
 from .queues import Queue, check_queue_use, digest_of_key
 from .retries import Backoff
 from .run import Run, run_here
 from .run_options import NO_OPTIONS, RunOptions, check_step_queue
-from .threads import check_thread, watch_threads
+from .threads import calling_attempt, check_thread, watch_threads
 from .values import Shape
 
 if TYPE_CHECKING:
     from .transactions import TransactionFunction
 
 __all__ = [
+    "UNNAMED_MODULES",
     "CallKind",
     "Decorated",
     "StepFunction",
@@ -78,6 +80,8 @@ _Rest = ParamSpec("_Rest")
 _Result = TypeVar("_Result")
 _Target = TypeVar("_Target", bound="Decorated")
 
+UNNAMED_MODULES = ("", "__main__", "__mp_main__")
+"""Recorded for a notebook, and by the first release."""
 _NAME_MAX = 64
 _RETRIES_MAX = 2**31
 
@@ -107,6 +111,8 @@ class StepOptions:
     """None: the default back-off, and the engine's shorter one during an outage."""
     queue: Queue | None = field(default=None, kw_only=True)
     key: str | None = field(default=None, kw_only=True)
+    author: str | None = field(default=None, kw_only=True)
+    """For the package's own steps: "handle" or "draft"."""
 
     @property
     def is_transaction(self) -> bool:
@@ -120,28 +126,35 @@ _STEPS: dict[str, dict[str, Registered]] = {}
 
 
 def known_step(name: str, scope: str, workflow: str) -> Registered | None:
-    """Find a step in the scope that was recorded with its call, and never in another.
-
-    The same module has different names under `python app/shop.py` and `import app.shop`. One
-    without a name, such as a notebook, is that of the workflow.
-    """
+    """Find the step that the recorded scope defines or imports. `workflow` is the run's module."""
     found = _STEPS.get(name, {})
     if scope in found:
         return found[scope]
-    module = scope.partition(":")[0]
-    if module in ("", "__main__", "__mp_main__"):
-        return found.get(workflow + scope.removeprefix(module))
-    same = [
-        it
-        for other, it in found.items()
-        if _as_script(other) == scope or other == _as_script(scope)
-    ]
-    # If the recorded module is loaded, a module with a similar name is another one.
-    return same[0] if len(same) == 1 and module not in sys.modules else None
+    module, _, class_name = scope.partition(":")
+    if module in UNNAMED_MODULES or _is_same_file(module, workflow):
+        scope, module = workflow + scope.removeprefix(module), workflow
+    owner = _module(module)
+    names = getattr(getattr(owner, class_name, None) if class_name else owner, "__dict__", {})
+    imported = [it for it in found.values() if any(it is value for value in names.values())]
+    is_kept = len(imported) == 1 and names.get(imported[0].__name__) is imported[0]
+    return found.get(scope, imported[0] if is_kept else None)
 
 
-def _as_script(scope: str) -> str:
-    return scope.rpartition(".")[2]
+def _module(name: str) -> object:
+    return sys.modules.get("__main__" if name == module_of("__main__") else name)
+
+
+def _is_same_file(recorded: str, module: str) -> bool:
+    """A file has different module names under `python app/shop.py` and `import app.shop`."""
+    if (file := getattr(_module(module), "__file__", None)) is None:
+        return False
+    path, parts = Path(file).resolve(), tuple(recorded.split("."))
+    other = getattr(_module(recorded), "__file__", None)
+    if other is None and len(parts) == 1 and (spec := PathFinder.find_spec(recorded)):
+        other = spec.origin
+    if other is not None:
+        return Path(other).resolve() == path
+    return path.with_suffix("").parts[-len(parts) :] == parts
 
 
 def may_have_compensation(name: str, scope: str, workflow: str) -> bool:
@@ -165,6 +178,7 @@ def policy_of(step: Registered, location: str | None = None) -> Policy:
         max_retries=None if limit is None else min(limit, _RETRIES_MAX),
         delays=(backoff.first_seconds, backoff.factor, backoff.max_seconds),
         has_own_delays=options.backoff is not None,
+        author=options.author or (None if step.module else "user"),
         code=fingerprint(step.function),
         compensation_code=fingerprint(compensation or step.function),
         queue=None if options.queue is None else options.queue._json(),
@@ -281,6 +295,8 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
         self._is_called_plainly = False
         register(self)
         look_like(self, function)
+        if not self.is_async:
+            watch_threads()
 
     @cached_property
     def policy(self) -> Policy:
@@ -306,9 +322,10 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
             if self._is_called_plainly and not self.is_async:
                 with unrecorded():
                     return self.function(*args, **kwargs)  # type: ignore[return-value]
-            unstarted, key = UNSTARTED.get({}), object()
+            attempt = None if self.is_async else calling_attempt()
+            unstarted, key = {} if attempt is None else attempt.unstarted_steps(), object()
             call: Any = self._run_unrecorded(args, kwargs, partial(unstarted.pop, key, None))
-            if not self.is_async and UNSTARTED.get(None) is not None:
+            if attempt is not None:
                 unstarted[key] = call
             # Python shows this name in its warning about a coroutine that was never awaited.
             advice = "" if self.is_async else f" (await it, or call {self.__name__}.function())"

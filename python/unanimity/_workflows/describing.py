@@ -163,7 +163,8 @@ def _description(
         streams=streams,
         queue=None if queue is None or queue.startswith(KEYS_PREFIX) else queue,
         joined=record._run.get("joined"),
-        traceback=_without(secrets, traceback) or _current_traceback(message, failures, steps),
+        traceback=_without(secrets, traceback)
+        or _current_traceback(record, calls, steps, failures),
         failures=failures,
         arguments=masked(arguments, secrets),
         result=masked(outcome.get("value"), secrets) if isinstance(outcome, dict) else None,
@@ -187,14 +188,18 @@ async def _with_rerun(
 
 
 def _current_traceback(
-    message: str | None, failures: tuple[WorkflowFailure, ...], steps: tuple[WorkflowStep, ...]
+    record: CoordinationRecord,
+    calls: list[RecordedCall],
+    steps: tuple[WorkflowStep, ...],
+    failures: tuple[WorkflowFailure, ...],
 ) -> str | None:
-    """Return the traceback of the error that the message of a run quotes."""
-    if message is None:
+    """Return the traceback of the call, or else the function, that a run's message is about."""
+    if (number := (record._run or {}).get("failed_call")) is None:
         return None
-    of_steps = [it for it in steps if it.duration is None and it.error and it.error in message]
-    of_function = [it for it in reversed(failures) if it.error in message]
-    return of_steps[0].traceback if of_steps else of_function[0].traceback if of_function else None
+    of_step = (
+        step.traceback for call, step in zip(calls, steps, strict=True) if call.number == number
+    )
+    return next(of_step, failures[-1].traceback if failures else None)
 
 
 def _without(secrets: Collection[str], text: str | None) -> str | None:

@@ -32,6 +32,7 @@ __all__ = ["ChildRun", "calls_for", "child_call", "map_calls", "start_child"]
 _Result = TypeVar("_Result")
 
 _START_POLLS = 8
+_OF_HANDLE = StepOptions(author="handle")
 
 
 class _Call:
@@ -116,7 +117,9 @@ async def map_calls(
                 task.cancel()
             await asyncio.gather(*others, return_exceptions=True)
             # A step starts only when every abandoned call has been stopped and compensated.
-            await call_closure("unanimity.settle", _nothing, StepOptions(is_read_only=True))
+            await call_closure(
+                "unanimity.settle", _nothing, StepOptions(is_read_only=True, author="handle")
+            )
         raise
     return results
 
@@ -167,7 +170,7 @@ class ChildRun(Generic[_Result]):
                 )
 
         content = digest_of([topic, values_to_json(value, "the message")])
-        return call_closure("unanimity.send", send, fingerprint=content)
+        return call_closure("unanimity.send", send, _OF_HANDLE, fingerprint=content)
 
     def cancel(self, reason: str = "its parent cancelled it") -> Awaitable[bool]:
         """Cancel the child, like `WorkflowRun.cancel`."""
@@ -179,7 +182,7 @@ class ChildRun(Generic[_Result]):
             with _retrying_outages():
                 return not self._task.done() and await CURRENT_TASK.get()[0].cancel(self.id, reason)
 
-        return call_closure("unanimity.cancel", cancel)
+        return call_closure("unanimity.cancel", cancel, _OF_HANDLE)
 
     async def _until_started(self) -> None:
         """Wait for the child, which a rerun may start long after it has returned the handle."""
@@ -231,7 +234,7 @@ async def start_child(call: _Call) -> ChildRun[Any]:
     task = asyncio.ensure_future(call.make())
     child = ChildRun(id, task)
     try:
-        if not await call_closure("unanimity.start_child", child._is_own):
+        if not await call_closure("unanimity.start_child", child._is_own, _OF_HANDLE):
             # This raises the error for an id that is in use.
             await task
     except asyncio.CancelledError:

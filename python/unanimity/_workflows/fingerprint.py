@@ -1,22 +1,31 @@
 """Detects whether the code of a function has changed.
 
 Invariant: a fingerprint is the same in every process with the same source and Python version. It
-does not depend on file names, line numbers or the values of variables.
+does not depend on file names, line numbers or plain data.
 """
 
 from __future__ import annotations
 
+import re
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from inspect import unwrap
-from types import CodeType, FunctionType, MethodType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-__all__ = ["fingerprint", "free_variables", "is_same_definition", "nested_code"]
+__all__ = [
+    "fingerprint",
+    "fingerprint_of_workflow",
+    "free_variables",
+    "is_same_definition",
+    "nested_code",
+]
 
 _FUNCTIONS_MAX = 200
+_ITEMS_MAX = 1_000
 _SIMPLE = (str, bytes, int, float, type(None))
 
 
@@ -33,6 +42,76 @@ def fingerprint(function: Callable[..., Any]) -> str:
                 if isinstance(found, FunctionType) and len(functions) < _FUNCTIONS_MAX:
                     functions += [] if unwrap(found) in functions else [unwrap(found)]
     return digest.hexdigest()[:16]
+
+
+def fingerprint_of_workflow(function: Callable[..., Any]) -> str:
+    """Like `fingerprint`, but include the application's modules and classes that it can reach."""
+    package = str(function.__module__).partition(".")[0]
+
+    def is_own(module: object) -> bool:
+        top, file = (
+            str(module).partition(".")[0],
+            _fields(sys.modules.get(str(module))).get("__file__"),
+        )
+        is_library = (
+            top in sys.stdlib_module_names or top == "unanimity" or "-packages" in str(file)
+        )
+        return top == package or not is_library
+
+    found: list[Any] = [function]
+    seen, codes = {id(function)}, {fingerprint(function)}
+    for value in found:
+        if type(value) is FunctionType and is_own(value.__module__):
+            codes.add(repr([_described(it) for it in nested_code(value.__code__)]))
+        for part in _parts(value, is_own):
+            if type(part) not in _SIMPLE and id(part) not in seen:
+                seen.add(id(part))
+                found.append(part)
+    return sha256(repr(sorted(codes)).encode()).hexdigest()[:16]
+
+
+def _parts(value: Any, is_own: Callable[[object], bool]) -> list[Any]:
+    """Return what may lead to further code. `isinstance` would evaluate a lazy proxy."""
+    kind = type(value)
+    if kind is FunctionType:
+        return _referred_to(value, is_own) if is_own(value.__module__) else []
+    if kind in (MethodType, staticmethod, classmethod, property, partial):
+        return [getattr(value, it, None) for it in ("__func__", "__self__", "fget", "func")]
+    if kind in (dict, list, tuple) and len(value) <= _ITEMS_MAX:
+        return list(filter(callable, value.values() if kind is dict else value))
+    if issubclass(kind, type):
+        return [*value.__bases__, *vars(value).values()] if is_own(value.__module__) else []
+    if is_own(kind.__module__):
+        return [kind, *_fields(value).values()]
+    # The body of a step decides no key, but the methods of its result may.
+    wrapped = _fields(value).get("__wrapped__")
+    return _annotated(wrapped) if type(wrapped) is FunctionType else []
+
+
+def _referred_to(function: FunctionType, is_own: Callable[[object], bool]) -> list[Any]:
+    names = [name for code in nested_code(function.__code__) for name in code.co_names]
+    values = [*map(function.__globals__.get, names), *free_variables(function).values()]
+    modules = set()
+    for value in values:
+        if type(value) is ModuleType and value not in modules and is_own(value.__name__):
+            modules.add(value)
+            values += map(vars(value).get, names)
+    return [*values, *_annotated(function)]
+
+
+def _annotated(function: FunctionType) -> list[Any]:
+    try:
+        names = re.findall(r"\w+", str(list(function.__annotations__.values())))
+    except NameError:
+        return []
+    return [it for it in map(function.__globals__.get, names) if issubclass(type(it), type)]
+
+
+def _fields(value: object) -> dict[str, Any]:
+    try:
+        return dict(object.__getattribute__(value, "__dict__"))
+    except (AttributeError, TypeError, RuntimeError):
+        return {}
 
 
 def _underlying(function: Any) -> Any:

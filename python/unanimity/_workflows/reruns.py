@@ -24,6 +24,7 @@ from .._engine import (
     LABELS_KEY,
     OPTIONS_KEY,
     RERUN_KEY,
+    Policy,
     children_in,
     plan_rerun,
 )
@@ -244,10 +245,14 @@ def _is_reused(call: dict[str, Any]) -> bool:
     return call["fate"] == "reused" or "is_handled" in call
 
 
+def _is_internal(call: dict[str, Any]) -> bool:
+    return Policy.is_internal(json.dumps(call["target"]))
+
+
 def _cleanup_in(plan: dict[str, Any]) -> Iterator[str]:
     for call in plan["calls"]:
         is_change = call["fate"] in ("reused", "repeated") and "is_read_only" not in call["target"]
-        if is_change and "is_cleanup" in call:
+        if is_change and "is_cleanup" in call and not _is_internal(call):
             yield call["target"]["name"]
         elif call["child"] and not _is_reused(call):
             yield from _cleanup_in(call["child"])
@@ -270,8 +275,8 @@ def _planned(call: dict[str, Any]) -> PlannedStep:
 
 
 def _plan(id: str, plan: dict[str, Any]) -> RerunPlan:
-    steps = tuple(it for it in map(_planned, plan["calls"]) if not it.name.startswith("unanimity."))
-    cleanup = sorted({it for it in _cleanup_in(plan) if not it.startswith("unanimity.")})
+    steps = tuple(_planned(it) for it in plan["calls"] if not _is_internal(it))
+    cleanup = sorted(set(_cleanup_in(plan)))
     return RerunPlan(plan["of"], id, steps, tuple(plan["dropped_topics"]), tuple(cleanup))
 
 

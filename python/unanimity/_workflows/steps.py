@@ -13,13 +13,12 @@ from typing import TYPE_CHECKING, Any
 from .._base.error_groups import members_of
 from .._base.outages import is_outage, may_have_succeeded
 from .._exceptions import InvalidRequest, InvalidUse, Permanent
-from .._runtime.attempt import CURRENT, is_loop_ending
+from .._runtime.attempt import CURRENT, check_none_dropped, is_loop_ending
 from .._runtime.bridge import in_step_thread
 from .._runtime.exits import is_for_program
 from .causes import is_mistake
 from .definitions import StepFunction
 from .failures import CallFailure
-from .nested_calls import check_none_dropped
 from .retries import RetryAfter, requested_delay
 
 if TYPE_CHECKING:
@@ -41,8 +40,8 @@ async def attempt_step(worker: Worker, task: Task) -> None:
         return worker.hold(
             task,
             f"no step '{task.name}' is defined in this process, in the module "
-            f"{task.module.partition('@')[0]}; if it was renamed or moved, keep a step of that "
-            "name there, with @durable.step(name=...)",
+            f"{task.module.partition('@')[0]}; if it was moved, import it there, and import that "
+            "module; if it was renamed, keep its name with @durable.step(name=...)",
         )
     if is_compensation and step.options.compensation is None:
         return worker.hold(task, f"{step.name}() no longer has a compensation in the current code")

@@ -1,7 +1,7 @@
 """Rejects a step in a thread that works for a workflow function, where it would not be recorded.
 
 A thread does not inherit context variables, and Python has no hook for handing work to one. So
-`Thread.start` and `ThreadPoolExecutor.submit` are wrapped, to note the run that has called them.
+`Thread.start` and `ThreadPoolExecutor.submit` are wrapped, to note the calling run or attempt.
 Invariant: the wrappers change nothing else, so a workflow can use libraries that start threads.
 """
 
@@ -13,22 +13,30 @@ from contextvars import ContextVar
 from functools import cache, partial, wraps
 from threading import Thread, local
 from typing import Any
+from weakref import ref
 
+from .._runtime.attempt import CURRENT, Attempt
 from .run import Run, run_here
 from .variables import keep_from_steps
 
-__all__ = ["check_thread", "watch_threads"]
+__all__ = ["calling_attempt", "check_thread", "watch_threads"]
 
 _PATCH = "unanimity.no steps in threads"
-# The run for which this thread is working.
-_ORIGIN: ContextVar[Run | None] = ContextVar("unanimity_thread_origin", default=None)
+# The run or the attempt for which this thread is working.
+_ORIGIN: ContextVar[Run | ref[Attempt] | None] = ContextVar("unanimity_thread_origin", default=None)
 keep_from_steps(_ORIGIN)
 _this_thread = local()
 
 
+def calling_attempt() -> Attempt | None:
+    """Return the attempt for which this task or thread is working."""
+    origin = _ORIGIN.get()
+    return CURRENT.get() or (origin() if isinstance(origin, ref) else None)
+
+
 def check_thread(step: str) -> None:
     """Park the run and raise `InvalidUse` if this thread is working for a workflow function."""
-    if (run := _ORIGIN.get()) is not None:
+    if isinstance(run := _ORIGIN.get(), Run):
         run.reject(
             f"{step}() was called in a thread that the workflow {run.workflow.name}() uses, where "
             "it cannot be recorded; run steps concurrently with durable.map(), or move the "
@@ -63,17 +71,19 @@ def watch_threads() -> None:
     ThreadPoolExecutor.submit = submit_for_run  # type: ignore[assignment, method-assign]
 
 
-def _origin() -> Run | None:
+def _origin() -> Run | ref[Attempt] | None:
     if (run := run_here()) is None:
-        return _ORIGIN.get()
+        return _ORIGIN.get() if (attempt := CURRENT.get()) is None else ref(attempt)
     # Earlier releases allowed such steps. A library may start its thread during a replay only, so
     # that must not decide the patch.
     is_checked = _PATCH in run.patches if run.is_replaying else run.patched(_PATCH)
     return run if is_checked else None
 
 
-def _call_for(run: Run, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    token = _ORIGIN.set(run)
+def _call_for(
+    origin: Run | ref[Attempt], function: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    token = _ORIGIN.set(origin)
     try:
         return function(*args, **kwargs)
     finally:

@@ -20,7 +20,7 @@ from .._coordination.internals import Internals, TransactionInternals
 from .._coordination.pending_rows import flush, flush_async
 from .._coordination.retries import Backoff
 from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
-from .._runtime.attempt import join_threads
+from .._runtime.attempt import check_none_dropped, join_threads
 from .._runtime.bridge import in_step_thread
 from .._runtime.cleanup import run_to_completion
 from .._stores import is_async
@@ -32,7 +32,6 @@ from .definitions import StepFunction
 from .failures import CallFailure
 from .identity import is_part_of, marks_of
 from .legacy import committed_at
-from .nested_calls import check_none_dropped
 from .retries import requested_delay
 from .transactions import TransactionFunction, add_all
 
@@ -156,7 +155,10 @@ async def _run(worker: Worker, task: Task) -> None:
 
 def _without_code(worker: Worker, task: Task) -> None:
     if task.is_compensation:
-        message = f"{task.name}() no longer has a compensation in the current code"
+        message = (
+            f"{task.name}() no longer has a compensation in the current code; if it was moved, "
+            f"import it in the module {task.module}"
+        )
         return worker.hold(task, message)
     # The function was not replayed, so the run was aborted, and this pivot has not committed.
     task.completed({"stopped": ABANDONED}, worker.workflows.limits[1])

@@ -20,15 +20,14 @@ from .._runtime.django_connections import await_like_request, uses_django
 from .causes import is_interruption
 from .children import work_on_child
 from .cleanup_code import has_cleanup
-from .definitions import StepFunction, known_step
+from .definitions import UNNAMED_MODULES, StepFunction, known_step
 from .driver import Driver
 from .failures import CallFailure
-from .fingerprint import fingerprint
+from .fingerprint import fingerprint_of_workflow
 from .isolation import Isolation
 from .keys import CURRENT_KEY, CURRENT_TASK, key_of
 from .legacy import convert
 from .methods import bind_step, object_at
-from .nested_calls import UNSTARTED
 from .remote import completed_options
 from .step_queues import step_queues_of
 from .steps import attempt_step
@@ -60,7 +59,7 @@ class Worker:
         self.queue = None if queue is None else queue._json()
         self.key = workflow.run_options.key or ""
         self.required = workflow.shape.required
-        self.code = fingerprint(workflow.function)
+        self.code = fingerprint_of_workflow(workflow.function)
         self.outages: dict[tuple[str, type], float] = {}
         """When the outage of each step may be logged again."""
         self._drivers: dict[int, Driver] = {}
@@ -186,7 +185,6 @@ class Worker:
             set_variables(driver.variables.get(task.path, []))
         CURRENT_KEY.set(key_of(*task.key))
         CURRENT_TASK.set((self.workflows, task))
-        UNSTARTED.set({})
         tracing = self.workflows.internals.tracing
         work = await_like_request(handler(self, task)) if uses_django() else handler(self, task)
         try:
@@ -201,6 +199,8 @@ class Worker:
         except Exception as error:
             self._failed(task, error)
         finally:
+            # The task has responded.
+            attempt.unstarted = None
             if tasks.get(call, (None,))[0] is attempt:
                 del tasks[call]
 
@@ -241,8 +241,9 @@ class Worker:
             return found
         step = known_step(task.name, scope, self.workflow.module)
         if step is None:
-            # The replay has matched the call, so the step has moved.
-            return found
+            # A namesake in another module may be a different step.
+            is_own = isinstance(found, StepFunction) and found.options.author is not None
+            return found if is_own or scope in UNNAMED_MODULES else None
         if not location:
             return step
         instance = object_at(location, self.workflow)

@@ -11,10 +11,11 @@ import pytest
 
 from cli_process import run_json
 from server_places import free_ports
-from unanimity import CoordinationService, InvalidRequest, UnanimityError, durable
+from unanimity import CoordinationService, InvalidRequest, Permanent, UnanimityError, durable
 from unanimity._workflows import definitions
 from unanimity._workflows.check import RecordedRun, problem_in_history
 from unanimity._workflows.describing import history_in
+from unanimity._workflows.worker import Worker
 from unanimity.testing import memory_service
 from waiting import PATIENCE, until
 from workflow_journals import quick_suspension, shows, until_suspended  # noqa: F401
@@ -84,7 +85,7 @@ async def test_a_compensation_never_comes_from_another_module(
     monkeypatch.setitem(definitions._STEPS, "book", {})
     old, new = release(load(recorded)), release(load(other))
     async with service_on(tmp_path, old) as service:
-        for id in ("replayed", "aborted"):
+        for id in ("replayed", "aborted", "moved"):
             await shows(await service.start_workflow(old, id=id), "payment")
     async with service_on(tmp_path, new) as service:
         await service.get_workflow("replayed").cancel()
@@ -95,7 +96,53 @@ async def test_a_compensation_never_comes_from_another_module(
         await web.abort_coordination("aborted", "not needed")
     async with service_on(tmp_path, new) as service:
         await shows(service.get_workflow("aborted"), f"in the module {recorded};")
-    assert log == [f"undo {recorded}"]
+        await (moved := service.get_workflow("moved")).cancel()
+        await shows(moved, f"in the module {recorded};")
+        assert log == [f"undo {recorded}"]
+        sys.modules[recorded].book = sys.modules[other].book
+        await moved.retry()
+        await until(lambda: f"undo {other}" in log)
+
+
+@pytest.mark.parametrize(
+    ("recorded", "now", "workflow", "is_found"),
+    [
+        ("trips", "agency.trips", "agency.trips", True),
+        ("agency.trips", "trips", "trips", True),
+        ("hotels.trips", "trips", "trips", False),
+        ("trips", "agency.trips", "agency.flows", False),
+    ],
+)
+def test_only_the_workflows_file_has_two_names(monkeypatch, recorded, now, workflow, is_found):
+    monkeypatch.setitem(definitions._STEPS, "book", {})
+    monkeypatch.setitem(sys.modules, now, module := ModuleType(now))
+    vars(module).update(durable=durable, __file__="/srv/agency/trips.py")
+    exec(BOOKING, vars(module))
+    assert (definitions.known_step("book", recorded, workflow) is module.book) == is_found
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "(): Cart().pay()",
+        "(): cart.pay()",
+        "(it: Cart): it.pay()",
+        "(): shop.cart.pay()",
+        "(): ways[0]()",
+        "(): (await load()).pay()",
+    ],
+)
+def test_the_code_that_a_restore_compares_includes_methods(body):
+    def code(method, step):
+        names = vars(shop := ModuleType("carts"))
+        names.update(shop=shop, durable=durable)
+        exec(
+            f"class Cart:\n def pay(self): return {method}\ncart = Cart(); ways = [cart.pay]", names
+        )
+        exec(f"@durable.step\ndef load() -> Cart: return {step}\nasync def order{body}", names)
+        return Worker(durable.workflow(shop.order), None).code
+
+    assert code(1, 1) == code(1, 2) != code(2, 1)
 
 
 @pytest.mark.usefixtures("quick_suspension")
@@ -153,8 +200,11 @@ def report_with(**options):
         ({"queue": durable.Queue("old")}, {"queue": durable.Queue("new", max_running=1)}),
         ({}, {"queue": durable.Queue("new", max_per_key=1), "key": "tenant"}),
         ({"queue": durable.Queue("old", max_running=1)}, {}),
+        tuple(
+            {"queue": durable.Queue("new", max_per_key=1), "key": it} for it in ("number", "tenant")
+        ),
     ],
-    ids=["added", "renamed", "per key", "removed"],
+    ids=["added", "renamed", "per key", "removed", "other key"],
 )
 async def test_the_workers_queue_applies(tmp_path, before, after, by_schedule):
     old, new = report_with(**before), report_with(**after)
@@ -203,6 +253,13 @@ async def test_the_time_of_a_schedule_never_lands_in_an_option(tmp_path, default
             await service.schedule(purge, id="a", every_seconds=3600)
         remote = await service.schedule(durable.remote("purge"), id="a", every_seconds=3600)
         await shows(await remote.run_now(), "passes its time first")
+
+        @durable.workflow(name="purge")
+        async def earlier(everything): ...
+
+        async with service_on(tmp_path) as web:
+            await web.schedule(earlier, id="b", every_seconds=3600)
+        await shows(await service.get_schedule("b").run_now(), "passes its time first")
     assert log == []
 
 
@@ -270,16 +327,46 @@ async def test_a_restored_run_that_is_cancelled_keeps_its_cleanup(tmp_path):
         await wait()
 
     old, new = (durable.workflow(name="order")(it) for it in (wait, changed))
-    backup, restored = str(tmp_path / "backup"), tmp_path / "restored"
     async with service_on(tmp_path, old) as service:
         await shows(await service.start_workflow(old, id="a"), "go")
-    await asyncio.to_thread(run_json, "backup", backup, "--journal", str(tmp_path / "j.db"))
-    restored.mkdir()
-    await asyncio.to_thread(run_json, "restore", backup, "--journal", str(restored / "j.db"))
+    restored = await restore(tmp_path)
+    async with service_on(restored, new) as service:
+        await shows(service.get_workflow("a"), "restored from a backup")
+    # A run that is found parked gets no time to change its process.
     async with service_on(restored, new) as service:
         await (run := service.get_workflow("a")).cancel()
-        await shows(run, "restored from a backup")
+        await shows(run, "its cancellation waits too")
         await run.retry()
         with pytest.raises(durable.WorkflowCancelled):
             await run.result(PATIENCE)
     assert log == ["cleaned"]
+
+
+async def restore(folder):
+    backup, restored = str(folder / "backup"), folder / "restored"
+    await asyncio.to_thread(run_json, "backup", backup, "--journal", str(folder / "j.db"))
+    restored.mkdir()
+    await asyncio.to_thread(run_json, "restore", backup, "--journal", str(restored / "j.db"))
+    return restored
+
+
+async def test_a_restored_run_without_recorded_code_waits_for_a_retry(tmp_path):
+    async with service_on(tmp_path) as web:
+        await web.start_workflow(durable.remote("program"), id="a")
+    async with service_on(await restore(tmp_path), program("s")) as service:
+        await shows(run := service.get_workflow("a"), "restored from a backup")
+        assert log == []
+        await run.retry()
+        await until(lambda: log)
+
+
+async def test_a_step_is_not_internal_because_of_its_name():
+    @durable.workflow
+    async def order():
+        await durable.call("unanimity.mine", int)
+        raise Permanent("declined")
+
+    async with memory_service(workflows=[order]) as service:
+        run = await service.start_workflow(order)
+        await service.wait_for(run.id)
+        assert [it.name for it in (await run.rerun(dry_run=True)).steps] == ["unanimity.mine"]

@@ -1,10 +1,13 @@
 """A step that is called outside the workflow function either runs or parks the run."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from unanimity import InvalidUse, Permanent, durable
+from unanimity._runtime.attempt import AttemptGroup, UserCode
+from unanimity._runtime.bridge import run_attempt
 from unanimity.testing import memory_service
 from waiting import PATIENCE, until
 from workflow_log import empty_log, log  # noqa: F401
@@ -23,6 +26,11 @@ async def drops_async(tx=None):
     refund()
 
 
+def drops_in_pool(tx=None):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(drops)
+
+
 async def result_of(function, *others):
     workflow = durable.workflow(function)
     async with memory_service(workflows=[workflow, *others]) as service:
@@ -30,7 +38,7 @@ async def result_of(function, *others):
 
 
 @pytest.mark.filterwarnings("ignore:coroutine 'refund")
-@pytest.mark.parametrize("function", [drops, drops_async])
+@pytest.mark.parametrize("function", [drops, drops_async, drops_in_pool])
 @pytest.mark.parametrize("is_compensation", [False, True])
 @pytest.mark.parametrize("declare", [durable.step, durable.transaction])
 async def test_a_dropped_call_is_a_programming_error(declare, is_compensation, function):
@@ -57,6 +65,13 @@ async def test_a_permanent_error_does_not_hide_a_dropped_call():
 
     with pytest.raises(InvalidUse, match="never awaited"):
         await result_of(order)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine 'refund")
+@pytest.mark.parametrize("function", [drops_async, lambda _: asyncio.to_thread(drops_in_pool)])
+async def test_the_attempts_of_stores_and_handlers_fail_too(function):
+    with pytest.raises(InvalidUse, match="never awaited"):
+        await run_attempt(UserCode(function, AttemptGroup(), "handler"), None, PATIENCE)
 
 
 async def test_every_way_of_running_the_coroutine_works():

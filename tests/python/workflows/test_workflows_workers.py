@@ -768,8 +768,7 @@ async def test_a_cancellation_waits_for_the_version_that_can_clean_up(tmp_path):
     assert log == ["begun", "released"]
 
 
-@pytest.mark.long
-async def test_a_cancellation_ends_a_run_that_no_live_version_can_clean_up(tmp_path):
+async def test_only_an_abort_ends_a_run_that_no_live_version_can_clean_up(tmp_path):
     @durable.workflow(name="order")
     async def old():
         try:
@@ -790,7 +789,9 @@ async def test_a_cancellation_ends_a_run_that_no_live_version_can_clean_up(tmp_p
     async with service(workflows=[old]) as worker:
         await shows(await worker.start_workflow(old, id="order"), "never")
     async with service(workflows=[new]) as worker, service(workflows=[newer]):
-        await worker.get_workflow("order").cancel()
-        with pytest.raises(durable.WorkflowCancelled):
-            await worker.get_workflow("order").result()
+        await (run := worker.get_workflow("order")).cancel()
+        await shows(run, "abort it to skip its cleanup")
+        assert await worker.abort_coordination("order", "no code")
+        await worker.wait_for("order")
+        assert "no code" in (await run.describe()).message
     assert log == ["begun"]
