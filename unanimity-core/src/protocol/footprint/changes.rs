@@ -260,7 +260,9 @@ fn add_scalars(value: &Value, found: &mut Vec<String>) {
         Value::Int(number) => found.push(number.to_string()),
         Value::Text(text) if text.len() <= ID_BYTES_MAX => found.push(text.to_string()),
         Value::List(values) => values.iter().for_each(|it| add_scalars(it, found)),
-        Value::Map(entries) => entries.iter().for_each(|(_, it)| add_scalars(it, found)),
+        Value::Map(all) if !value.is_omitted() => {
+            all.iter().for_each(|it| add_scalars(&it.1, found));
+        }
         _ => {}
     }
 }

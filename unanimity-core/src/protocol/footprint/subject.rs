@@ -168,6 +168,7 @@ impl Subject {
             Value::Bytes(bytes) => self.in_bytes(field, bytes),
             Value::List(values) => strongest(values.iter().map(|it| self.in_field(field, it))),
             Value::Map(_) if self.placeholders.contains(value) => Mention::Certain,
+            Value::Map(_) if value.is_omitted() => Mention::None,
             Value::Map(entries) => {
                 let kind = value.get("type").and_then(Value::as_text);
                 let has_statement = matches!(kind, Some("execute" | "check"));
@@ -320,6 +321,7 @@ mod tests {
                 r#"{"type": "execute", "statement": "SELECT $1 LIMIT 1", "expect_rows": 1}"#,
                 None,
             ),
+            ("7", r#"{"$omitted": {"bytes": 7, "sha256": "ab"}}"#, None),
             ("1234567890", "[1234567890]", Certain),
         ] {
             let subject = Subject::new(subject, &["user_id".into()]);
