@@ -50,6 +50,7 @@ __all__ = [
     "draw_waits",
     "files_prepared",
     "copy_value",
+    "copy_within",
     "is_postgres_address",
     "leave_all_to_parent",
     "libpq_address",
@@ -126,7 +127,7 @@ __all__ = [
     "Runs",
     "Task",
     "is_small",
-    "plain_copy",
+    "run_plan",
 ]
 
 # The keys of a request's metadata that the engine reads. See `unanimity-core/src/model/notes.rs`.
@@ -143,6 +144,7 @@ WORKFLOW_KEY: str
 _Answer = TypeVar("_Answer")
 
 def without_secrets(text: str) -> str: ...
+def copy_within(value: Any, copy_object: Any, bytes_max: int, /) -> Any: ...
 def copy_value(
     value: Any,
     copy_object: Callable[[Any, dict[int, Any], int], Any],
@@ -499,8 +501,8 @@ def check_saga_order(
 ) -> tuple[str | None, list[str]]: ...
 def is_small(value: Any, items: int, text_bytes: int) -> bool: ...
 
-# Returns NotImplemented if the value contains anything but JSON types, bytes and tuples.
-def plain_copy(value: Any) -> Any: ...
+# Returns NotImplemented if the plan does not cover the value.
+def run_plan(value: Any, plan: Any, bytes_max: int | None = None, /) -> Any: ...
 
 # Workflows. Times are in microseconds since the Unix epoch. An outcome is a dict with the key
 # "value", "error" (plus "refused" if the call had no effect, or "expected" if the run has not

@@ -49,10 +49,13 @@ class Slotted:
     s: Any = None
 
 
-@attrs.define
+@attrs.define(repr=False)
 class Attributed:
     price: Any
     s: Any = None
+
+    def __repr__(self):
+        return f"Attributed({self.price!r}, {getattr(self, 's', ...)!r})"
 
 
 class Model(pydantic.BaseModel):
@@ -145,7 +148,7 @@ def test_a_plan_changes_no_result(codec, monkeypatch):
 @pytest.mark.parametrize(
     "value",
     [
-        Order(id=UUID(int=1), at=datetime.now(timezone.utc), lines=[Line(Decimal("1.50"))]),
+        Order(id=UUID(int=1), at=datetime.now(timezone.utc), lines=[Line(1.5, Decimal(2))]),
         *(kind(price=[Line(1)]) for kind in (Slotted, Attributed, Open)),
         [{"role": "user", "content": "\xe9"}] * 50,
         [0.5] * 1536,
