@@ -18,7 +18,7 @@ from urllib.parse import parse_qs, unquote
 from .._base import erasures
 from .._base.forks import cached_property
 from .._base.formatting import count_of, is_blank
-from .._exceptions import UnanimityError
+from .._exceptions import JournalError, UnanimityError
 from .._history.census import COUNT_MAX, RUN_STATES, Census
 from .._history.disk_space import full_disk
 from .._history.operators import signed
@@ -168,8 +168,7 @@ class Console:
         query = {name: given[-1] for name, given in parse_qs(request.query).items()}
         etag = request.headers.get("if-none-match", "") if "x-renew" in request.headers else None
         try:
-            counted = [*RUN_STATES] if request.path == "/" else []
-            census = Census(self._source.reader.census(counted, COUNT_MAX))
+            census = self._census([*RUN_STATES] if request.path == "/" else [])
             context = PageContext(
                 self._source, query, census, self._jobs, tuple(self._changed), etag
             )
@@ -179,6 +178,15 @@ class Console:
             return make(context, Frame(location, count, full_disk(location), done))
         except UnanimityError as error:
             return self._message_page(503, "Data unavailable", str(error))
+
+    def _census(self, states: list[str]) -> Census:
+        try:
+            return Census(self._source.reader.census(states, COUNT_MAX))
+        except JournalError:
+            # The index of runs cannot be updated on a full disk, which every page reports.
+            if full_disk((status := self._source.reader.status())["location"]) is None:
+                raise
+            return Census({"status": status, "counts": [], "queues": {}})
 
     def _count_stuck(self, context: PageContext, *, is_exact: bool) -> str:
         """Count the stuck coordinations. Unless `is_exact`, a cached count may be returned."""

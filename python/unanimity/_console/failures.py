@@ -137,8 +137,6 @@ def recent_failures(
 def failing_store(record: CoordinationRecord) -> tuple[str | None, str]:
     """Return the store that caused a coordination to fail, and its error message."""
     message = record.error_message or "no error message"
-    if record._run is not None:
-        return record.participating_stores[0], message
     for one in record.stores:
         if one.vote == "ABORT":
             return one.store, one.note or message

@@ -21,6 +21,7 @@ from .._base.workflow_names import (
     call_in,
     is_asleep,
     is_run_of_workflow,
+    store_name,
     workflows_in,
 )
 from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
@@ -121,6 +122,7 @@ def find_open_work(
     unless they are given.
     """
     records = open_coordinations(reader, most) if only is None else [only]
+    asleep = _retrying_asleep(reader, most) if only is None else []
     only_id = None if only is None else only.coordination_id
     letters = [DeadLetter.from_engine(row) for row in reader.dead_letters(most, only_id)]
     # Do not count this process, which only reads.
@@ -130,13 +132,15 @@ def find_open_work(
     states = states_of(running)
     silent = live.keys() - running.keys()
     stuck = list(_stuck(records, letters, live, after_seconds, silent, states))
+    limit = datetime.now(timezone.utc) - timedelta(seconds=after_seconds)
+    stuck += [it for it in map(_retrying, asleep) if it.since < limit]
     roster, listed = read_roster(reader, alive), {one.coordination_id for one in stuck}
     stuck += [
         it for it in _unserved(reader, roster, most, only) if it.coordination_id not in listed
     ]
     needs_queues = only is None or (only._run or {}).get("calls")
     if queues is None:
-        queues = queues_in(_dispatchers(reader, QUEUE_WORKFLOW) if needs_queues else [])
+        queues = queues_in(_rows(reader, QUEUE_WORKFLOW) if needs_queues else [])
     if only is None:
         stuck += _paused_queues(queues, after_seconds)
     listed = {one.coordination_id for one in stuck}
@@ -147,7 +151,7 @@ def find_open_work(
         if it.coordination_id not in listed and only_id in (None, it.coordination_id)
     ]
     if only is None and (owners or stuck):
-        rows = _dispatchers(reader, SCHEDULE_WORKFLOW)
+        rows = _rows(reader, SCHEDULE_WORKFLOW)
         schedules = [
             (it, found) for it in rows if (found := schedule_of(reader.read_run(it["id"])))
         ]
@@ -200,10 +204,23 @@ def _unserved(
             yield _entry(row["id"], row["state"], since, "waiting", why, step)
 
 
-def _dispatchers(reader: Reader, kind: str) -> list[dict[str, Any]]:
-    """Return the rows of queues or schedules; none on a full disk, which is reported separately."""
+def _retrying(run: Mapping[str, Any]) -> Stuck:
+    cause = f"{next(iter(run['calls']), 'a step')}() of {store_name(run['workflow'])} is failing"
+    step, since = "fix the cause; the service retries automatically", utc_time(run["started_at"])
+    return _entry(run["id"], run["state"], since, "waiting", run["message"], step, cause)
+
+
+def _retrying_asleep(reader: Reader, most: int) -> list[dict[str, Any]]:
+    """Return the runs that are suspended during a back-off, which `open_coordinations` omits."""
+    return [it for it in _rows(reader, None, "retrying", most) if is_asleep(it["owner"])]
+
+
+def _rows(
+    reader: Reader, workflow: str | None, state: str | None = None, most: int | None = None
+) -> list[dict[str, Any]]:
+    """List runs, queues or schedules; none on a full disk, which is reported separately."""
     try:
-        return list(read_runs(reader, run_filter(kind, None, None)))
+        return list(islice(read_runs(reader, run_filter(workflow, state, None)), most))
     except JournalError:
         if full_disk(reader.status()["location"]) is None:
             raise
@@ -445,10 +462,7 @@ def _classify(
         and is_old
         and (driver or is_asleep(record.owner))
     ):
-        cause = f"{next(iter(run['calls']), 'a step')}() of {stores} is failing"
-        return stuck(
-            "waiting", run["message"], "fix the cause; the service retries automatically", cause
-        )
+        return replace(_retrying(run), since=record.updated_at)
     if is_asleep(record.owner):
         return None
     last_error = next((it.note for it in record.steps or () if it.note), "")
@@ -513,8 +527,8 @@ def _classify(
             f"{failing.note}"
         )
         step = "fix the cause; the service retries automatically"
-        store_name = record.operations[record.steps.index(failing)]["store"]
-        return stuck("waiting", word, step, f"a step on {store_name} is failing", store_name)
+        store = record.operations[record.steps.index(failing)]["store"]
+        return stuck("waiting", word, step, f"a step on {store} is failing", store)
     if record.decision is not None:
         decided = (
             f"the decision is to {record.decision.lower()}, but not every store has acknowledged it"

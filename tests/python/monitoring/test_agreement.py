@@ -149,6 +149,12 @@ async def fill(worker):
         return ids
 
     worker._coordinator.runs().suspend_after(10)
+    (id,) = await add(worker, "retrying", job, "flaky", count=1)
+
+    async def is_suspended():
+        return (await worker.get_workflow(id).describe()).process is None
+
+    await until(is_suspended)
     await add(worker, "asleep", job, "receive")
     await add(worker, "running", ingest, count=1)
     await add(worker, "queued", ingest)

@@ -483,9 +483,10 @@ def test_every_metric_that_is_shown_is_in_the_table(make_service: Make, ledgers:
     reading = asyncio.run(scenario())
     for name, kind in reading.types.items():
         assert known[name] == (kind, reading.helps[name])
-    # These are absent from a service that has no cluster node and no failures.
+    # These are absent from a service that has no cluster node, no failures and no runs.
     missing = {name for name in known if name not in reading.types}
     missing |= certificate_metrics()
+    missing -= {it[0] for it in _engine.metric_table() if {"workflow", "queue"} & set(it[3])}
     assert missing == {name for name in known if name.startswith("coordination_raft_")} | {
         "coordination_transactions_aborted_total",
         "coordination_transactions_refused_total",
