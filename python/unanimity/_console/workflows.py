@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import begin_of, duration
 from .._base.workflow_names import DISPATCHERS, is_dispatcher, workflows_in
-from .._engine import RunHistory
+from .._engine import REMOTE_ARGUMENTS, RunHistory
 from .._exceptions import InvalidRequest
 from .._runtime.http_server import Response
 from .._values.credentials import secrets_in_value
@@ -20,7 +20,7 @@ from .._views.masked import masked
 from .._views.shortened import shortened
 from .._workflows.bulk import STATES, Selection
 from .._workflows.listing import OPEN_STATES, RUN_STATES, WorkflowSummary, run_filter, summary_of
-from .._workflows.remote import REMOTE_ARGUMENTS, named_arguments
+from .._workflows.remote import named_arguments
 from .._workflows.repairs import Rerun, cause_of, latest_reruns
 from .._workflows.unserved import read_roster
 from .actions import actions, checkbox, count_runs, for_selected

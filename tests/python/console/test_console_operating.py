@@ -143,11 +143,12 @@ async def test_a_bulk_action_applies_to_the_runs_that_were_counted(incident: Inc
         assert "2 runs matched: 2 would be rerun" in await tab.finish()
 
 
-async def test_the_overview_says_that_only_the_pause_of_a_queue_lasts(incident: Incident) -> None:
+async def test_a_failing_workflow_is_not_presented_as_a_store(incident: Incident) -> None:
     async with incident.worker() as service, tab_of(incident) as tab:
         await incident.start(service, incident.ingest, "failed", "a", "b", "c")
         text = await tab.open("/")
-        assert "Pause workflow ingest" in text and "pause its queue" in text
+        assert "3 runs of ingest" in text and "Pause workflow" not in text
+        assert "pause its queue" in await tab.open("/stores")
 
 
 async def test_a_bulk_action_shows_its_progress_and_can_be_stopped(
