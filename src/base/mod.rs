@@ -22,3 +22,4 @@ pub mod stamps;
 pub mod sync;
 pub mod system;
 pub mod tasks;
+pub mod waits;

@@ -12,7 +12,7 @@ use crate::model::ids::CoordinationId;
 use crate::model::operation::Operation;
 use crate::model::outcome::{CoordinationResult, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::Reason;
-use crate::model::request::{CoordinationRequest, CoordinationType};
+use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use crate::model::time::Timestamp;
 use crate::participants::Attachment;
 use crate::participants::last_resource::Enlisted;
@@ -73,10 +73,12 @@ pub(super) fn respond_from_journal(
         refuse(request, waiter, "request.conflict", message);
     }
     let Some(outcome) = &stored.outcome else {
-        if !stored.request.is_workflow_run() {
+        let is_accepted = request.kind == CoordinationType::EventualConsistency
+            && request.consistency == ConsistencyLevel::Eventual;
+        if !is_accepted && !stored.request.is_workflow_run() {
             return followers;
         }
-        // A run may take years. Callers that want its result use `wait_for`.
+        // The original was answered when it began. Callers that want its result use `wait_for`.
         let (callers, followers) = followers.into_iter().partition(|it| it.until.is_some());
         for Follower { waiter, .. } in callers {
             waiter.send(Ok(CoordinationResult { is_repeated: true, ..found_result(stored) }));
@@ -343,6 +345,7 @@ impl EngineState {
     /// Handles a permanent journal failure while a record was being written. The next process finds
     /// out whether the record exists. The locks are kept, as are the prepared transactions.
     pub(super) fn abandoned(&mut self, core: &Core, key: SlotKey, error: &JournalError) {
+        self.key_order.reads.is_stale = true;
         self.release_permit(core, key);
         let Some(mut entry) = self.remove(core, key) else { return };
         self.keep_locks(core, &mut entry);
@@ -380,7 +383,6 @@ impl EngineState {
                 core.deliver_for_successor(Arc::clone(request));
             }
         }
-        self.keep_places(core, key);
         self.stop_driving(core, key);
     }
 

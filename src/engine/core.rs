@@ -21,6 +21,7 @@ use tokio::sync::Notify;
 use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
+use crate::base::waits::Waits;
 use crate::journal::{Answer, AnswerSink, Append, JournalError};
 use crate::model::ids::CoordinationId;
 use crate::model::lock::{Grant, LockError, RequesterId};
@@ -154,6 +155,7 @@ pub(super) struct Core {
     pub(super) ports: Ports,
     /// Wakes projections, and callers that are waiting for events.
     pub(super) signals: Arc<Signals>,
+    pub(super) waits: Arc<Waits>,
     /// An empty lock list, shared by all coordinations without locks.
     pub(super) no_locks: Arc<[PlannedLock]>,
     /// The number of deadlocks that the lock manager has reported.
@@ -187,6 +189,7 @@ impl Core {
             attendance: Attendance::default(),
             ports,
             signals: Arc::default(),
+            waits: Arc::default(),
             no_locks: Arc::default(),
             deadlocks: AtomicU64::new(0),
             journal_health: Arc::default(),

@@ -34,7 +34,6 @@ use super::outages::Outages;
 use super::owners::OwnerReads;
 use super::permits::Permits;
 use super::projections::ProjectionWaits;
-use super::replaced_queues::KeptPlaces;
 use super::reports::Reports;
 use super::standing::Standing;
 use super::table::{Entry, PendingRecord, SlotKey, Table};
@@ -63,7 +62,6 @@ pub(super) struct EngineState {
     pub(super) begin_times: BeginTimes,
     pub(super) marker_cleanup: MarkerCleanup,
     pub(super) key_order: KeyOrder,
-    pub(super) kept_places: KeptPlaces,
     pub(super) projection_waits: ProjectionWaits,
     pub(super) outages: Outages,
     pub(super) followers: Followers,
@@ -267,6 +265,7 @@ impl EngineState {
                 at = entry.machine.began_at();
             }
             (*stores, at) = (core.identities_of(request), self.begin_times.next(at));
+            entry.recorded_at = Some(at);
         }
         self.sequence += 1;
         let decision = match &record {
@@ -386,9 +385,7 @@ impl EngineState {
         core.release_run(key, &entry);
         self.vacate_all(core, key);
         core.observe_end(&entry);
-        if let Some(keys) = &entry.queued_keys {
-            self.key_order.leave_all(core, &self.table, key, keys);
-        }
+        self.key_order.release(core, key, &entry);
         self.resume_adopted(core, entry.id());
         entry.repeat_commands(core);
         entry.release_postponed(core);

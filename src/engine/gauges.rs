@@ -189,6 +189,7 @@ impl Coordinator {
     pub fn gauges(&self, reply: Reply<Result<Vec<Sample>, EngineError>>) {
         let core = &self.core;
         let mut all = journal_samples(core.ports.journal.as_ref());
+        all.push(Sample::count(&metrics::STALLED_WAITS, core.waits.count_long()));
         let is_writable = self.journal_error().is_none();
         all.push(Sample::boolean(&metrics::JOURNAL_WRITABLE, is_writable));
         let reply = Reply::new(move |gauges: Result<Vec<Sample>, EngineError>| {

@@ -109,7 +109,7 @@ impl EngineState {
 
     fn may_hand_over(&self, core: &Core, key: SlotKey) -> bool {
         self.table.get(key).is_some_and(|entry| {
-            // In another process, it would overtake an earlier operation on its key.
+            // In a process of an earlier release, it would overtake an earlier operation on its key.
             let keys = entry.queued_keys.as_deref().unwrap_or_default();
             let is_foreign = || core.first_store_mismatch(entry).is_some();
             (entry.machine.is_held() || (entry.machine.is_quiet() && is_foreign()))
@@ -135,14 +135,6 @@ impl EngineState {
                 "this process's code or stores cannot continue the coordination; leaving it for \
                  a process that runs a different version, or has its stores"
             );
-        }
-        // Later operations need not wait for one that belongs to another service's stores.
-        let is_awaited = self.table.get(key).is_some_and(|entry| {
-            let keys = entry.queued_keys.as_deref().unwrap_or_default();
-            core.first_store_mismatch(entry).is_none() || self.key_order.has_follower(key, keys)
-        });
-        if is_awaited {
-            self.key_order.keep_for_absent(core, &mut self.table, key);
         }
         self.stop_driving(core, key);
     }

@@ -1,126 +1,155 @@
-//! Adds coordinations to the per-key queues (`protocol::key_order`) and removes them.
+//! The per-key queues (`protocol::key_order`), as a copy of the journal's order of open changes.
 //!
-//! Invariant: a coordination that has left the table has also left every queue, and its successor
-//! in each queue has been notified. `replaced_queues` delays this after a takeover. One that is
-//! handed over keeps its places until it has finished elsewhere, or has come back.
+//! A change has its places whichever process drives it, so a takeover or a handover moves nothing.
+//! `key_reads` adds the changes of other processes, and removes them when they are done.
+//! Invariants: the changes of a key enter its queue in the journal's order. One that follows a
+//! change of another process starts only after the journal has confirmed who owns it.
 //!
 //! A large request starts its operations in batches, so that it does not delay other coordinations.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use crate::journal::{JournalError, StoredCoordination};
 use crate::model::ids::CoordinationId;
+use crate::model::time::Timestamp;
 use crate::protocol::Input;
 use crate::protocol::key_order::{KeyQueues, OrderingKey};
 
 use super::core::Core;
-use super::table::{SlotKey, Table};
+use super::key_reads::KeyReads;
+use super::planted::Bug;
+use super::table::{Entry, SlotKey, Table};
 
 /// The number of a request's keys that are started before yielding to other coordinations.
 const KEYS_PER_BATCH: usize = 64;
 
-/// A coordination in a key's queue, with the index of that key among the coordination's keys.
-type Ticket = (SlotKey, usize);
+/// A coordination of this process, with the index of one of its keys.
+type Turn = (SlotKey, usize);
+/// The time of a change's begin record, and its id. The id alone may be used again.
+pub(super) type Change = (Timestamp, CoordinationId);
+
+/// The places of one change.
+#[derive(Default)]
+pub(super) struct Places {
+    /// The coordination, if this process drives it.
+    pub(super) slot: Option<SlotKey>,
+    /// The keys whose queues it is in, each with its index in that coordination.
+    keys: BTreeMap<Box<OrderingKey>, usize>,
+}
 
 /// The per-key queues of operations.
 #[derive(Default)]
 pub(super) struct KeyOrder {
-    queues: KeyQueues<Ticket>,
+    pub(super) queues: KeyQueues<Change>,
+    pub(super) places: BTreeMap<Change, Places>,
+    /// The keys whose queues move only after a read of the journal.
+    pub(super) awaited: BTreeSet<OrderingKey>,
+    /// The coordinations of this process that have places.
+    pub(super) driven: BTreeMap<SlotKey, Change>,
+    pub(super) reads: KeyReads,
+    keyless: KeyQueues<Turn>,
     /// The keys of large requests that may run, but whose coordination has not been notified yet.
-    later: VecDeque<Ticket>,
+    later: VecDeque<Turn>,
     /// Whether the message that requests the next batch of them has been scheduled.
     is_batch_scheduled: bool,
-    /// The coordinations that were handed over, each with its former slot and its keys.
-    absent: BTreeMap<CoordinationId, (SlotKey, Arc<[OrderingKey]>)>,
+}
+
+pub(super) fn change_of(entry: &Entry) -> Change {
+    (entry.recorded_at.unwrap_or_else(|| entry.machine.began_at()), entry.id().clone())
 }
 
 impl KeyOrder {
-    /// Adds a coordination to the queues of these keys.
+    /// Adds a recorded coordination to the queues of these keys.
     pub(super) fn enter(
         &mut self,
         core: &Core,
         table: &mut Table,
-        key: SlotKey,
+        slot: SlotKey,
         keys: &Arc<[OrderingKey]>,
     ) {
-        let Some(entry) = table.get_mut(key) else { return };
+        let Some(entry) = table.get_mut(slot) else { return };
         entry.queued_keys = Some(Arc::clone(keys));
-        let earlier = self.absent.remove(entry.id());
-        let places =
-            earlier.iter().flat_map(|(slot, keys)| keys.iter().zip((0..).map(|it| (*slot, it))));
-        let places: BTreeMap<_, _> = places.collect();
-        for (turn, wanted) in keys.iter().enumerate() {
-            let resume = |old: &Ticket| self.queues.replace_first(wanted, *old, (key, turn));
-            if !places.get(wanted).is_some_and(resume) && !self.queues.enter(wanted, (key, turn)) {
-                continue;
-            }
-            if turn < KEYS_PER_BATCH {
-                core.post_input(key, Input::TurnCame { turn });
-            } else {
-                self.later.push_back((key, turn));
+        for (turn, key) in keys.iter().enumerate().filter(|(_, it)| it.key.is_none()) {
+            if self.keyless.enter(key, (slot, turn)) {
+                self.start(core, (slot, turn));
             }
         }
-        for (left, ticket) in places {
-            self.leave(core, table, ticket, left);
-        }
-    }
-
-    /// Keeps the places of a coordination that has been handed over, and is leaving the table.
-    pub(super) fn keep_for_absent(&mut self, core: &Core, table: &mut Table, key: SlotKey) {
-        let Some(entry) = table.get_mut(key) else { return };
-        let Some(keys) = entry.queued_keys.take() else { return };
-        self.absent.insert(entry.id().clone(), (key, Arc::clone(&keys)));
-        for (turn, keyless) in keys.iter().enumerate().filter(|(_, it)| it.key.is_none()) {
-            self.leave(core, table, (key, turn), keyless);
-        }
-    }
-
-    /// Asks the journal which of the coordinations that were handed over have finished.
-    pub(super) fn read_absent(&self, core: &Core) {
-        if self.absent.is_empty() {
+        if keys.iter().all(|it| it.key.is_none()) {
             return;
         }
-        let mut asked: BTreeMap<_, _> =
-            self.absent.iter().map(|(id, it)| (id.clone(), it.0)).collect();
-        let ids = asked.keys().cloned().collect();
-        let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
-            // After an error, the next poll asks again.
-            let Ok(found) = found else { return };
-            for open in found.iter().filter(|it| it.completed_at.is_none()) {
-                asked.remove(&open.request.id);
-            }
-            core.post_work(|state, core| {
-                state.key_order.absent_finished(core, &state.table, asked);
-            });
-        });
-        core.ports.journal.find_all(ids, reply);
-    }
-
-    /// Gives up the places of coordinations that have finished in another process.
-    fn absent_finished(
-        &mut self,
-        core: &Core,
-        table: &Table,
-        finished: BTreeMap<CoordinationId, SlotKey>,
-    ) {
-        for (id, slot) in finished {
-            if self.absent.get(&id).is_some_and(|it| it.0 == slot)
-                && let Some((_, keys)) = self.absent.remove(&id)
-            {
-                self.leave_all(core, table, slot, &keys);
-            }
+        if self.places.contains_key(&change_of(entry)) || self.reads.is_current(core) {
+            self.drive(core, slot, entry, true);
+        } else {
+            self.reads.place_later(core, slot, entry.id());
         }
     }
 
-    /// Whether this coordination is queued behind another.
-    pub(super) fn has_predecessor(&self, key: SlotKey, keys: &[OrderingKey]) -> bool {
-        keys.iter().enumerate().any(|(turn, it)| self.queues.has_predecessor(it, (key, turn)))
+    /// Appends a change that the journal has listed, unless it has its places.
+    pub(super) fn append(&mut self, change: &Change, keys: Vec<OrderingKey>) {
+        if keys.is_empty() || self.places.contains_key(change) {
+            return;
+        }
+        for key in &keys {
+            self.queues.enter(key, change.clone());
+        }
+        let keys = keys.into_iter().map(|key| (Box::new(key), 0)).collect();
+        self.places.insert(change.clone(), Places { slot: None, keys });
     }
 
-    /// Whether another coordination is queued behind this one.
-    pub(super) fn has_follower(&self, key: SlotKey, keys: &[OrderingKey]) -> bool {
-        keys.iter().enumerate().any(|(turn, it)| self.queues.has_follower(it, (key, turn)))
+    /// Gives a coordination the places of its change, or else the last ones. `is_confirmed` says
+    /// whether the journal has just shown that this process owns it.
+    pub(super) fn drive(&mut self, core: &Core, slot: SlotKey, entry: &Entry, is_confirmed: bool) {
+        let (change, keys) = (change_of(entry), entry.queued_keys.as_deref().unwrap_or_default());
+        let mut earlier = self.places.remove(&change).unwrap_or_default().keys;
+        let mut own = BTreeMap::new();
+        for (turn, key) in keys.iter().enumerate().filter(|(_, it)| it.key.is_some()) {
+            own.insert(Box::new(key.clone()), turn);
+            if earlier.remove(key).is_none() {
+                self.queues.enter(key, change.clone());
+            }
+            if is_confirmed && self.queues.tickets(key).next() == Some(&change) {
+                self.start(core, (slot, turn));
+            } else if self.first_turn(key).is_none() {
+                self.await_journal(core, key);
+            }
+        }
+        for settled in earlier.keys() {
+            if self.queues.leave(settled, &change).is_some() {
+                self.await_journal(core, settled);
+            }
+        }
+        core.waits.clear(change.1.as_str());
+        self.places.insert(change.clone(), Places { slot: Some(slot), keys: own });
+        self.driven.insert(slot, change);
+    }
+
+    /// The first in a key's queue, if this process drives it.
+    pub(super) fn first_turn(&self, key: &OrderingKey) -> Option<Turn> {
+        let places = self.places.get(self.queues.tickets(key).next()?)?;
+        Some((places.slot?, *places.keys.get(key)?))
+    }
+
+    pub(super) fn start(&mut self, core: &Core, (slot, turn): Turn) {
+        if turn < KEYS_PER_BATCH {
+            core.post_input(slot, Input::TurnCame { turn });
+        } else {
+            self.later.push_back((slot, turn));
+        }
+    }
+
+    fn await_journal(&mut self, core: &Core, key: &OrderingKey) {
+        if self.awaited.insert(key.clone()) {
+            self.reads.poll_soon(core);
+        }
+    }
+
+    /// Whether this coordination may be queued behind another.
+    pub(super) fn has_predecessor(&self, slot: SlotKey, keys: &[OrderingKey]) -> bool {
+        let places = self.driven.get(&slot).and_then(|change| self.places.get(change));
+        let mut queued = keys.iter().filter(|key| {
+            key.key.is_some() && places.is_none_or(|places| places.keys.contains_key(*key))
+        });
+        queued.any(|key| self.first_turn(key).is_none_or(|(first, _)| first != slot))
     }
 
     /// Whether a call of [`Self::next_batch`] must be scheduled now.
@@ -131,38 +160,74 @@ impl KeyOrder {
     }
 
     /// The next batch of keys from large requests that may run.
-    pub(super) fn next_batch(&mut self) -> Vec<Ticket> {
+    pub(super) fn next_batch(&mut self) -> Vec<Turn> {
         self.is_batch_scheduled = false;
         let count = self.later.len().min(KEYS_PER_BATCH);
         self.later.drain(..count).collect()
     }
 
     /// Removes a coordination from one queue, identified by the index of its key.
-    pub(super) fn leave_one(&mut self, core: &Core, table: &Table, key: SlotKey, turn: usize) {
-        let keys = table.get(key).and_then(|entry| entry.queued_keys.as_deref());
-        if let Some(left) = keys.and_then(|keys| keys.get(turn)) {
-            self.leave(core, table, (key, turn), left);
+    pub(super) fn leave_one(&mut self, core: &Core, table: &Table, slot: SlotKey, turn: usize) {
+        let keys = table.get(slot).and_then(|entry| entry.queued_keys.as_deref());
+        if let Some(key) = keys.and_then(|keys| keys.get(turn)) {
+            self.leave(core, (slot, turn), key);
         }
     }
 
-    /// Removes a coordination that has left the table from all of its queues.
-    pub(super) fn leave_all(
-        &mut self,
-        core: &Core,
-        table: &Table,
-        key: SlotKey,
-        keys: &[OrderingKey],
-    ) {
-        for (turn, left) in keys.iter().enumerate() {
-            self.leave(core, table, (key, turn), left);
-        }
-    }
-
-    fn leave(&mut self, core: &Core, table: &Table, ticket: Ticket, left: &OrderingKey) {
-        if let Some((next, turn)) = self.queues.leave(left, ticket)
-            && table.get(next).is_some()
+    fn leave(&mut self, core: &Core, turn: Turn, key: &OrderingKey) {
+        if key.key.is_none() {
+            if let Some(next) = self.keyless.leave(key, &turn) {
+                self.start(core, next);
+            }
+        } else if let Some(change) = self.driven.get(&turn.0)
+            && self.places.get_mut(change).and_then(|it| it.keys.remove(key)).is_some()
+            && self.queues.leave(key, change).is_some()
         {
-            core.post_input(next, Input::TurnCame { turn });
+            match self.first_turn(key) {
+                Some(next) => self.start(core, next),
+                None => self.await_journal(core, key),
+            }
         }
+    }
+
+    /// Handles a coordination that has left the table. An unfinished one keeps its places.
+    pub(super) fn release(&mut self, core: &Core, slot: SlotKey, entry: &Entry) {
+        let Some(keys) = &entry.queued_keys else { return };
+        for (turn, key) in keys.iter().enumerate() {
+            // Later operations need not wait for one that belongs to another service's store.
+            let is_foreign = core.store_mismatch(entry, &key.store).is_some();
+            if key.key.is_none() || is_foreign || Bug::OvertakesReplaced.is_planted() {
+                self.leave(core, (slot, turn), key);
+            }
+        }
+        let Some(change) = self.driven.remove(&slot) else { return };
+        core.waits.clear(change.1.as_str());
+        if let Some(places) = self.places.remove(&change).filter(|it| !it.keys.is_empty()) {
+            for key in places.keys.keys() {
+                self.await_journal(core, key);
+            }
+            self.places.insert(change, Places { slot: None, ..places });
+        }
+    }
+
+    /// Removes another process's change from all queues except those of these sorted keys. Returns
+    /// whether it has left any.
+    pub(super) fn settle(&mut self, change: &Change, unsettled: &[OrderingKey]) -> bool {
+        let Some(places) = self.places.get_mut(change).filter(|it| it.slot.is_none()) else {
+            return false;
+        };
+        let before = places.keys.len();
+        places.keys.retain(|key, _| {
+            let stays = unsettled.binary_search(key).is_ok();
+            if !stays && self.queues.leave(key, change).is_some() {
+                self.awaited.insert((**key).clone());
+            }
+            stays
+        });
+        let left = places.keys.len();
+        if left == 0 {
+            self.places.remove(change);
+        }
+        left < before
     }
 }

@@ -13,9 +13,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::reply::Reply;
+use crate::base::waits::{RETRIED, Waits};
 use crate::model::ids::StoreName;
 use crate::model::outcome::{Acknowledgement, Vote};
 use crate::model::step::StepAnswer;
@@ -156,6 +158,10 @@ impl Outages {
     }
 }
 
+fn subject_of(store: &StoreName) -> String {
+    format!("the work of store '{store}'")
+}
+
 impl EngineState {
     /// Passes an input to a state machine. A store's response also reveals whether the store is
     /// reachable.
@@ -171,6 +177,7 @@ impl EngineState {
         self.step(core, key, input);
         match change {
             Some((store, Some(message))) => {
+                core.waits.note(&subject_of(&store), &message, RETRIED, OUTAGE_RETENTION / 4);
                 self.outages.unanswered(store.clone(), key, core.clock.now(), message);
                 self.outages.0.entry(store).or_default().replaced = replaced;
                 // The step may have finished the coordination, in which case it is no longer
@@ -180,7 +187,10 @@ impl EngineState {
                 }
             }
             // Do this even if the step finished the coordination.
-            Some((store, None)) => self.retry_calls(core, &store, RETRIES_PER_RESPONSE),
+            Some((store, None)) => {
+                core.waits.clear(&subject_of(&store));
+                self.retry_calls(core, &store, RETRIES_PER_RESPONSE);
+            }
             _ => {}
         }
     }
@@ -252,6 +262,11 @@ impl EngineState {
 }
 
 impl Coordinator {
+    /// The work of this process that cannot proceed.
+    pub fn waits(&self) -> Arc<Waits> {
+        Arc::clone(&self.core.waits)
+    }
+
     /// Lists the stores that did not respond to their last call.
     pub fn outages(&self, reply: Reply<Result<Vec<Outage>, EngineError>>) {
         self.core.post_request(reply, |state, _, reply| reply.send(Ok(state.outages.list())));

@@ -8,6 +8,7 @@
 use std::sync::{Arc, Weak};
 
 use crate::base::reply::Reply;
+use crate::base::waits::Waits;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::{CoordinationResult, OutcomeKind};
 use crate::model::request::CoordinationRequest;
@@ -46,6 +47,10 @@ impl OutboxSink for Sink {
     fn stores(&self) -> Option<Vec<StoreName>> {
         let core = self.0.upgrade()?;
         Some(core.ports.stores.iter().map(|(name, ..)| name.clone()).collect())
+    }
+
+    fn waits(&self) -> Arc<Waits> {
+        self.0.upgrade().map(|core| Arc::clone(&core.waits)).unwrap_or_default()
     }
 
     fn accept(&self, request: CoordinationRequest, reply: Reply<Acceptance>) {

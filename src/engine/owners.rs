@@ -31,8 +31,10 @@ pub(super) struct OwnerReads {
     next_parked: usize,
 }
 
+/// Whether it waits for an operator, or may be queued behind something that does.
 fn is_parked(entry: &Entry) -> bool {
-    entry.machine.is_parked() && entry.pending_record.is_none()
+    let is_queued = entry.queued_keys.is_some() && entry.machine.is_quiet();
+    (entry.machine.is_parked() || is_queued) && entry.pending_record.is_none()
 }
 
 /// Whether this is a workflow run, which writes no record while it waits.
@@ -48,8 +50,6 @@ impl EngineState {
             return;
         }
         self.owner_reads.at = Some(now);
-        self.read_queued_owners(core);
-        self.key_order.read_absent(core);
         let is_old = |entry: &&Entry| now.since(entry.machine.began_at()) >= INTERVAL;
         let silent = self.table.entries().filter(is_old).filter(|entry| writes_no_records(entry));
         let mut ids: Vec<CoordinationId> = silent.map(|entry| entry.id().clone()).collect();

@@ -27,8 +27,6 @@ pub(crate) enum Bug {
     OvertakesReplaced,
     /// A process keeps a prepare that arrived after its abort, and blocks the new owner forever.
     KeepsLatePrepare,
-    /// An adopted operation is queued behind later ones because a caller has repeated its request.
-    RepeatDelaysAdopted,
 }
 
 #[cfg(not(test))]

@@ -109,6 +109,8 @@ pub(super) struct Entry {
     pub(super) locks: HeldLocks,
     /// The keys whose queues the coordination has joined. Most coordinations join none.
     pub(super) queued_keys: Option<Arc<[OrderingKey]>>,
+    /// The time in its begin record, if this process has written that.
+    pub(super) recorded_at: Option<Timestamp>,
     /// Whether a step of another coordination is waiting for this one, in which case it needs no
     /// permit.
     pub(super) is_nested: bool,
@@ -149,6 +151,7 @@ impl Entry {
             decided_at: None,
             locks: HeldLocks::default(),
             queued_keys: None,
+            recorded_at: None,
             is_nested: false,
             calls: 0,
             permit: Permit::None,

@@ -18,6 +18,7 @@
 //! 4. **Handling**: if a handler fails or its response is lost, the event is redelivered after a
 //!    capped back-off with jitter, for at most `attempts_max` attempts in total. It is then parked
 //!    ([`EventBus::parked`]), and the stream continues. [`EventBus::redrive`] redelivers it.
+//!    An outage uses up no attempt, and a rejection all of them.
 //! 5. **Bounds**: a subscription has at most `in_flight_max` events in flight. Further events wait
 //!    in the store of a durable bus, or in a bounded queue that rejects publishes when it is full.
 //! 6. **Never block**: methods return immediately, and respond exactly once through their
@@ -82,6 +83,13 @@ pub enum Handled {
         /// The error message.
         message: String,
     },
+    /// Something that the handler needs is unavailable. The attempt is not counted.
+    Outage,
+    /// The handler failed, and a retry would not help.
+    Rejected {
+        /// The error message.
+        message: String,
+    },
 }
 
 impl Lost for Handled {
@@ -130,6 +138,17 @@ pub struct ParkedEvent {
     pub message: String,
     /// When it was parked.
     pub parked_at: Timestamp,
+}
+
+/// The streams of a group whose next event has one type, and that no subscription has claimed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unclaimed {
+    /// The group.
+    pub group: String,
+    /// The event type.
+    pub kind: String,
+    /// The position of the oldest of these events.
+    pub position: i64,
 }
 
 /// An event bus error, which says what happened, where, and how to fix it.
@@ -190,6 +209,11 @@ pub trait EventBus: Send + Sync {
 
     /// Lists parked events, oldest first.
     fn parked(&self, limit: usize, reply: BusReply<Vec<ParkedEvent>>);
+
+    /// Lists the types that hold up streams of this process's groups, and have no handler here.
+    fn unclaimed(&self, reply: BusReply<Vec<Unclaimed>>) {
+        reply.send(Ok(Vec::new()));
+    }
 
     /// Redelivers a parked event to its group. Responds with false if there is no such event.
     fn redrive(&self, event_id: String, group: String, reply: BusReply<bool>);

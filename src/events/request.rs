@@ -12,9 +12,16 @@ use tokio::runtime::Handle;
 
 use super::check::{check_event, check_subscription};
 use super::member::{Member, Wake};
-use super::{BusEvent, BusReply, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId};
+use super::{
+    BusEvent, BusReply, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId, Unclaimed,
+};
 
 const PUBLISHES_MAX: usize = 65_536;
+
+/// Selects the fields of [`Unclaimed`] for groups of several types, in both dialects.
+pub(super) const UNCLAIMED: &str = "SELECT g.name, l.kind, min(l.head) FROM bus_groups g \
+     CROSS JOIN bus_lines l WHERE l.group_id = g.group_id AND l.owner IS NULL \
+     AND (SELECT count(*) FROM bus_wishes w WHERE w.group_id = g.group_id) > 1 GROUP BY 1, 2";
 
 pub(super) struct Publish {
     pub(super) event: BusEvent,
@@ -33,6 +40,7 @@ pub(super) enum Request {
     /// Removes a member whose handlers have all responded.
     Leave(Arc<Member>, BusReply<bool>),
     Parked(usize, BusReply<Vec<ParkedEvent>>),
+    Unclaimed(BusReply<Vec<Unclaimed>>),
     Redrive {
         event_id: String,
         group: String,
@@ -45,6 +53,7 @@ impl Request {
         match self {
             Self::Subscribe(_, reply) => reply.send(Err(error)),
             Self::Leave(_, reply) | Self::Redrive { reply, .. } => reply.send(Err(error)),
+            Self::Unclaimed(reply) => reply.send(Err(error)),
             Self::Parked(_, reply) => reply.send(Err(error)),
         }
     }
@@ -56,6 +65,7 @@ pub(super) enum RequestResult {
     Joined(i64, Option<i64>),
     Left,
     Parked(Vec<ParkedEvent>),
+    Unclaimed(Vec<Unclaimed>),
     Redriven(bool),
 }
 
@@ -157,6 +167,18 @@ pub(super) trait BusQueue: Send + Sync + 'static {
                 reply.send(Ok(true));
             }
             (Request::Parked(_, reply), RequestResult::Parked(found)) => reply.send(Ok(found)),
+            (Request::Unclaimed(reply), RequestResult::Unclaimed(mut found)) => {
+                let members: Vec<_> = self.backlog().members.values().cloned().collect();
+                found.retain(|found| {
+                    let mut own = members
+                        .iter()
+                        .filter(|it| it.name.as_ref() == Some(&found.group))
+                        .peekable();
+                    own.peek().is_some()
+                        && own.all(|it| it.kind.as_ref().is_some_and(|kind| *kind != found.kind))
+                });
+                reply.send(Ok(found));
+            }
             (Request::Redrive { reply, .. }, RequestResult::Redriven(found)) => {
                 reply.send(Ok(found));
             }

@@ -27,6 +27,7 @@
 //! An idle journal is tested on demand (`Journal::probe`); after a failure it tests itself until it
 //! can write.
 
+pub mod changes;
 mod fold;
 mod meter;
 pub mod moving;
@@ -72,6 +73,7 @@ use crate::model::run::{Message, RunSummary};
 use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
 
+use self::changes::NewChanges;
 use self::runs::Runs;
 use self::streams::Streams;
 
@@ -563,6 +565,23 @@ pub trait Journal: Send + Sync {
             found.into_iter().map(|stored| stored.request).collect()
         };
         self.history(filter, reply.from_answer(move |found: Result<_, _>| found.map(requests)));
+    }
+
+    /// Whether a change of another process may precede one that was acknowledged since the last
+    /// call. If not, [`Journal::new_changes`] is unnecessary.
+    fn take_foreign_changes(&self) -> bool {
+        false
+    }
+
+    /// Reads the open changes that are not among those `seen`. The result may be stale, but
+    /// reflects the begins of `begun`.
+    fn new_changes(
+        &self,
+        _seen: Vec<i64>,
+        _begun: Vec<CoordinationId>,
+        reply: JournalReply<NewChanges>,
+    ) {
+        reply.send(Ok(NewChanges::default()));
     }
 
     /// Whether suspending a workflow run saves memory.

@@ -162,6 +162,8 @@ metrics! {
         "Open coordinations that require manual action.";
     PARKED_OPERATIONS = "coordination_parked_operations", Kind::Gauge, "", [], Sum,
         "Operations whose retries are exhausted (dead letters), and parked projections.";
+    STALLED_WAITS = "coordination_stalled_waits", Kind::Gauge, "", [], Sum,
+        "Stores, keys, outbox rows, projections, events and schedules that have stalled for 30 s.";
 "Workflows":
     RUNS_STARTED = "coordination_workflow_runs_started_total", Kind::Counter, "", [], Sum,
         "Workflow runs that started, including child workflows.";

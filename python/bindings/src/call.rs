@@ -111,6 +111,8 @@ pub(crate) enum CallReply {
     List(Reply<Result<Vec<CoordinationId>, ParticipantError>>),
     Proposal(Reply<Proposal>),
     DecisionStatus(Reply<DecisionStatus>),
+    /// For an event handler, whose result is ignored. The reply gets its failure, if any.
+    Handled(Box<dyn FnOnce(Option<StepAnswer>) + Send>),
     /// For any other result.
     Callback(ReplyFn),
 }
@@ -478,6 +480,7 @@ impl PendingCall {
                 reply.send(if taken { Proposal::Taken } else { Proposal::NotTaken });
             }
             CallReply::DecisionStatus(reply) => reply.send(decision_status_of(answer)),
+            CallReply::Handled(then) => then(None),
             CallReply::Callback(callback) => callback(Ok(answer)),
         }
         Ok(())
@@ -555,6 +558,7 @@ impl PendingCall {
             CallReply::List(reply) => reply.send(Err(ParticipantError::new(message))),
             CallReply::Proposal(reply) => reply.send(Proposal::NotTaken),
             CallReply::DecisionStatus(reply) => reply.send(DecisionStatus::Unknown),
+            CallReply::Handled(then) => then(Some(failure_of(error, message))),
             CallReply::Callback(callback) => callback(Err(message)),
         }
     }

@@ -303,6 +303,10 @@ impl Coordinator {
         wait_for(py, |reply| engine.preview(id, decision, reply))
     }
 
+    fn waits(&self, py: Python<'_>) -> PyResult<crate::waits::Waits> {
+        Ok(crate::waits::Waits(self.engine.get(py)?.waits()))
+    }
+
     /// The current outages. Each has the store, the start time in microseconds, the latest error,
     /// the number of this process's coordinations that are waiting, and any replaced store.
     fn outages(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {

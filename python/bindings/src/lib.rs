@@ -52,6 +52,7 @@ mod traces;
 mod value_copy;
 mod value_json;
 mod value_size;
+mod waits;
 mod wake;
 mod watch;
 mod whole_reads;
@@ -114,6 +115,7 @@ mod _engine {
         value_json::{values_from_json, values_to_json},
         value_size::is_small,
         version,
+        waits::Waits,
         watch::certificate_expiries,
         whole_reads::WholeRead,
         workflows::activation::{Activation, Policy},

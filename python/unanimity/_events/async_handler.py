@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Coroutine
 from functools import partial
 from typing import Any
@@ -13,10 +14,29 @@ from .._runtime.cleanup import run_later
 from .._stores import is_async
 from . import EventHandler
 
-__all__ = ["after_handlers", "async_handler", "stream_of"]
+__all__ = ["DEFAULT_ATTEMPTS", "after_handlers", "async_handler", "selected_type", "stream_of"]
 
+
+class _Default(int):
+    """A limit that the caller has not set, so that an outage does not use it up."""
+
+
+DEFAULT_ATTEMPTS = _Default(5)
 # How long ending a subscription may take after the timeout of its handler.
 _ENDING_SECONDS = 10.0
+
+
+def selected_type(event_type: str) -> str | None:
+    """Return the type that a subscription receives, or None for all types."""
+    if event_type == "*":
+        return None
+    if "*" in event_type or event_type.endswith((".>", ".#")):
+        logging.getLogger("unanimity").warning(
+            'the subscription to "%s" receives only events with exactly that type, because '
+            'patterns are not supported; subscribe to each type, or to "*"',
+            event_type,
+        )
+    return event_type
 
 
 def stream_of(event: dict[str, Any]) -> str:

@@ -19,7 +19,7 @@ from .._runtime.bridge import call_engine, end_idle_threads
 from .._runtime.cleanup import run_to_completion
 from .._runtime.resource import AsyncResource
 from . import EventHandler, IEventBus, ParkedEvent, Subscription
-from .async_handler import after_handlers, async_handler
+from .async_handler import DEFAULT_ATTEMPTS, after_handlers, async_handler, selected_type
 
 __all__ = ["InProcessEventBus", "JournalEventBus", "NatsEventBus", "PostgresEventBus"]
 
@@ -41,6 +41,7 @@ class NativeEventBus(AsyncResource, IEventBus):
         self._opened: _engine.EventBus | None = None
         self._closed = False
         self._longest_timeout = 0.0
+        self._waits = _engine.Waits()
 
     # ---- lifecycle --------------------------------------------------------------------------
 
@@ -63,7 +64,7 @@ class NativeEventBus(AsyncResource, IEventBus):
                 f"the event bus is closed; create a new {type(self).__name__}", code="events.closed"
             )
         if self._opened is None:
-            self._opened = _engine.EventBus(self._kind, self._settings)
+            self._opened = _engine.EventBus(self._kind, self._settings, self._waits)
         return self._opened
 
     # ---- events -----------------------------------------------------------------------------
@@ -82,7 +83,7 @@ class NativeEventBus(AsyncResource, IEventBus):
         handler: EventHandler,
         *,
         group: str | None = None,
-        attempts: int = 5,
+        attempts: int = DEFAULT_ATTEMPTS,
         max_in_flight: int = 16,
         timeout_seconds: float = 30.0,
     ) -> Subscription:
@@ -99,7 +100,8 @@ class NativeEventBus(AsyncResource, IEventBus):
             group: Subscriptions with the same group share the events, even across processes: each
                 event is handled by one of them. A durable bus stores each group's position, and a
                 new group starts at the oldest stored event.
-            attempts: The maximum number of calls for each event.
+            attempts: The maximum number of calls for each event. Unless you pass it, calls that
+                meet an outage are not counted. `Permanent` parks the event immediately.
             max_in_flight: The maximum number of events that are handled concurrently.
             timeout_seconds: The timeout of each call.
         """
@@ -112,9 +114,10 @@ class NativeEventBus(AsyncResource, IEventBus):
             checked_count(attempts, "attempts"),
             checked_count(max_in_flight, "max_in_flight"),
             checked_seconds(timeout_seconds, "timeout_seconds"),
+            attempts is not DEFAULT_ATTEMPTS,
         )
         self._longest_timeout = max(self._longest_timeout, bounds[2])
-        selection = (None if kind == "*" else kind, group)
+        selection = (selected_type(kind), group)
         native: _engine.EventSubscription = await call_engine(
             self._native().subscribe, selection, async_handler(handler), bounds
         )

@@ -12,13 +12,18 @@ import contextlib
 from functools import partial
 from typing import Any
 
+from .._base.outages import is_outage
+from .._engine import Waits
 from .._runtime.attempt import UserCode
 from .._runtime.bridge import run_attempt
 from .._runtime.exits import is_for_program
-from .._stores.errors import report_store_error
+from .._stores.errors import is_permanent, report_store_error
 from .crossing import Crossing
 
-__all__ = ["HandlerCalls", "SubscriberGone"]
+__all__ = ["Handled", "HandlerCalls", "SubscriberGone"]
+
+Handled = tuple[str, str]
+"""The result of an attempt ("done", "outage", "rejected" or "failed"), and its error."""
 
 
 class SubscriberGone(Exception):
@@ -28,26 +33,29 @@ class SubscriberGone(Exception):
 class HandlerCalls:
     """A handler with its event loop and its timeout."""
 
-    def __init__(self, handler: UserCode, name: str, timeout_seconds: float) -> None:
+    def __init__(
+        self, handler: UserCode, name: str, timeout_seconds: float, waits: Waits, is_patient: bool
+    ) -> None:
         """Wrap an async handler. Must be called on the subscriber's event loop."""
         self._handler = handler
         self._name = name
+        self._waits, self._is_patient = waits, is_patient
         self._timeout = timeout_seconds
         self._subscriber_loop = Crossing(asyncio.get_running_loop())
         self._bus_loop: Crossing | None = None
 
-    async def __call__(self, event: dict[str, Any]) -> str | None:
-        """Handle an event, and return an error message or None. Call this on the bus's loop."""
+    async def __call__(self, event: dict[str, Any]) -> Handled:
+        """Handle an event. Call this on the bus's loop."""
         loop = asyncio.get_running_loop()
         back = self._bus_loop = self._bus_loop or Crossing(loop)
-        answer: asyncio.Future[str | None] = loop.create_future()
+        answer: asyncio.Future[Handled] = loop.create_future()
 
         def begin() -> None:
             # Create the coroutine here, because a loop that is shutting down would never await it.
             task = self._subscriber_loop.loop.create_task(self._attempt(event))
             task.add_done_callback(end)
 
-        def end(task: asyncio.Task[str | None]) -> None:
+        def end(task: asyncio.Task[Handled]) -> None:
             with contextlib.suppress(RuntimeError):
                 back.call(partial(_answer, answer, task))
 
@@ -62,7 +70,8 @@ class HandlerCalls:
             raise SubscriberGone
         return answer.result()
 
-    async def _attempt(self, event: dict[str, Any]) -> str | None:
+    async def _attempt(self, event: dict[str, Any]) -> Handled:
+        subject = f"the event {event.get('event_id')!r} for {self._name}"
         try:
             await run_attempt(self._handler, event, self._timeout)
         except asyncio.CancelledError:
@@ -71,11 +80,17 @@ class HandlerCalls:
             if is_for_program(error):
                 raise
             _, described, _ = report_store_error(self._name, "handler", None, error)
-            return f"{self._name}: handler() raised {described}"
-        return None
+            message = f"{self._name}: handler() raised {described}"
+            if self._is_patient and not is_permanent(error) and is_outage(error):
+                self._waits.note(subject, message)
+                return "outage", message
+            self._waits.clear(subject)
+            return "rejected" if is_permanent(error) else "failed", message
+        self._waits.clear(subject)
+        return "done", ""
 
 
-def _answer(answer: asyncio.Future[str | None], task: asyncio.Task[str | None]) -> None:
+def _answer(answer: asyncio.Future[Handled], task: asyncio.Task[Handled]) -> None:
     """Copy the task's outcome to the future."""
     if answer.done():
         return

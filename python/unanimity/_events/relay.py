@@ -14,7 +14,7 @@ from typing import Any
 
 from .. import _engine
 from .._runtime.bridge import bridge_for_running_loop
-from .calls import SubscriberGone
+from .calls import Handled, SubscriberGone
 
 __all__ = ["Offer", "Relay"]
 
@@ -41,7 +41,7 @@ class Relay:
 
     def __init__(
         self,
-        call: Callable[[dict[str, Any]], Awaitable[str | None]],
+        call: Callable[[dict[str, Any]], Awaitable[Handled]],
         settle: Callable[[Offer], Awaitable[None]],
         attempts_max: int,
         places: asyncio.Semaphore,
@@ -79,21 +79,23 @@ class Relay:
             native.stop(bridge_for_running_loop(), self._stopped)
         await asyncio.shield(self._stopped)
 
-    async def _attempt(self, position: int) -> str | None:
+    async def _attempt(self, position: int) -> Handled:
         offer = self._offers[position]
         if offer.is_invalid or offer.attempts >= self._attempts_max:
-            return offer.trouble
+            return "rejected", str(offer.trouble).encode(errors="replace").decode()
         async with self._concurrency:
             try:
                 if not self._is_stopping:
                     offer.attempts, offer.trouble = offer.attempts + 1, "the call was interrupted"
-                    offer.trouble = await self._call(offer.event)
-                    return offer.trouble
+                    result, message = await self._call(offer.event)
+                    offer.attempts -= result == "outage"
+                    offer.trouble = message or None
+                    return result, message
             except SubscriberGone:
                 self._is_stopping = True
         # The handler has not run, so the event stays in the log for the next owner.
         del self._offers[position]
-        return None
+        return "done", ""
 
     async def _finish(self, position: int) -> None:
         if (offer := self._offers.pop(position, None)) is not None:

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::base::failpoint;
 use crate::base::reply::answer_of;
+use crate::base::waits::{RETRIED, UNTIL_RETRY, Waits};
 use crate::journal::streams::{ParkedProjection, Projection, Streams};
 use crate::journal::{Journal, JournalError};
 use crate::model::ids::StoreName;
@@ -47,6 +48,7 @@ enum Applied {
 pub(super) struct Projector {
     core: Weak<Core>,
     signals: Arc<Signals>,
+    waits: Arc<Waits>,
     journal: Arc<dyn Journal>,
     store: StoreName,
     participant: Arc<dyn Participant>,
@@ -72,6 +74,7 @@ impl Projector {
         Self {
             core: Arc::downgrade(core),
             signals: Arc::clone(&core.signals),
+            waits: Arc::clone(&core.waits),
             journal: Arc::clone(&core.ports.journal),
             store,
             participant,
@@ -296,6 +299,7 @@ impl Projector {
     async fn apply(&self, event: &Arc<StreamEvent>) -> Applied {
         let mut delivery = EventDelivery::new(self.attempts_max, self.backoff);
         let mut attempt = 0;
+        let subject = || format!("the projection of store '{}'", self.store);
         loop {
             if !self.is_running() {
                 return Applied::Ended;
@@ -308,6 +312,9 @@ impl Projector {
             let next = delivery.answered(self.call_store(event, attempt).await);
             let NextDelivery::Again { pause, message, is_passing } = next else {
                 self.signals.clear_error(&self.store);
+                if attempt > 1 {
+                    self.waits.clear(&subject());
+                }
                 return match next {
                     NextDelivery::Park { .. } if !self.is_running() => Applied::Ended,
                     NextDelivery::Park { attempts, message } => {
@@ -316,6 +323,7 @@ impl Projector {
                     _ => Applied::Done,
                 };
             };
+            self.waits.note(&subject(), &message, RETRIED, UNTIL_RETRY);
             let is_first = self.signals.note_error(&self.store, &message);
             if is_passing && is_first {
                 tracing::warn!(

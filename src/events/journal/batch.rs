@@ -59,7 +59,8 @@ impl Batch {
 
     /// Whether any part of the batch must be durable before it is acknowledged.
     pub(super) fn needs_sync(&self) -> bool {
-        let promises = |request: &Request| !matches!(request, Request::Parked(..));
+        let promises =
+            |request: &Request| !matches!(request, Request::Parked(..) | Request::Unclaimed(_));
         let parks = |(_, reports): &(Arc<Member>, Vec<Report>)| {
             reports.iter().any(|report| !report.parked.is_empty())
         };
@@ -187,6 +188,7 @@ impl Batch {
                 }
                 RequestResult::Left
             }
+            Request::Unclaimed(_) => RequestResult::Unclaimed(store::unclaimed(connection)?),
             Request::Parked(limit, _) => RequestResult::Parked(store::parked(connection, *limit)?),
             Request::Redrive { event_id, group, .. } => {
                 RequestResult::Redriven(store::redrive(connection, event_id, group)?)

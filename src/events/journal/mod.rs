@@ -172,6 +172,10 @@ impl EventBus for JournalEventBus {
         self.queue.request(Request::Parked(limit, reply));
     }
 
+    fn unclaimed(&self, reply: BusReply<Vec<super::Unclaimed>>) {
+        self.queue.request(Request::Unclaimed(reply));
+    }
+
     fn redrive(&self, event_id: String, group: String, reply: BusReply<bool>) {
         self.queue.request(Request::Redrive { event_id, group, reply });
     }

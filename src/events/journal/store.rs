@@ -9,7 +9,8 @@ use std::sync::Arc;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::events::claims::{ClaimedEvent, Park, Report, StreamBatch};
-use crate::events::{BusEvent, ParkedEvent};
+use crate::events::request::UNCLAIMED;
+use crate::events::{BusEvent, ParkedEvent, Unclaimed};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
@@ -388,6 +389,12 @@ fn event(row: &Row, at: usize) -> Sql<BusEvent> {
     // and it is parked.
     let body = Value::from_json(&body).unwrap_or(Value::Text(body.into()));
     Ok(BusEvent { id: row.get(at)?, stream: row.get(at + 1)?, kind: row.get(at + 2)?, body })
+}
+
+pub(super) fn unclaimed(connection: &Connection) -> Sql<Vec<Unclaimed>> {
+    let read =
+        |row: &Row| Ok(Unclaimed { group: row.get(0)?, kind: row.get(1)?, position: row.get(2)? });
+    connection.prepare_cached(UNCLAIMED)?.query_map([], read)?.collect()
 }
 
 /// Lists parked events, oldest first.

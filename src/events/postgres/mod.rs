@@ -152,6 +152,10 @@ impl EventBus for PostgresEventBus {
         self.inner.request(Request::Parked(limit, reply));
     }
 
+    fn unclaimed(&self, reply: BusReply<Vec<super::Unclaimed>>) {
+        self.inner.request(Request::Unclaimed(reply));
+    }
+
     fn redrive(&self, event_id: String, group: String, reply: BusReply<bool>) {
         self.inner.request(Request::Redrive { event_id, group, reply });
     }

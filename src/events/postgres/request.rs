@@ -12,8 +12,8 @@ use super::poll;
 use super::shared::SharedBus;
 use crate::events::check::PRIVATE_GROUP_PREFIX;
 use crate::events::member::Member;
-use crate::events::request::{BusQueue, PendingRequest, Request, RequestResult};
-use crate::events::{BusEvent, ParkedEvent, SubscribeRequest};
+use crate::events::request::{BusQueue, PendingRequest, Request, RequestResult, UNCLAIMED};
+use crate::events::{BusEvent, ParkedEvent, SubscribeRequest, Unclaimed};
 use crate::model::time::Timestamp;
 
 /// A new group starts with all retained events, which can take a long time to set up.
@@ -56,6 +56,14 @@ pub(super) async fn answer(
         Request::Leave(member, _) => {
             leave(connection, session, member).await.map(|()| RequestResult::Left)
         }
+        Request::Unclaimed(_) => connection.query(UNCLAIMED, &[]).await.map(|rows| {
+            let found = rows.iter().map(|row| Unclaimed {
+                group: row.get(0),
+                kind: row.get(1),
+                position: row.get(2),
+            });
+            RequestResult::Unclaimed(found.collect())
+        }),
         Request::Parked(limit, _) => parked(connection, *limit).await.map(RequestResult::Parked),
         Request::Redrive { event_id, group, .. } => {
             redrive(connection, event_id, group).await.map(RequestResult::Redriven)

@@ -297,16 +297,20 @@ impl<T: Send + 'static> SharedRelay<T> {
             AttemptResult::Failed { message, delay } => {
                 match self.settle.failed(offer, &message, delay) {
                     None => drop(self.resume_guard(stream)),
-                    Some(offer) => {
-                        let mut state = self.state();
-                        state.streams.retry_later(&stream, offer, Instant::now() + delay);
-                        self.set_timer(&mut state);
-                        drop(state);
-                        self.dispatch();
-                    }
+                    Some(offer) => self.retry_later(&stream, offer, delay),
                 }
             }
+            // A server would count a redelivery as an attempt.
+            AttemptResult::Outage { delay } => self.retry_later(&stream, offer, delay),
         }
+    }
+
+    fn retry_later(self: &Arc<Self>, stream: &Arc<str>, offer: Offer<T>, delay: Duration) {
+        let mut state = self.state();
+        state.streams.retry_later(stream, offer, Instant::now() + delay);
+        self.set_timer(&mut state);
+        drop(state);
+        self.dispatch();
     }
 
     fn resume_guard(self: &Arc<Self>, stream: Arc<str>) -> ResumeGuard<T> {

@@ -36,6 +36,7 @@ pub(super) struct Outcome<T> {
 
 pub(super) enum AttemptResult {
     Done,
+    Outage { delay: std::time::Duration },
     Parked { message: String },
     Failed { message: String, delay: std::time::Duration },
 }
@@ -63,6 +64,8 @@ enum Head<T> {
 struct Stream<T> {
     head: Head<T>,
     waiting: VecDeque<HeldEvent<T>>,
+    /// The number of consecutive attempts that have met an outage.
+    outages: u32,
 }
 
 enum Due {
@@ -120,7 +123,8 @@ impl<T> Streams<T> {
             Some(stream) => stream.waiting.push_back(held),
             None => {
                 let name: Arc<str> = Arc::from(name);
-                let stream = Stream { head: Head::Ready(held), waiting: VecDeque::new() };
+                let stream =
+                    Stream { head: Head::Ready(held), waiting: VecDeque::new(), outages: 0 };
                 self.by_name.insert(Arc::clone(&name), stream);
                 self.ready.push_back(name);
             }
@@ -178,15 +182,21 @@ impl<T> Streams<T> {
         let HeldEvent { mut offer, arrival, failing_since } = held;
         let failing_since = failing_since.or(Some(serial));
         stream.head = Head::Settling { arrival, consumer, failing_since };
-        offer.attempts = offer.attempts.saturating_add(1);
+        let is_outage = handled == Handled::Outage;
+        stream.outages = if is_outage { stream.outages.saturating_add(1) } else { 0 };
+        offer.attempts = offer.attempts.saturating_add(u32::from(!is_outage));
+        let backoff = Backoff { seed: self.backoff.seed ^ arrival, ..self.backoff };
         let attempts_max = self.consumers.get(consumer).map_or(1, |consumer| consumer.attempts_max);
         let result = match handled {
             Handled::Done => AttemptResult::Done,
+            Handled::Outage => {
+                AttemptResult::Outage { delay: backoff.for_probes().delay(stream.outages - 1) }
+            }
+            Handled::Rejected { message } => AttemptResult::Parked { message },
             Handled::Failed { message } if offer.attempts >= attempts_max => {
                 AttemptResult::Parked { message }
             }
             Handled::Failed { message } => {
-                let backoff = Backoff { seed: self.backoff.seed ^ arrival, ..self.backoff };
                 // With unlimited attempts, extra retries are free, so retry more often.
                 let backoff = if attempts_max == u32::MAX { backoff.for_probes() } else { backoff };
                 AttemptResult::Failed { message, delay: backoff.delay(offer.attempts - 1) }

@@ -5,6 +5,9 @@
 //! nothing if any row is not in the state that its change expects. The only exception is a begin
 //! whose stream versions do not match, which is skipped.
 
+use futures_util::future::join;
+
+use super::changes::{buckets_of, has_foreign};
 use super::error::{Connection, Result, StorageError};
 use super::events::EventColumns;
 use super::run_table::RunColumns;
@@ -50,6 +53,8 @@ pub(super) struct Written {
     pub(super) appended: Vec<(CoordinationId, Answer)>,
     /// The result for each tail, in order.
     pub(super) tails: Vec<String>,
+    /// Whether the batch begins a change while another process has an open one.
+    pub(super) has_foreign_changes: bool,
 }
 
 /// Writes the changes. `has_runs` says whether the tables of runs are in use.
@@ -88,9 +93,17 @@ async fn write_batch<'a>(
     if !batch.events.is_empty() && !statements.has_events {
         return Err(StorageError::InvalidData("it has no event tables".to_owned()));
     }
+    batch.buckets.sort_unstable();
+    batch.buckets.dedup();
     let composition = batch.compose();
-    let rows = statements.prepared.run(connection, &composition).await?;
-    let mut written = Written::default();
+    let statement = statements.prepared.get(connection, &composition).await?;
+    // It shares the round trip, but needs a snapshot from after the locks.
+    let check = async {
+        !batch.buckets.is_empty() && has_foreign(connection, batch.begins.begun_by[0]).await
+    };
+    let (rows, has_foreign_changes) =
+        join(connection.query(&statement, &composition.parameters), check).await;
+    let (rows, mut written) = (rows?, Written { has_foreign_changes, ..Written::default() });
     if let Some((row, column)) = rows.first().zip(composition.column_of(&statement::TAILS)) {
         written.tails = get(row, column)?;
     }
@@ -104,6 +117,7 @@ async fn write_batch<'a>(
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 struct Batch<'a> {
     begins: BeginColumns<'a>,
+    buckets: Vec<i32>,
     begun: StateColumns<'a>,
     changed: StateColumns<'a>,
     versions_before: Vec<i64>,
@@ -231,6 +245,7 @@ impl<'a> Batch<'a> {
                     self.bytes.ids.push(request.id.as_str());
                     self.bytes.contents.push(bytes);
                 }
+                self.buckets.extend(buckets_of(request));
                 self.begins.push(change, (columns.operations, columns.metadata));
                 self.begun.push(stored, change.version)?;
                 self.operations.push(stored, columns.bodies);
@@ -264,6 +279,7 @@ impl<'a> Batch<'a> {
         let (mut parts, all) = (Composition::default(), self.parameters());
         let (has_begins, has_changes) = (!self.begun.ids.is_empty(), !self.changed.ids.is_empty());
         let (has_bytes, has_events) = (!self.bytes.ids.is_empty(), !self.events.is_empty());
+        parts.add(!self.buckets.is_empty(), &statement::KEY_LOCKS, &[&self.buckets]);
         if self.has_only_runs && self.records.ids.is_empty() && !has_bytes {
             let (changed, known) = (&self.changed, &self.versions_before);
             let few: [Parameter<'_>; 5] =

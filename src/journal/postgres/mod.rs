@@ -23,6 +23,7 @@ mod adopt;
 mod arrival;
 mod backup;
 mod batch;
+mod changes;
 mod contention;
 mod deliveries;
 mod error;
@@ -69,6 +70,7 @@ use self::reader::Reader;
 use self::shared::Inner;
 use self::values::Timestamptz;
 use self::writer::Writer;
+use super::changes::NewChanges;
 use super::runs::Runs;
 use super::streams::Streams;
 use super::{
@@ -308,6 +310,16 @@ impl Journal for PostgresJournal {
 
     fn begin_read(&self, reply: JournalReply<Box<dyn WatchedRead>>) {
         deliveries::begin_read(&self.inner, reply);
+    }
+
+    fn take_foreign_changes(&self) -> bool {
+        self.inner.has_foreign_changes.swap(false, Ordering::SeqCst)
+    }
+
+    fn new_changes(&self, seen: Vec<i64>, _: Vec<CoordinationId>, reply: JournalReply<NewChanges>) {
+        self.query_streams(reply, async move |connection, _| {
+            changes::read(connection, &seen).await
+        });
     }
 
     fn find_unknown(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<CoordinationId>>) {

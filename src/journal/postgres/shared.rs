@@ -53,6 +53,8 @@ pub(super) struct Inner {
     pub(super) woken: Arc<Woken>,
     /// Whether this process has tried to create the index for reads of the stores.
     pub(super) has_tried_index: AtomicBool,
+    /// See [`crate::journal::Journal::take_foreign_changes`].
+    pub(super) has_foreign_changes: AtomicBool,
     /// The scope of the journal's schema, once it has been opened.
     scope: OnceLock<Scope>,
     /// The reader's channel, for requests that need not wait for queued records.
@@ -89,6 +91,7 @@ impl Inner {
             outbox: Outbox::default(),
             woken: Arc::default(),
             has_tried_index: AtomicBool::new(false),
+            has_foreign_changes: AtomicBool::new(false),
             scope: OnceLock::new(),
             reader: OnceLock::new(),
             adoptions: AtomicU32::new(0),

@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::Mutex;
 
+use tokio_postgres::Statement;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Row, Statement};
 
 use super::error::{Connection, Result};
 use crate::base::sync::lock;
@@ -37,6 +37,13 @@ impl Part {
         Self { name, clause, result: "" }
     }
 }
+
+/// See `changes`. The buckets must be sorted.
+pub(super) const KEY_LOCKS: Part = Part::call(
+    "key_locks",
+    "(SELECT count(pg_advisory_xact_lock('coordination_transactions'::regclass::oid::int, bucket)) \
+     FROM unnest($1::int[]) AS bucket)",
+);
 
 /// Does the work of the next five parts, and inserts into `coordination_records`. The functions
 /// after it see its rows.
@@ -164,7 +171,7 @@ pub(super) const EVENTS: Part = Part::call("events", "unanimity_journal_append_e
 pub(super) struct Composition<'a> {
     /// Each part, with the number of its parameters.
     parts: Vec<(&'static Part, usize)>,
-    parameters: Vec<Parameter<'a>>,
+    pub(super) parameters: Vec<Parameter<'a>>,
 }
 
 impl<'a> Composition<'a> {
@@ -238,13 +245,5 @@ impl Prepared {
         }
         all.insert(names, statement.clone());
         Ok(statement)
-    }
-
-    pub(super) async fn run(
-        &self,
-        connection: &Connection,
-        composition: &Composition<'_>,
-    ) -> Result<Vec<Row>> {
-        connection.query(&self.get(connection, composition).await?, &composition.parameters).await
     }
 }

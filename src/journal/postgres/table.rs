@@ -36,7 +36,7 @@ pub(super) struct StoredRow {
     begun_by: InstanceId,
     begun_epoch: u32,
     /// The identities of the stores, from the begin record.
-    identities: Vec<Option<Timestamp>>,
+    pub(super) identities: Vec<Option<Timestamp>>,
     pub(super) position: i64,
 }
 

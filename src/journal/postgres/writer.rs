@@ -267,7 +267,11 @@ impl<'a> Writer<'a> {
             self.may_have_written |=
                 !changes.is_empty() && matches!(written, Ok(_) | Err(StorageError::NoResponse(_)));
             let error = match written {
-                Ok(Written { appended, tails }) => {
+                Ok(Written { appended, tails, has_foreign_changes }) => {
+                    // An earlier attempt may have written a begin.
+                    if has_foreign_changes || batch.iter().any(|it| it.is_retry) {
+                        self.inner.has_foreign_changes.store(true, Ordering::SeqCst);
+                    }
                     tails::apply_results(&mut changes, &tails);
                     if !changes.is_empty() {
                         self.inner.queue.meter.wrote(batch.len());

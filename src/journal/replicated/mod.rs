@@ -12,6 +12,7 @@
 mod arrival;
 #[cfg(test)]
 mod arrival_test;
+mod changes;
 mod deliveries;
 #[cfg(test)]
 mod duties_test;
@@ -30,6 +31,7 @@ use std::time::{Duration, Instant};
 
 pub use self::arrival::ClusterArrival;
 use self::queue::Inner;
+use super::changes::NewChanges;
 use super::runs::Runs;
 use super::sleep::records_to_resume;
 use super::streams::Streams;
@@ -314,6 +316,19 @@ impl Journal for ReplicatedJournal {
 
     fn begin_read(&self, reply: JournalReply<Box<dyn WatchedRead>>) {
         deliveries::begin_read(&self.inner, reply);
+    }
+
+    fn take_foreign_changes(&self) -> bool {
+        true
+    }
+
+    fn new_changes(
+        &self,
+        seen: Vec<i64>,
+        begun: Vec<CoordinationId>,
+        reply: JournalReply<NewChanges>,
+    ) {
+        self.read_changes(seen.first().map_or(0, |it| it.unsigned_abs()), &begun, reply);
     }
 
     fn find_unknown(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<CoordinationId>>) {

@@ -6,6 +6,7 @@
 //! record that was in the log when the reader asked; if any records were missed, reads that began
 //! earlier are rejected; the log is not read while there are no readers.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -35,12 +36,19 @@ pub(super) struct Deliveries {
     has_log: bool,
     /// The journal's location, for display.
     path: String,
+    /// See [`crate::journal::Journal::take_foreign_changes`].
+    pub(super) has_foreign_changes: AtomicBool,
 }
 
 impl Deliveries {
     pub(super) fn new(has_log: bool, path: &str) -> Self {
         let followed = TailState { list: DeliveryList::default(), log: None, at: Instant::now() };
-        Self { followed: Mutex::new(followed), has_log, path: path.to_owned() }
+        Self {
+            followed: Mutex::new(followed),
+            has_log,
+            path: path.to_owned(),
+            has_foreign_changes: false.into(),
+        }
     }
 
     /// Tracks a record of an in-memory journal.

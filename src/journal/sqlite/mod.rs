@@ -66,7 +66,7 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -90,6 +90,7 @@ use self::serve::Maintenance;
 use self::table_writer::{TableWriter, Tables};
 use self::view::View;
 use self::writer::Writer;
+use super::changes::NewChanges;
 use super::runs::Runs;
 use super::streams::Streams;
 use super::{
@@ -531,6 +532,17 @@ impl Journal for SqliteJournal {
             let read = writer.deliveries.begin_read_from(&writer.view, writer.log.as_ref());
             let read = read.map_err(|error| error.at(&writer.path));
             reply.send(read.map(|read| Box::new(read) as _));
+        });
+    }
+
+    fn take_foreign_changes(&self) -> bool {
+        self.deliveries.has_foreign_changes.swap(false, Ordering::SeqCst)
+    }
+
+    fn new_changes(&self, seen: Vec<i64>, _: Vec<CoordinationId>, reply: JournalReply<NewChanges>) {
+        let after = seen.first().copied().unwrap_or(0);
+        self.submit_current(reply, move |writer, reply| {
+            reply.send(Ok(writer.view.changes_after(after)))
         });
     }
 

@@ -7,7 +7,7 @@
 //! records are in the tables; no evicted id sorts after `newest`.
 
 use std::borrow::Cow;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use rusqlite::Connection;
@@ -19,6 +19,7 @@ use super::packed::{PackBuffer, Packed};
 use super::portion::Projected;
 use super::streams::{self, UnprojectedEvents, VersionAssignment};
 use super::{log, table};
+use crate::journal::changes::{NewChanges, begins_change, identities_in};
 use crate::journal::{Answer, Append, StoredCoordination, fold, runs};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::Record;
@@ -162,6 +163,10 @@ type Coordinations = HashMap<CoordinationId, Box<CachedCoordination>, foldhash::
 #[derive(Default)]
 pub(super) struct View {
     coordinations: Coordinations,
+    /// The open changes, by the position of their begin.
+    changes: BTreeMap<i64, CoordinationId>,
+    /// Whether the begin of a change was read rather than written. The writer resets it.
+    pub(super) has_read_changes: bool,
     unprojected: VecDeque<UnprojectedRecord>,
     unprojected_bytes: usize,
     tail: i64,
@@ -284,6 +289,18 @@ impl View {
         coordinations.filter(|(_, cached)| !cached.is_ended())
     }
 
+    /// The open changes that began after this position.
+    pub(super) fn changes_after(&self, position: i64) -> NewChanges {
+        let changes = self.changes.range(position + 1..).filter_map(|(_, id)| {
+            let cached = self.get(id)?;
+            Some((
+                cached.summary.get().into_owned(),
+                identities_in(&cached.records.first()?.record),
+            ))
+        });
+        NewChanges { changes: changes.collect(), seen: vec![self.tail] }
+    }
+
     /// Adds a record that was read from the log. `bytes` is the size of its payload.
     pub(super) fn add_logged(
         &mut self,
@@ -291,6 +308,7 @@ impl View {
         entry: LogEntry,
         bytes: usize,
     ) -> Result<()> {
+        self.has_read_changes |= begins_change(&entry.record);
         // Below the watermark, a run's state is only in its row.
         let needs_row = match &entry.record {
             Record::Begin { request, .. } => {
@@ -417,8 +435,14 @@ impl View {
             self.unprojected_bytes += bytes;
         }
         if let Some(cached) = self.coordinations.get_mut(id) {
+            if let (Record::End { .. }, Some(begin)) = (record, cached.positions.first()) {
+                self.changes.remove(begin);
+            }
             cached.add(position, (epoch, at), record, &mut self.buffer);
         } else if let Some(stored) = fold::from_begin(at, record) {
+            if begins_change(record) {
+                self.changes.insert(position, id.clone());
+            }
             let records = vec![OpenRecord { position, epoch, at, record: record.clone() }];
             let new = CachedCoordination::new(Summary::Unpacked(Arc::new(stored)));
             let cached = CachedCoordination { positions: vec![position], records, ..new };

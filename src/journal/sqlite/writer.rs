@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -239,6 +240,9 @@ impl Writer {
         kinds: &mut Vec<&'static str>,
     ) -> Result<Answers> {
         let mut here = Vec::new();
+        if std::mem::take(&mut self.view.has_read_changes) {
+            self.deliveries.has_foreign_changes.store(true, Ordering::SeqCst);
+        }
         let early = self.validate_batch(validated, late, &mut here)?;
         hit_failpoints("before_record", &here);
         kinds.extend(here);

@@ -369,7 +369,11 @@ impl GroupCommitter {
     ) -> Result<Vote, String> {
         let operations = read_operations(call)?;
         let explain = |error: io::Error| format!("{}: {error}", self.area.root.display());
-        match self.state(log, call.id()).map_err(explain)? {
+        let state = match self.state(log, call.id()) {
+            Ok(state) => state,
+            Err(error) => return Ok(Vote::Unknown { reason: explain(error) }),
+        };
+        match state {
             TransactionState::None => {}
             TransactionState::Prepared(_) | TransactionState::Decided(_) => {
                 return Ok(call.already_prepared());
@@ -545,16 +549,16 @@ impl GroupCommitter {
 }
 
 impl Request {
-    /// Responds that the request was not carried out.
+    /// Responds that the request was not carried out, because the store is out of service.
     pub(super) fn fail(self, what: &str) {
         let message = what.to_owned();
         match self {
             // The staged contents are removed on the next startup.
-            Self::Prepare { reply, .. } => reply.send(Vote::Abort { reason: message }),
+            Self::Prepare { reply, .. } => reply.send(Vote::Unreachable { reason: message }),
             Self::Commit { reply, .. } | Self::Abort { reply, .. } => {
                 reply.send(Acknowledgement::Unknown { message });
             }
-            Self::Step { reply, .. } => reply.send(barrier::retryable_failure(message)),
+            Self::Step { reply, .. } => reply.send(barrier::away(message)),
             Self::List { reply } => reply.send(Err(ParticipantError::new(message))),
             Self::Purge { reply } => reply.send(Err(ParticipantError::new(message))),
             Self::Forget { .. } => {}

@@ -36,7 +36,7 @@ impl GroupCommitter {
     fn try_step(&self, guard: &RootLock, log: &mut Log, call: &ExecuteCall) -> StepAnswer {
         let explain = |error: &io::Error| format!("{}: {error}", self.area.root.display());
         if let Err(error) = log.sync() {
-            return barrier::disk_failed(&error, explain(&error));
+            return barrier::away(explain(&error));
         }
         let found = self.barrier.read(guard, call);
         let state = match found {

@@ -7,9 +7,9 @@ use crate::base::failpoint;
 use crate::participants::sql::AttemptError;
 use crate::participants::sql::statement::refused;
 
-use super::execute::execute_for;
+use super::execute::{StatementError, execute_for};
 use super::one_phase::{self, CommitError};
-use super::text::{DUPLICATE, code, describe, literal};
+use super::text::{DUPLICATE, code, describe, is_outage, literal};
 use super::{Attempt, Lease, fencing};
 
 /// Runs the statements and commits them together with `row`, the statement that writes the
@@ -37,6 +37,9 @@ async fn commit(attempt: &Attempt<'_>, lease: &mut Lease, row: &str) -> Result<(
         let executed = execute_for(attempt.call, session, statement).await;
         let refusal = match executed {
             Ok(touched) => statement.mismatch(touched),
+            Err(StatementError::Failed(error)) if is_outage(&error) => {
+                return Err(AttemptError::Disconnected(describe(&error)));
+            }
             Err(error) => Some(refused(statement.operation, &error.reason())),
         };
         if let Some(reason) = refusal {
@@ -48,6 +51,9 @@ async fn commit(attempt: &Attempt<'_>, lease: &mut Lease, row: &str) -> Result<(
         CommitError::Unknown(reason) => AttemptError::Unknown(reason),
         CommitError::Failed(failure) if code(&failure.error) == Some(DUPLICATE) => {
             AttemptError::AlreadyFinished
+        }
+        CommitError::Failed(failure) if is_outage(&failure.error) => {
+            AttemptError::Disconnected(describe(&failure.error))
         }
         CommitError::Failed(failure) => {
             AttemptError::Refused(format!("the COMMIT failed: {}", describe(&failure.error)))

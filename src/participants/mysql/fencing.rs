@@ -191,7 +191,7 @@ async fn run_with_deadlock_retry(
     loop {
         match text::run(conn, text).await {
             Ok(answers) => return Ok(answers),
-            Err(Failure { error, .. }) if error.is_fatal() => {
+            Err(Failure { error, .. }) if text::is_outage(&error) => {
                 return Err(AttemptError::Disconnected(text::describe(&error)));
             }
             Err(failure) => {

@@ -15,7 +15,8 @@ use mysql_async::Row;
 use tokio::sync::Notify;
 
 use crate::participants::outbox::table::{
-    BATCH_SIZE, ClaimedRows, OutboxDatabase, OutboxRow, OutboxSession, RowFilter, Settlement,
+    BATCH_SIZE, ClaimedRows, OutboxDatabase, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING,
+    Settlement,
 };
 use crate::participants::outbox::{Outbox, OutboxSink};
 use crate::participants::sql::hash;
@@ -164,24 +165,33 @@ impl OutboxSession for MySqlSession {
             found.into_iter().filter_map(|(position, is_locked)| is_locked.then_some(position));
         let mut locked: Vec<i64> = locked.collect();
         if locked.is_empty() {
-            return Ok(ClaimedRows { rows: Vec::new(), next });
+            return Ok(ClaimedRows { next, ..ClaimedRows::default() });
         }
         // Another worker may have settled a row before we took its lock.
+        let own = listed(&locked);
+        let earlier = skipped_condition(wanted, locked[locked.len() - 1]);
         let text = format!(
             "SELECT position, id, coordination_type, participating_stores, operations, \
              timeout_seconds, consistency_level, metadata, {OVERDUE} FROM unanimity_outbox \
-             WHERE position IN ({}) AND {condition} ORDER BY position",
-            listed(&locked)
+             WHERE position IN ({own}) AND {condition} OR position NOT IN ({own}) AND {earlier} \
+             ORDER BY position"
         );
         let answers = run(&mut self.session, &text).await?;
-        let rows: Vec<OutboxRow> =
-            answers.iter().flat_map(|answer| &answer.rows).map(read).collect();
+        let found = answers.iter().flat_map(|answer| &answer.rows).map(read);
+        let (rows, skipped): (Vec<OutboxRow>, _) =
+            found.partition(|row| locked.contains(&row.position));
         locked.retain(|position| rows.iter().all(|row| row.position != *position));
         if !locked.is_empty() {
             let text = self.release(&locked);
             run(&mut self.session, &text).await?;
         }
-        Ok(ClaimedRows { rows, next })
+        Ok(ClaimedRows { rows, skipped, next })
+    }
+
+    async fn waiting(&mut self) -> Result<Vec<(String, String)>, String> {
+        let answers = run(&mut self.session, SELECT_WAITING).await?;
+        let rows = answers.iter().flat_map(|answer| &answer.rows);
+        Ok(rows.filter_map(|row| column(row, 0).zip(column(row, 1))).collect())
     }
 
     async fn settle(&mut self, settlement: &Settlement) -> Result<(), String> {
@@ -245,6 +255,12 @@ fn condition(wanted: RowFilter<'_>) -> String {
         }
         RowFilter::Unclaimed { stores } => format!("{OVERDUE} AND NOT {}", has_only(stores)),
     }
+}
+
+fn skipped_condition(wanted: RowFilter<'_>, last: i64) -> String {
+    let RowFilter::Next { claimed, .. } = wanted else { return "FALSE".to_owned() };
+    let open = condition(RowFilter::Next { after: 0, stores: None, claimed });
+    format!("{open} AND position < {last}")
 }
 
 fn position_of(row: &Row) -> i64 {

@@ -12,9 +12,9 @@ use std::sync::atomic::Ordering;
 use crate::participants::sql::AttemptError;
 use crate::participants::sql::statement::refused;
 
-use super::execute::execute_for;
+use super::execute::{StatementError, execute_for};
 use super::marker;
-use super::text::{self, DUPLICATE, Failure, LOCK_TIMEOUT, XA_EXISTS, code, describe};
+use super::text::{self, DUPLICATE, Failure, LOCK_TIMEOUT, XA_EXISTS, code, describe, is_outage};
 use super::xid::Xid;
 use super::{Attempt, Lease, fencing};
 
@@ -37,9 +37,8 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), 
     for statement in attempt.statements {
         let refusal = match execute_for(attempt.call, session, statement).await {
             Ok(touched) => statement.mismatch(touched),
-            Err(error) if error.is_fatal() => {
-                let reason = refused(statement.operation, &error.reason());
-                return Err(AttemptError::Refused(reason));
+            Err(StatementError::Failed(error)) if is_outage(&error) => {
+                return Err(AttemptError::Disconnected(describe(&error)));
             }
             Err(error) => Some(refused(statement.operation, &error.reason())),
         };
@@ -52,6 +51,9 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), 
         Ok(_) => Ok(()),
         Err(Failure { error, .. }) if error.is_fatal() => {
             Err(AttemptError::Unknown(format!("XA PREPARE was interrupted: {}", describe(&error))))
+        }
+        Err(Failure { error, .. }) if is_outage(&error) => {
+            Err(AttemptError::Disconnected(describe(&error)))
         }
         // The server has rolled back, even if the error is a cancellation.
         Err(Failure { error, .. }) => {
@@ -85,7 +87,7 @@ async fn begin(attempt: &Attempt<'_>, lease: &mut Lease, xid: &Xid) -> Result<()
             let redeemed = fencing::redeem_tickets(&mut session.conn, fences, &xid.key).await;
             redeemed.map_err(AttemptError::Refused)
         }
-        Err(Failure { error, .. }) => Err(match code(&error) {
+        Err(Failure { error, .. }) => Err(match code(&error).filter(|_| !is_outage(&error)) {
             None => AttemptError::Disconnected(describe(&error)),
             Some(DUPLICATE) => AttemptError::AlreadyFinished,
             // Another prepare of the same id is running. Anything open here is rolled back when the

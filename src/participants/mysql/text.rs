@@ -26,6 +26,11 @@ const NO_SUCH_CONNECTION: u16 = 1094;
 /// The disk or a table is full (1021, 1114), or the server is read-only (1290, 1836).
 pub(super) const WRITES_UNAVAILABLE: [u16; 4] = [1021, 1114, 1290, 1836];
 
+/// Whether the server is lost, or currently accepts no writes.
+pub(super) fn is_outage(error: &Error) -> bool {
+    error.is_fatal() || code(error).is_some_and(|code| WRITES_UNAVAILABLE.contains(&code))
+}
+
 /// The result of one statement in a batch.
 pub(super) struct QueryResult {
     pub(super) affected: u64,

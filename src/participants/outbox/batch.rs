@@ -91,9 +91,14 @@ impl Batch {
         }
         let may_submit = !keys.iter().any(|key| self.blocked_keys.contains(key));
         if !may_submit {
-            self.blocked_keys.extend(keys.iter().cloned());
+            self.block(keys);
         }
         may_submit
+    }
+
+    /// Holds back the later rows on the keys of a row that is not submitted.
+    pub(super) fn block(&mut self, keys: &[OrderingKey]) {
+        self.blocked_keys.extend(keys.iter().filter(|key| key.key.is_some()).cloned());
     }
 
     /// Adds a submitted row.

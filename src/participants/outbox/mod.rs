@@ -10,6 +10,8 @@
 //!    that the sink postpones, or that needs stores the sink does not have, also stays so that
 //!    another service can take it. Its row records what it is waiting for.
 //! 4. If several adapters serve one outbox, only one of them submits a given request at a time.
+//! 5. It submits no request while an earlier one for the same key is in the outbox and not
+//!    rejected, whichever adapter has that one.
 //!
 //! A sink responds with [`Acceptance::Accepted`] once the request is guaranteed to run, despite any
 //! crash. Invariant: a request is only removed from the outbox after that.
@@ -27,7 +29,10 @@ mod worker;
 pub use self::worker::Outbox;
 pub(super) use self::worker::ServedOutbox;
 
+use std::sync::Arc;
+
 use crate::base::reply::{LOST, Lost, Reply};
+use crate::base::waits::Waits;
 use crate::model::ids::StoreName;
 use crate::model::request::CoordinationRequest;
 
@@ -36,6 +41,11 @@ pub trait OutboxSink: Send + Sync {
     /// The sink's stores. It only wants requests for these, or all requests if `None`.
     fn stores(&self) -> Option<Vec<StoreName>> {
         None
+    }
+
+    /// Where the outbox notes the requests that cannot proceed.
+    fn waits(&self) -> Arc<Waits> {
+        Arc::default()
     }
 
     /// Accepts or rejects a request.

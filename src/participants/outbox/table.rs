@@ -28,6 +28,10 @@ pub(in crate::participants) const SCAN_INTERVAL: Duration = Duration::from_secs(
 /// The prefix of the reason in a row that is still being retried.
 pub(in crate::participants) const WAITING: &str = "waits: ";
 
+/// Selects the ids and reasons of rows that are waiting, in every dialect.
+pub(in crate::participants) const SELECT_WAITING: &str = "SELECT id, refused \
+     FROM unanimity_outbox WHERE refused LIKE 'waits: %' ORDER BY position LIMIT 100";
+
 /// A database with an outbox.
 pub(in crate::participants) trait OutboxDatabase:
     Send + Sync + 'static
@@ -68,6 +72,9 @@ pub(in crate::participants) trait OutboxSession: Send {
         settlement: &Settlement,
     ) -> impl Future<Output = Result<(), String>> + Send;
 
+    /// Runs [`SELECT_WAITING`].
+    fn waiting(&mut self) -> impl Future<Output = Result<Vec<(String, String)>, String>> + Send;
+
     /// Closes the session.
     fn close(self) -> impl Future<Output = ()> + Send
     where
@@ -81,7 +88,7 @@ pub(in crate::participants) trait OutboxSession: Send {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::participants) enum RowFilter<'a> {
     /// Rows after this position whose stores are all in `stores`, or all rows if that is `None`.
-    /// Excludes rejected rows, and rows that the session has already claimed.
+    /// Excludes rejected rows, and those in `claimed`, whose keys the worker knows.
     Next { after: i64, stores: Option<&'a str>, claimed: &'a [i64] },
     /// Rows that no service has taken for several seconds, and that need a store outside this list.
     Unclaimed { stores: &'a str },
@@ -91,6 +98,9 @@ pub(in crate::participants) enum RowFilter<'a> {
 #[derive(Debug, Default)]
 pub(in crate::participants) struct ClaimedRows {
     pub(in crate::participants) rows: Vec<OutboxRow>,
+    /// The other rows before the last of those, in order, at least if they have one of the stores.
+    /// They belong to other sessions, need other stores, or committed after the scan passed them.
+    pub(in crate::participants) skipped: Vec<OutboxRow>,
     /// The position after which there may be more rows, or `None` at the end of the table.
     pub(in crate::participants) next: Option<i64>,
 }

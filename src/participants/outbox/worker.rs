@@ -6,7 +6,7 @@
 //! database session detects new rows promptly. In addition, a scan every second picks up missed and
 //! postponed rows. Postponed rows are retried sooner as long as the sink keeps accepting others.
 //!
-//! If the sink postpones a row, later rows on the same keys wait too. Rows for stores that this
+//! While a row stays in the table, later rows on the same keys wait too. Rows for stores that this
 //! service does not have are left to other services. If no service takes a row for several seconds,
 //! its `refused` column records what it is waiting for, but it is still retried.
 //!
@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
+use crate::base::waits::RETRIED;
 use crate::model::request::CoordinationRequest;
 use crate::model::value::Value;
 use crate::protocol::key_order::OrderingKey;
@@ -36,6 +37,8 @@ use super::{Acceptance, OutboxSink};
 
 /// How often to scan for rows that no service has taken.
 const UNCLAIMED_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a wait stays listed. It is noted again with each of those scans.
+const WAIT_VALIDITY: Duration = Duration::from_secs(8);
 /// The maximum number of slow rows that may be pending alongside the batches.
 const SLOW_MAX: usize = 1_000;
 /// The minimum delay before postponed rows are resubmitted.
@@ -125,6 +128,12 @@ impl<D: OutboxDatabase> OutboxWorker<D> {
             let Err(reason) = self.session(&mut has_worked).await else { return };
             let (store, server) = (self.database.store(), self.database.location());
             tracing::warn!(store, server, reason, "could not process the outbox; retrying");
+            self.sink.waits().note(
+                &format!("the outbox of {store}"),
+                &reason,
+                RETRIED,
+                WAIT_VALIDITY,
+            );
             if has_worked {
                 delays.reset();
             }
@@ -164,6 +173,8 @@ struct ScanState {
     after: i64,
     /// Keys that are blocked by an earlier row that remains in the outbox.
     blocked_keys: HashSet<OrderingKey>,
+    /// The positions of those rows.
+    passed: Vec<i64>,
     /// The number of consecutive batches without an accepted row.
     idle_batches: u32,
     /// Whether the sink has postponed a row, and whether it has taken one.
@@ -182,6 +193,7 @@ impl ScanState {
         self.after = 0;
         self.idle_batches = 0;
         self.blocked_keys.clear();
+        self.passed.clear();
         let has_postponed = std::mem::take(&mut self.has_postponed);
         let has_worked = std::mem::take(&mut self.has_worked);
         self.fruitless_scans = if has_worked { 0 } else { self.fruitless_scans.saturating_add(1) };
@@ -252,6 +264,10 @@ impl<D: OutboxDatabase> Scanner<'_, D> {
         if self.scan.unclaimed_at.is_none_or(|at| at.elapsed() >= UNCLAIMED_INTERVAL) {
             self.scan.unclaimed_at = Some(Instant::now());
             self.explain_unclaimed().await?;
+            for (id, reason) in self.session.waiting().await? {
+                let cause = format!("it is in the outbox, and {reason}");
+                self.worker.sink.waits().note(&id, &cause, RETRIED, WAIT_VALIDITY);
+            }
         }
         if self.scan.slow.len() >= SLOW_MAX {
             return Ok(false);
@@ -270,17 +286,28 @@ impl<D: OutboxDatabase> Scanner<'_, D> {
     /// Submits a batch. Returns the position after which there may be more rows, and whether the
     /// sink took any row.
     async fn batch(&mut self) -> Result<(Option<i64>, bool), String> {
-        let slow: Vec<i64> = self.scan.slow.iter().map(|pending| pending.position).collect();
+        let slow = self.scan.slow.iter().map(|pending| pending.position);
+        let known: Vec<i64> = slow.chain(self.scan.passed.iter().copied()).collect();
         let (after, stores) = (self.scan.after, self.stores.as_deref());
-        let claimed = self.session.claim(RowFilter::Next { after, stores, claimed: &slow }).await?;
+        let claimed =
+            self.session.claim(RowFilter::Next { after, stores, claimed: &known }).await?;
         let mut blocked_keys = std::mem::take(&mut self.scan.blocked_keys);
         blocked_keys.extend(self.scan.slow.iter().flat_map(PendingRow::ordered_keys));
         let mut batch = Batch::after(blocked_keys);
+        let mut skipped = claimed.skipped.iter().peekable();
         for row in &claimed.rows {
+            while let Some(earlier) = skipped.next_if(|it| it.position < row.position) {
+                batch.block(&earlier.request().as_ref().map(keys_of).unwrap_or_default());
+                self.scan.passed.push(earlier.position);
+            }
             let request = row.request();
             let keys = request.as_ref().map(keys_of).unwrap_or_default();
             if batch.may_submit(&keys).await {
                 batch.add(row.position, keys, self.submit(request));
+            } else {
+                // Nothing announces that another service has settled the earlier row.
+                self.scan.has_postponed = true;
+                self.scan.passed.push(row.position);
             }
         }
         batch.settle_all().await;

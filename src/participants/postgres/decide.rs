@@ -19,6 +19,7 @@ use crate::participants::sql::statement::Statement;
 
 use super::decision_row::DURABLY;
 use super::prepared::{BEFORE_COMMIT, COMMIT};
+use super::step::not_kept;
 use super::transaction::{Closing, Transaction, failed, is_lost, is_stale_plan, roll_back};
 use super::{Attempt, Lease};
 
@@ -92,7 +93,7 @@ fn classify_statement_error(
     if transaction.is_outdated(error) {
         return AttemptError::Outdated(reason);
     }
-    AttemptError::Refused(reason)
+    not_kept(error, reason)
 }
 
 /// Classifies an error from the closing batch.
@@ -109,7 +110,7 @@ fn classify_closing_error(error: &Error) -> AttemptError {
     if is_row && error.code() == Some(&SqlState::UNIQUE_VIOLATION) {
         return AttemptError::AlreadyFinished;
     }
-    AttemptError::Refused(reason)
+    not_kept(error, reason)
 }
 
 /// Rolls back. If the connection closes instead, the server rolls back automatically, because the

@@ -20,7 +20,8 @@ use crate::db::postgres::{
     describe, one_sync,
 };
 use crate::participants::outbox::table::{
-    BATCH_SIZE, ClaimedRows, OutboxDatabase, OutboxRow, OutboxSession, RowFilter, Settlement,
+    BATCH_SIZE, ClaimedRows, OutboxDatabase, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING,
+    Settlement,
 };
 use crate::participants::outbox::{Outbox, OutboxSink};
 
@@ -50,18 +51,24 @@ CREATE TRIGGER unanimity_outbox_wake AFTER INSERT OR UPDATE ON unanimity_outbox
 ";
 
 /// Locks the rows whose stores the sink has, or all rows if the sink lists no stores. The last
-/// column is false if another session is still awaiting the row's response. Rows that version 0.1.0
+/// column is false if another session has kept the row, and NULL for any other skipped row.
+/// Rows that version 0.1.0
 /// rejected as 'not begun' are retried. It used that reason when it stopped, could not write its
 /// journal or could not get a lock, none of which is the row's fault.
-const LOCK_BATCH: &str = "SELECT position, id, coordination_type, participating_stores::text, \
-     operations::text, timeout_seconds, consistency_level, metadata::text, \
-     refused IS NULL AND written_at < now() - interval '5 seconds', \
-     pg_try_advisory_xact_lock(hashtextextended('{lock} ' || position, 0)) \
-     FROM (SELECT * FROM unanimity_outbox WHERE (refused IS NULL OR refused LIKE 'waits: %' \
-     OR refused LIKE 'not begun%') \
-     AND position > $2 AND position <> ALL ($3) \
-     AND ($4::text IS NULL OR participating_stores <@ $4::text::jsonb) \
-     ORDER BY position LIMIT $1 FOR UPDATE SKIP LOCKED) AS taken ORDER BY position";
+const LOCK_BATCH: &str = "WITH taken AS (SELECT * FROM unanimity_outbox WHERE {open} \
+         AND position > $2 AND ($4::text IS NULL OR participating_stores <@ $4::text::jsonb) \
+         ORDER BY position LIMIT $1 FOR UPDATE SKIP LOCKED) \
+     SELECT {columns}, refused IS NULL AND written_at < now() - interval '5 seconds', \
+     pg_try_advisory_xact_lock(hashtextextended('{lock} ' || position, 0)) FROM taken \
+     UNION ALL SELECT {columns}, false, NULL FROM unanimity_outbox WHERE {open} \
+     AND position > 0 AND position < (SELECT max(position) FROM taken) \
+     AND position <> ALL (ARRAY(SELECT position FROM taken)) AND ($4::text IS NULL \
+         OR participating_stores ?| ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb))) \
+     ORDER BY position";
+const OPEN: &str = "(refused IS NULL OR refused LIKE 'waits: %' OR refused LIKE 'not begun%') \
+     AND position <> ALL ($3)";
+const COLUMNS: &str = "position, id, coordination_type, participating_stores::text, \
+     operations::text, timeout_seconds, consistency_level, metadata::text";
 
 /// Locks the rows that need a store which the sink does not have, and that no other service has
 /// taken.
@@ -168,9 +175,10 @@ impl Prepared {
         client.batch_execute(REPLAN).await?;
         // The positions of rows repeat in other schemas.
         let scoped = |sql: &str| sql.replace("{lock}", &scope.name("unanimity_outbox"));
+        let batch = scoped(LOCK_BATCH).replace("{open}", OPEN).replace("{columns}", COLUMNS);
         Ok(Self {
             begin: client.prepare(BEGIN).await?,
-            lock_batch: client.prepare(&scoped(LOCK_BATCH)).await?,
+            lock_batch: client.prepare(&batch).await?,
             lock_unclaimed: client.prepare(LOCK_UNCLAIMED).await?,
             delete: client.prepare(DELETE).await?,
             keep: client.prepare(&scoped(KEEP)).await?,
@@ -194,6 +202,12 @@ impl OutboxSession for PostgresSession {
         self.lock_rows(wanted).await.map_err(|error| describe(&error))
     }
 
+    async fn waiting(&mut self) -> Result<Vec<(String, String)>, String> {
+        let rows = self.session.client.query_typed(SELECT_WAITING, &[]).await;
+        let rows = rows.map_err(|error| describe(&error))?;
+        Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+    }
+
     async fn settle(&mut self, settlement: &Settlement) -> Result<(), String> {
         self.write(settlement).await.map_err(|error| describe(&error))
     }
@@ -212,10 +226,12 @@ impl PostgresSession {
                 self.begin(&self.prepared.lock_unclaimed, &[&limit, &stores]).await?
             }
         };
-        let last = rows.last().filter(|_| rows.len() == usize::from(BATCH_SIZE));
-        let next = last.map(|row| row.get(0));
-        let rows = rows.iter().filter(|row| row.get::<_, bool>(9)).map(read).collect();
-        Ok(ClaimedRows { rows, next })
+        let is_own = |row: &Row| row.get::<_, Option<bool>>(9);
+        let is_full = rows.iter().filter_map(is_own).count() == usize::from(BATCH_SIZE);
+        let next = rows.last().filter(|_| is_full).map(|row| row.get(0));
+        let skipped = rows.iter().filter(|row| is_own(row) != Some(true)).map(read).collect();
+        let rows = rows.iter().filter(|row| is_own(row) == Some(true)).map(read).collect();
+        Ok(ClaimedRows { rows, skipped, next })
     }
 
     /// Begins a transaction and runs a query in it. If BEGIN fails, the server skips the query.

@@ -20,6 +20,7 @@ use super::gid::Gid;
 use super::marker;
 use super::prepared::UNLOCK;
 use super::statement::literal;
+use super::step::not_kept;
 use super::transaction::{Closing, Transaction, failed, is_fatal, is_stale_plan};
 use super::{Attempt, Lease};
 
@@ -62,7 +63,7 @@ pub(super) async fn run(
                 let error = match error.as_db_error() {
                     None => AttemptError::Unknown(reason),
                     Some(_) if transaction.is_outdated(&error) => AttemptError::Outdated(reason),
-                    Some(_) => AttemptError::Refused(reason),
+                    Some(_) => not_kept(&error, reason),
                 };
                 return Err(rollback.run(lease, error.or_blocked(is_short_wait_timeout)).await);
             }
@@ -189,7 +190,7 @@ fn classify_closing_error(error: &Error) -> AttemptError {
         Some(code) if *code == SqlState::OUT_OF_MEMORY && is_full(error) => {
             AttemptError::Full(format!("{reason}; increase max_prepared_transactions"))
         }
-        Some(_) => AttemptError::Refused(reason),
+        Some(_) => not_kept(error, reason),
     }
 }
 

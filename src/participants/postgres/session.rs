@@ -76,6 +76,10 @@ impl Connector for PostgresConnector {
         }
     }
 
+    fn is_borrowed(session: &Session) -> bool {
+        !session.is_direct
+    }
+
     async fn is_alive(&self, session: &mut Session, idle: Duration) -> bool {
         if session.client.is_closed() || session.is_replaceable() || session.is_outdated() {
             return false;

@@ -13,6 +13,7 @@ use crate::db::postgres::{confirm_visible_sql, describe};
 use crate::model::step::TransientCause;
 use crate::model::value::Value;
 use crate::participants::barrier::{self, BarrierState, StepAction};
+use crate::participants::sql::AttemptError;
 use crate::participants::sql::StepDialect;
 use crate::participants::sql::statement::{Statement, has_returning};
 use crate::participants::sql::step::{StepError, refused};
@@ -216,5 +217,13 @@ fn transient_cause(code: &SqlState) -> Option<TransientCause> {
         _ if *code == SqlState::READ_ONLY_SQL_TRANSACTION => Some(TransientCause::Unreachable),
         "40" => Some(TransientCause::Conflict),
         _ => others.contains(code).then_some(TransientCause::Conflict),
+    }
+}
+
+/// Classifies an error after which nothing was kept, like that of a step.
+pub(super) fn not_kept(error: &Error, reason: String) -> AttemptError {
+    match error.code().and_then(transient_cause) {
+        Some(TransientCause::Unreachable) => AttemptError::Disconnected(reason),
+        _ => AttemptError::Refused(reason),
     }
 }

@@ -49,6 +49,7 @@ use super::prepared::{
 use super::returning::{self, ReadError};
 use super::session::{Request, Session, internal_batch, pipeline, rounded};
 use super::statement::{literal, may_affect_later_statements, may_choose_modes};
+use super::step::not_kept;
 use super::values::Parameter;
 use super::{Attempt, Lease, marker};
 
@@ -468,7 +469,7 @@ impl<'a> Transaction<'a> {
                 Some(Ok(answer)) => answers.push(answer),
                 // One of the fencing token statements failed. The transaction may be open.
                 Some(Err(error)) if matches!(index, 1 | 4) && !is_lost(&error) => {
-                    return Err(AttemptError::Refused(fencing::describe_failure(&error)));
+                    return Err(not_kept(&error, fencing::describe_failure(&error)));
                 }
                 Some(Err(error)) => return Err(begin_failed(&error)),
                 None => {

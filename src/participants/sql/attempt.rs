@@ -44,7 +44,7 @@ pub(crate) enum AttemptError {
     AlreadyFinished,
     /// The statements may have been prepared or committed.
     Unknown(String),
-    /// Nothing was kept, because the connection failed. Another connection may work.
+    /// Nothing was kept, because of a lost connection or another outage. A new connection may work.
     Disconnected(String),
     /// Nothing was kept. The retry must describe each statement only after the preceding ones have
     /// run.

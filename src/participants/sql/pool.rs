@@ -4,6 +4,10 @@
 //! prepare may be waiting for a row that only another transaction's commit can unlock. Invariants:
 //! there are never more than `max` connections; a connection only returns to the pool if its user
 //! declares that no transaction is open on it, and is closed otherwise.
+//!
+//! A pooler in session mode makes further clients wait until one disconnects, and the journal or
+//! the locks of any process may be among them. So connections above the minimum are only borrowed
+//! from a pooler: they are closed when they are briefly idle, and in turn under a constant load.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,10 +18,14 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed as _;
 
 /// Connections above the minimum are closed after being idle for this long.
 const IDLE_MAX: Duration = Duration::from_secs(300);
+
+/// The same behind a pooler.
+const BORROWED_IDLE_MAX: Duration = Duration::from_millis(250);
 
 /// What a connection is leased for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +58,11 @@ pub(crate) trait Connector: Send + Sync + 'static {
         idle: Duration,
     ) -> impl Future<Output = bool> + Send;
 
+    /// Whether the connection goes through a pooler.
+    fn is_borrowed(_: &Self::Session) -> bool {
+        false
+    }
+
     /// Takes a returned connection if it needs a reset. The future gives it back unless that fails.
     fn reset(_: &mut Option<Self::Session>) -> Option<BoxFuture<'static, Option<Self::Session>>> {
         None
@@ -70,6 +83,9 @@ pub(crate) struct Pool<S: Connector> {
     all: Arc<Semaphore>,
     work: Arc<Semaphore>,
     is_closed: AtomicBool,
+    is_trim_scheduled: AtomicBool,
+    /// When a busy connection was last given back to a pooler.
+    returned_at: Mutex<Instant>,
 }
 
 impl<S: Connector> Pool<S> {
@@ -84,6 +100,8 @@ impl<S: Connector> Pool<S> {
             all: Arc::new(Semaphore::new(max)),
             work: Arc::new(Semaphore::new(max - reserved)),
             is_closed: AtomicBool::new(false),
+            is_trim_scheduled: AtomicBool::new(false),
+            returned_at: Mutex::new(Instant::now()),
         }
     }
 
@@ -171,9 +189,43 @@ impl<S: Connector> Pool<S> {
         }
     }
 
-    fn push(&self, session: S::Session) {
+    /// The number of connections that are idle or leased.
+    fn size(&self, idle: usize) -> usize {
+        idle + self.max - self.all.available_permits()
+    }
+
+    /// Closes the idle connections above the minimum, until no more are idle.
+    fn schedule_trim(self: &Arc<Self>) {
+        let Ok(runtime) = Handle::try_current() else { return };
+        if self.is_trim_scheduled.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let pool = Arc::downgrade(self);
+        runtime.spawn_boxed(async move {
+            tokio::time::sleep(BORROWED_IDLE_MAX).await;
+            let Some(pool) = pool.upgrade() else { return };
+            pool.is_trim_scheduled.store(false, Ordering::Release);
+            let mut idle = pool.idle();
+            let surplus = pool.size(idle.len()).saturating_sub(pool.min.max(1)).min(idle.len());
+            let old = idle.partition_point(|it| it.since.elapsed() >= BORROWED_IDLE_MAX);
+            idle.drain(..surplus.min(old));
+            if surplus > old {
+                pool.schedule_trim();
+            }
+        });
+    }
+
+    fn push(self: &Arc<Self>, session: S::Session) {
         if self.is_closed() {
             return;
+        }
+        if S::is_borrowed(&session) && self.size(self.idle().len()) > self.min.max(1) {
+            self.schedule_trim();
+            let mut returned_at = lock(&self.returned_at);
+            if returned_at.elapsed() >= BORROWED_IDLE_MAX {
+                *returned_at = Instant::now();
+                return;
+            }
         }
         let mut idle = self.idle();
         idle.push(Idle { session, since: Instant::now() });

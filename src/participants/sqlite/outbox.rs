@@ -31,7 +31,8 @@ use crate::db::instance::{Instances, Liveness};
 use crate::db::sqlite as database;
 use crate::model::ids::InstanceId;
 use crate::participants::outbox::table::{
-    BATCH_SIZE, ClaimedRows, OutboxDatabase, OutboxRow, OutboxSession, RowFilter, Settlement,
+    BATCH_SIZE, ClaimedRows, OutboxDatabase, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING,
+    Settlement,
 };
 use crate::participants::outbox::{Outbox, OutboxSink};
 
@@ -82,6 +83,17 @@ const NEXT: &str = "
             SELECT 1 FROM json_each(participating_stores) AS named
             WHERE named.value NOT IN (SELECT value FROM json_each(?2))))
     ORDER BY position LIMIT ?3";
+
+/// Selects the rows before a position, given the known stores and the positions to leave out.
+const SKIPPED: &str = "
+    FROM unanimity_outbox
+    WHERE (refused IS NULL OR refused GLOB 'waits: *')
+        AND position < ?1
+        AND position NOT IN (SELECT value FROM json_each(?3))
+        AND (?2 IS NULL OR EXISTS (
+            SELECT 1 FROM json_each(participating_stores) AS named
+            WHERE named.value IN (SELECT value FROM json_each(?2))))
+    ORDER BY position";
 
 /// Selects the rows that no service has taken.
 const UNCLAIMED: &str = "
@@ -205,12 +217,23 @@ impl OutboxSession for SqliteSession {
     }
 
     async fn claim(&mut self, wanted: RowFilter<'_>) -> Result<ClaimedRows, String> {
-        // `claimed` is not needed, because this session's claims are also in the table.
-        let (after, stores, query) = match wanted {
-            RowFilter::Next { after, stores, .. } => (after, stores.map(str::to_owned), NEXT),
-            RowFilter::Unclaimed { stores } => (0, Some(stores.to_owned()), UNCLAIMED),
+        let (after, stores, known, query) = match wanted {
+            RowFilter::Next { after, stores, claimed } => (after, stores, claimed.to_vec(), NEXT),
+            RowFilter::Unclaimed { stores } => (0, Some(stores), Vec::new(), UNCLAIMED),
         };
-        self.run(move |claimant| claimant.claim(query, after, stores.as_deref())).await
+        let stores = stores.map(str::to_owned);
+        self.run(move |claimant| claimant.claim(query, after, stores.as_deref(), known)).await
+    }
+
+    async fn waiting(&mut self) -> Result<Vec<(String, String)>, String> {
+        self.run(|claimant| {
+            let mut query = claimant.connection.prepare_cached(SELECT_WAITING)?;
+            // A column may hold a value of any type.
+            let text =
+                |row: &Row<'_>, index: usize| row.get::<_, String>(index).unwrap_or_default();
+            query.query_map([], |row| Ok((text(row, 0), text(row, 1))))?.collect()
+        })
+        .await
     }
 
     async fn settle(&mut self, settlement: &Settlement) -> Result<(), String> {
@@ -282,6 +305,7 @@ impl Claimant {
         query: &str,
         after: i64,
         stores: Option<&str>,
+        mut known: Vec<i64>,
     ) -> rusqlite::Result<ClaimedRows> {
         let dead = self.dead_owners()?;
         if dead.is_empty() {
@@ -314,10 +338,16 @@ impl Claimant {
             insert.execute(params![row.position, self.owners.own().as_str()])?;
         }
         drop(insert);
+        known.extend(rows.iter().map(|row| row.position));
+        let last = rows.last().map_or(0, |row| row.position);
+        let skipped = transaction
+            .prepare_cached(&format!("{COLUMNS} {SKIPPED}"))?
+            .query_map(params![last, stores, format!("{known:?}")], read)?
+            .collect::<rusqlite::Result<Vec<_>>>()?;
         transaction.commit().inspect_err(|_| self.repair_log())?;
         let next =
             rows.last().filter(|_| rows.len() == usize::from(BATCH_SIZE)).map(|row| row.position);
-        Ok(ClaimedRows { rows, next })
+        Ok(ClaimedRows { rows, skipped, next })
     }
 
     /// Returns the other sessions that have claims and whose process has exited.

@@ -406,6 +406,11 @@ impl Writer {
                 self.blocked_by_other_program();
                 return None;
             }
+            FenceError::Sqlite(error)
+                if error.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull) =>
+            {
+                return Some(Vote::Unreachable { reason: self.describe(&error) });
+            }
             FenceError::Sqlite(error) => self.describe(&error),
             FenceError::Refused(refusal) => refusal.to_string(),
         };

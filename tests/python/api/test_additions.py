@@ -88,7 +88,7 @@ def test_an_unknown_kind_is_refused() -> None:
     with pytest.raises(unanimity.ConfigError, match='unknown lock manager kind "key"'):
         _engine.LockManager("key", {}, None, None)
     with pytest.raises(unanimity.ConfigError, match='unknown event bus kind "night"'):
-        _engine.EventBus("night", {})
+        _engine.EventBus("night", {}, _engine.Waits())
 
 
 @pytest.mark.parametrize("name", SAGA_OPTIONS)

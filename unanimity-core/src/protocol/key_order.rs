@@ -58,7 +58,7 @@ impl<T> KeyQueues<T> {
     }
 }
 
-impl<T: Copy + Eq> KeyQueues<T> {
+impl<T: Clone + Eq> KeyQueues<T> {
     /// Appends a ticket to a key's queue, and returns true if it may run now. A ticket must leave a
     /// queue before joining it again.
     pub fn enter(&mut self, key: &OrderingKey, ticket: T) -> bool {
@@ -70,34 +70,21 @@ impl<T: Copy + Eq> KeyQueues<T> {
 
     /// Removes a ticket from a key's queue, and returns the ticket that may run as a result, if
     /// any. Unknown tickets are ignored.
-    pub fn leave(&mut self, key: &OrderingKey, ticket: T) -> Option<T> {
+    pub fn leave(&mut self, key: &OrderingKey, ticket: &T) -> Option<T> {
         let width = self.width(key);
         let queue = self.queues.get_mut(key)?;
-        let at = queue.iter().position(|other| *other == ticket)?;
+        let at = queue.iter().position(|other| other == ticket)?;
         queue.remove(at);
         if queue.is_empty() {
             self.queues.remove(key);
             return None;
         }
-        if at < width { queue.get(width - 1).copied() } else { None }
+        if at < width { queue.get(width - 1).cloned() } else { None }
     }
 
-    /// Gives the first place in a key's queue to a new ticket. False unless `old` has that place.
-    pub fn replace_first(&mut self, key: &OrderingKey, old: T, new: T) -> bool {
-        let first = self.queues.get_mut(key).and_then(VecDeque::front_mut);
-        first.filter(|it| **it == old).map(|it| *it = new).is_some()
-    }
-
-    /// Whether this ticket must wait for an earlier one with its key.
-    pub fn has_predecessor(&self, key: &OrderingKey, ticket: T) -> bool {
-        let queue = self.queues.get(key).filter(|_| key.key.is_some());
-        queue.is_some_and(|queue| queue.iter().skip(1).any(|other| *other == ticket))
-    }
-
-    /// Whether another ticket must wait for this one.
-    pub fn has_follower(&self, key: &OrderingKey, ticket: T) -> bool {
-        let queue = self.queues.get(key).filter(|_| key.key.is_some());
-        queue.is_some_and(|queue| queue.iter().rev().skip(1).any(|other| *other == ticket))
+    /// The tickets in a key's queue, in order.
+    pub fn tickets(&self, key: &OrderingKey) -> impl Iterator<Item = &T> {
+        self.queues.get(key).into_iter().flatten()
     }
 
     /// The number of keys that have a queue.
@@ -122,9 +109,9 @@ mod tests {
         for ticket in 0..=KEYLESS_MAX + 1 {
             assert_eq!(order.enter(&key, ticket), ticket < KEYLESS_MAX);
         }
-        assert_eq!(order.leave(&key, 7), Some(KEYLESS_MAX));
-        assert_eq!(order.leave(&key, KEYLESS_MAX + 1), None, "it had no turn yet");
-        assert_eq!(order.leave(&key, 0), None, "all others have their turn");
+        assert_eq!(order.leave(&key, &7), Some(KEYLESS_MAX));
+        assert_eq!(order.leave(&key, &(KEYLESS_MAX + 1)), None, "it had no turn yet");
+        assert_eq!(order.leave(&key, &0), None, "all others have their turn");
     }
 
     fn key(name: &str) -> OrderingKey {
@@ -163,7 +150,7 @@ mod tests {
                     Some(entry) => {
                         let before = oracle.turn(at);
                         oracle.0.remove(entry);
-                        let next = order.leave(key, ticket);
+                        let next = order.leave(key, &ticket);
                         assert_eq!(next, oracle.turn(at).filter(|_| before == Some(ticket)));
                     }
                 }
@@ -185,12 +172,12 @@ mod tests {
     #[test]
     fn leaving_a_queue_without_being_in_it_changes_nothing() {
         let mut order = KeyQueues::default();
-        assert_eq!(order.leave(&key("k"), 1), None);
+        assert_eq!(order.leave(&key("k"), &1), None);
         assert!(order.enter(&key("k"), 1));
         assert!(!order.enter(&key("k"), 2));
-        assert_eq!(order.leave(&key("k"), 3), None);
-        assert_eq!(order.leave(&key("k"), 2), None, "the turn was another's, and stays so");
-        assert_eq!(order.leave(&key("k"), 1), None);
+        assert_eq!(order.leave(&key("k"), &3), None);
+        assert_eq!(order.leave(&key("k"), &2), None, "the turn was another's, and stays so");
+        assert_eq!(order.leave(&key("k"), &1), None);
         assert!(order.is_empty());
     }
 }

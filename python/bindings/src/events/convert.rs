@@ -9,6 +9,7 @@ use std::time::Duration;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
+use unanimity::base::waits::Waits;
 use unanimity::events::{BusEvent, ParkedEvent, SubscribeRequest};
 use unanimity::model::value::Value;
 
@@ -77,14 +78,22 @@ pub(super) fn subscribe_request(
     event_loop: &Arc<Shared>,
     (kind, group): (Option<String>, Option<String>),
     handler: &Bound<'_, PyAny>,
-    (attempts_max, in_flight_max, seconds): (u32, usize, f64),
+    (attempts_max, in_flight_max, seconds, is_limit_given): (u32, usize, f64, bool),
+    waits: Arc<Waits>,
 ) -> PyResult<SubscribeRequest> {
     let py = handler.py();
     let function = handler.getattr("__qualname__")?;
     let owner = format!("{function}, subscribed to {:?}", kind.as_deref().unwrap_or("*"));
     let method = Method::new(event_loop, handler.clone().unbind(), true, &owner, HANDLER);
     let timeout = time(py, seconds)?;
-    let handler = Arc::new(PythonHandler { method, timeout });
+    let handler = Arc::new(PythonHandler {
+        method,
+        timeout,
+        group: group.clone(),
+        attempts_max,
+        is_limit_given,
+        waits,
+    });
     Ok(SubscribeRequest { kind, group, handler, attempts_max, in_flight_max, timeout: NO_TIMEOUT })
 }
 

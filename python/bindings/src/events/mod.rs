@@ -9,13 +9,15 @@ mod convert;
 mod kinds;
 mod relay;
 mod subscription;
+mod watch;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::reply::Reply;
+use unanimity::base::waits::Waits;
 use unanimity::events::{self, EventBusError, SubscriptionId};
 
 use crate::bridge::Bridge;
@@ -32,6 +34,8 @@ pub(crate) use subscription::{EventSubscription, Subscribed};
 pub(crate) struct EventBus {
     bus: Arc<dyn events::EventBus>,
     closed: Arc<AtomicBool>,
+    waits: Arc<Waits>,
+    is_watched: AtomicBool,
     forks: u64,
     pid: u32,
 }
@@ -40,11 +44,24 @@ pub(crate) struct EventBus {
 impl EventBus {
     /// Creates a bus of this kind.
     #[new]
-    fn new(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> PyResult<Self> {
+    fn new(
+        py: Python<'_>,
+        kind: &str,
+        settings: &Bound<'_, PyDict>,
+        waits: &Bound<'_, crate::waits::Waits>,
+    ) -> PyResult<Self> {
         let bus = kinds::make(py, kind, settings)?;
         runtime::close_bus_at_exit(&bus);
         let closed = Arc::new(AtomicBool::new(false));
-        Ok(Self { bus, closed, forks: runtime::forks(), pid: std::process::id() })
+        let (waits, is_watched) = (Arc::clone(&waits.get().0), AtomicBool::new(false));
+        Ok(Self {
+            bus,
+            closed,
+            waits,
+            is_watched,
+            forks: runtime::forks(),
+            pid: std::process::id(),
+        })
     }
 
     /// Publishes an event. The future completes when the event is stored.
@@ -71,11 +88,21 @@ impl EventBus {
         future: Py<PyAny>,
         selection: (Option<String>, Option<String>),
         handler: &Bound<'_, PyAny>,
-        bounds: (u32, usize, f64),
+        bounds: (u32, usize, f64, bool),
     ) -> PyResult<()> {
         self.check_process(handler.py())?;
         let event_loop = Arc::clone(&bridge.get().shared);
-        let request = convert::subscribe_request(&event_loop, selection, handler, bounds)?;
+        let request = convert::subscribe_request(
+            &event_loop,
+            selection,
+            handler,
+            bounds,
+            Arc::clone(&self.waits),
+        )?;
+        if !self.is_watched.swap(true, Ordering::SeqCst) {
+            runtime::handle(None)?
+                .spawn(watch::run(Arc::downgrade(&self.bus), Arc::clone(&self.waits)));
+        }
         let (bus, closed) = (Arc::clone(&self.bus), Arc::clone(&self.closed));
         let reply = Reply::new(move |answer: Result<SubscriptionId, EventBusError>| {
             let answer =

@@ -33,8 +33,14 @@ impl Callback {
 impl EventHandler for Callback {
     fn handle(&self, delivery: Delivery, reply: Reply<Handled>) {
         let then: ReplyFn = Box::new(move |answer| {
-            let error = answer.map_or_else(Some, |it| (!it.is_none()).then(|| it.to_string()));
-            reply.send(error.map_or(Handled::Done, |message| Handled::Failed { message }));
+            let answer = answer
+                .and_then(|it| it.extract::<(String, String)>().map_err(|error| error.to_string()));
+            reply.send(match answer {
+                Ok((kind, _)) if kind == "done" => Handled::Done,
+                Ok((kind, _)) if kind == "outage" => Handled::Outage,
+                Ok((kind, message)) if kind == "rejected" => Handled::Rejected { message },
+                Ok((_, message)) | Err(message) => Handled::Failed { message },
+            });
         });
         self.call(&delivery.event, then);
     }
@@ -56,7 +62,7 @@ pub(crate) struct Relay(relay::Relay<()>);
 
 #[pymethods]
 impl Relay {
-    /// `attempt` returns an error message or `None`. `settle` follows the last attempt.
+    /// `attempt` returns the kind of its result, and a message. `settle` follows the last attempt.
     #[new]
     fn new(
         bridge: &Bound<'_, Bridge>,

@@ -9,9 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use unanimity::base::reply::Reply;
+use unanimity::base::reply::{Lost, Reply};
+use unanimity::base::waits::{RETRIED, UNTIL_RETRY, Waits};
 use unanimity::events::{Delivery, EventBus, EventBusError, EventHandler, Handled, SubscriptionId};
+use unanimity::model::step::StepAnswer;
 
+use super::watch::{note_parked, subject_of};
 use crate::bridge::{Bridge, Shared};
 use crate::call::{Argument, CallReply, Method};
 use crate::futures::{plain, reply_to_future};
@@ -19,14 +22,43 @@ use crate::futures::{plain, reply_to_future};
 pub(super) struct PythonHandler {
     pub(super) method: Arc<Method>,
     pub(super) timeout: Duration,
+    pub(super) group: Option<String>,
+    pub(super) attempts_max: u32,
+    /// Whether the caller has set that limit, in which case an outage uses it up too.
+    pub(super) is_limit_given: bool,
+    pub(super) waits: Arc<Waits>,
 }
 
 impl EventHandler for PythonHandler {
     fn handle(&self, delivery: Delivery, reply: Reply<Handled>) {
-        let reply = CallReply::Callback(Box::new(move |answer| {
-            reply.send(match answer {
-                Ok(_) => Handled::Done,
-                Err(message) => Handled::Failed { message },
+        let subject = subject_of(&delivery.event.id, self.group.as_deref());
+        let (waits, is_limit_given) = (Arc::clone(&self.waits), self.is_limit_given);
+        let is_last = delivery.attempt >= self.attempts_max;
+        let reply = CallReply::Handled(Box::new(move |failure| {
+            reply.send(match failure {
+                None => {
+                    waits.clear(&subject);
+                    Handled::Done
+                }
+                Some(StepAnswer::Transient { message, .. }) if !is_limit_given => {
+                    waits.note(&subject, &message, RETRIED, UNTIL_RETRY);
+                    Handled::Outage
+                }
+                Some(StepAnswer::Transient { message, .. } | StepAnswer::Unknown { message })
+                    if !is_last =>
+                {
+                    waits.note(&subject, &message, RETRIED, UNTIL_RETRY);
+                    Handled::Failed { message }
+                }
+                Some(
+                    StepAnswer::Transient { message, .. }
+                    | StepAnswer::Unknown { message }
+                    | StepAnswer::Failed { message, .. },
+                ) => {
+                    note_parked(&waits, &subject, &message);
+                    Handled::Rejected { message }
+                }
+                Some(_) => Handled::lost(),
             });
         }));
         self.method.call(Argument::Map(delivery.event.body.clone()), self.timeout, reply);

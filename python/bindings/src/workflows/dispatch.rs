@@ -104,6 +104,7 @@ pub(crate) fn schedule_in(text: &str) -> PyResult<Option<String>> {
             "is_running": state.is_running,
             "last_run": state.last_run,
             "next": schedule.next_time(),
+            "position": state.position,
         });
         described.to_string()
     }))

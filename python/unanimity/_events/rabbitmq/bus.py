@@ -13,6 +13,7 @@ from collections.abc import Coroutine
 from typing import Any, ClassVar, TypeVar
 
 from ... import _engine
+from ... import _engine
 from ..._base.arguments import checked_count, checked_seconds, checked_text
 from ..._base.ids import mint
 from ..._exceptions import ConfigError, EventBusError, InvalidRequest
@@ -21,7 +22,13 @@ from ..._runtime.cleanup import run_to_completion
 from ..._runtime.loop_thread import LoopThread
 from ..._runtime.resource import AsyncResource
 from .. import EventHandler, IEventBus, ParkedEvent, Subscription
-from ..async_handler import after_handlers, async_handler, stream_of
+from ..async_handler import (
+    DEFAULT_ATTEMPTS,
+    after_handlers,
+    async_handler,
+    selected_type,
+    stream_of,
+)
 from ..calls import HandlerCalls
 from .names import Names, short
 from .parked import ParkedEvents
@@ -86,6 +93,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         self._members: set[Member] = set()
         self._is_open = self._closed = False
         self._longest_timeout = 0.0
+        self._waits = _engine.Waits()
         # At interpreter exit, the loop thread closes the buses that are still open.
         weakref.finalize(self, self._server.abandon).atexit = False
 
@@ -141,7 +149,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         handler: EventHandler,
         *,
         group: str | None = None,
-        attempts: int = 5,
+        attempts: int = DEFAULT_ATTEMPTS,
         max_in_flight: int = 16,
         timeout_seconds: float = 30.0,
     ) -> Subscription:
@@ -159,7 +167,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
                     f'the group name must not start with "{OWN_GROUP}"; choose another name'
                 )
         selection = Selection(
-            None if kind == "*" else kind,
+            selected_type(kind),
             group,
             checked_count(attempts, "attempts"),
             checked_count(max_in_flight, "max_in_flight"),
@@ -167,7 +175,8 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         seconds = checked_seconds(timeout_seconds, "timeout_seconds")
         self._longest_timeout = max(self._longest_timeout, seconds)
         call = async_handler(handler)
-        calls = HandlerCalls(call, f'{call.__qualname__}, subscribed to "{kind}"', seconds)
+        name = f'{call.__qualname__}, subscribed to "{kind}"'
+        calls = HandlerCalls(call, name, seconds, self._waits, attempts is DEFAULT_ATTEMPTS)
         member = Member(self._server, self._parked, selection, calls)
         await self._run(self._begin, member)
 

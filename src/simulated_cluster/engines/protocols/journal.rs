@@ -8,6 +8,7 @@ use super::super::network::Flag;
 use super::chains::Chains;
 use super::model::Flaw;
 use super::rows;
+use crate::journal::changes::NewChanges;
 use crate::journal::runs::{Census, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{
     Answer, AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus,
@@ -160,6 +161,19 @@ impl Journal for WrappedJournal {
         let distort =
             move |open: Result<_, JournalError>| open.map(|open| distort_recovery(flaw, open));
         self.inner.adopt(stores, reply.from_answer(distort));
+    }
+
+    fn take_foreign_changes(&self) -> bool {
+        self.flaw != Some(Flaw::RecoveryComesLate) && self.inner.take_foreign_changes()
+    }
+
+    fn new_changes(
+        &self,
+        seen: Vec<i64>,
+        begun: Vec<CoordinationId>,
+        reply: JournalReply<NewChanges>,
+    ) {
+        self.inner.new_changes(seen, begun, reply);
     }
 
     fn find_unknown(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<CoordinationId>>) {

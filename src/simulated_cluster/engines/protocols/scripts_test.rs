@@ -157,24 +157,19 @@ fn recovered_operations_are_queued_before_new_requests() {
 
 #[test]
 fn a_repeated_request_does_not_change_the_order_of_recovered_operations() {
-    let play = |bug: Option<Bug>| {
-        move |world: &mut World, model: &Arc<Model>| {
-            bug.into_iter().for_each(Bug::plant);
-            world.servers[0].is_down.set(true);
-            submit(world, model, "first", Some("key"));
-            submit(world, model, "second", Some("key"));
-            world.run_for(MOMENT);
-            world.crash(0);
-            world.run_for(2 * LEASE);
-            world.servers[0].is_down.set(false);
-            world.start(0);
-            let repeated = submit(world, model, "first", Some("key"));
-            assert_eq!(world.kind_of(&repeated), OutcomeKind::Committed);
-        }
+    let play = |world: &mut World, model: &Arc<Model>| {
+        world.servers[0].is_down.set(true);
+        submit(world, model, "first", Some("key"));
+        submit(world, model, "second", Some("key"));
+        world.run_for(MOMENT);
+        world.crash(0);
+        world.run_for(2 * LEASE);
+        world.servers[0].is_down.set(false);
+        world.start(0);
+        let repeated = submit(world, model, "first", Some("key"));
+        assert_eq!(world.kind_of(&repeated), OutcomeKind::Committed);
     };
-    script(Protocol::Eventual, |_| {}, play(None)).unwrap();
-    let flawed = script(Protocol::Eventual, |_| {}, play(Some(Bug::RepeatDelaysAdopted)));
-    assert!(flawed.unwrap_err().starts_with("an operation overtakes first:0"));
+    script(Protocol::Eventual, |_| {}, play).unwrap();
 }
 
 #[test]

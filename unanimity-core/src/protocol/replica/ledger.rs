@@ -176,6 +176,12 @@ impl Ledger {
         self.open.iter().filter_map(|(_, id)| self.coordinations.get(id))
     }
 
+    /// The open coordinations that started after this sequence number, newest first.
+    pub(super) fn open_since(&self, order: u64) -> impl Iterator<Item = &Arc<Coordination>> {
+        let later = self.open.iter().rev().take_while(move |(begun, _)| *begun > order);
+        later.filter_map(|(_, id)| self.coordinations.get(id))
+    }
+
     pub(super) fn mark_restored(&mut self, restore: i64) {
         self.coordinations.values_mut().for_each(|it| it.mark_restored(restore));
     }

@@ -401,6 +401,11 @@ impl Replica {
         self.ledger.open()
     }
 
+    /// The open coordinations that started after this sequence number, newest first.
+    pub fn open_since(&self, order: u64) -> impl Iterator<Item = &Arc<Coordination>> {
+        self.ledger.open_since(order)
+    }
+
     /// The version of the rules in effect.
     pub fn rules(&self) -> Rules {
         self.rules

@@ -124,6 +124,11 @@ impl Queue {
         self.declarations.iter().map(|(_, limits)| limits)
     }
 
+    /// Whether a start was counted by a clock that was more than a minute ahead.
+    fn has_start_long_after(&self, time: Timestamp) -> bool {
+        self.starts.back().is_some_and(|last| last.since(time).as_secs() > 60)
+    }
+
     fn apply(&mut self, entry: &QueueEntry) {
         self.is_notified = *entry == QueueEntry::Notified;
         if self.latest.apply(entry) {
@@ -136,6 +141,9 @@ impl Queue {
             }
             QueueEntry::Served(key) => self.lanes.serve(key.clone()),
             QueueEntry::Start(number, at) if *number >= self.start_count => {
+                if self.has_start_long_after(*at) {
+                    self.starts.iter_mut().for_each(|start| *start = (*start).min(*at));
+                }
                 self.starts.push_back(self.starts.back().map_or(*at, |last| *last.max(at)));
                 self.start_count = number + 1;
                 let window = self.rates().map(|rate| rate.micros).max().unwrap_or(0);
@@ -365,6 +373,10 @@ impl Rules for Queue {
     }
 
     fn receive(&mut self, time: Timestamp, message: &Message) {
+        if self.has_start_long_after(time) {
+            // Those starts have happened by now, so the limit holds if they count from now.
+            self.note(QueueEntry::Start(self.start_count, time));
+        }
         match &message.body {
             MessageBody::Report(report) => self.reported(time, report),
             // The ids of erased runs must not remain.

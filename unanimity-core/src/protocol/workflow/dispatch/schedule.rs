@@ -130,6 +130,10 @@ impl Schedule {
 
     fn define(&mut self, at: Timestamp, definition: &Arc<ScheduleDefinition>) {
         if self.state.definition.is_none() {
+            if self.state.position > at + DELAY_MAX {
+                // A clock was ahead before the schedule was deleted.
+                self.state.position = at;
+            }
             // Round times make readable ids.
             let is_fine = matches!(definition.plan.times, Times::Every(it) if it % 1_000_000 != 0);
             let unit = if is_fine { 1_000 } else { 1_000_000 };
