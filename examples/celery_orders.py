@@ -18,10 +18,9 @@ from typing import Any
 
 import psycopg
 from celery import Celery
-from celery.signals import worker_process_init
 
 from unanimity import TransactionAborted
-from unanimity.contrib.celery import TaskStore, attempt_id, send_after_commit
+from unanimity.contrib.celery import TaskStore, attempt_id, send_after_commit, serve_in_workers
 from unanimity.sync import CoordinationService, FileStore, PostgresStore
 
 DATABASE = os.environ.get("DATABASE", "postgresql://localhost/postgres")
@@ -35,12 +34,7 @@ stores = {
     "tasks": TaskStore(app),
 }
 service = CoordinationService(stores, journal=folder / "journal.db")
-
-
-@worker_process_init.connect
-def start(**_: Any) -> None:
-    """Serve the outbox in each process of a worker."""
-    service.start()
+serve_in_workers(service)
 
 
 @app.task(

@@ -154,7 +154,10 @@ PAGES = (
             "unanimity.contrib.fastapi", "Service BlockingService get_service service_lifespan"
         )
         + _names("unanimity.contrib.django", "atomic database_store get_service close_service")
-        + _names("unanimity.contrib.celery", "TaskStore send_after_commit task_request attempt_id")
+        + _names(
+            "unanimity.contrib.celery",
+            "TaskStore send_after_commit serve_in_workers task_request attempt_id",
+        )
         + _names("unanimity.contrib.langgraph", "LangGraphCheckpointer LangGraphStore")
         + _names("unanimity.contrib.langchain", "LangChainStore")
         + _names("unanimity.contrib.llama_index", "LlamaIndexStore")

@@ -25,7 +25,7 @@ _READING = frozenset(
         *("status", "history", "describe", "dead_letters", "locks", "preview", "cluster"),
         *("stores", "waits", "nodes", "process", "refusals", "interventions", "count_ended"),
         *("events", "stream", "stream_version", "last_event", "list_runs", "read_run"),
-        *("drafts", "draft", "draft_diff", "census", "states", "alerts"),
+        *("drafts", "draft", "draft_diff", "stalls", "census", "states", "alerts"),
     )
 )
 _MUTATING = frozenset(

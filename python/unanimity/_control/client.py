@@ -185,6 +185,10 @@ class ServiceClient:
             return None
         return row
 
+    def stalls(self) -> list[Any]:
+        """List the work that cannot proceed in the service's process."""
+        return list(self._call("stalls", _QUICK_RESPONSE_SECONDS))
+
     def stores(self) -> list[dict[str, Any]]:
         """List the service's stores, each with its kind and any pause or outage."""
         stores: list[dict[str, Any]] = self._call("stores", _QUICK_RESPONSE_SECONDS)

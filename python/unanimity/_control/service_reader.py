@@ -298,6 +298,10 @@ class ServiceReader:
         _log(f"abort {id}", reason)
         return self._run_on_loop(lambda service: _abort(service, id, reason))
 
+    def stalls(self) -> list[Any]:
+        """List the subject, cause, remedy and age of the work that cannot proceed here."""
+        return [list(row) for row in self.coordinator().waits().rows()]
+
     def stores(self) -> list[dict[str, Any]]:
         """List this process's stores, each with its kind, any pause or outage, and call statistics.
 

@@ -7,6 +7,7 @@ running services. It changes nothing. Invariant: every row has a reason and a ne
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta, timezone
 from functools import partial
@@ -25,7 +26,7 @@ from .._base.workflow_names import (
     workflows_in,
 )
 from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
-from .._exceptions import JournalError
+from .._exceptions import JournalError, UnanimityError
 from .._history.disk_space import full_disk
 from .._history.records import CoordinationRecord, history_filter
 from .._history.steps import DeadLetter, StepRecord, cause_of, is_projection
@@ -159,6 +160,13 @@ def find_open_work(
         if owners and roster.served is not None:
             stuck += _overdue_schedules(schedules, roster, after_seconds)
         stuck += blocked
+        stuck += [
+            _entry(row["id"], "blocked", utc_time(row["started_at"]), "waiting", *stall[:2])
+            for row, found in schedules
+            if (stall := found._stall())
+        ]
+    noted = [it for it in _noted(running, after_seconds) if only_id in (None, it.coordination_id)]
+    stuck = _with_causes(stuck, noted)
     # Only a reader of a file journal has `is_backup`.
     if getattr(reader, "is_backup", bool)():
         stuck = [_as_backup_entry(one) for one in stuck]
@@ -180,6 +188,25 @@ def _entry(
 ) -> Stuck:
     """Create an entry whose next step also applies to all others with its cause."""
     return Stuck(kind, id, None, state, since, why, step, cause or why, store, step)
+
+
+def _noted(services: Mapping[str, Service], after_seconds: float) -> Iterator[Stuck]:
+    """Yield the waits whose cause only a running process knows."""
+    for service in services.values():
+        # A service that does not respond is reported through its work.
+        with suppress(UnanimityError):
+            for subject, cause, remedy, age in service.stalls():
+                # The journal lists that work, each item with the state of its store.
+                if age >= after_seconds and not subject.startswith("the work of store '"):
+                    since = datetime.now(timezone.utc) - timedelta(seconds=age)
+                    yield _entry(subject, "blocked", since, "waiting", cause, remedy)
+
+
+def _with_causes(stuck: list[Stuck], noted: list[Stuck]) -> list[Stuck]:
+    """Add the noted waits. Each replaces an entry that only says that its work is waiting."""
+    left = {it.coordination_id: it for it in noted}
+    pairs = [(it, left.pop(it.coordination_id, it)) for it in stuck]
+    return [*(new if old.kind == "waiting" else old for old, new in pairs), *left.values()]
 
 
 def _unserved(

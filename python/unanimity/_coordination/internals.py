@@ -10,7 +10,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from .._engine import Waits
 from .._events.buses import InProcessEventBus
+from .._exceptions import ServiceClosed
 from .._observe.alerting import LogAlerting
 
 if TYPE_CHECKING:
@@ -131,6 +133,14 @@ class Internals:
     def required_workflows(self) -> WorkflowHost:
         """Return the workflow runtime. Raises InvalidUse if the service has none."""
         return self._service._runs()
+
+    def waits(self) -> Waits:
+        """Return where work notes why it cannot proceed."""
+        coordinator = self.coordinator
+        try:
+            return Waits() if coordinator is None else coordinator.waits()
+        except ServiceClosed:
+            return Waits()
 
     def participants(self) -> dict[str, Any]:
         """Return the stores, and the participants that run workflows."""

@@ -319,6 +319,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             self._started = self._coordinator = None
             return await self._ready()
         if not self._closed:
+            if isinstance(waits := getattr(self.event_bus, "_waits", None), _engine.Waits):
+                coordinator.waits().include(waits)
             self._enable_fast_check(asyncio.get_running_loop())
         return coordinator
 
@@ -357,6 +359,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         bridge = bridge_for_running_loop(self._settings.get("coordination_worker_threads"))
         self._tracing = tracing_of(self.config, bridge, self.stores)
         is_measured = self.config.monitoring.metrics_enabled
+        if any(getattr(type(it), "_starts_without_stores", False) for it in self.stores.values()):
+            self._settings["starts_without_stores"] = True
         self._coordinator = _engine.Coordinator(
             bridge,
             journal=None if self._is_journal_in_cluster else self._journal,

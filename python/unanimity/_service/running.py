@@ -13,7 +13,7 @@ from .._coordination.internals import Internals
 from .._exceptions import JournalError, StoreError
 from . import CoordinationService
 
-__all__ = ["running"]
+__all__ = ["running", "start_patiently"]
 
 _LOG = logger("unanimity")
 # The delay between attempts to start.
@@ -25,15 +25,7 @@ _OUTAGE_CODES = ("journal.open", "journal.unavailable")
 @asynccontextmanager
 async def running(service: CoordinationService, drain_seconds: float | None) -> AsyncIterator[None]:
     """Start the service, in the background if a server is unavailable, and close it on exit."""
-    Internals(service).allow_late_stores()
-    starting: asyncio.Task[None] | None = None
-    try:
-        await service.start()
-    except (StoreError, JournalError) as error:
-        if not _is_transient(service, error):
-            raise
-        _LOG.error("the service failed to start and will keep retrying: %s", error)
-        starting = asyncio.create_task(_start_later(service))
+    starting = await start_patiently(service)
     try:
         yield
     finally:
@@ -42,6 +34,19 @@ async def running(service: CoordinationService, drain_seconds: float | None) -> 
             # the service.
             starting.cancel()
         await service.close(drain_seconds)
+
+
+async def start_patiently(service: CoordinationService) -> asyncio.Task[None] | None:
+    """Start the service. If a server is unavailable, return the task that keeps trying."""
+    Internals(service).allow_late_stores()
+    try:
+        await service.start()
+    except (StoreError, JournalError) as error:
+        if not _is_transient(service, error):
+            raise
+        _LOG.error("the service failed to start and will keep retrying: %s", error)
+        return asyncio.create_task(_start_later(service))
+    return None
 
 
 def _is_transient(service: CoordinationService, error: StoreError | JournalError) -> bool:
@@ -53,7 +58,7 @@ def _is_transient(service: CoordinationService, error: StoreError | JournalError
 
 async def _start_later(service: CoordinationService) -> None:
     """Start the service once its servers are back, so that it also recovers coordinations."""
-    while True:
-        await asyncio.sleep(_PAUSE_SECONDS)
+    while not Internals(service).is_closed:
         with contextlib.suppress(StoreError, JournalError):
             return await service.start()
+        await asyncio.sleep(_PAUSE_SECONDS)

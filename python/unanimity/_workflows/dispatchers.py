@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -147,6 +148,14 @@ class ScheduleSummary(Viewed):
     next_time: datetime | None
     last_run: str | None
     is_running: bool
+    _position: float = field(default=0, repr=False, compare=False)
+
+    def _stall(self) -> tuple[str, str, float] | None:
+        """Return the cause, the remedy and the remaining seconds, if a clock was ahead."""
+        if (ahead := self._position / 1e6 - time.time()) < 120 or self.is_paused:
+            return None
+        cause = f"the schedule '{self.id}' has run with a clock that was {ahead:.0f} s ahead"
+        return cause, "check the clocks, then delete the schedule and define it again", ahead
 
     def _row(self) -> tuple[object, ...]:
         state = State("paused" if self.is_paused else "running" if self.is_running else "active")
@@ -251,6 +260,7 @@ def schedule_of(records: str | None) -> ScheduleSummary | None:
         *(plan["id"], plan["workflow"], cron.get("pattern"), cron.get("zone")),
         *(every and every / 1e6, plan["missed"], state["is_paused"]),
         *(state["next"] and utc_time(state["next"]), state["last_run"], state["is_running"]),
+        state["position"],
     )
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import NAME_MAX, brief, checked_text
 from .._base.log import logger
+from .._coordination.internals import Internals
 from .._engine import schedule_id
 from .._exceptions import InvalidRequest
 from .._values.annotations import signature_of
@@ -179,6 +180,12 @@ async def define(
         (json.dumps({**plan, "times": times, "missed": missed}), arguments, metadata)
     )
     await schedule._workflows.warn_unless_served(workflow.name)
+    service, stored_id = schedule._workflows.service, schedule_id(schedule.id)
+    found, waits = await read_schedule(service, stored_id), Internals(service).waits()
+    if found is not None and (stall := found._stall()):
+        waits.note(stored_id, *stall)
+    else:
+        waits.clear(stored_id)
 
 
 def _bind(

@@ -150,6 +150,8 @@ async def _run(worker: Worker, task: Task) -> None:
         else:
             failure.log_final()
         return task.completed({"error": failure.record()}, workflows.limits[1])
+    finally:
+        Internals(service).waits().clear(task.id)
     task.completed(tries.answer or {"value": None}, workflows.limits[0])
 
 
@@ -184,6 +186,7 @@ async def _recover(
     except Exception as final:
         if requested_delay(final) is not None or not is_temporary(final):
             raise
+        Internals(service).waits().note(task.id, f"{task.name}() is failing: {final!r}"[:2_000])
         await outage.sleep()
 
 

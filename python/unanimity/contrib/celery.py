@@ -15,6 +15,7 @@ from datetime import datetime, timedelta, timezone
 from typing import Any
 from uuid import NAMESPACE_URL, uuid4, uuid5
 
+from celery import signals
 from kombu import serialization
 from kombu.entity import Exchange, Queue
 from kombu.exceptions import EncodeError
@@ -27,6 +28,7 @@ from .._exceptions import ConfigError, InvalidUse, Permanent
 from .._runtime.blocking import Blocking
 from .._runtime.loop_thread import is_loop_running_here
 from .._service.blocking import connection_for_outbox
+from .._service.running import start_patiently
 from .._stores import OperationRequest
 from .._stores.outbox import write_intent
 from .._stores.participant import Participant
@@ -34,7 +36,7 @@ from .._types import CoordinationRequest, CoordinationType
 from .._values.capture import snapshot
 from ._celery_messages import Overlay, name_of, publish, render
 
-__all__ = ["TaskStore", "attempt_id", "send_after_commit", "task_request"]
+__all__ = ["TaskStore", "attempt_id", "send_after_commit", "serve_in_workers", "task_request"]
 
 _TIMEOUT_SECONDS = 300
 # The engine ignores this field when it compares a repeated request. Earlier releases ignore it too,
@@ -58,6 +60,8 @@ class TaskStore(Participant):
         >>> stores = {"rows": rows, "tasks": TaskStore(Celery(broker="redis://localhost"))}
         >>> service = CoordinationService(stores, journal="memory:")
     """
+
+    _starts_without_stores = False
 
     def __init__(self, app: Any, name: str = "tasks") -> None:
         """Use the Celery application `app`. The broker is not contacted until the first task."""
@@ -263,3 +267,39 @@ def attempt_id(task: Any) -> str:
     nesting = getattr(request, "replaced_task_nesting", 0)
     replacement = f"-replacement-{nesting}" if nesting else ""
     return f"{request.id or uuid4()}{replacement}-attempt-{request.retries}"
+
+
+def serve_in_workers(service: sync.CoordinationService) -> None:
+    """Start the service in every process in which a Celery worker runs tasks, with any pool.
+
+    Call it in the module that defines the application. If a database is unavailable at that time,
+    the service keeps trying in the background.
+
+    Examples:
+        >>> from unanimity import sync
+        >>> from unanimity.contrib.celery import serve_in_workers
+        >>> serve_in_workers(sync.CoordinationService({}, journal="memory:"))
+    """
+    if not isinstance(service, sync.CoordinationService):
+        raise TypeError("service must be a unanimity.sync.CoordinationService")
+    starting = []
+
+    def start(**_: Any) -> None:
+        starting.append(service._wait_for("start", lambda: start_patiently(service._async)))
+
+    def start_unless_forking(sender: Any, **_: Any) -> None:
+        from celery.concurrency.prefork import TaskPool
+
+        if not isinstance(sender.pool, TaskPool):
+            start()
+
+    signals.worker_process_init.connect(start, weak=False)
+    signals.worker_ready.connect(start_unless_forking, weak=False)
+
+
+def _allow_late_stores(**_: Any) -> None:
+    """Celery only logs the error of a `start()` in this signal, and nothing would repeat it."""
+    TaskStore._starts_without_stores = True
+
+
+signals.worker_process_init.connect(_allow_late_stores)

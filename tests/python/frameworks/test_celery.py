@@ -270,3 +270,28 @@ def test_a_message_is_built_in_the_callers_context_and_its_saga_can_be_repeated(
                 set(expected.headers),
             )
     before_task_publish.disconnect(trace, sender="close")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
+def test_a_worker_that_starts_before_its_database_serves_the_outbox(
+    pool: str, tmp_path: Path
+) -> None:
+    with PostgresCluster() as server, (log := tmp_path / "log").open("w") as output:
+        server.stop()
+        place = {"ORDERS": str(tmp_path), "DATABASE": server.dsn(), "BROKER": "memory://"}
+        command = f"-m celery -A celery_orders worker -c 1 -l info -P {pool}".split()
+        worker = subprocess.Popen(
+            [sys.executable, *command], cwd=ROOT / "examples", env=os.environ | place, stderr=output
+        )
+        try:
+            eventually(lambda: "'rows'" in log.read_text(), "the report of the outage")
+            server.start()
+            query = "SELECT count(to_regclass('unanimity_outbox'))"
+            eventually(lambda: server.query("postgres", query) == [["1"]])
+            with psycopg.connect(server.dsn()) as connection:
+                send_after_commit(connection, mail.s(7))
+            eventually(lambda: not server.query("postgres", "SELECT id FROM unanimity_outbox"))
+        finally:
+            worker.terminate()
+            worker.wait()

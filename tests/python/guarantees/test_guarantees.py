@@ -183,7 +183,7 @@ async def _(world, is_undone=False):
 
 
 @event("permanent error")
-async def _(world, is_retried=False):
+async def _(world, is_retried=False, is_overtaken=False):
     """After `Permanent`, the call is not retried. Undecided work is aborted. Decided work waits for
     an operator, and `stuck` lists the error.
     """
@@ -198,7 +198,8 @@ async def _(world, is_retried=False):
         await until(lambda: world.log().count("end") > 1)
     else:
         assert world.log().count("begin") == 1
-    assert "next" not in world.log()
+    await until(lambda: "next" in world.log() or not is_overtaken)
+    assert ("next" in world.log()) == is_overtaken
 
 
 @event("second process")
@@ -209,9 +210,9 @@ async def _(world):
     first, second = await world.begin(), await world.process()
     if world.kind.is_ordered:
         await first("drain")
-        await second("start", "later")
-    # The repeat comes last, because it holds up an outbox until its original has finished.
     await second("start", "work")
+    if world.kind.is_ordered:
+        await second("start", "later")
     await world.release(second)
     await until(lambda: "later" in world.log() or not world.kind.is_ordered, "the later change")
     assert await world.finish(second) == 1 or world.kind.is_ordered
@@ -248,26 +249,22 @@ UNDRAINED = Cell(
     {"calls": 2},
 )
 RETRIED = Cell("differs", "`Permanent` is retried like any other error.", {"is_retried": True})
-UNLISTED = Cell("**no**", "It waits for the target, but `stuck` does not list the error.")
-IMPATIENT = Cell(
-    "**no**",
-    "Every error uses up an attempt. The event is then parked, later ones overtake it, and only "
-    "`bus.parked()` lists it.",
+SET_ASIDE = Cell(
+    "differs", "The event is parked, and its stream continues.", {"is_overtaken": True}
 )
-UNORDERED = Cell("**no**", "A later change in another process can overtake it.")
 
 # The columns are in the order of the events.
 MATRIX = {
     "workflow step": (YES, YES, YES, YES, YES, YES, YES, YES),
-    "transaction function": (UNLIMITED, YES, YES, UNDRAINED, YES, UNLISTED, YES, YES),
+    "transaction function": (UNLIMITED, YES, YES, UNDRAINED, YES, YES, YES, YES),
     "workflow compensation": (UNLIMITED, DECIDED, YES, YES, YES, YES, RETRIED, YES),
     "saga step": (BOUNDED, YES, YES, YES, YES, YES, YES, YES),
     "saga compensation": (YES, DECIDED, YES, YES, YES, YES, YES, YES),
     "choreographed step": (YES, DECIDED, YES, YES, YES, YES, YES, YES),
-    "eventual operation": (YES, DECIDED, YES, YES, YES, YES, YES, UNORDERED),
-    "outbox request": (YES, DECIDED, YES, YES, YES, YES, YES, UNORDERED),
-    "projection": (YES, DECIDED, YES, UNDRAINED, YES, UNLISTED, YES, YES),
-    "event handler": (YES, PUBLISHED, YES, YES, YES, IMPATIENT, IMPATIENT, YES),
+    "eventual operation": (YES, DECIDED, YES, YES, YES, YES, YES, YES),
+    "outbox request": (YES, DECIDED, YES, YES, YES, YES, YES, YES),
+    "projection": (YES, DECIDED, YES, UNDRAINED, YES, YES, YES, YES),
+    "event handler": (YES, PUBLISHED, YES, YES, YES, YES, SET_ASIDE, YES),
     "prepare of a Python store": (TWO_ABORTS, YES, ABORTED, YES, ABORTED, ABORTED, YES, YES),
     "commit of a Python store": (YES, DECIDED, YES, YES, YES, YES, RETRIED, YES),
 }

@@ -298,9 +298,6 @@ class OutboxRequest(EventualOperation, title="outbox request"):
             with connection:
                 await self.stores["rows"].outbox(connection, self.request(id))
             waiting = "SELECT position FROM unanimity_outbox WHERE id = ?"
-            if (self.name, id) == ("second", "work"):
-                # A repeated request may stay claimed until its original has finished.
-                waiting += " EXCEPT SELECT position FROM unanimity_outbox_claims"
             await until(lambda: not connection.execute(waiting, (id,)).fetchall())
 
 

@@ -68,7 +68,7 @@ EXEMPT = {
         .*\.(coordinate_transaction|explain|outbox|prepare_transaction|\w+e_operation)""",
     "it takes a store, a connection, a function, a task or a type": r"""
         .*\.(on|enlist|lock|after_commit|snapshots|follow|latest)|Saga\.check|
-        barrier|store_app|receive|step|transaction|workflow|attempt_id""",
+        barrier|store_app|receive|step|transaction|workflow|attempt_id|serve_in_workers""",
     "it is an interface, or a hook that the package or a framework calls": r"""
         I[A-Z]\w+\..*|.*\.(from_engine|failed|check_many|check_value|write|write_many)|
         .*\.forget_transactions|CoordinationEventHandler\..*|UnanimityDurability\..*""",

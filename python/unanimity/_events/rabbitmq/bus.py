@@ -13,7 +13,6 @@ from collections.abc import Coroutine
 from typing import Any, ClassVar, TypeVar
 
 from ... import _engine
-from ... import _engine
 from ..._base.arguments import checked_count, checked_seconds, checked_text
 from ..._base.ids import mint
 from ..._exceptions import ConfigError, EventBusError, InvalidRequest
