@@ -64,7 +64,9 @@ _ROUNDS_MAX = 10
 _PURGES_MAX = 5
 _PAUSE_SECONDS = 0.1
 # The time to rewrite a larger journal would depend on other people's data, so the caller must ask.
-_REWRITE_BYTES_MAX = 256 << 20
+_REWRITE_BYTES_MAX = 8 << 20
+# The limit grows with the first table, which is read anyway, up to 256 MiB.
+_ROWS_PER_REWRITE, _REWRITE_ROWS_MAX = 500, 16_000
 # The number of events that `parked()` returns without a limit.
 _PARKED_EVENTS_DEFAULT = 1000
 
@@ -360,7 +362,7 @@ class Eraser:
         reported = len(receipt.left)
         self._resolved = written - leftovers.locations
         await self._clean_traces(receipt)
-        rewrites = self._plan_rewrite()
+        rewrites = await self._plan_rewrite()
         if journal.has_work:
             journal.plan_tombstones()
             await note.write(self._service, self._table, with_ids=True)
@@ -397,14 +399,18 @@ class Eraser:
             await note.write(self._service, self._table, with_ids=needs_ids)
         await self._purge(obsolete, rewrites, receipt)
 
-    def _plan_rewrite(self) -> bool:
+    async def _plan_rewrite(self) -> bool:
         """Whether to rewrite the journal's file. If it is needed but too costly, it is listed."""
         person, file = self._person, _journal_file(self._service)
         is_needed = self._journal.has_work or bool(self._leftovers.of_kind("space"))
         self._leftovers.keep_only("space", ())
         if file is None or person.is_checked("space"):
             return False
-        if person.is_confirmed("space") or _size_of(file) <= _REWRITE_BYTES_MAX:
+        size, table, rows = _size_of(file), self._table._table, len(self._deleted_ids)
+        if size > _REWRITE_BYTES_MAX and self._stores:
+            rows += len(await table.fetch(f"SELECT 1 FROM {table.name} LIMIT {_REWRITE_ROWS_MAX}"))
+        factor = max(1, min(rows, _REWRITE_ROWS_MAX) / _ROWS_PER_REWRITE)
+        if person.is_confirmed("space") or size <= _REWRITE_BYTES_MAX * factor:
             return True
         self._leftovers.keep_only("space", [""] * is_needed)
         return False

@@ -162,3 +162,19 @@ async def test_stored_facts_are_erased_with_or_without_owners(tmp_path, sample, 
         assert [it.text for it in await memory.history("a")] == ["Oslo", "Bergen"]
         assert [it.text for it in await memory.history("renewed")] == ["Rice", "Beans"]
     assert b"secret" not in (tmp_path / "m.db").read_bytes()
+
+
+async def test_a_repeated_transaction_does_not_restore_erased_facts(tmp_path):
+    async def upload():
+        async with memory.service.transaction("upload") as tx:
+            await memory.put_document("cv", ["new"], subject="ann", tx=tx)
+
+    async with Memory(SqliteStore(tmp_path / "m.db"), journal="memory:", history=True) as memory:
+        await memory.put_document("cv", ["old"], subject="ann")
+        await upload()
+        assert (await memory.erase("ann")).is_complete
+        with pytest.raises(InvalidRequest, match="erased"):
+            await upload()
+        # The journal has this word in each placeholder of an omitted value.
+        await memory.put("tea", "Green")
+        assert (await memory.erase("bytes")).is_complete and await memory.changes("tea")

@@ -15,7 +15,7 @@ use super::value::Value;
 pub const SUBJECT_KEY: &str = "subject";
 /// The `metadata` key for the digest in a tombstone.
 pub const TOMBSTONE_KEY: &str = "unanimity.erased";
-/// The `metadata` key for the `[start, end]` ranges of operations whose values are not journaled.
+/// The `metadata` key for the sorted `[start, end]` ranges of operations with unjournaled values.
 pub const PRIVATE_KEY: &str = "unanimity.private";
 /// The `metadata` key for the digests of the subjects whose data a request has inherited.
 pub const OWNERS_KEY: &str = "unanimity.owners";
@@ -23,18 +23,21 @@ pub const OWNERS_KEY: &str = "unanimity.owners";
 const OWNERS_NAME: &str = ".unanimity/owners";
 
 impl CoordinationRequest {
+    fn is_private(&self, index: usize) -> bool {
+        let ranges = self.metadata.get(PRIVATE_KEY).and_then(Value::as_list).unwrap_or_default();
+        let bound = |it: &Value, at: usize| usize::try_from(it.as_list()?.get(at)?.as_int()?).ok();
+        let before = ranges.partition_point(|it| bound(it, 0) <= Some(index));
+        ranges[..before].last().is_some_and(|it| Some(index) < bound(it, 1))
+    }
+
     /// The operations with digests for their private values, or `None` if they have no such values.
     pub fn without_private_values(&self) -> Option<Vec<Operation>> {
-        let ranges = self.metadata.get(PRIVATE_KEY)?.as_list()?;
-        let mut operations = self.operations.clone();
-        for range in ranges {
-            let bound = |at: usize| usize::try_from(range.as_list()?.get(at)?.as_int()?).ok();
-            for operation in operations.get_mut(bound(0)?..bound(1)?)? {
-                let Value::Map(entries) = &mut operation.body else { continue };
-                for (key, value) in entries {
-                    if matches!(key.as_str(), "parameters" | "value") && !value.is_omitted() {
-                        *value = value.omitted();
-                    }
+        let mut operations = self.metadata.get(PRIVATE_KEY).map(|_| self.operations.clone())?;
+        for (_, operation) in operations.iter_mut().enumerate().filter(|it| self.is_private(it.0)) {
+            let Value::Map(entries) = &mut operation.body else { continue };
+            for (key, value) in entries {
+                if matches!(key.as_str(), "parameters" | "value") {
+                    *value = value.omitted();
                 }
             }
         }
@@ -65,14 +68,19 @@ impl CoordinationRequest {
         Some(event)
     }
 
-    /// The digest for this request's tombstone. It does not depend on what a journal has omitted.
+    /// The digest for this request's tombstone. It leaves out what a memory has added, because that
+    /// depends on the erased facts.
     pub fn digest(&self) -> String {
-        let public = self.without_private_values().map(|it| self.with_operations(it));
         let mut parts = vec![Value::from(self.id.as_str()), Value::from(self.kind.as_str())];
-        let operations = public.as_ref().unwrap_or(self).compared_operations();
-        parts.extend(operations.map(|it| it.compared_body().omitting(0)));
+        for (index, it) in self.operations.iter().enumerate() {
+            if !self.is_private(index) && it.body.get("listed_as").is_none() {
+                let event = self.with_subject(it);
+                parts.push(event.as_ref().unwrap_or(it).compared_body().omitting(0));
+            }
+        }
         if let Value::Map(entries) = &self.metadata {
-            let own = entries.iter().filter(|(key, _)| !is_internal_key(key.as_str()));
+            let is_own = |key: &str| !is_internal_key(key) && key != "unanimity_ids";
+            let own = entries.iter().filter(|(key, _)| is_own(key.as_str()));
             parts.push(Value::Map(own.cloned().collect()));
         }
         Value::List(parts).digest()
