@@ -466,7 +466,13 @@ def test_an_erased_person_is_in_no_file(tmp_path: Path):
             async with service.transaction() as tx:
                 tx.add("cache", "delete", key="fact:3")
             async with service.transaction(coordination_type=CoordinationType.EVENT_SOURCING) as tx:
-                tx.add("ledger", "wrote", stream="letters", data={"by": PERSON})
+                tx.add(
+                    "ledger",
+                    "wrote",
+                    stream="letters",
+                    data={"by": PERSON},
+                    metadata={"subject": PERSON},
+                )
                 tx.add("ledger", "wrote", stream="letters", data={"by": "Charles"})
             assert files_with(PERSON, tmp_path) != []
             keys = {"rows": "facts.id", "files": "facts/{}.txt", "cache": "fact:{}", "shelf": "{}"}
