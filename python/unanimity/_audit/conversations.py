@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from time import time
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 from uuid import uuid4
 from weakref import WeakSet
 
@@ -100,7 +100,7 @@ class Conversations:
         """Use the store called `name`."""
         self._service, self._name, self._subject = service, name, person.text
         self._person = person
-        self._store: Any = service.stores.get(name)
+        self._store = cast("SqlStore", service.stores.get(name))
         self._sql = Table(self._store, f"{ERASURES}.digest")
         self.deleted: set[str] = set()
         """The threads that this erasure or `delete_thread` has deleted."""

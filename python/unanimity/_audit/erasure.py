@@ -347,9 +347,7 @@ class Eraser:
             self._conversations, self._drafts.ids, self._facts.runs, self._timeout_seconds
         )
         finished = [it for it in journal.traces if it.is_finished and ERASING not in it.metadata]
-        uncovered = UncoveredChanges(
-            self._stores, self._table, self._facts.logged, journal.mentioning_facts
-        )
+        uncovered = UncoveredChanges(self._stores, self._table, self._facts.logged)
         with _reading(self._table.name, "everything was deleted, but the journal was not cleaned"):
             await uncovered.add_to(leftovers, finished)
             await journal.review_leftovers()

@@ -22,9 +22,8 @@ from .._coordination.internals import Internals
 from .._engine import ERASURE_NOTE_KEY, OPTIONS_KEY, RunHistory, is_short_number, record_empty
 from .._exceptions import UnanimityError
 from .._facts.links import DOCUMENT, FACT
-from .._facts.marks import ERASING, NOTED_IDS, OWNERS, PRIVATE
+from .._facts.marks import ERASING, NOTED_IDS, OWNERS
 from .._facts.owners import RUN_PREFIX, UPGRADED, OwnerTable
-from .._facts.provenance import document_of
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
 from .draft_tables import DRAFT_NAMES, DRAFT_ORIGIN, DRAFT_PREFIX
@@ -79,8 +78,6 @@ class JournalErasure:
         """The person's coordinations, with their parts."""
         self.with_statements: list[Trace] = []
         """The finished coordinations that certainly mention the person, and write to tables."""
-        self.mentioning_facts: set[str] = set()
-        """The facts without a subject that records of earlier releases link to the person."""
         self.former_ids: set[str] = set()
         """The ids that the person has had, and that now have a row of someone else."""
         self._uncertain: list[Trace] = []
@@ -103,15 +100,7 @@ class JournalErasure:
             if not (applied := [it for it in trace.changes if it.is_applied]):
                 continue
             noted = trace.metadata.get(NOTED_IDS, ())
-            if noted and PRIVATE not in trace.metadata:
-                naming = {it.listed_as or it.key for it in applied if it.mention == CERTAIN}
-                owned = {id for id, subject in noted if subject is not None}
-                # The new chunks of the person's document have other ids.
-                documents = {document_of(id) for id, subject in noted if subject in spellings}
-                documents.discard(None)
-                naming |= {id for id, _ in noted if document_of(id) in documents}
-                self.mentioning_facts |= ({id for id, _ in noted} - owned) & naming
-            elif trace.mention == CERTAIN and trace.is_finished and _has_own_statements(trace):
+            if trace.mention == CERTAIN and trace.is_finished and _has_own_statements(trace):
                 self.with_statements.append(trace)
             note.deleted_ids.update(id for id, subject in noted if subject in spellings)
             if trace.metadata.get(ERASING) in spellings:

@@ -11,7 +11,9 @@ from collections.abc import AsyncIterator, Collection
 from typing import TYPE_CHECKING
 
 from .._base.workflow_names import INBOX_STORE, workflows_in
-from .._facts.marks import NOTED_IDS, OWN_PREFIX
+from .._facts.links import DOCUMENT, FACT
+from .._facts.marks import NOTED_IDS, OWN_PREFIX, PRIVATE
+from .._facts.provenance import document_of
 from .conversations import CHECKPOINT_NOTE
 from .draft_tables import DRAFT_PREFIX
 from .keys import KeyValueKeys, StoreKeys, TableKeys
@@ -26,19 +28,10 @@ __all__ = ["UncoveredChanges", "is_of_known_people"]
 class UncoveredChanges:
     """Sorts the changes of the person's coordinations."""
 
-    def __init__(
-        self,
-        stores: list[StoreKeys],
-        table: TableKeys,
-        derived: Collection[str],
-        related: Collection[str] = (),
-    ) -> None:
-        """`table` says whose the ids in `stores` are. `derived` facts are reported separately.
-
-        `related` facts may be the person's even if their changes do not mention the person.
-        """
+    def __init__(self, stores: list[StoreKeys], table: TableKeys, derived: Collection[str]) -> None:
+        """`table` says whose the ids in `stores` are. `derived` facts are reported separately."""
         self._keys = {store.name: store for store in stores}
-        self._table, self._derived, self._related = table, derived, related
+        self._table, self._derived = table, derived
         self._is_own: dict[tuple[str, ...], bool] = {}
 
     async def add_to(self, leftovers: Leftovers, traces: list[Trace]) -> None:
@@ -113,8 +106,9 @@ class UncoveredChanges:
                         # The database may have generated the id of a row without a subject.
                         yield Location("table", change.store, ".".join(table), tuple(table))
                 else:
-                    # A memory commits the changes of several callers together.
-                    is_related = change.mention or fact in self._related
+                    # Earlier releases recorded no owners of chunks and derived facts.
+                    is_old = PRIVATE not in trace.metadata
+                    is_related = change.mention or (is_old and _has_sources(trace, fact))
                     ids = [fact] if is_related and fact not in self._derived else []
                 for id in ids:
                     yield Location("row" if keys is self._table else "id", change.store, id)
@@ -146,6 +140,11 @@ def is_of_known_people(trace: Trace) -> bool:
 def _fact_of(trace: Trace, change: Change) -> str | None:
     """Return the name with which a `Memory` has tagged its statement, or None for any other."""
     return change.listed_as or change.key if NOTED_IDS in trace.metadata else None
+
+
+def _has_sources(trace: Trace, fact: str) -> bool:
+    values = (it for change in trace.changes if change.listed_as == fact for it in change.values)
+    return bool(document_of(fact)) or not {FACT, DOCUMENT}.isdisjoint(values)
 
 
 def _is_of_draft(change: Change) -> bool:

@@ -39,7 +39,7 @@ from .vectors import (
     load_numpy,
 )
 from .whole import ConsistentFactReader
-from .writer import FactWriter, Operations
+from .writer import FactWriter
 
 __all__ = ["PAUSE_SECONDS", "TRIES_MAX", "Facts", "MemoryStores", "check_stores"]
 
@@ -149,7 +149,7 @@ class MemoryStores:
         """Whether a change has effects that depend on the state that it replaces."""
         return self.links is not None or self.log is not None
 
-    def add(self, tx: Transaction, changes: Iterable[Operations]) -> None:
+    def add(self, tx: Transaction, changes: Iterable[Mapping[str, list[Operation]]]) -> None:
         """Add operations to a transaction. The journal gets only digests of their values."""
         parts = (part for change in changes for part in change.items())
         add_private(tx, ((self.names[name], it) for name, some in parts for it in some))

@@ -87,7 +87,7 @@ def is_bus(file: str) -> bool:
     return file.startswith(("./j.db-bus", "postgres public.bus_events"))
 
 
-async def assert_advice_completes(world: World, receipts: dict[int, object], people) -> None:
+async def assert_advice_completes(world: World, receipts: dict[int, object], people) -> dict:
     for person in people:
         receipt = receipts[person.number]
         for _ in range(8):
@@ -96,7 +96,8 @@ async def assert_advice_completes(world: World, receipts: dict[int, object], peo
                 receipt = await world.erase(person)
         assert receipt.is_complete, (person.subject, person.ways, receipt.left)
     about = [(it.number, it.subject, it.ways) for it in people]
-    assert markers_of(people, await world.markers()) == {}, about
+    after = await world.markers()
+    assert markers_of(people, after) == {}, about
     stored, keys = world.stored_markers(), world.logged_keys()
     for person in people:
         assert f"/h{person.number}n" not in keys
@@ -104,6 +105,7 @@ async def assert_advice_completes(world: World, receipts: dict[int, object], peo
         # The operator has vouched for the bus.
         files -= {it for it in files if is_bus(it) and "bus" in person.checked}
         assert not files, (person.number, person.subject, person.ways)
+    return after
 
 
 @pytest.mark.long
@@ -131,8 +133,8 @@ async def test_every_marker_is_gone_or_listed(place, batch: int) -> None:
             assert_listed(person, receipts[person.number], found, stored)
         again = await world.erase(people[0])
         assert_listed(people[0], again, found, stored)
-        await assert_advice_completes(world, receipts, people)
-        assert markers_of(others, await world.markers()) == markers_of(others, before)
+        after = await assert_advice_completes(world, receipts, people)
+        assert markers_of(others, after) == markers_of(others, before)
 
 
 @pytest.mark.parametrize("batch", range(TWINS // TWINS_PER_BATCH))
@@ -216,7 +218,7 @@ async def test_an_erasure_that_is_killed_is_completed_by_the_next(place, point, 
             await world.until_quiet()
             receipt = await world.erase(person)
             assert_listed(person, receipt, await world.texts(), world.stored_markers())
-            await assert_advice_completes(world, {0: receipt}, [person])
-            assert markers_of([other], await world.markers()) == markers_of([other], before)
+            after = await assert_advice_completes(world, {0: receipt}, [person])
+            assert markers_of([other], after) == markers_of([other], before)
         if not EXHAUSTIVE:
             return

@@ -328,8 +328,14 @@ class World:
             await way(self, person)
 
     async def until_quiet(self) -> None:
+        waiting: list[str] = []
+
         async def is_quiet() -> bool:
-            return all(it.completed_at for it in await self.service.history(limit=100_000))
+            if waiting and not (await self.service.describe(waiting[0])).completed_at:
+                return False
+            history = await self.service.history(limit=100_000)
+            waiting[:] = (it.coordination_id for it in history if not it.completed_at)
+            return not waiting
 
         await until(is_quiet, "all coordinations have finished")
 
@@ -344,7 +350,8 @@ class World:
         """Everything that the journal returns for a coordination."""
         internals = Internals(self.service)
         row = await internals.call_engine(lambda engine, future: engine.describe(id, future))
-        return f"{row} {row and await internals.run_records(id)}"
+        is_run = row and "unanimity.workflow" in row["metadata"]
+        return f"{row} {is_run and await internals.run_records(id)}"
 
     async def records(self, ids: list[str]) -> dict[str, str]:
         """Return the records of some coordinations, by location."""
