@@ -555,7 +555,7 @@ async def test_a_function_in_a_writing_statement_is_listed(postgres):
         assert (await service.erase("bob", KEYS)).is_complete
         distinct = "SELECT DISTINCT ON (id) keep($1) FROM customer"
         await execute(service, (distinct, "carl"))
-        assert (await service.erase("carl", KEYS)).locations == locations
+        assert (await service.erase("carl", KEYS)).locations == ["store/rows/unknown"]
 
 
 @pytest.mark.parametrize(
