@@ -12,13 +12,17 @@ from suite import ROOT
 
 DOCS = ROOT / "docs"
 STEP_BY_STEP = [
+    "how-to/incidents",
     "how-to/last-resource",
     "how-to/locks",
+    "how-to/outbox",
     "how-to/queues",
     "how-to/sagas",
     "how-to/schedules",
     "operate/workers",
 ]
+# The failures that a page provokes, which are logged.
+FAILURES = {"how-to/incidents": "ValueError: no address"}
 # Allows `await` outside a function, as `python -m asyncio` does.
 RUNNER = """
 import ast, asyncio, pathlib
@@ -35,5 +39,17 @@ def test_the_examples_run_in_order_and_print_what_is_shown(page: str, tmp_path: 
     (tmp_path / "page.py").write_text(source, "utf-8")
     shown = re.findall(r"print\(.*\)  # (.*\n)|```text\n([^`]*)```", text)
     done = run_program(RUNNER, tmp_path)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.partition("\n")[0].endswith(FAILURES.get(page, ""))
+    assert page in FAILURES or not done.stderr
     assert shown and done.stdout == "".join(map("".join, shown))
+
+
+def test_no_paragraph_or_list_item_has_over_100_words() -> None:
+    too_long = []
+    for folder in ("learn", "how-to", "operate"):
+        for page in (DOCS / folder).glob("*.md"):
+            prose = re.sub(r"```.*?```", "", page.read_text("utf-8"), flags=re.S)
+            parts = re.split(r"\n(?:\s*\n|(?=\s*(?:- |\d+\. |\|)))", prose)
+            too_long += [f"{page.name}: {it[:60]}" for it in parts if len(it.split()) > 100]
+    assert too_long == []

@@ -38,7 +38,6 @@ def test_its_program_runs_and_prints_what_is_shown(name: str, tmp_path: Path) ->
     # The runs that fail are logged.
     failures = {
         "workflows": "the run order-8 of order() has failed: ValueError: 10 is not enough",
-        "incidents": "ValueError: no address",
     }
     assert done.stderr.partition("\n")[0].endswith(failures.get(name, ""))
     assert name in failures or not done.stderr
