@@ -210,7 +210,8 @@ def test_erase_finds_a_person_anywhere_in_a_history(journal: Journal, tmp_path: 
             assert receipt.left == []
             if journal.kind == "file":
                 assert files_with_person(tmp_path) == []
-            await service.start_workflow(mentions, PERSON, id="message")
+            labelled = mentions.options(labels={"subject": PERSON})
+            await service.start_workflow(labelled, "elsewhere", id="message")
             [left] = (await service.erase(PERSON, KEYS)).left
             assert "1 coordination still open" in left
 
