@@ -14,14 +14,20 @@ from functools import lru_cache, partial
 from types import CodeType
 from typing import Any
 
-__all__ = ["computed_defaults", "definition_of", "inserted_parameters", "may_alter_arguments"]
+__all__ = [
+    "computed_defaults",
+    "definition_of",
+    "inserted_parameters",
+    "may_alter_arguments",
+    "parsed",
+]
 
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 @lru_cache(maxsize=1024)
-def _parsed(code: CodeType, filename: str) -> _Definition | None:
-    """The file is part of the key, because equal code can have different defaults."""
+def parsed(code: CodeType, filename: str) -> _Definition | None:
+    """Parse a function. The file is part of the key, because equal code can have other defaults."""
     try:
         source = inspect.getsource(code)
         tree = ast.parse(f"if True:\n{source}" if source[:1].isspace() else source)
@@ -35,7 +41,7 @@ def definition_of(function: Any) -> _Definition | None:
     """Return the syntax tree of a function, if it has source code."""
     if not inspect.isfunction(function):
         return None
-    return _parsed(function.__code__, function.__code__.co_filename)
+    return parsed(function.__code__, function.__code__.co_filename)
 
 
 def _layers(function: Any) -> Iterator[Any]:

@@ -5,18 +5,22 @@ Nothing is noted when a call is made, so runs that match their history pay nothi
 
 from __future__ import annotations
 
+import ast
 import inspect
 import sys
 from traceback import FrameSummary, extract_tb, walk_stack
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+from .._values.declarations import parsed
 from .._values.tracebacks import location_in
 
 if TYPE_CHECKING:
     from .run import Run
 
-__all__ = ["frames_at", "stack_at"]
+__all__ = ["frames_at", "is_in_loop", "stack_at"]
+
+_LOOPS = (ast.For, ast.AsyncFor, ast.While, ast.ListComp, ast.SetComp, ast.DictComp)
 
 
 def stack_at(run: Run, call_path: str | None) -> list[FrameSummary]:
@@ -33,6 +37,22 @@ def stack_at(run: Run, call_path: str | None) -> list[FrameSummary]:
         return stack
     code = getattr(inspect.unwrap(run.workflow.function), "__code__", None)
     return [FrameSummary(code.co_filename, code.co_firstlineno, code.co_name)] if code else []
+
+
+def is_in_loop(run: Run, call_path: str) -> bool:
+    """Whether the source shows a loop around a call. This may only stop a rerun."""
+    return any(map(_is_looping, frames_at(run, call_path.partition("/")[0])))
+
+
+def _is_looping(frame: FrameType) -> bool:
+    code, package = frame.f_code, str(frame.f_globals.get("__name__")).partition(".")[0]
+    if package == "unanimity" or package in sys.stdlib_module_names:
+        return code.co_name == "map_calls"
+    if (tree := parsed(code, code.co_filename)) is None:
+        return False
+    line = frame.f_lineno - code.co_firstlineno + (*tree.decorator_list, tree)[0].lineno
+    loops = (it for it in ast.walk(tree) if isinstance(it, _LOOPS))
+    return any(it.lineno <= line <= (it.end_lineno or 0) for it in loops)
 
 
 def frames_at(run: Run, task_path: str) -> list[FrameType]:

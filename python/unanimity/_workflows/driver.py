@@ -10,7 +10,7 @@ from inside a task. Invariant: every activation gets one response.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from contextvars import Context
 from math import ceil
@@ -21,6 +21,7 @@ from .._engine import CANCEL_TOPIC
 from .._exceptions import DraftOutdated, InvalidUse, TransactionFailed, UnanimityError
 from .._values.annotations import signature_of
 from .._values.tracebacks import report_of
+from .call_sites import is_in_loop
 from .causes import is_mistake, uses_foreign_loop
 from .errors import WorkflowCancelled
 from .failures import record_of_failed_run, report_parked_run
@@ -208,8 +209,9 @@ class Driver:
         if self._has_cleanup:
             run.has_cleanup = True
         if (origin := activation.origin()) is not None:
-            run.origin, run.earlier_calls = origin, {}
+            run.origin, run.earlier_calls, run.earlier_counts = origin, {}, Counter()
             for target, path, digest, recorded in activation.earlier_calls():
+                run.earlier_counts[target["name"]] += 1
                 if recorded is not None:
                     of_step = run.earlier_calls.setdefault(target["name"], {})
                     of_step.setdefault(path, (digest, recorded))
@@ -396,8 +398,7 @@ class Driver:
                 call.is_started, work = True, call.work
                 self._offer(call)
                 command = ("schedule", call.call_path, work.policy, call.arguments, work.undoing)
-                in_rerun = () if run.origin is None else (run.same_as(call), call.is_in_handler)
-                commands.append(command + in_rerun)
+                commands.append(command if run.origin is None else command + _in_rerun(run, call))
                 # The history has them now, and stores what calls share only once.
                 call.arguments = None
         if run.has_deferred_cancel and run.awaits_pivot:
@@ -422,6 +423,12 @@ class Driver:
         if (run := self.run) is None or run.task is None:
             return self._is_new
         return self._replaying is None and not run.pending_tasks()
+
+
+def _in_rerun(run: Run, call: Call) -> tuple[str, bool, bool]:
+    same = run.same_as(call)
+    may_correct = not same and run.earlier_counts[call.name] == 1
+    return same, call.is_in_handler, may_correct and is_in_loop(run, call.call_path)
 
 
 def _check_awaited(forgotten: str | None) -> None:

@@ -150,6 +150,7 @@ class Run:
     """For a rerun: the `arguments`, `seed` and `taken_ids` that it inherits."""
     earlier_calls: dict[str, dict[str, tuple[str, Any]]]
     """For a rerun: the digests and arguments of the original's calls, by name and path."""
+    earlier_counts: dict[str, int]
     cancelled_at: float | None = None
     _seed: tuple[str, int] | None = None
     has_failed_before = False

@@ -275,7 +275,7 @@ impl<V> Completion<V> {
     /// Why it was ended from outside. Without a cause, no message begins with a caller's text.
     pub fn cause(&self) -> Option<Cause> {
         let Self::Stopped { message, cause } = self else { return None };
-        cause.or_else(|| message.starts_with(CANCELLED).then_some(Cause::Cancelled))
+        cause.or_else(|| super::older_texts::cause(message))
     }
 
     /// The traceback, if the function raised an error.

@@ -3,10 +3,11 @@
 //! Invariant: no other code interprets these texts, and a record that has the field never gets
 //! here. The texts are stored data, so they do not follow changes of the current messages.
 
-use super::history::{Author, CallKind, FUNCTION, Target};
+use super::history::{Author, CANCELLED, CallKind, Cause, FUNCTION, Target};
 use super::ids::StoreName;
 use super::run::{ParkedCall, Trouble};
 use super::time::Timestamp;
+use super::value::Value;
 
 /// The cause of a run's message, given its parked calls.
 pub fn trouble(message: &str, parked: &[ParkedCall]) -> Trouble {
@@ -18,6 +19,20 @@ pub fn trouble(message: &str, parked: &[ParkedCall]) -> Trouble {
 /// Whether a run's message says that this store has replaced one of the run's.
 pub(crate) fn names_store(message: &str, (store, at): &(StoreName, Timestamp)) -> bool {
     message.contains(&format!("store '{store}' was created at {at}, not at "))
+}
+
+/// Whether the error of a run is a timeout.
+pub(crate) fn is_timeout(error: &Value) -> bool {
+    error.get("type").and_then(Value::as_text).is_some_and(|it| it.ends_with(":TimeoutError"))
+}
+
+/// Whether the error of a call is the one that has ended its run.
+pub(crate) fn is_same_error(of_call: &Value, of_run: &Value) -> bool {
+    ["type", "text"].iter().all(|it| of_call.get(it) == of_run.get(it))
+}
+
+pub(super) fn cause(message: &str) -> Option<Cause> {
+    message.starts_with(CANCELLED).then_some(Cause::Cancelled)
 }
 
 pub(super) fn author(target: &Target) -> Author {

@@ -310,6 +310,7 @@ fn command_of(command: &Bound<'_, PyTuple>, bytes_max: usize) -> PyResult<Comman
             if command.len() > 5 {
                 call.same_as = Some(text(5)?).filter(|it| !it.is_empty());
                 call.is_in_handler = item(6)?.extract()?;
+                call.is_in_loop = item(7)?.extract()?;
             }
             Ok(Command::Schedule(call))
         }

@@ -23,7 +23,7 @@ use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::outcome::{Acknowledgement, Vote};
 use crate::model::request::CoordinationType;
 use crate::model::run::MessageBody;
-use crate::model::value::Value;
+use crate::model::value::{Text, Value};
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
 use crate::participants::{Abilities, DeliveryCall, Participant, ParticipantError, PrepareCall};
 use crate::protocol::workflow::{
@@ -266,6 +266,10 @@ impl Worker {
 }
 
 impl WorkflowWorker for Worker {
+    fn code(&self) -> Text {
+        "v1".into()
+    }
+
     fn activate(&self, run: DrivenRun, activation: Activation, reply: Reply<ActivationReply>) {
         let network = &self.workflows.network;
         if self.host.is_dead.is_on() {

@@ -139,12 +139,22 @@ pub struct NewCall {
     pub same_as: Option<Text>,
     /// In a rerun: whether the function is handling an error.
     pub is_in_handler: bool,
+    /// In a rerun: whether a loop makes it, so that other arguments may be another item.
+    pub is_in_loop: bool,
 }
 
 impl NewCall {
     /// A call without a compensating block.
     pub fn new(path: Text, policy: Arc<Policy>, arguments: Arc<Value>) -> Self {
-        Self { path, policy, arguments, undoing: None, same_as: None, is_in_handler: false }
+        Self {
+            path,
+            policy,
+            arguments,
+            undoing: None,
+            same_as: None,
+            is_in_handler: false,
+            is_in_loop: false,
+        }
     }
 }
 

@@ -182,6 +182,7 @@ impl Workflow {
     }
 
     pub(super) fn advance_function(&mut self, now: Timestamp, effects: &mut Effects) {
+        self.stop_if_stalled(now, effects);
         let is_over = self.history.abort_reason.is_some() || self.history.joined.is_some();
         if self.is_closing || is_over || self.is_queued() || !self.has_code() {
             return;
@@ -224,7 +225,12 @@ impl Workflow {
 
     /// Whether a cancellation must reach the function. Only an abort ends such a run without it.
     pub(super) fn has_cleanup_left(&self, trouble: &Trouble) -> bool {
-        self.history.patches.contains(CLEANUP_PATCH) && !trouble.has_ended
+        let (history, status) = (&self.history, &self.status);
+        let has_waited = !status.topics.is_empty() || status.due.is_some() && !self.is_queued();
+        let has_run = has_waited || !history.calls.is_empty() || !history.events.is_empty();
+        // Releases that recorded no code marked only some runs with cleanup code, or none.
+        let is_unknown = has_run && history.code.is_none();
+        (is_unknown || history.patches.contains(CLEANUP_PATCH)) && !trouble.has_ended
     }
 
     /// When the function must begin or continue, unless it is waiting for a slot.
@@ -509,7 +515,10 @@ impl Workflow {
             _ if self.open.has(Group::Uncertain) => None,
             // The run is about to move to another process, or to get its options.
             _ if !self.has_code() || self.options.is_remote => None,
-            _ => self.timer().map(|at| self.machine_time(at)),
+            _ => {
+                let stall = self.execution.rerun.stall.map(|it| it.1);
+                self.timer().into_iter().chain(stall).min().map(|at| self.machine_time(at))
+            }
         }
     }
 

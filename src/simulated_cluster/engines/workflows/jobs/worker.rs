@@ -18,6 +18,7 @@ use crate::model::dispatcher::OTHER_WORKFLOWS;
 use crate::model::history::{CallKind, CallNumber, Completion};
 use crate::model::ids::StoreName;
 use crate::model::queue::{QueueSpec, RunOptions};
+use crate::model::value::Text;
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
 use crate::protocol::workflow::{
     Activation, ActivationReply, History, Job, Purpose, Task, TaskAnswer,
@@ -106,6 +107,10 @@ impl Worker {
 }
 
 impl WorkflowWorker for Worker {
+    fn code(&self) -> Text {
+        "v1".into()
+    }
+
     fn queue(&self) -> Option<&QueueSpec> {
         self.has_code.then_some(&self.jobs.runs)
     }

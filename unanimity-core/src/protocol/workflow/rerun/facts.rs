@@ -8,6 +8,7 @@ use super::branches::{Earliest, lineage, task_of};
 use super::matching::digest_of;
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key};
 use crate::model::ids::CoordinationId;
+use crate::model::older_texts;
 use crate::model::request::CoordinationRequest;
 use crate::model::rerun::{CANCEL, Cue, ENDING_KEY, EarlierCall, Fate, Inheritance, SEND, Seed};
 use crate::model::run::{MessageBody, RunLog, call_id};
@@ -222,11 +223,11 @@ fn earlier_call(
 fn mark_ending(calls: &mut [EarlierCall], error: &Value) -> bool {
     let (fatal, cleanup) = (paths_in(error, "calls"), paths_in(error, "cleanup"));
     let failed: Vec<_> = calls.iter().filter(|it| it.has_failed() && !it.is_abandoned).collect();
-    let is_same = |own: &Value| ["type", "text"].iter().all(|it| own.get(it) == error.get(it));
     // Earlier releases recorded no ending.
     let only = match failed[..] {
         [call @ EarlierCall { completion: Some(Completion::Raised { error: own, .. }), .. }] => {
-            (error.get(ENDING_KEY).is_none() && is_same(own)).then(|| call.clone())
+            (error.get(ENDING_KEY).is_none() && older_texts::is_same_error(own, error))
+                .then(|| call.clone())
         }
         _ => None,
     };
@@ -242,9 +243,8 @@ fn mark_ending(calls: &mut [EarlierCall], error: &Value) -> bool {
     if let Some(last) = calls.iter_mut().rfind(|it| !it.is_cleanup) {
         last.is_fatal |= last.is_abandoned;
     }
-    let class = error.get("type").and_then(Value::as_text).unwrap_or_default();
     let recorded = error.get(ENDING_KEY).map(|it| it.get("timeout") == Some(&Value::Bool(true)));
-    recorded.unwrap_or(only.is_none() && class.ends_with(":TimeoutError"))
+    recorded.unwrap_or_else(|| only.is_none() && older_texts::is_timeout(error))
 }
 
 /// Marks the calls that were made between a call and its compensation.

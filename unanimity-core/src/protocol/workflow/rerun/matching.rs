@@ -37,6 +37,8 @@ pub(in super::super) struct Progress {
     /// The required calls that the function has not made, each after its moment.
     pub(super) unreached: BTreeSet<(usize, usize)>,
     pub(super) held: Vec<Held>,
+    /// The running call for which the held ones wait, and the time at which the rerun stops.
+    pub(in super::super) stall: Option<(CallNumber, Timestamp)>,
     /// The names of the calls that had completed, and may run again.
     repeatable: Names,
     /// The names and digests that no new call may have.

@@ -207,14 +207,16 @@ impl Inheritance {
             calls.map(|it| it.made_at).min().unwrap_or(Timestamp(i64::MAX))
         };
         let (chosen, fresh) = (first(|it| it.is_chosen), first(EarlierCall::runs_again));
-        let draft = first(|it| it.is_draft("create") && it.runs_again());
+        // A decision holds only for its own draft, which a compensation has withdrawn.
+        let drafts = self.calls.iter().filter(|it| it.is_draft("create") && it.runs_again());
+        let ids = drafts.filter_map(|it| it.arguments.as_ref()?.get("id")?.as_text());
+        let decisions: Names = ids.map(|id| format!("draft {id}").into()).collect();
         let (mut dropped, mut latest) = (Names::new(), None);
         for message in &self.messages {
             let Some(topic) = topic_of(message).filter(|it| !self.keep.contains(*it)) else {
                 continue;
             };
-            if message.sent_at >= chosen || message.sent_at >= draft && topic.starts_with("draft ")
-            {
+            if message.sent_at >= chosen || decisions.contains(topic) {
                 dropped.insert(message.id.clone());
             } else {
                 doubts.extend((message.sent_at >= fresh).then(|| topic.clone()));

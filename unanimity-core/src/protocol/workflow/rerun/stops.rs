@@ -2,8 +2,11 @@
 //!
 //! Invariant: a stop is an abort, which also ends the parents, so no function can catch it.
 
+use std::time::Duration;
+
 use super::super::boundary::RunEffect;
 use super::super::function::Function;
+use super::super::open::Group;
 use super::super::{Effects, Workflow};
 use super::branches::task_of;
 use super::facts::paths_in;
@@ -14,6 +17,9 @@ use crate::model::rerun::{EarlierCall, Inheritance, Names, STOP_MARK};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::Effect;
+
+/// How much longer than the whole original one attempt may keep other calls waiting.
+const STALL_MAX: Duration = Duration::from_secs(3_600);
 
 pub(super) fn listed(names: &Names, before: &str, after: &str) -> String {
     names.iter().map(|it| format!("{before}{it}{after}")).collect::<Vec<_>>().join(", ")
@@ -100,13 +106,18 @@ impl Workflow {
             None => !is_allowed && (!it.is_cleanup || it.is_presumed || may_repeat(call, it)),
         };
         let rival = match call.index.map(|it| &heir.calls[it]) {
+            Some(it) if it.is_correctable && it.digest != call.digest && call.new.is_in_loop => {
+                (it.has_effect() && !heir.keep.contains(name)).then_some(it)
+            }
             Some(it) => (it.is_lost && !(is_allowed || it.is_free || heir.keep.contains(name)))
                 .then_some(it),
             None => guarded.map(|it| &heir.calls[*it]).find(is_rival),
         };
         if let Some(rival) = rival {
             let (of, answers) = (&heir.of, self.answers_for(heir, &[rival]));
-            return Err(format!("{stopped} it may repeat a call of the run '{of}'{answers}"));
+            return Err(format!(
+                "{stopped} it may repeat or replace a call of the run '{of}'{answers}"
+            ));
         }
         let is_new = call.index.is_none() && !is_allowed && !target.is_read_only;
         let key = (name.clone(), call.digest.clone());
@@ -134,6 +145,40 @@ impl Workflow {
             has_topic && !heir.dropped_topics.is_empty() || self.awaits_timer(heir)
         };
         if can_wait { Ok(()) } else { Err(self.reason_to_stop(heir)) }
+    }
+
+    /// Stops if an attempt does not end, because it may be waiting for a call that is held back.
+    pub(in super::super) fn stop_if_stalled(&mut self, now: Timestamp, effects: &mut Effects) {
+        let known = self.execution.rerun.stall.take();
+        let is_ending = self.is_closing || self.history.abort_reason.is_some();
+        if self.execution.rerun.held.is_empty() || is_ending || self.is_settling() {
+            return;
+        }
+        let running = self.open.of(Group::Working).next();
+        let Some((heir, call)) = self.heir().cloned().zip(running) else { return };
+        let stall = known.filter(|it| it.0 == call).unwrap_or_else(|| {
+            let times = || heir.calls.iter().map(|it| it.made_at);
+            let original = times().max().unwrap_or(now).since(times().min().unwrap_or(now));
+            (call, self.run_time(now) + original + STALL_MAX)
+        });
+        if self.run_time(now) < stall.1 {
+            self.execution.rerun.stall = Some(stall);
+            return;
+        }
+        let held = self.execution.rerun.held.iter();
+        // A retry is released only when no effect is left to reach.
+        let has_retry = held.clone().any(|it| it.index.is_some());
+        let mut names = if has_retry { names_of(self.missing(&heir)) } else { Names::new() };
+        let held: Names = held.map(|it| it.new.policy.target.name.clone()).collect();
+        names.extend(held.iter().cloned());
+        let message = format!(
+            "the rerun has stopped: {}() does not finish, and may be waiting for {}{}",
+            self.history.calls[&call].scheduled.target.name,
+            listed(&held, "", "()"),
+            self.answer(&heir, "if those calls repeat no effect", "allow", &names)
+        );
+        self.stop_rerun(message, effects);
+        self.advance_calls(now, effects);
     }
 
     /// The unreached effects, and the calls that are waiting for a timeout.
