@@ -416,6 +416,8 @@ impl AnswerSink for JournalListener {
     fn published(&self, run: &CoordinationId) {
         if let Some(core) = self.0.upgrade() {
             core.runs.watchers.wake(run);
+            let id = run.clone();
+            core.post_work(move |state, core| state.followers.notify(core, id));
         }
     }
 

@@ -8,15 +8,16 @@ use std::sync::{Arc, Mutex};
 
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
-use crate::journal::runs::RunFilter;
-use crate::journal::{HistoryFilter, Journal, JournalError, StoredCoordination};
+use crate::journal::runs::{RunFilter, RunQuery};
+use crate::journal::{HistoryFilter, Journal, JournalError, JournalReply, StoredCoordination};
 use crate::model::history::CallNumber;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::TransactionState;
-use crate::model::run::{MessageBody, RunState, call_id};
+use crate::model::run::{MessageBody, RunLog, RunState, call_id};
 use crate::model::step::{StepState, StepSummary, Work};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
+use crate::protocol::workflow::parked_in;
 
 use super::Coordinator;
 use super::commands::Command;
@@ -101,61 +102,97 @@ fn letters_of(stored: &StoredCoordination) -> impl Iterator<Item = DeadLetter> {
     steps.chain(calls)
 }
 
-/// Splits a reply into three, for concurrent queries. The last response completes the reply, with
-/// all dead letters or with a single error. The calls of workflow runs come last.
-fn in_parts(reply: Reply<Letters>) -> [Reply<Letters>; 3] {
-    let shared = Arc::new(Mutex::new((reply, BTreeMap::<u8, Letters>::new())));
-    [(0, Arc::clone(&shared)), (1, Arc::clone(&shared)), (2, shared)].map(|(part, shared)| {
+/// Splits a reply for concurrent queries. Once the function is dropped and all replies from it are
+/// sent, it gets all dead letters or a single error. The calls of workflow runs come last.
+fn in_parts(reply: Reply<Letters>) -> impl FnMut() -> Reply<Letters> {
+    let (shared, mut count) = (Arc::new(Mutex::new(Parts(Some(reply), BTreeMap::new()))), 0);
+    move || {
+        count += 1;
+        let (shared, part) = (Arc::clone(&shared), count);
         Reply::new(move |letters: Letters| {
             lock(&shared).1.insert(part, letters);
-            let Some(Ok((reply, parts))) = Arc::into_inner(shared).map(Mutex::into_inner) else {
-                return;
-            };
-            reply.send(parts.into_values().collect::<Result<Vec<_>, _>>().map(|parts| {
-                let mut all = parts.concat();
-                all.sort_by_key(|letter| letter.call.is_some());
-                all
-            }));
         })
+    }
+}
+
+struct Parts(Option<Reply<Letters>>, BTreeMap<usize, Letters>);
+
+impl Drop for Parts {
+    fn drop(&mut self) {
+        let Some(reply) = self.0.take() else { return };
+        let parts = std::mem::take(&mut self.1).into_values();
+        reply.send(parts.collect::<Result<Vec<_>, _>>().map(|parts| {
+            let mut all = parts.concat();
+            all.sort_by_key(|letter| letter.call.is_some());
+            all
+        }));
+    }
+}
+
+/// Responds with the parked steps of the open coordinations that a query finds. Reads the history
+/// of each run whose status does not list them all.
+fn with_letters(
+    journal: &Arc<dyn Journal>,
+    reply: Reply<Letters>,
+) -> JournalReply<Vec<StoredCoordination>> {
+    let journal = Arc::downgrade(journal);
+    Reply::new(move |found: Result<Vec<StoredCoordination>, JournalError>| {
+        let mut part = in_parts(reply);
+        let (found, journal) = match (found, journal.upgrade()) {
+            (Ok(found), Some(journal)) => (found, journal),
+            (Err(error), _) => return part().send(Err(error.into())),
+            (_, None) => return part().send(Err(JournalError::Closed.into())),
+        };
+        for mut stored in found.into_iter().filter(|it| it.completed_at.is_none()) {
+            let is_listed = stored.run.as_ref().is_none_or(|run| run.status.lists_all_parked());
+            let Some(runs) = journal.runs().filter(|_| !is_listed) else {
+                part().send(Ok(letters_of(&stored).collect()));
+                continue;
+            };
+            let id = stored.request.id.clone();
+            let letters = move |log: Result<Option<RunLog>, JournalError>| -> Letters {
+                let parked = log?.as_ref().map(parked_in).unwrap_or_default();
+                Arc::make_mut(&mut stored.run.get_or_insert_default().status).parked = parked;
+                Ok(letters_of(&stored).collect())
+            };
+            runs.read_run(id, RunQuery::ALL, part().from_answer(letters));
+        }
     })
 }
 
 /// Lists all of a journal's parked steps and projections, newest coordination first.
-pub fn dead_letters(journal: &dyn Journal, reply: Reply<Letters>) {
+pub fn dead_letters(journal: &Arc<dyn Journal>, reply: Reply<Letters>) {
     latest_dead_letters(journal, usize::MAX, reply);
 }
 
 /// Lists the parked steps of one coordination.
-pub fn dead_letters_of(journal: &dyn Journal, id: CoordinationId, reply: Reply<Letters>) {
+pub fn dead_letters_of(journal: &Arc<dyn Journal>, id: CoordinationId, reply: Reply<Letters>) {
     // The id may be that of a step of a workflow.
     let run = id.as_str().rsplit_once("//").and_then(|(run, _)| CoordinationId::new(run).ok());
     let ids = run.into_iter().chain([id.clone()]).collect();
-    let letters = move |found: Result<Vec<StoredCoordination>, JournalError>| {
-        let found = found?;
-        let open = found.iter().filter(|stored| stored.completed_at.is_none());
-        Ok(open.flat_map(letters_of).filter(|letter| letter.belongs_to(&id)).collect())
-    };
-    journal.find_all(ids, reply.from_answer(letters));
+    let own = move |all: Letters| Ok(all?.into_iter().filter(|it| it.belongs_to(&id)).collect());
+    journal.find_all(ids, with_letters(journal, reply.from_answer(own)));
 }
 
 /// Lists the parked projections, and the parked steps of the most recent coordinations that have
 /// any.
-pub fn latest_dead_letters(journal: &dyn Journal, coordinations_max: usize, reply: Reply<Letters>) {
-    let [of_steps, of_projections, of_runs] = in_parts(reply);
-    let letters = |found: Result<Vec<StoredCoordination>, JournalError>| {
-        Ok(found?.iter().flat_map(letters_of).collect())
-    };
+pub fn latest_dead_letters(
+    journal: &Arc<dyn Journal>,
+    coordinations_max: usize,
+    reply: Reply<Letters>,
+) {
+    let mut part = in_parts(reply);
+    let (of_steps, of_projections) = (part(), part());
     let (states, limit) = (vec![RunState::Parked], coordinations_max);
     let filter = RunFilter { states, limit, ..RunFilter::default() };
-    match journal.runs() {
-        Some(runs) => runs.list_runs(filter, of_runs.from_answer(letters)),
-        None => of_runs.send(Ok(Vec::new())),
+    if let Some(runs) = journal.runs() {
+        runs.list_runs(filter, with_letters(journal, part()));
     }
-    list_parked(journal, of_projections);
+    list_parked(&**journal, of_projections);
     let states = vec![TransactionState::Failed];
     let filter =
         HistoryFilter { states, open: true, limit, outline: true, ..HistoryFilter::default() };
-    journal.history(filter, of_steps.from_answer(letters));
+    journal.history(filter, with_letters(journal, of_steps));
 }
 
 /// Finds the single dead letter for an operation. If there are several, the error lists them.
@@ -242,14 +279,14 @@ impl Core {
                 Err(error) => Err(error),
             });
         });
-        dead_letters(&*self.ports.journal, found);
+        dead_letters(&self.ports.journal, found);
     }
 }
 
 impl Coordinator {
     /// Lists the steps that are waiting for an operator.
     pub fn dead_letters(&self, reply: Reply<Letters>) {
-        dead_letters(&*self.core.ports.journal, reply);
+        dead_letters(&self.core.ports.journal, reply);
     }
 
     /// Lists the dead letters of one coordination, or of the most recent coordinations.
@@ -259,7 +296,7 @@ impl Coordinator {
         coordinations_max: usize,
         reply: Reply<Letters>,
     ) {
-        let journal = &*self.core.ports.journal;
+        let journal = &self.core.ports.journal;
         match coordination {
             Some(id) => dead_letters_of(journal, id, reply),
             None => latest_dead_letters(journal, coordinations_max, reply),

@@ -1,4 +1,5 @@
-//! Follows coordinations that another process drives, by polling the journal until they finish.
+//! Follows coordinations that another process drives. Their states are polled periodically and
+//! after an announcement, and a row is read only when it has settled or was suspended anew.
 //!
 //! Invariants: each coordination has at most one query in flight, in case the journal is slow. Once
 //! the journal has its end record, its callers receive a response and any locks that this process
@@ -7,7 +8,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::journal::{JournalError, StoredCoordination};
+use crate::journal::{JournalError, StoredCoordination, Unsettled};
 use crate::model::ids::CoordinationId;
 use crate::model::lock::{Grant, RequesterId};
 use crate::model::outcome::{CoordinationResult, OutcomeKind};
@@ -71,6 +72,10 @@ struct Followed {
     is_queried: bool,
     /// Whether the last poll found a suspended run.
     is_asleep: bool,
+    /// The epoch of the row that was last read.
+    epoch: Option<u32>,
+    /// Whether a record was announced after the latest query began.
+    is_notified: bool,
 }
 
 /// The coordinations of other processes that this process follows.
@@ -79,6 +84,8 @@ pub(super) struct Followers {
     by_id: HashMap<CoordinationId, Followed>,
     /// The number of maintenance ticks so far.
     ticks: u32,
+    /// The announced coordinations, which share the next query.
+    notified: Vec<CoordinationId>,
 }
 
 impl Followers {
@@ -114,32 +121,71 @@ impl Followers {
         waiters
     }
 
-    /// Polls the journal on a maintenance tick. The responses go to [`Followers::read`].
+    /// Polls a coordination as soon as possible, because it may have ended.
+    pub(super) fn notify(&mut self, core: &Core, id: CoordinationId) {
+        let Some(followed) = self.by_id.get_mut(&id) else { return };
+        followed.is_notified = true;
+        self.notified.push(id);
+        if self.notified.len() == 1 {
+            core.post_work(|state, core| {
+                let ids = std::mem::take(&mut state.followers.notified);
+                state.followers.poll(core, ids);
+            });
+        }
+    }
+
+    /// Polls the journal on a maintenance tick.
     pub(super) fn query(&mut self, core: &Core) {
         self.ticks = self.ticks.wrapping_add(1);
         let queries_sleepers = self.ticks.is_multiple_of(SLEEPERS_EVERY);
-        let mut due = Vec::new();
-        for (id, followed) in &mut self.by_id {
-            followed.is_asleep &= !queries_sleepers;
-            if followed.is_asleep || followed.is_queried {
-                continue;
-            }
-            followed.is_queried = true;
-            due.push(id.clone());
-        }
+        let due = self.by_id.iter().filter(|(_, it)| queries_sleepers || !it.is_asleep);
+        let due = due.map(|(id, _)| id.clone()).collect();
+        self.poll(core, due);
+    }
+
+    fn poll(&mut self, core: &Core, mut due: Vec<CoordinationId>) {
+        due.retain(|id| {
+            let Some(it) = self.by_id.get_mut(id).filter(|it| !it.is_queried) else { return false };
+            (it.is_queried, it.is_notified) = (true, false);
+            true
+        });
         // The order of a hash map would make a simulation irreproducible.
         due.sort_unstable();
         for batch in due.chunks(BATCH_SIZE) {
             let ids = batch.to_vec();
-            let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
-                core.post_work(move |state, core| state.followers.read(core, &ids, found.ok()));
+            let reply = core.reply(|core, open: Result<Vec<Unsettled>, JournalError>| {
+                core.post_work(move |state, core| match open {
+                    Ok(open) => state.followers.polled(core, ids, open),
+                    Err(_) => state.followers.read(core, &ids, None),
+                });
             });
-            core.ports.journal.find_all(batch.to_vec(), reply);
+            core.ports.journal.find_unsettled(batch.to_vec(), reply);
         }
     }
 
-    /// Handles the journal's response to a poll. After an error, the next tick polls again.
-    pub(super) fn read(
+    /// Reads the rows that have changed, and those that a caller needs because it has timed out.
+    fn polled(&mut self, core: &Core, ids: Vec<CoordinationId>, open: Vec<Unsettled>) {
+        let (open, now): (HashMap<_, _>, _) = (open.into_iter().collect(), core.clock.now());
+        let (same, changed): (Vec<_>, Vec<_>) = ids.into_iter().partition(|id| {
+            let Some((followed, epoch)) = self.by_id.get_mut(id).zip(open.get(id)) else {
+                return false;
+            };
+            followed.is_asleep &= epoch.is_some();
+            (epoch.is_none() || *epoch == followed.epoch)
+                && followed.callers.iter().all(|it| it.until.is_none_or(|until| until > now))
+        });
+        self.read(core, &same, None);
+        if !changed.is_empty() {
+            let ids = changed.clone();
+            let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
+                core.post_work(move |state, core| state.followers.read(core, &ids, found.ok()));
+            });
+            core.ports.journal.find_all(changed, reply);
+        }
+    }
+
+    /// Ends a poll, with the rows if they were read. After an error, a later tick polls again.
+    fn read(
         &mut self,
         core: &Core,
         ids: &[CoordinationId],
@@ -154,6 +200,9 @@ impl Followers {
             if let Some(found) = &found {
                 self.answered(core, id, found.get(id));
             }
+            if self.by_id.get(id).is_some_and(|it| it.is_notified) {
+                self.notify(core, id.clone());
+            }
         }
     }
 
@@ -163,6 +212,7 @@ impl Followers {
             Some(stored) if !is_settled(stored) => {
                 let wake_at = stored.run.as_ref().and_then(|run| run.wake_at);
                 followed.is_asleep = stored.is_asleep() && wake_at.is_none_or(|at| at > READY);
+                followed.epoch = Some(stored.epoch);
                 return followed.respond_to_expired(core.clock.now(), stored);
             }
             // The coordination is waiting for an operator, so it keeps its locks.

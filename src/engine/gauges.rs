@@ -100,7 +100,10 @@ impl Gauges {
                 self.parked += 1;
                 let steps = entry.machine.view().steps;
                 let parked = steps.iter().filter(|step| step.state == StepState::Parked);
-                let calls = entry.machine.run().map_or(0, |run| run.status().parked.len());
+                let calls = entry
+                    .machine
+                    .run()
+                    .map_or(0, |run| run.status().parked.len() + run.status().more_parked);
                 self.parked_operations += (parked.count() + calls) as u64;
             }
             Progress::Unfinished => {

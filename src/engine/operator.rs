@@ -256,7 +256,7 @@ pub fn redrive(
     coordination: Option<&CoordinationId>,
     reason: Option<String>,
 ) -> Result<bool, EngineError> {
-    let letters = query(|reply| dead_letters(&**journal, reply))?;
+    let letters = query(|reply| dead_letters(journal, reply))?;
     let Some(letter) = choose(letters, operation_id, coordination)? else { return Ok(false) };
     if let Some((run, call)) = &letter.call {
         return send(
@@ -302,7 +302,7 @@ pub fn redrive_all(
         for (operation_id, id) in chunk {
             let found: Option<StoredCoordination> = query(|reply| journal.find(id.clone(), reply))?;
             if found.is_none() {
-                let letters = query(|reply| dead_letters_of(&**journal, id.clone(), reply))?;
+                let letters = query(|reply| dead_letters_of(journal, id.clone(), reply))?;
                 let letters = letters.into_iter().filter(|it| it.operation_id == *operation_id);
                 batch.extend(letters.filter_map(|letter| letter.call).map(|(run, call)| {
                     let (call, reason) = (Some(call), reason.map(str::to_owned));

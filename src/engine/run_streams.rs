@@ -37,14 +37,14 @@ impl Coordinator {
         self.core.post_input(SlotKey::from_token(token), Input::Run(input));
     }
 
-    /// Reads the history of a run from this batch on, without waking the run.
+    /// Reads the records of a run from this batch and this message on, without waking the run.
     pub fn read_batches(
         &self,
         id: CoordinationId,
-        batches_from: u64,
+        (batches_from, messages_from): (u64, u64),
         reply: Reply<Result<Option<RunLog>, EngineError>>,
     ) {
-        let query = RunQuery { messages_from: u64::MAX, with_history: true, batches_from };
+        let query = RunQuery { messages_from, with_history: true, batches_from };
         self.after_records(move |core| match core.runs_port() {
             Ok(runs) => runs.read_run(id, query, reply.from_answer(|log| Ok(log?))),
             Err(error) => reply.send(Err(error)),

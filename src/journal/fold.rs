@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use super::StoredCoordination;
-use crate::model::history::CallNumber;
 use crate::model::ids::InstanceId;
 use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, TransactionState};
@@ -112,17 +111,12 @@ fn apply_to_run(stored: &mut StoredCoordination, record: &Record) {
             run.messages = run.messages.max(number + 1);
             run.wake_at = is_asleep.then_some(WOKEN);
             // Whoever has sent a command must not find the call still parked.
-            let mut unpark = |is_chosen: &dyn Fn(CallNumber) -> bool| {
-                Arc::make_mut(&mut run.status).parked.retain(|parked| !is_chosen(parked.call));
-            };
-            match &message.body {
-                MessageBody::Retry { call, .. } => unpark(&|it| call.is_none_or(|call| call == it)),
-                MessageBody::Resolve { call, .. } => unpark(&|it| it == *call),
-                MessageBody::Abort { reason } => {
-                    let reason = Reason::new("transaction.aborted.requested", reason.clone());
-                    decided = Some((Decision::Abort, Some(reason)));
-                }
-                _ => {}
+            if !run.status.parked.is_empty() {
+                Arc::make_mut(&mut run.status).parked.retain(|it| !message.body.unparks(it.call));
+            }
+            if let MessageBody::Abort { reason } = &message.body {
+                let reason = Reason::new("transaction.aborted.requested", reason.clone());
+                decided = Some((Decision::Abort, Some(reason)));
             }
         }
         Record::Suspended { epoch, wake_at, .. } => {

@@ -215,7 +215,7 @@ pub trait AnswerSink: Send + Sync {
     /// Called when messages may have arrived without being reported.
     fn notifications_lost(&self) {}
 
-    /// Called when a workflow run of any process has published a value.
+    /// Called when any process has written a record that [`Record::is_announced`].
     fn published(&self, _run: &CoordinationId) {}
 
     /// Called with `Some` when the journal can no longer write, and with `None` when it recovers.
@@ -255,6 +255,9 @@ pub struct StoredCoordination {
     /// The state of a workflow run, once it has a history or a message.
     pub run: Option<Box<RunSummary>>,
 }
+
+/// A coordination that is neither finished nor parked, with its epoch if it is suspended.
+pub type Unsettled = (CoordinationId, Option<u32>);
 
 /// A coordination that has no end record.
 #[derive(Clone, Debug, PartialEq)]
@@ -547,6 +550,11 @@ pub trait Journal: Send + Sync {
     /// Like [`Journal::find`], for several ids. Returns the coordinations that exist, in no
     /// particular order.
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>);
+
+    /// Selects the unsettled coordinations without reading their requests. It may omit some.
+    fn find_unsettled(&self, _ids: Vec<CoordinationId>, reply: JournalReply<Vec<Unsettled>>) {
+        reply.send(Ok(Vec::new()));
+    }
 
     /// Lists coordinations, newest first. The result reflects all earlier appends.
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>);

@@ -120,8 +120,8 @@ mod _engine {
         whole_reads::WholeRead,
         workflows::activation::{Activation, Policy},
         workflows::dispatch::{
-            position_in_queue, queue_id, queue_in, request_of_runs, schedule_arguments,
-            schedule_id, schedule_in, workflows_by_roster,
+            QueueMirror, position_in_queue, queue_id, queue_in, request_of_runs,
+            schedule_arguments, schedule_id, schedule_in, workflows_by_roster,
         },
         workflows::history::{RecordedCall, RunHistory},
         workflows::reruns::{children_in, plan_rerun},

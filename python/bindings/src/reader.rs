@@ -278,8 +278,8 @@ impl JournalReader {
     ) -> PyResult<Py<PyAny>> {
         let coordination = coordination_id.map(|id| coordinator::checked_id(py, id)).transpose()?;
         let letters = wait_for(py, |reply| match coordination {
-            Some(id) => dead_letters_of(&*self.journal, id, reply),
-            None => latest_dead_letters(&*self.journal, most.unwrap_or(usize::MAX), reply),
+            Some(id) => dead_letters_of(&self.journal, id, reply),
+            None => latest_dead_letters(&self.journal, most.unwrap_or(usize::MAX), reply),
         })?;
         list_of(py, &letters, records::dead_letter)
     }

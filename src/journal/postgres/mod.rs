@@ -296,6 +296,10 @@ impl Journal for PostgresJournal {
         });
     }
 
+    fn find_unsettled(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<super::Unsettled>>) {
+        self.query(reply, async move |connection, _| reader::unsettled(connection, &ids).await);
+    }
+
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>) {
         self.inner.queue.submit(Request::History(filter, reply));
     }

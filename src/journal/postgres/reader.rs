@@ -199,6 +199,25 @@ pub(super) async fn find_unknown(
     Ok(unknown.cloned().collect())
 }
 
+pub(super) async fn unsettled(
+    connection: &Connection,
+    ids: &[CoordinationId],
+) -> Result<Vec<crate::journal::Unsettled>> {
+    let names: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();
+    // As a condition, the second column could make the server scan the index of open rows.
+    let sql = "SELECT coordination_id, completed_at IS NULL AND state <> 'failed', \
+               CASE WHEN owner LIKE 'asleep, %' THEN epoch::bigint END \
+               FROM coordination_transactions WHERE coordination_id = ANY($1::text[])";
+    let mut found = Vec::new();
+    for row in &connection.query_by_key(sql, &[&names]).await? {
+        let (id, is_open, epoch): (&str, bool, Option<i64>) =
+            (get(row, 0)?, get(row, 1)?, get(row, 2)?);
+        let id = ids.iter().find(|it| is_open && it.as_str() == id);
+        found.extend(id.map(|id| (id.clone(), epoch.and_then(|it| u32::try_from(it).ok()))));
+    }
+    Ok(found)
+}
+
 /// The SQL condition for open coordinations that are not sleeping. Sleeping runs can be very
 /// numerous, so the others are looked up by owner first.
 fn awake() -> String {

@@ -415,7 +415,7 @@ impl<'a> Writer<'a> {
         for (pending, _) in batch.iter().zip(answers).filter(|it| matches!(it.1, Answer::Recorded))
         {
             let Append { id, record, .. } = &pending.append;
-            if record.publishes() {
+            if record.is_announced(pending.append.epoch) {
                 inner.outbox.published(id);
             }
             let is_message = matches!(record, Record::Message { .. }) || record.offers_run();

@@ -302,6 +302,18 @@ impl Journal for ReplicatedJournal {
         });
     }
 
+    fn find_unsettled(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<super::Unsettled>>) {
+        self.query(reply, move |replica| {
+            let open_run = |id: CoordinationId| {
+                let found = replica.coordination(&id)?;
+                let epoch = found.owner.is_asleep().then_some(found.epoch);
+                let is_open = found.records.last()?.1.is_of_run();
+                is_open.then(|| (id.clone(), epoch))
+            };
+            ids.into_iter().filter_map(open_run).collect()
+        });
+    }
+
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>) {
         self.query_in_background(reply, move |replica| history(replica, &filter));
     }

@@ -501,6 +501,10 @@ impl Journal for SqliteJournal {
         });
     }
 
+    fn find_unsettled(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<super::Unsettled>>) {
+        self.submit_current(reply, move |writer, reply| writer.find_unsettled(ids, reply));
+    }
+
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>) {
         self.query(reply, move |connection, ahead| ahead.history(connection, &filter));
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use rusqlite::Connection;
+use rusqlite::{Connection, OptionalExtension as _};
 
 use super::ahead::Overlay;
 use super::doorbell::{self, Doorbell};
@@ -19,9 +19,10 @@ use crate::base::sync::lock;
 use crate::db::instance::{self, Instances};
 use crate::db::sqlite::Location;
 use crate::journal::runs::{self, Census, RunFilter, RunQuery, RunSupport, Runs};
-use crate::journal::{JournalError, JournalReply, OpenCoordination, StoredCoordination};
+use crate::journal::{JournalError, JournalReply, OpenCoordination, StoredCoordination, Unsettled};
 use crate::model::census::CensusQuery;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
+use crate::model::outcome::TransactionState;
 use crate::model::record::Record;
 use crate::model::run::RunLog;
 use crate::model::sleep::{READY, WOKEN};
@@ -220,6 +221,39 @@ impl Writer {
             return reply.send(Ok(Some(log)));
         }
         self.query(reply, move |connection| read(connection, (&id, query), recent));
+    }
+
+    pub(super) fn find_unsettled(
+        &mut self,
+        ids: Vec<CoordinationId>,
+        reply: JournalReply<Vec<Unsettled>>,
+    ) {
+        let (mut older, mut found, mut has_settled) = (Vec::new(), Vec::new(), false);
+        for id in ids {
+            match self.view.get(&id).map(|cached| cached.summary.get()) {
+                Some(it) if it.outcome.is_none() && it.state != TransactionState::Failed => {
+                    found.push((id, it.is_asleep().then_some(it.epoch)));
+                }
+                Some(_) => has_settled = true,
+                None => older.push(id),
+            }
+        }
+        // The process that announced an end may not have synced it yet.
+        if has_settled && let Err(error) = self.sync() {
+            return reply.send(Err(error.at(&self.path)));
+        }
+        self.query(reply, move |connection| {
+            let mut select = connection.prepare_cached(
+                "SELECT CASE WHEN owner LIKE 'asleep, %' THEN epoch END \
+                 FROM coordination_transactions \
+                 WHERE coordination_id = ?1 AND completed_at IS NULL AND state <> 'failed'",
+            )?;
+            for id in older {
+                let epoch = select.query_row([id.as_str()], |row| row.get::<_, Option<u32>>(0));
+                found.extend(epoch.optional()?.map(|epoch| (id, epoch)));
+            }
+            Ok(found)
+        });
     }
 
     /// Reports the messages and values that the view has received since the last call.

@@ -342,11 +342,17 @@ impl View {
             }
         }
         self.add_record((entry.position, bytes), &entry.id, entry.epoch, entry.at, &entry.record);
-        self.note_arrival(&entry.id, &entry.record, false);
+        self.note_arrival(&entry.id, &entry.record, entry.epoch, false);
         Ok(())
     }
 
-    fn note_arrival(&mut self, id: &CoordinationId, record: &Record, is_from_here: bool) {
+    fn note_arrival(
+        &mut self,
+        id: &CoordinationId,
+        record: &Record,
+        epoch: u32,
+        is_from_here: bool,
+    ) {
         let messages = match record {
             Record::Message { number, .. } => Some(number + 1),
             Record::Suspended { seen, .. } => record.offers_run().then_some(*seen),
@@ -357,12 +363,12 @@ impl View {
         {
             let (id, owner) = (id.clone(), cached.summary.get().owner.clone());
             self.arrivals.push(Arrival { id, owner, messages, is_from_here });
-        } else if record.publishes() {
+        } else if record.is_announced(epoch) {
             self.publishers.push((id.clone(), is_from_here));
         }
     }
 
-    /// The runs that have published a value since the last call.
+    /// The coordinations that have an announced record since the last call.
     pub(super) fn take_publishers(&mut self) -> Vec<(CoordinationId, bool)> {
         std::mem::take(&mut self.publishers)
     }
@@ -382,7 +388,7 @@ impl View {
     ) -> Result<Answer> {
         let (position, record) = (self.tail + 1, &append.record);
         self.add_record((position, bytes), &append.id, append.epoch, append.at, record);
-        self.note_arrival(&append.id, record, true);
+        self.note_arrival(&append.id, record, append.epoch, true);
         if let (Some(versions), Record::Begin { request, .. }) = (versions, record) {
             self.events.add(position, append.at, request, versions)?;
             return Ok(Answer::Appended { through: self.events.last_position() });

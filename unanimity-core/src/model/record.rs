@@ -238,6 +238,12 @@ impl Record {
         matches!(self, Self::History { entries, .. } if entries.iter().any(is_value))
     }
 
+    /// Whether every process is told about this record: a published value, or the end of a
+    /// coordination that has changed its owner, for which the first one may be waiting.
+    pub fn is_announced(&self, epoch: u32) -> bool {
+        self.publishes() || (epoch > 1 && matches!(self, Self::End { .. }))
+    }
+
     /// For a batch of a run that has dropped records: those that it keeps.
     pub fn kept(&self) -> Option<Kept> {
         match self {

@@ -23,6 +23,9 @@ pub const CANCEL_ID: &str = "unanimity.cancel";
 /// The patch that marks a run whose function has code that must run if it is cancelled.
 pub const CLEANUP_PATCH: &str = "unanimity.cleanup";
 
+/// The number of parked calls that a status lists, so that a record has a bounded size.
+pub const PARKED_LISTED: usize = 5;
+
 /// What a run is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -172,18 +175,24 @@ pub struct RunStatus {
     /// The names of the first few open calls.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub calls: Vec<Text>,
-    /// The topics that the function is waiting for.
+    /// The first few topics that the function is waiting for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub topics: Vec<Text>,
+    /// The number of further topics.
+    #[serde(skip_serializing_if = "is_default")]
+    pub more_topics: usize,
     /// When the function's next timer, or the next attempt of a call, is due.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Timestamp>,
     /// Whether the run can neither continue nor be compensated, so that cancelling has no effect.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_stuck: bool,
-    /// The calls that need an operator.
+    /// The first few calls that need an operator.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parked: Vec<ParkedCall>,
+    /// The number of further such calls, which are only in the history.
+    #[serde(skip_serializing_if = "is_default")]
+    pub more_parked: usize,
     /// Each topic with the number of messages that the function has been given, but has not yet
     /// received. They are unread if the run is aborted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -222,6 +231,11 @@ pub struct RunStatus {
 }
 
 impl RunStatus {
+    /// Whether all parked calls are listed. An earlier release drops the count from its copies.
+    pub fn lists_all_parked(&self) -> bool {
+        self.more_parked == 0 && self.parked.len() < PARKED_LISTED
+    }
+
     /// The cause of the message.
     pub fn trouble(&self) -> Trouble {
         let message = self.message.as_deref().unwrap_or_default();
@@ -331,6 +345,15 @@ impl MessageBody {
     /// An ordinary cancellation.
     pub fn cancel(reason: String) -> Self {
         Self::Cancel { reason, is_abort: false }
+    }
+
+    /// Whether this command ends the parking of a call.
+    pub fn unparks(&self, parked: CallNumber) -> bool {
+        match self {
+            Self::Retry { call, .. } => call.is_none_or(|call| call == parked),
+            Self::Resolve { call, .. } => *call == parked,
+            _ => false,
+        }
     }
 
     /// Whether the workflow function receives this message.

@@ -1,19 +1,23 @@
 //! Converts queues and schedules. Their declarations cross the boundary as JSON.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
+use unanimity::base::sync::lock;
 use unanimity::model::dispatcher::{self, KEYS_PREFIX, OTHER_WORKFLOWS, QUEUE, REGISTRY, SCHEDULE};
 use unanimity::model::ids::InstanceId;
 use unanimity::model::notes::{CALL_KEY, INCARNATION_KEY, OPTIONS_KEY};
 use unanimity::model::queue::QueueSpec;
 use unanimity::model::request::CoordinationRequest;
+use unanimity::model::run::RunLog;
 use unanimity::model::schedule::{Plan, REMOTE_ARGUMENTS, ScheduleCommand, ScheduleDefinition};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
 use unanimity::protocol::workflow::dispatch::{self, Roster, Schedule, Timetable, run_of_schedule};
 
+use super::Runs;
 use super::activation::unknown;
 use super::history::log_of;
 use super::values::{COMPACT_TOPIC, json_error, recordable};
@@ -83,6 +87,33 @@ pub(crate) fn position_in_queue(
 ) -> PyResult<Option<usize>> {
     let (log, run) = (log_of(text)?, checked_id(py, run_id)?);
     Ok(py.detach(|| dispatch::position_in_queue(&log, &run)))
+}
+
+/// A copy of a queue that is updated with each use.
+#[pyclass(frozen)]
+pub(crate) struct QueueMirror(String, Arc<Mutex<dispatch::QueueMirror>>);
+
+#[pymethods]
+impl QueueMirror {
+    #[new]
+    fn new(name: String) -> Self {
+        Self(name, Arc::default())
+    }
+
+    /// Completes the future with the position of a run, or with 0 if the call must be repeated.
+    fn position(&self, runs: &Bound<'_, Runs>, run_id: &str, future: Py<PyAny>) -> PyResult<()> {
+        let (py, mirror, id) = (runs.py(), Arc::clone(&self.1), dispatcher::queue_id(&self.0));
+        let (run, from) = (checked_id(py, run_id)?, lock(&mirror).wanted());
+        let make = move |py: Python<'_>, log: Option<RunLog>| {
+            let (log, mut mirror) = (log.unwrap_or_default(), lock(&mirror));
+            let found =
+                if mirror.update(from.0, &log) { mirror.position(&log, &run) } else { Some(0) };
+            found.into_py_any(py)
+        };
+        runs.get()
+            .engine
+            .ask(py, future, make, |engine, reply| engine.read_batches(id, from, reply))
+    }
 }
 
 /// Describes the queue in the result of `read_run`, as JSON.

@@ -253,7 +253,9 @@ impl Runs {
         let make = move |py: Python<'_>, log: Option<RunLog>| {
             log.map_or_else(|| Ok(py.None()), |log| page_of(py, &log, &stream, after))
         };
-        self.engine.ask(py, future, make, |engine, reply| engine.read_batches(id, batch, reply))
+        self.engine.ask(py, future, make, |engine, reply| {
+            engine.read_batches(id, (batch, u64::MAX), reply)
+        })
     }
 
     fn watch(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
@@ -358,6 +360,7 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     row.set_item("failed_call", trouble.call)?;
     row.set_item("calls", strings(&status.calls))?;
     row.set_item("topics", strings(&status.topics))?;
+    row.set_item("more_topics", status.more_topics)?;
     row.set_item("due", status.due.map(|at| at.0))?;
     row.set_item("wake_at", stored.run.as_ref().and_then(|run| run.wake_at).map(|at| at.0))?;
     row.set_item("queue", status.queue.as_deref())?;

@@ -354,6 +354,8 @@ impl<'a> Footprint<'a> {
             fullness: _,
             epoch: _,
             crashes: _,
+            more_topics: _,
+            more_parked: _,
         } = status;
         self.texts.extend(message.as_deref());
         self.texts.extend(topics.iter().map(|topic| &**topic));

@@ -180,7 +180,7 @@ impl Replica {
                 if !has_events {
                     self.ledger.limit_ended(point);
                 }
-                effects.extend(record.publishes().then(|| Effect::Published(id.clone())));
+                effects.extend(record.is_announced(*epoch).then(|| Effect::Published(id.clone())));
                 if (matches!(record, Record::Message { .. }) || record.offers_run())
                     && matches!(answer, Answer::Recorded)
                     && let Some(found) = self.ledger.coordination(id)

@@ -318,5 +318,6 @@ impl Workflow {
             self.set_function(Rule::Reset, Function::Absent);
         }
         self.alerts.clear();
+        self.alerted_calls.clear();
     }
 }

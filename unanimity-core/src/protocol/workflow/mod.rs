@@ -70,7 +70,7 @@ pub use failures::{FailedAttempt, Failures};
 pub use history::{Call, History};
 pub use rerun::{Answers, Original, children_of, facts, plan};
 pub use roles::Role;
-pub use status::{NEEDS_CODE, running_outcome};
+pub use status::{NEEDS_CODE, parked_in, running_outcome};
 pub use streams::{Streams, published_in};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -259,6 +259,7 @@ pub struct Workflow {
     idle_until: Option<Timestamp>,
     /// The alerts that this machine has raised.
     alerts: BTreeSet<String>,
+    alerted_calls: BTreeSet<CallNumber>,
 }
 
 /// What has been written to the history, and what has not.
@@ -315,6 +316,7 @@ impl Workflow {
             policies: BTreeMap::new(),
             idle_until: None,
             alerts: BTreeSet::new(),
+            alerted_calls: BTreeSet::new(),
         }
     }
 

@@ -155,6 +155,10 @@ impl OpenCalls {
         self.groups[group as usize].iter().copied()
     }
 
+    pub(super) fn count(&self, group: Group) -> usize {
+        self.groups[group as usize].len()
+    }
+
     pub(super) fn has(&self, group: Group) -> bool {
         !self.groups[group as usize].is_empty()
     }

@@ -146,7 +146,7 @@ impl Workflow {
 
     /// The status of a run that is neither queued nor aborted, in a process without its code.
     pub(super) fn status_without_code(&self, mut status: RunStatus) -> RunStatus {
-        status.parked = self.parked_calls().collect();
+        (status.parked, status.more_parked) = self.parked_calls();
         let needs_code = status.trouble().needs_code;
         if status.state != RunState::Parked && !self.has_begun() {
             status.state = RunState::Queued;

@@ -4,10 +4,10 @@
 
 use super::function::Function;
 use super::open::{Activity, Group};
-use super::{Effects, Workflow};
+use super::{Effects, History, Workflow};
 use crate::model::history::{CallNumber, Completion, FUNCTION};
 use crate::model::outcome::{Outcome, OutcomeKind, TransactionState};
-use crate::model::run::{ParkedCall, RunState, RunStatus, Trouble, call_id};
+use crate::model::run::{PARKED_LISTED, ParkedCall, RunLog, RunState, RunStatus, Trouble, call_id};
 use crate::model::size::shortened;
 use crate::model::step::{StepState, StepSummary};
 use crate::model::time::Timestamp;
@@ -20,12 +20,35 @@ pub const NEEDS_CODE: &str = "waits for other code: ";
 pub(super) const RETRY_HINT: &str = "call run.retry() or send the message 'unanimity.retry'";
 /// The number of open calls that a status names.
 const CALLS_NAMED: usize = 5;
-/// The number of parked calls that a status lists. Others appear when these have been handled.
-const PARKED_LISTED: usize = 1_000;
+/// The number of awaited topics that a status names.
+const TOPICS_NAMED: usize = 10;
+/// The number of parked calls that raise alerts. Others follow when these have been handled.
+const PARKED_ALERTS: usize = 1_000;
 
 /// The outcome of a run that has not finished.
 pub fn running_outcome() -> Outcome {
     Outcome::for_all_operations(OutcomeKind::Unknown, TransactionState::Preparing, 0)
+}
+
+/// All parked calls of the run with these records, except those for which a command has been sent.
+pub fn parked_in(log: &RunLog) -> Vec<ParkedCall> {
+    let history = History::of(log);
+    let unhandled = history.inbox.iter().skip(history.handled);
+    let commands: Vec<_> = unhandled.filter(|it| !it.body.is_for_function()).collect();
+    let parked = history.calls.keys().filter_map(|number| parked_call(&history, *number));
+    parked.filter(|parked| !commands.iter().any(|it| it.body.unparks(parked.call))).collect()
+}
+
+fn parked_call(history: &History, number: CallNumber) -> Option<ParkedCall> {
+    let call = history.calls.get(&number).filter(|it| it.completed.is_none())?;
+    Some(ParkedCall {
+        at: call.attempts.parked_at?,
+        call: number,
+        name: call.scheduled.target.name.clone(),
+        is_compensation: call.scheduled.undoes.is_some(),
+        attempts: call.attempts.count,
+        message: call.attempts.last_error()?.to_owned(),
+    })
 }
 
 impl Workflow {
@@ -45,18 +68,11 @@ impl Workflow {
         self.status.state == RunState::Parked
     }
 
-    pub(super) fn parked_calls(&self) -> impl Iterator<Item = ParkedCall> {
-        self.open.of(Group::Parked).take(PARKED_LISTED).filter_map(|number| {
-            let call = self.history.calls.get(&number)?;
-            Some(ParkedCall {
-                call: number,
-                name: call.scheduled.target.name.clone(),
-                is_compensation: call.scheduled.undoes.is_some(),
-                attempts: call.attempts.count,
-                message: call.attempts.last_error()?.to_owned(),
-                at: call.attempts.parked_at?,
-            })
-        })
+    /// The first parked calls, and the number of the others.
+    pub(super) fn parked_calls(&self) -> (Vec<ParkedCall>, usize) {
+        let first = self.open.of(Group::Parked).take(PARKED_LISTED);
+        let more = self.open.count(Group::Parked).saturating_sub(PARKED_LISTED);
+        (first.filter_map(|number| parked_call(&self.history, number)).collect(), more)
     }
 
     pub(super) fn current_status(&self) -> RunStatus {
@@ -72,7 +88,8 @@ impl Workflow {
             let status = RunStatus { queue, is_blocked, ..(*self.status).clone() };
             return if self.has_code() { status } else { self.status_without_code(status) };
         }
-        let parked: Vec<ParkedCall> = self.parked_calls().collect();
+        let (parked, more_parked) = self.parked_calls();
+        let topics = self.function.wait().map(|wait| wait.topics.as_slice()).unwrap_or_default();
         let (state, problem) = self.state_and_problem(parked.first());
         let (message, trouble) = problem.unzip();
         let name = |call: CallNumber| Some(self.target_of(call)?.name.clone());
@@ -92,10 +109,12 @@ impl Workflow {
             message,
             trouble: trouble.map(Box::new),
             calls: self.open.numbers().take(CALLS_NAMED).filter_map(name).collect(),
-            topics: self.function.wait().map(|wait| wait.topics.clone()).unwrap_or_default(),
+            topics: topics.iter().take(TOPICS_NAMED).cloned().collect(),
+            more_topics: topics.len().saturating_sub(TOPICS_NAMED),
             due: self.function.timer().into_iter().chain(attempt).min(),
             is_stuck: is_function_parked && self.history.may_be_past_pivot(),
             parked,
+            more_parked,
             buffered: self.buffered.clone(),
             queue,
             kept,
@@ -168,7 +187,9 @@ impl Workflow {
                  continue the run, or abort the run"
             )
         });
-        let parked = self.parked_calls().map(|call| {
+        let numbers = self.open.of(Group::Parked).take(PARKED_ALERTS);
+        let new = numbers.filter(|number| self.alerted_calls.insert(*number));
+        let parked = new.filter_map(|number| parked_call(&self.history, number)).map(|call| {
             let what = if call.is_compensation { "the compensation of " } else { "" };
             format!(
                 "the run '{id}' of {workflow} is parked, because {what}{}() must succeed and has \

@@ -7,7 +7,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::queue::{Member, QueueEntry, Stage, TicketId};
+use crate::model::ids::CoordinationId;
+use crate::model::queue::{Member, QueueEntry, Stage, TicketId, TicketNumber};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 
@@ -211,6 +212,24 @@ impl Lanes {
         let classes = open.iter().filter(|(_, lanes)| lanes.contains_key(turn));
         let lane = self.by_key.get(key)?;
         classes.filter_map(|(class, _)| lane.waiting.get(class)?.first()).min().map(|(.., id)| id)
+    }
+
+    /// The number of grants up to a run's first, if no limit holds a key or a workflow back.
+    pub(super) fn position(&self, run: &CoordinationId) -> Option<usize> {
+        let order = |key: &Text, lane: &Lane| (self.served.as_ref() == Some(key), lane.turn);
+        let tickets = self.members.range((run.clone(), 0)..=(run.clone(), TicketNumber::MAX));
+        let positions = tickets.filter_map(|(id, member)| {
+            let own = self.by_key.get(&member.claim.key)?;
+            let place = own.waiting.get(&class(member))?.get(&rank(id, member))?;
+            let rounds = own.waiting.values().flat_map(|all| all.range::<Rank, _>(..place)).count();
+            let turn = order(&member.claim.key, own);
+            let grants = self.by_key.iter().map(|(key, lane)| {
+                let waiting: usize = lane.waiting.values().map(BTreeSet::len).sum();
+                waiting.min(rounds + usize::from(order(key, lane) <= turn))
+            });
+            Some(grants.sum::<usize>())
+        });
+        positions.min()
     }
 
     /// The entries that rebuild the tickets, and the order of their lanes.

@@ -14,6 +14,7 @@
 mod controls;
 mod lanes;
 mod latest;
+mod mirror;
 mod occupancy;
 mod queue;
 mod registry;
@@ -23,6 +24,7 @@ mod tests;
 mod timetable;
 mod watchdog;
 
+pub use mirror::QueueMirror;
 pub(super) use occupancy::{Limit, Occupancy};
 pub use queue::{load_of_queue, position_in_queue};
 pub use registry::Roster;

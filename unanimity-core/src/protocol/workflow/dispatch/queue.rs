@@ -97,18 +97,7 @@ pub fn load_of_queue(log: &RunLog) -> QueueLoad {
 /// The position at which a run waits in the queue with these records, starting at 1. It assumes
 /// that no other run arrives, and that no key or workflow is held back by a limit.
 pub fn position_in_queue(log: &RunLog, run: &CoordinationId) -> Option<usize> {
-    let mut lanes = restored::<Queue>(log).lanes;
-    lanes.set_max_per_key(None);
-    let mut position = 1;
-    loop {
-        let id = lanes.next(|_| true)?.clone();
-        if id.0 == *run {
-            return Some(position);
-        }
-        lanes.serve(lanes.members()[&id].claim.key.clone());
-        lanes.set(&id, None);
-        position += 1;
-    }
+    restored::<Queue>(log).position(run)
 }
 
 impl Queue {
@@ -118,6 +107,10 @@ impl Queue {
 
     pub(super) fn members(&self) -> impl Iterator<Item = (&TicketId, &Member)> {
         self.lanes.members().iter()
+    }
+
+    pub(super) fn position(&self, run: &CoordinationId) -> Option<usize> {
+        self.lanes.position(run)
     }
 
     pub(super) fn declared_limits(&self) -> impl Iterator<Item = &Limits> {
