@@ -90,7 +90,10 @@ fn a_connection_that_is_killed_in_a_prepare_aborts_and_one_that_prepared_is_repl
     bank.wait_for_lock_waits(1);
     assert_eq!(kill(&bank, "COMMAND <> 'Sleep'"), 1);
     let vote = waiting.recv_timeout(PATIENCE).unwrap();
-    assert!(matches!(&vote, Vote::Abort { reason } if reason.contains("'lost:0'")), "{vote:?}");
+    assert!(
+        matches!(&vote, Vote::Unreachable { reason } if reason.contains("'lost:0'")),
+        "{vote:?}"
+    );
     assert_eq!(abort(&bank.store, "lost"), Acknowledgement::Done);
     assert!(kill(&bank, "TRUE") > 0);
     assert_eq!(commit(&bank.store, "holder"), Acknowledgement::Done);

@@ -542,7 +542,7 @@ fn a_connection_that_the_server_ends_in_a_prepare_aborts() {
     );
     let vote = waiting.recv_timeout(PATIENCE).unwrap();
     // The server reported that it terminated the connection, so nothing can have been prepared.
-    assert!(matches!(&vote, Vote::Abort { reason } if reason.contains("57P01")), "{vote:?}");
+    assert!(matches!(&vote, Vote::Unreachable { reason } if reason.contains("57P01")), "{vote:?}");
     assert_eq!(abort(&bank.store, "lost"), Acknowledgement::Done);
     assert_eq!(commit(&bank.store, "holder"), Acknowledgement::Done);
     assert_eq!(bank.balance(1), "99");

@@ -38,7 +38,8 @@ async fn commit(attempt: &Attempt<'_>, lease: &mut Lease, row: &str) -> Result<(
         let refusal = match executed {
             Ok(touched) => statement.mismatch(touched),
             Err(StatementError::Failed(error)) if is_outage(&error) => {
-                return Err(AttemptError::Disconnected(describe(&error)));
+                let reason = StatementError::Failed(error).reason();
+                return Err(AttemptError::Outage(refused(statement.operation, &reason)));
             }
             Err(error) => Some(refused(statement.operation, &error.reason())),
         };
@@ -53,7 +54,7 @@ async fn commit(attempt: &Attempt<'_>, lease: &mut Lease, row: &str) -> Result<(
             AttemptError::AlreadyFinished
         }
         CommitError::Failed(failure) if is_outage(&failure.error) => {
-            AttemptError::Disconnected(describe(&failure.error))
+            AttemptError::Outage(describe(&failure.error))
         }
         CommitError::Failed(failure) => {
             AttemptError::Refused(format!("the COMMIT failed: {}", describe(&failure.error)))

@@ -258,9 +258,16 @@ fn condition(wanted: RowFilter<'_>) -> String {
 }
 
 fn skipped_condition(wanted: RowFilter<'_>, last: i64) -> String {
-    let RowFilter::Next { claimed, .. } = wanted else { return "FALSE".to_owned() };
+    let RowFilter::Next { claimed, stores, .. } = wanted else { return "FALSE".to_owned() };
     let open = condition(RowFilter::Next { after: 0, stores: None, claimed });
-    format!("{open} AND position < {last}")
+    let stores: Vec<serde_json::Value> =
+        stores.and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default();
+    let has = |store: &serde_json::Value| {
+        format!("JSON_CONTAINS(participating_stores, {})", literal(&store.to_string()))
+    };
+    let any: Vec<String> = stores.iter().map(has).collect();
+    let any = if any.is_empty() { "TRUE".to_owned() } else { any.join(" OR ") };
+    format!("{open} AND position < {last} AND ({any})")
 }
 
 fn position_of(row: &Row) -> i64 {

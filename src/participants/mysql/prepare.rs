@@ -38,7 +38,8 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), 
         let refusal = match execute_for(attempt.call, session, statement).await {
             Ok(touched) => statement.mismatch(touched),
             Err(StatementError::Failed(error)) if is_outage(&error) => {
-                return Err(AttemptError::Disconnected(describe(&error)));
+                let reason = StatementError::Failed(error).reason();
+                return Err(AttemptError::Outage(refused(statement.operation, &reason)));
             }
             Err(error) => Some(refused(statement.operation, &error.reason())),
         };
@@ -53,7 +54,7 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), 
             Err(AttemptError::Unknown(format!("XA PREPARE was interrupted: {}", describe(&error))))
         }
         Err(Failure { error, .. }) if is_outage(&error) => {
-            Err(AttemptError::Disconnected(describe(&error)))
+            Err(AttemptError::Outage(describe(&error)))
         }
         // The server has rolled back, even if the error is a cancellation.
         Err(Failure { error, .. }) => {

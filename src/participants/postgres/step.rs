@@ -223,7 +223,7 @@ fn transient_cause(code: &SqlState) -> Option<TransientCause> {
 /// Classifies an error after which nothing was kept, like that of a step.
 pub(super) fn not_kept(error: &Error, reason: String) -> AttemptError {
     match error.code().and_then(transient_cause) {
-        Some(TransientCause::Unreachable) => AttemptError::Disconnected(reason),
+        Some(TransientCause::Unreachable) => AttemptError::Outage(reason),
         _ => AttemptError::Refused(reason),
     }
 }

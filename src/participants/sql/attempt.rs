@@ -44,8 +44,10 @@ pub(crate) enum AttemptError {
     AlreadyFinished,
     /// The statements may have been prepared or committed.
     Unknown(String),
-    /// Nothing was kept, because of a lost connection or another outage. A new connection may work.
+    /// Nothing was kept, because the connection failed. Another connection may work.
     Disconnected(String),
+    /// Nothing was kept, because a statement met an outage. Only the caller may repeat it.
+    Outage(String),
     /// Nothing was kept. The retry must describe each statement only after the preceding ones have
     /// run.
     Outdated(String),
@@ -71,6 +73,7 @@ impl AttemptError {
             Self::Refused(reason)
             | Self::Unknown(reason)
             | Self::Disconnected(reason)
+            | Self::Outage(reason)
             | Self::Outdated(reason)
             | Self::Blocked(reason)
             | Self::Full(reason) => reason,
@@ -129,7 +132,9 @@ pub(super) async fn vote<D: Dialect>(
             Vote::Commit
         }
         Err(AttemptError::Unknown(reason)) => Vote::Unknown { reason },
-        Err(AttemptError::Disconnected(reason)) => Vote::Unreachable { reason },
+        Err(AttemptError::Disconnected(reason) | AttemptError::Outage(reason)) => {
+            Vote::Unreachable { reason }
+        }
         Err(AttemptError::AlreadyFinished) if has_committed(store, scope, call).await => {
             call.committed_before()
         }
@@ -175,7 +180,9 @@ pub(super) async fn decide<D: Dialect>(store: &Store<D>, call: &DecideCall) -> D
             DecideAnswer::Committed
         }
         Err(AttemptError::Unknown(message)) => DecideAnswer::Unknown { message },
-        Err(AttemptError::Disconnected(reason)) => DecideAnswer::Unreachable { reason },
+        Err(AttemptError::Disconnected(reason) | AttemptError::Outage(reason)) => {
+            DecideAnswer::Unreachable { reason }
+        }
         Err(AttemptError::AlreadyFinished) => {
             let row = RowCall { id: work.id().clone(), timeout: work.timeout };
             match decision_row::read(store, &row).await {
@@ -234,6 +241,12 @@ impl<D: Dialect> Attempt<'_, D> {
                         () = sleep(delays.advance()) => {}
                         () = self.guard.cancelled() => {}
                     }
+                }
+                // After a failover, only a new connection finds the primary.
+                Ok(Err(error @ AttemptError::Outage(_))) => {
+                    lease.discard();
+                    self.store.pool.drop_idle();
+                    return Err(error);
                 }
                 Ok(Err(error)) => return Err(error),
                 Err(reason) => return Err(AttemptError::Unknown(reason)),

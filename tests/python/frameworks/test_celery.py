@@ -285,7 +285,7 @@ def test_a_worker_that_starts_before_its_database_serves_the_outbox(
             [sys.executable, *command], cwd=ROOT / "examples", env=os.environ | place, stderr=output
         )
         try:
-            eventually(lambda: "'rows'" in log.read_text(), "the report of the outage")
+            eventually(lambda: "store=rows" in log.read_text(), "the report of the outage")
             server.start()
             query = "SELECT count(to_regclass('unanimity_outbox'))"
             eventually(lambda: server.query("postgres", query) == [["1"]])
