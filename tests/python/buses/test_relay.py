@@ -11,9 +11,10 @@ async def test_a_stopped_relay_ignores_offers_and_every_stop_waits_for_the_handl
     running, may_return = asyncio.Event(), asyncio.Event()
     settled: list[int] = []
 
-    async def call(event: object) -> None:
+    async def call(event: object) -> tuple[str, str]:
         running.set()
         await may_return.wait()
+        return "done", ""
 
     async def settle(offer: Offer) -> None:
         settled.append(offer.position)
