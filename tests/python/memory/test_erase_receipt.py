@@ -202,7 +202,6 @@ async def test_postgres_resolves_the_names_of_tables_and_hides_what_functions_wr
 
 @pytest.mark.parametrize("subject", [USER, str(USER), USER.hex], ids=["UUID", "str", "hex"])
 @in_full
-@pytest.mark.sampled(every=3)
 async def test_a_uuid_is_found_in_every_form(service, subject):
     forms = [USER, USER.hex, USER.bytes, str(USER).upper()]
     for number, form in enumerate(forms):
@@ -423,7 +422,6 @@ async def test_names_that_are_masked_alike_can_be_confirmed_separately(service):
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 @pytest.mark.parametrize("key", ["n int PRIMARY KEY", "n int"])
-@pytest.mark.sampled(every=3)
 async def test_a_row_is_still_listed_after_its_link_is_cleared(request, tmp_path, kind, key):
     if kind == "postgres":
         rows = PostgresStore(request.getfixturevalue("postgres").database_with("SELECT 1"))
@@ -595,7 +593,6 @@ async def test_a_draft_with_a_number_that_equals_the_persons_id_is_kept(service)
 
 @pytest.mark.parametrize("subject", [77, "77"])
 @in_full
-@pytest.mark.sampled(every=2)
 async def test_a_short_number_is_as_ambiguous_in_a_string(service, subject):
     await run(service, "other", user={"room": "77"})
     assert (await service.erase(subject, KEYS)).locations == ["journal/other"]
@@ -795,7 +792,6 @@ async def test_a_subject_after_an_escape_is_found(service, subject, text):
 @pytest.mark.parametrize("subject", ["Zoë O'Neil", 'Ann "A" Lee'])
 @pytest.mark.parametrize("depth", [2, 3])
 @in_full
-@pytest.mark.sampled(every=3)
 async def test_a_subject_in_nested_json_is_found(service, subject, depth):
     text = subject
     for _ in range(depth):
@@ -879,7 +875,6 @@ async def test_versions_that_a_revert_has_restored_are_erased(memory, tmp_path):
 
 @pytest.mark.parametrize("history", [False, True])
 @pytest.mark.parametrize("is_listed", [False, True])
-@pytest.mark.sampled(every=3)
 async def test_the_new_chunks_of_a_persons_document_are_erased(tmp_path, history, is_listed):
     store = SqliteStore(tmp_path / "m.db")
     async with Memory(store, journal=tmp_path / "j.db", history=history) as memory:
