@@ -4,13 +4,16 @@
 //! entry costs only a few comparisons, so thousands of entries cause no noticeable delay. Each open
 //! coordination is counted in exactly one state.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::reply::Reply;
+use crate::base::reply::{Reply, answer_of};
+use crate::base::tasks::SpawnBoxed;
 use crate::journal::runs::Census;
-use crate::journal::{Journal, StoredCoordination};
+use crate::journal::{HistoryFilter, Journal, StoredCoordination};
 use crate::model::census::CensusQuery;
 use crate::model::ids::CoordinationId;
+use crate::model::outcome::TransactionState;
 use crate::model::request::CoordinationType;
 use crate::model::run::RunState;
 use crate::model::step::StepState;
@@ -170,12 +173,29 @@ fn journal_samples(journal: &dyn Journal) -> Vec<Sample> {
     samples
 }
 
+async fn take_census(journal: Arc<dyn Journal>, query: CensusQuery) -> Result<Census, EngineError> {
+    let (has_parked, limit) = (query.states.contains(&RunState::Parked), query.limit as usize);
+    let Some(runs) = journal.runs() else { return Ok(Census::default()) };
+    let mut census: Census = answer_of(|reply| runs.census(query, reply)).await?;
+    if has_parked {
+        let states = vec![TransactionState::Failed];
+        let filter =
+            HistoryFilter { states, open: true, limit, outline: true, ..HistoryFilter::default() };
+        let found: Vec<StoredCoordination> =
+            answer_of(|reply| journal.history(filter, reply)).await?;
+        census
+            .parked
+            .extend(found.iter().filter(|it| it.run.is_none()).map(|it| it.request.id.clone()));
+    }
+    Ok(census)
+}
+
 impl Coordinator {
-    /// Counts the runs of all processes.
+    /// Counts the runs and the parked work of all processes.
     pub fn census(&self, query: CensusQuery, reply: Reply<Result<Census, EngineError>>) {
-        self.after_records(move |core| match core.runs_port() {
-            Ok(runs) => runs.census(query, reply.from_answer(|found| Ok(found?))),
-            Err(error) => reply.send(Err(error)),
+        self.after_records(move |core| {
+            let census = take_census(Arc::clone(&core.ports.journal), query);
+            core.ports.runtime.spawn_boxed(async move { reply.send(census.await) });
         });
     }
 

@@ -160,6 +160,8 @@ pub struct Census {
     pub counts: Vec<RunCount>,
     /// The load of each queue.
     pub queues: Vec<(CoordinationId, QueueLoad)>,
+    /// The parked sagas and transactions. The engine adds them.
+    pub parked: Vec<CoordinationId>,
 }
 
 impl Census {

@@ -189,6 +189,10 @@ metrics! {
 "Runs and queues of all processes":
     OPEN_RUNS = "coordination_workflow_open_runs", Kind::Gauge, "", ["workflow", "state"], Highest,
         "Open runs in the journal, up to 10,000 for each workflow and state.";
+    RUNS_CAPPED = "coordination_workflow_open_runs_capped", Kind::Gauge, "", ["workflow"], Highest,
+        "1 if counting stopped at 10,000, so that the workflow's open runs are a lower bound.";
+    JOURNAL_PARKED = "coordination_journal_parked_transactions", Kind::Gauge, "", [], Highest,
+        "Sagas and transactions in the journal that require manual action, up to 10,000.";
     OLDEST_RUN = "coordination_workflow_oldest_run_age_seconds", Kind::Gauge, "seconds",
         ["workflow", "state"], Highest,
         "Time since the oldest open run in this state was started; 0 if there is none.";

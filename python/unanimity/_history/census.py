@@ -54,12 +54,21 @@ class Census:
         """The status of the journal, without its counts."""
         self.runs: dict[str, dict[str, Count]] = {}
         """By workflow and state."""
+        self.parked: list[str] = row.get("parked", [])
+        """The ids of the parked sagas and transactions."""
+        self.capped: set[tuple[str, str]] = set()
+        """The workflows and states whose counts are only lower bounds."""
+        read = Counter[tuple[str, str]]()
         for store, recorded, owner, count, oldest in sorted(map(tuple, row["counts"])):
             for workflow in set(workflows_in([store])).difference(DISPATCHERS):
                 states = self.runs.setdefault(workflow, {})
                 state = state_of(recorded, owner, self.status["instances_alive"])
                 known = states.get(state, Count())
                 states[state] = known + Count(min(count, limit - known.count), _age(oldest))
+                read[workflow, recorded] += count
+                if max(read[workflow, recorded], states[state].count) >= limit:
+                    # The runs that were not read may have any owner.
+                    self.capped |= {(workflow, recorded), (workflow, state_of(recorded, "?", ()))}
         names = sorted((id.partition("/")[2], load) for id, load in row["queues"].items())
         self.loads: dict[str, str] = {k: it for k, it in names if not k.startswith(KEYS_PREFIX)}
         """The engine's description of each queue."""

@@ -37,6 +37,10 @@ class RunGauges:
             found = runs[labels]
             yield "coordination_workflow_open_runs", labels, found.count
             yield "coordination_workflow_oldest_run_age_seconds", labels, found.oldest_seconds
+        capped = {_label(workflow, self._workflows) for workflow, _ in census.capped}
+        for name in tuple(self._workflows):
+            yield "coordination_workflow_open_runs_capped", (name,), int(name in capped)
+        yield "coordination_journal_parked_transactions", (), len(census.parked)
         waiting, running = defaultdict[str, Count](Count), defaultdict[str, int](int)
         for name in census.loads:
             waiting[_label(name, self._queues)] += census.waiting[name]

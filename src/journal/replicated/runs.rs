@@ -76,6 +76,7 @@ impl Runs for ReplicatedJournal {
             },
             counts: replica.count_runs(&query),
             queues: replica.queue_loads(),
+            parked: Vec::new(),
         });
     }
 

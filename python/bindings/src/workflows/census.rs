@@ -30,6 +30,7 @@ pub(crate) fn to_python(py: Python<'_>, census: Census) -> PyResult<Py<PyAny>> {
         queues.set_item(id.as_str(), serde_json::to_string(&load).map_err(json_error)?)?;
     }
     dict.set_item("queues", queues)?;
+    dict.set_item("parked", census.parked.iter().map(CoordinationId::as_str).collect::<Vec<_>>())?;
     dict.into_py_any(py)
 }
 
