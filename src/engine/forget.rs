@@ -176,15 +176,19 @@ impl Coordinator {
     }
 
     /// Removes these coordinations with all of their parts, first from the stores and then from the
-    /// journal. Responds with the number removed, and the ids of those that remain.
+    /// journal. Responds with the number removed, and the ids of those that remain. The
+    /// `repeatable` ones leave tombstones.
     pub fn remove(
         &self,
         ids: Vec<CoordinationId>,
+        repeatable: Vec<CoordinationId>,
         reply: Reply<Result<(u64, Vec<CoordinationId>), EngineError>>,
     ) {
-        let history = History::of(&self.core);
+        let (history, removal) = (History::of(&self.core), Removal::with_tombstones(repeatable));
         self.after_records(move |core| {
-            core.ports.runtime.spawn_boxed(async move { reply.send(history.remove(&ids).await) });
+            core.ports.runtime.spawn_boxed(async move {
+                reply.send(history.remove(&ids, removal).await);
+            });
         });
     }
 
@@ -278,9 +282,12 @@ impl History {
     async fn remove(
         &self,
         ids: &[CoordinationId],
+        mut removal: Removal,
     ) -> Result<(u64, Vec<CoordinationId>), EngineError> {
-        let (journal, mut removal) = (&*self.journal, Removal::default());
-        let found = with_parts(journal, ids).await?;
+        let journal = &*self.journal;
+        let is_live = |it: &StoredCoordination| it.request.tombstone().is_none();
+        let mut found = with_parts(journal, ids).await?;
+        found.retain(is_live);
         let (until, mut requests) = (Clock::start().now(), Vec::new());
         for some in found.chunks(PAGE) {
             let some: Vec<&StoredCoordination> = some.iter().rev().collect();
@@ -292,8 +299,9 @@ impl History {
         let mut kept = Vec::new();
         for some in found.chunks(PAGE).filter(|_| removed < found.len() as u64) {
             let ids: Vec<_> = some.iter().map(|stored| stored.request.id.clone()).collect();
-            let gone = answer_of(|reply| journal.find_unknown(ids.clone(), reply)).await?;
-            kept.extend(ids.into_iter().filter(|id| !gone.contains(id)));
+            let left: Vec<StoredCoordination> =
+                answer_of(|reply| journal.find_all(ids, reply)).await?;
+            kept.extend(left.into_iter().filter(is_live).map(|it| it.request.id.clone()));
         }
         Ok((removed, kept))
     }

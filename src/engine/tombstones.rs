@@ -1,18 +1,16 @@
-//! Writes the tombstones and notes of an erasure, and replaces a tombstone with a new request.
+//! Writes the notes of an erasure, and replaces a tombstone with a new request.
 //!
-//! Invariant: these records have no operations and no owner, so recovery finishes them if this
+//! Invariant: a note has no operations and no owner, so recovery finishes it if this
 //! process does not.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
-
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
+use crate::journal::removal::empty_records;
 use crate::journal::{Append, JournalError, Removable};
-use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::outcome::{Outcome, OutcomeKind, TransactionState};
+use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 
@@ -27,16 +25,15 @@ const REMOVALS_MAX: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(50);
 
 impl Coordinator {
-    /// Durably records requests without operations as finished, except those whose ids are taken.
+    /// Durably records a request without operations as finished, unless its id is taken.
     pub fn record_empty(
         &self,
-        requests: Vec<CoordinationRequest>,
+        request: CoordinationRequest,
         reply: Reply<Result<(), EngineError>>,
     ) {
         let core = Arc::clone(&self.core);
         self.core.ports.runtime.spawn_boxed(async move {
-            let writes: Vec<_> = requests.into_iter().map(|it| core.record_empty(it)).collect();
-            reply.send(try_join_all(writes).await.map(drop));
+            reply.send(core.record_empty(request).await);
         });
     }
 }
@@ -48,12 +45,11 @@ impl Core {
             let append = Append::forced(request.id.clone(), 1, self.clock.now(), record);
             answer_of(move |reply| self.post(Message::Send(append, reply)))
         };
-        write(Record::begin(Arc::clone(&request), InstanceId::nobody(), 1, Vec::new())).await?;
+        let [begin, end] = empty_records(&request, 1);
+        write(begin).await?;
         let found = answer_of(|reply| self.ports.journal.find(request.id.clone(), reply)).await?;
         if found.is_some_and(|it| it.completed_at.is_none() && it.request.is_same_work(&request)) {
-            let outcome =
-                Outcome::for_all_operations(OutcomeKind::Committed, TransactionState::Committed, 0);
-            write(Record::End { outcome, stores: Vec::new(), steps: Vec::new() }).await?;
+            write(end).await?;
         }
         Ok(())
     }

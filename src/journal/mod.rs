@@ -469,7 +469,7 @@ pub fn open_on_full_disk(
 }
 
 /// Which of the finished coordinations may be removed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Removable {
     /// All finished coordinations.
     All,
@@ -479,6 +479,9 @@ pub enum Removable {
     WithoutSteps,
     /// Only coordinations with these ids.
     WithIds(Arc<[CoordinationId]>),
+    /// Like `WithIds`, but these tombstones take the ids of theirs in the same atomic write. They
+    /// finish at the cutoff, so a repeated removal spares them.
+    Replaced(Arc<[CoordinationId]>, Arc<[Arc<CoordinationRequest>]>),
     /// Removes no coordinations. Instead, erases the data and metadata of the events at these
     /// positions, and the snapshots of their streams. The events themselves are kept, so that
     /// positions and versions have no gaps.
@@ -486,6 +489,10 @@ pub enum Removable {
 }
 
 impl Removable {
+    fn tombstones(&self) -> &[Arc<CoordinationRequest>] {
+        if let Self::Replaced(_, tombstones) = self { tombstones } else { &[] }
+    }
+
     /// Whether this only asks to overwrite the traces of records that are already gone.
     fn is_purge(&self) -> bool {
         matches!(self, Self::WithIds(ids) if ids.is_empty())
@@ -505,7 +512,7 @@ impl Removable {
             .into(),
             Self::EventData(_) => "false".into(),
             Self::WithIds(ids) if ids.is_empty() => "false".into(),
-            Self::WithIds(ids) => {
+            Self::WithIds(ids) | Self::Replaced(ids, _) => {
                 let quoted = ids.iter().map(|id| format!("'{}'", id.as_str().replace('\'', "''")));
                 format!("coordination_id IN ({})", quoted.collect::<Vec<_>>().join(", ")).into()
             }

@@ -84,7 +84,6 @@ impl Change {
 #[expect(clippy::struct_excessive_bools, reason = "the attributes of a Python object")]
 pub(crate) struct Trace {
     id: String,
-    digest: String,
     kind: &'static str,
     began_at: i64,
     whole: Option<String>,
@@ -107,7 +106,6 @@ fn trace(py: Python<'_>, traced: &Traced) -> PyResult<Py<PyAny>> {
     let changes = traced.changes.iter().map(|change| Py::new(py, Change::from(change.clone())));
     let trace = Trace {
         id: request.id.to_string(),
-        digest: request.digest(),
         kind: request.kind.as_str(),
         began_at: traced.began_at.0,
         whole: traced.whole.as_ref().map(ToString::to_string),
@@ -242,31 +240,30 @@ pub(crate) fn erase_snapshots(
         .ask(service.py(), future, make, |it, reply| it.erase_snapshots(streams, reply))
 }
 
-/// Records finished transactions without operations, each from its id, a store and its metadata.
+/// Records a finished transaction without operations.
 #[pyfunction]
 pub(crate) fn record_empty(
-    records: Vec<(String, String, Bound<'_, PyAny>)>,
+    id: &str,
+    store: &str,
+    metadata: &Bound<'_, PyAny>,
     service: &Bound<'_, Coordinator>,
     future: Py<PyAny>,
 ) -> PyResult<()> {
-    let mut requests = Vec::new();
-    for (id, store, metadata) in records {
-        let request = CoordinationRequest::check(RequestParts {
-            id: id.as_str().into(),
-            kind: "two_phase_commit".into(),
-            stores: vec![store.as_str().into()],
-            operations: Vec::new(),
-            timeout_seconds: 30.0,
-            consistency: "session".into(),
-            metadata: value_of(&metadata)?,
-        });
-        requests.push(request.map_err(|error| PyValueError::new_err(error.to_string()))?);
-    }
+    let request = CoordinationRequest::check(RequestParts {
+        id: id.into(),
+        kind: "two_phase_commit".into(),
+        stores: vec![store.into()],
+        operations: Vec::new(),
+        timeout_seconds: 30.0,
+        consistency: "session".into(),
+        metadata: value_of(metadata)?,
+    });
+    let request = request.map_err(|error| PyValueError::new_err(error.to_string()))?;
     let make = |py: Python<'_>, (): ()| Ok(py.None());
     service
         .get()
         .engine
-        .ask(service.py(), future, make, |it, reply| it.record_empty(requests, reply))
+        .ask(service.py(), future, make, |it, reply| it.record_empty(request, reply))
 }
 
 /// Whether an id is a number that may as well be a quantity, or the id of something else.

@@ -181,7 +181,6 @@ class Eraser:
         """Delete the data, verify the deletion, and clean up the journal and the files."""
         receipt = Erasure([])
         await self._journal.find_ids()
-        await self._journal.write_tombstones(self._note.tombstones)
         self._drafts.of_runs = self._leftovers.of_kind("draft")
         with _reading(self._table.name, "nothing was deleted"):
             await self._conversations.revoke_buffered_writes()
@@ -362,7 +361,6 @@ class Eraser:
         await self._clean_traces(receipt)
         rewrites = await self._plan_rewrite()
         if journal.has_work:
-            journal.plan_tombstones()
             await note.write(self._service, self._table, with_ids=True)
         dispatchers = Dispatchers(self._service, self._person, self._timeout_seconds)
         run_ids = [it.id for it in finished if it.is_run]

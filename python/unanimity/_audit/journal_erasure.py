@@ -11,15 +11,13 @@ from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from operator import attrgetter
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from .._base.batches import batches
-from .._base.erasures import TOMBSTONE
 from .._base.formatting import count_of
 from .._base.ids import is_minted
 from .._base.workflow_names import INBOX_STORE, WORKFLOW_KEY, is_dispatcher, workflows_in
 from .._coordination.internals import Internals
-from .._engine import ERASURE_NOTE_KEY, OPTIONS_KEY, RunHistory, is_short_number, record_empty
+from .._engine import ERASURE_NOTE_KEY, OPTIONS_KEY, RunHistory, is_short_number
 from .._exceptions import UnanimityError
 from .._facts.links import DOCUMENT, FACT
 from .._facts.marks import ERASING, NOTED_IDS, OWNERS
@@ -50,7 +48,6 @@ ERASING_IDS = "unanimity_erasing_ids"
 
 _POLL_SECONDS = 0.05
 _ATTEMPTS_MAX = 4
-_TOMBSTONES_PER_BATCH = 500
 _DRAFT_CREATION = "draft_create"
 
 
@@ -280,23 +277,10 @@ class JournalErasure:
         """Whether `remove` would remove anything."""
         return bool(self._streams.events or self._streams.snapshots or self.traces)
 
-    def plan_tombstones(self) -> None:
-        """Note the requests that a caller can repeat. An id with the subject cannot stay."""
-        for it in self.traces:
-            is_chosen = not (it.whole or is_minted(it.id, it.began_at))
-            is_named = not self._person.is_short_number and self._person.mention_in(it.id)
-            if it.is_finished and is_chosen and not is_named:
-                store = INBOX_STORE if it.is_run else it.stores[0]
-                self._note.tombstones[it.id] = [store, it.digest]
-
-    async def write_tombstones(self, ids: Iterable[str]) -> None:
-        """Write those that are planned for these ids, unless a coordination has the id."""
-        planned = self._note.tombstones
-        for some in batches([id for id in ids if id in planned], _TOMBSTONES_PER_BATCH):
-            records = [(id, planned[id][0], {TOMBSTONE: planned[id][1]}) for id in some]
-            await Internals(self._service).call_engine(partial(record_empty, records))
-            for id in some:
-                del planned[id]
+    def _needs_tombstone(self, trace: Trace) -> bool:
+        """Whether a caller can repeat the request. An id with the subject cannot stay."""
+        is_named = not self._person.is_short_number and self._person.mention_in(trace.id)
+        return not (trace.whole or is_minted(trace.id, trace.began_at) or is_named)
 
     async def remove(self, receipt: Erasure, open_at_erasure: Collection[str]) -> None:
         """Remove the finished coordinations and the data of events, and report the others."""
@@ -310,11 +294,7 @@ class JournalErasure:
         ]
         kept: list[str] = []
         try:
-            # An id is free until its tombstone is written, so these go in small batches.
-            first = [id for id in self._note.tombstones if finished[id].kind == "two_phase_commit"]
-            for some in (*batches(first, _TOMBSTONES_PER_BATCH), sorted(finished.keys() - first)):
-                count, remaining = await self.remove_coordinations(some)
-                receipt.journal, kept = receipt.journal + count, kept + remaining
+            receipt.journal, kept = await self.remove_coordinations(sorted(finished))
             leftovers, removed = self._note.leftovers, finished.keys() - kept
             leftovers.keep_only("run", leftovers.of_kind("run") - removed)
             await self._streams.clear(receipt)
@@ -324,7 +304,6 @@ class JournalErasure:
                 "Erase again once all stores are available"
             )
             receipt.locations.append("journal")
-        await self.write_tombstones(self._note.tombstones)
         if still_open:
             hint = ". A workflow run may wait indefinitely; cancel it, or let it finish"
             receipt.left.append(
@@ -340,12 +319,12 @@ class JournalErasure:
         """Remove coordinations with their parts. Returns their number, and the ids that remain."""
         removed, kept = 0, list(ids)
         wholes = {it.id for it in self.traces if it.whole or it.is_run}
+        repeatable = [it.id for it in self.traces if self._needs_tombstone(it)]
         for attempt in range(_ATTEMPTS_MAX if kept else 0):
             # A transaction stays until its end is recorded and its locks are released.
             await asyncio.sleep(_POLL_SECONDS * attempt)
-            tried = set(kept)
-            more, kept = await Internals(self._service).call_engine(partial(_remove, kept))
-            await self.write_tombstones(tried.difference(kept))
+            remove = partial(_remove, kept, repeatable)
+            more, kept = await Internals(self._service).call_engine(remove)
             removed += more
             if wholes.issuperset(kept):
                 break
@@ -432,6 +411,6 @@ def _has_own_statements(trace: Trace) -> bool:
 
 
 def _remove(
-    ids: list[str], engine: Coordinator, future: asyncio.Future[tuple[int, list[str]]]
+    ids: list[str], repeatable: list[str], engine: Coordinator, future: asyncio.Future[Any]
 ) -> None:
-    engine.remove(ids, future)
+    engine.remove(ids, repeatable, future)

@@ -37,8 +37,6 @@ class Note:
         """The ids to delete from the stores."""
         self.journal_ids: set[str] = set()
         """The ids whose coordinations are removed from the journal."""
-        self.tombstones: dict[str, list[str]] = {}
-        """A store and the digest of each request whose tombstone has not been written yet."""
         self.stored: list[str] = []
         """The coordinations that have the notes about this person."""
         leftovers.ids = self.deleted_ids
@@ -54,7 +52,6 @@ class Note:
                 f"format {_FORMAT}; upgrade unanimity"
             )
         self.stored.append(trace.id)
-        self.tombstones |= note.get("tombstones", {})
         self.deleted_ids.update(map(name, note["deleted_ids"]))
         self.journal_ids.update(map(name, note["journal_ids"]))
         for kind, store, own, table, links, marks in note["locations"]:
@@ -78,8 +75,7 @@ class Note:
                 map(stored, sorted(self.journal_ids - self.deleted_ids) * with_ids)
             ),
             "locations": locations,
-            "tombstones": self.tombstones,
         }
         record = (mint(), table.name, {ERASURE_NOTE_KEY: note})
-        await Internals(service).call_engine(partial(record_empty, [record]))
+        await Internals(service).call_engine(partial(record_empty, *record))
         self.stored.append(record[0])

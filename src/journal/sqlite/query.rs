@@ -11,9 +11,10 @@ use rusqlite::types::Value as SqlValue;
 
 use super::ahead::Overlay;
 use super::error::{Result, StorageError};
+use super::portion::insert_tombstone;
 use super::{event_table, operation_table, run_table, table};
 use crate::db::instance::Instances;
-use crate::journal::{HistoryFilter, JournalStatus, Removable, Space};
+use crate::journal::{HistoryFilter, JournalStatus, Removable, Space, removal};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::TransactionState;
 use crate::model::sleep::ASLEEP;
@@ -242,5 +243,10 @@ pub(super) fn remove_ended(
                (SELECT value FROM json_each(?1))";
     connection.prepare_cached(sql)?.execute([&ids_json])?;
     run_table::remove(connection, &ids_json)?;
+    let freed =
+        removable.tombstones().iter().filter(|it| ids.iter().any(|id| id == it.id.as_str()));
+    for stored in freed.filter_map(|it| removal::finished(it, cutoff)) {
+        insert_tombstone(connection, &stored)?;
+    }
     Ok(ids.len())
 }

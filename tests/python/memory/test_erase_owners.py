@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import datetime, timezone
 from pathlib import Path
 from uuid import UUID
@@ -20,8 +21,7 @@ from unanimity import (
     SqliteStore,
     durable,
 )
-from unanimity._audit import table_search
-from unanimity._audit.journal_erasure import JournalErasure
+from unanimity._audit import journal_erasure, table_search
 from unanimity._coordination.internals import Internals
 from unanimity.memory import Memory
 
@@ -66,7 +66,11 @@ async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, t
     async with service:
         for call in (pay, talk, retry):
             await call("ann")
-        assert (await service.erase("ann", {}, checked=["store/rows"])).is_complete
+        erasure = asyncio.create_task(service.erase("ann", {}, checked=["store/rows"]))
+        while not erasure.done():
+            with suppress(InvalidRequest):
+                await retry("ann")
+        assert erasure.result().is_complete
         assert not await service.history() and not await service.describe("pay")
         for call in (pay, talk, retry):
             with pytest.raises(InvalidRequest) as raised:
@@ -81,29 +85,31 @@ async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, t
         assert await service.get_coordination_status("retry") is None
 
 
-@pytest.mark.parametrize(
-    "is_resumed",
-    [
-        True,
-        pytest.param(
-            False,
-            marks=pytest.mark.xfail(
-                strict=True, reason="a removal and its tombstone are two writes"
-            ),
-        ),
-    ],
-)
+@pytest.mark.xfail(strict=True, reason="a tombstone is found by its id, which must be erased too")
+async def test_an_erased_request_with_the_subject_in_its_id_is_rejected():
+    async with CoordinationService({}, journal="memory:", workflows=[chat]) as service:
+        await (await service.start_workflow(chat, "ann", id="chat-ann")).result()
+        await service.erase("ann")
+        with pytest.raises(InvalidRequest, match="erased"):
+            await service.start_workflow(chat, "ann", id="chat-ann")
+
+
+@pytest.mark.parametrize("is_resumed", [True, False])
 async def test_an_interrupted_erasure_of_labelled_runs_keeps_their_ids(monkeypatch, is_resumed):
-    async def interrupt(self, ids):
-        if ids:
+    call_engine = Internals.call_engine
+
+    async def interrupt(self, call):
+        result = await call_engine(self, call)
+        if getattr(call, "func", None) is journal_erasure._remove:
             raise InterruptedError
+        return result
 
     async with CoordinationService({}, journal="memory:", workflows=[chat]) as service:
         for number, who in enumerate(("ann", "bob")):
             labelled = chat.options(labels={"subject": who})
             await (await service.start_workflow(labelled, "Hi", id=f"chat-{number}")).result()
         with monkeypatch.context() as patch, pytest.raises(InterruptedError):
-            patch.setattr(JournalErasure, "write_tombstones", interrupt)
+            patch.setattr(Internals, "call_engine", interrupt)
             await service.erase("ann")
         assert not is_resumed or (await service.erase("ann")).is_complete
         assert [it.id async for it in service.list_workflows()] == ["chat-1"]

@@ -5,10 +5,11 @@
 
 use std::borrow::Cow;
 
-use super::notes::is_internal_key;
+use super::ids::StoreName;
+use super::notes::{WORKFLOWS_STORE, is_internal_key};
 use super::operation::Operation;
 use super::outcome::Outcome;
-use super::request::{CoordinationRequest, CoordinationType};
+use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use super::value::Value;
 
 /// The label, and the `metadata` key, that says whose a run, a transaction or an event is.
@@ -84,6 +85,19 @@ impl CoordinationRequest {
             parts.push(Value::Map(own.cloned().collect()));
         }
         Value::List(parts).digest()
+    }
+
+    /// The tombstone that takes the place of this request.
+    #[must_use]
+    pub fn to_tombstone(&self) -> Self {
+        let inbox = StoreName::new(WORKFLOWS_STORE).ok().filter(|_| self.is_workflow_run());
+        Self {
+            kind: CoordinationType::TwoPhaseCommit,
+            stores: inbox.iter().chain(&self.stores).take(1).cloned().collect(),
+            metadata: Value::Map(vec![(TOMBSTONE_KEY.into(), self.digest().as_str().into())]),
+            consistency: ConsistencyLevel::Session,
+            ..self.with_operations(Vec::new())
+        }
     }
 
     /// The digest of the erased request, if this is a tombstone.
