@@ -124,7 +124,7 @@ mod _engine {
             schedule_arguments, schedule_id, schedule_in, workflows_by_roster,
         },
         workflows::history::{RecordedCall, RunHistory},
-        workflows::reruns::{children_in, plan_rerun},
+        workflows::reruns::{children_in, digest_of_call, plan_rerun},
         workflows::{Runs, stalls::slot_stalls, task::Task},
     };
 

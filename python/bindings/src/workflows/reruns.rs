@@ -17,6 +17,12 @@ use crate::convert::from_value;
 use crate::coordinator::checked_id;
 use crate::errors;
 
+/// The digest by which a rerun recognizes a call with these arguments.
+#[pyfunction]
+pub(crate) fn digest_of_call(arguments: &Bound<'_, PyAny>) -> PyResult<String> {
+    Ok(workflow::digest_of(&recordable(arguments, "arguments", 1 << 20)?).to_string())
+}
+
 /// The ids of the children in the result of `read_run`.
 #[pyfunction]
 pub(crate) fn children_in(py: Python<'_>, run_id: &str, text: &str) -> PyResult<Vec<String>> {

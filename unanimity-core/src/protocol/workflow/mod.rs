@@ -68,7 +68,7 @@ pub use capacity::{Capacity, Reserver};
 pub use deadlocks::{Examination, Findings, Need, Outline, SlotDeadlock, Stall};
 pub use failures::{FailedAttempt, Failures};
 pub use history::{Call, History};
-pub use rerun::{Answers, Original, children_of, facts, plan};
+pub use rerun::{Answers, Original, children_of, digest_of, facts, plan};
 pub use roles::Role;
 pub use status::{NEEDS_CODE, parked_in, running_outcome};
 pub use streams::{Streams, published_in};

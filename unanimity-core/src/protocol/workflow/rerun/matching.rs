@@ -55,7 +55,7 @@ pub(in super::super) struct Progress {
 }
 
 /// Identifies the arguments of a call. The order of a dict's keys does not matter.
-pub(super) fn digest_of(arguments: &Value) -> Text {
+pub fn digest_of(arguments: &Value) -> Text {
     fn sorted(value: &Value) -> Value {
         match value {
             Value::List(items) => Value::List(items.iter().map(sorted).collect()),

@@ -20,6 +20,7 @@ mod stops;
 
 pub use facts::{Original, children_of, facts};
 pub(super) use matching::Progress;
+pub use matching::digest_of;
 pub use plan::{Answers, plan};
 
 use std::sync::Arc;
