@@ -19,7 +19,7 @@ from ..._base.log import logger
 from ..._base.timeouts import with_timeout
 from ..._exceptions import EventBusError
 from ..._runtime.together import together
-from ..calls import HandlerCalls, SubscriberGone
+from ..calls import Handled, HandlerCalls, SubscriberGone
 from ..relay import Offer, Relay
 from .log import Log
 from .names import short
@@ -266,7 +266,7 @@ class Member:
     def _new_relay(self, settle: Callable[[Offer], Any]) -> Relay:
         return Relay(self._call, settle, self._selection.attempts, self._concurrency)
 
-    async def _call(self, event: dict[str, Any]) -> str | None:
+    async def _call(self, event: dict[str, Any]) -> Handled:
         try:
             return await self._calls(event)
         except SubscriberGone:
