@@ -54,11 +54,6 @@ class DraftErasure:
                 )
         return left
 
-    @property
-    def has_tables(self) -> bool:
-        """Whether any store keeps drafts."""
-        return bool(self._tables)
-
     async def operations(self, names: set[Name], shared: set[Name]) -> list[Operation]:
         """Return the operations that void the drafts that the person owns, or one of their `names`.
 

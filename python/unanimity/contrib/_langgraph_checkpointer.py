@@ -137,9 +137,13 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
         if not await self._tables.exist():
             try:
                 await self._change(self._tables.create())
-            except TransactionAborted:
-                # Another process may have created them concurrently.
-                if not await self._tables.exist():
+            except TransactionAborted as error:
+                # Another process may have created them concurrently, or the role may not create
+                # tables. `erase` asks the `subject` function about threads without an owner.
+                is_rejected = error.code == "transaction.aborted.vote"
+                if not await self._tables.exist() and not (
+                    is_rejected and await self._tables.do_without_owners()
+                ):
                     raise
         # The flag is a set, so that it is shared with LangGraph's copies of this object.
         self._ready.add(self._rows)

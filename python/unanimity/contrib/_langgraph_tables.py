@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from .._audit.conversations import CREATE_ERASURES, THREAD_OWNERS
+from .._audit.conversations import CREATE_ERASURES, ERASURES, THREAD_OWNERS
 from .._base.batches import batches
 from .._facts.owners import owner_of
 from .._tables import Operation, Table, marks
@@ -40,10 +40,17 @@ class CheckpointTables:
     def __init__(self, store: SqlStore) -> None:
         """Use the tables in `store`."""
         self._sql = Table(store, f"{THREAD_OWNERS}.thread")
+        self._tables = dict(TABLES)
 
     async def exist(self) -> bool:
         """Whether the newest table that `create` makes exists."""
         return await self._sql.exists()
+
+    async def do_without_owners(self) -> bool:
+        """Use only the tables of earlier releases. Returns whether they exist."""
+        if exists := await Table(self._sql.store, f"{ERASURES}.digest").exists():
+            self._tables.pop(THREAD_OWNERS, None)
+        return exists
 
     def create(self) -> list[Operation]:
         """Create the tables."""
@@ -71,6 +78,8 @@ class CheckpointTables:
 
     def put_owner(self, thread: str, subject: str | None) -> list[Operation]:
         """Record an owner of a conversation. An empty one means that it needs none."""
+        if THREAD_OWNERS not in self._tables:
+            return []
         owner = "" if subject is None else owner_of(subject)
         return self._put(THREAD_OWNERS, [[thread, owner]], is_replaced=False)
 
@@ -106,7 +115,7 @@ class CheckpointTables:
     def copy(self, source: str, target: str) -> list[Operation]:
         """Copy all checkpoints of a conversation to another one."""
         made = []
-        for table, (columns, _) in TABLES.items():
+        for table, (columns, _) in self._tables.items():
             others = ", ".join(columns[1:])
             statement = (
                 f"INSERT INTO {table} (thread, {others}) SELECT ?, {others} FROM {table} "
@@ -118,7 +127,7 @@ class CheckpointTables:
     def delete_thread(self, thread: str) -> list[Operation]:
         """Delete a conversation."""
         return [
-            self._sql.execute(f"DELETE FROM {table} WHERE thread = ?", thread) for table in TABLES
+            self._sql.execute(f"DELETE FROM {table} WHERE thread = ?", thread) for table in self._tables
         ]
 
     def delete_checkpoints(

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from suite import sized
-from unanimity import CoordinationService, SqliteStore, durable
+from unanimity import CoordinationService, PostgresStore, SqliteStore, durable
 from unanimity.memory import Memory
 
 FACTS = sized(gate=4, long=10_000)
@@ -74,6 +74,21 @@ async def transactions(memory, call, subject):
     async with memory.service.transaction(f"order-{call}", metadata={"subject": subject}) as tx:
         rows = [(f"item-{call}-{n}", subject, it) for n, it in enumerate(texts_of(call))]
         tx.on("rows").executemany("INSERT INTO items VALUES (?, ?, ?)", rows)
+
+
+async def test_an_agent_whose_role_cannot_add_the_tables_of_owners_keeps_working(postgres):
+    role = database = postgres.create_database()
+    async with Memory(PostgresStore(postgres.dsn(database)), journal="memory:") as memory:
+        await agent(memory, 0, "ann")
+    postgres.query(
+        database,
+        "DROP TABLE memory_checkpoint_owners; REVOKE CREATE ON SCHEMA public FROM PUBLIC; "
+        f"CREATE ROLE {role} LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}",
+    )
+    rows = PostgresStore(f"host=127.0.0.1 port={postgres.port} dbname={database} user={role}")
+    async with Memory(rows, journal="memory:") as memory:
+        await agent(memory, 1, "bob")
+        assert len(await rows.fetch("SELECT DISTINCT thread FROM memory_checkpoints")) == 2
 
 
 def files_with(text, folder) -> str:
