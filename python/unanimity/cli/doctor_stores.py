@@ -61,6 +61,11 @@ def store_findings(reader: JournalReader, arguments: Namespace) -> Iterator[Find
             continue
         try:
             ids, others = _prepared_at(kind, where, name, reader.cluster())
+            # A wrapped store, or a subclass that overrides its calls, is not told its journal.
+            unscoped, rest = _prepared_at(kind, where, name, "standalone") if others else ([], [])
+            if known := [id for id in unscoped if reader.describe(id) is not None]:
+                others = [it for it in others if it in rest] + sorted({*unscoped} - {*known})
+                ids += known
         except (UnanimityError, OSError, ValueError, KeyError) as error:
             yield bad(check, str(error), "check the store and its address")
             continue

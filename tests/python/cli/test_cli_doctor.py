@@ -26,6 +26,7 @@ from unanimity import CoordinationService
 from unanimity._control import client
 from unanimity.cli import doctor_file, main
 from unanimity.stores import FileStore, PostgresStore, SqliteStore
+from unanimity.testing import faults
 
 Findings = list[dict[str, str]]
 
@@ -263,6 +264,23 @@ async def _prepare(folder: Path, dsn: str) -> None:
         await asyncio.sleep(0.02)
     # Exit abruptly. Closing the loop would cancel the last vote, and abort.
     os._exit(0)
+
+
+async def test_the_prepared_work_of_a_wrapped_store_belongs_to_its_journal(tmp_path, told):
+    journal, blobs = tmp_path / "journal.db", FileStore(tmp_path / "blobs", name="blobs")
+    service = CoordinationService({"blobs": blobs, "last": Ledger("last")}, journal=journal)
+    operations = [{"store": it, "type": "put", "key": "a", "value": "b"} for it in service.stores]
+    with faults(service) as inject:
+        held = inject.hold("commit:blobs")
+        async with service:
+            asked = request("t1", *service.stores, operations=operations)
+            task = asyncio.create_task(service.coordinate_transaction(asked))
+            await held.reached()
+            options = "--journal", str(journal), "--store", f"blobs=files:{tmp_path / 'blobs'}"
+            _, findings = await asyncio.to_thread(told, *options)
+            held.release()
+            await task
+    assert of(findings, "store blobs") == [("ok", "1 prepared transaction, none of them orphaned")]
 
 
 @pytest.mark.long
