@@ -181,7 +181,7 @@ class Console:
 
     def _census(self, states: list[str]) -> Census:
         try:
-            return Census(self._source.reader.census(states, COUNT_MAX))
+            return Census(self._source.reader.census(states, COUNT_MAX), COUNT_MAX)
         except JournalError:
             # The index of runs cannot be updated on a full disk, which every page reports.
             if full_disk((status := self._source.reader.status())["location"]) is None:

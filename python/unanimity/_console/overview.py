@@ -153,7 +153,7 @@ def overview(context: PageContext, frame: Frame) -> Response:
     title = ": ".join(", ".join(it) for it in (alerts, problems) if it)
     # Each part keeps its position, so that a refresh does not disturb an open form.
     content = [tag("div", it, data_id=index, class_="part") for index, it in enumerate(parts)]
-    return page(frame, "/", title or "Everything is running normally", content)
+    return page(frame, "/", title or failed_runs.headline_without_problems(), content)
 
 
 def _alert(title: str, message: str) -> Markup:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of, duration
 from .._base.times import utc_time
-from .._history.census import COUNT_MAX, RUN_STATES, Census
+from .._history.census import RUN_STATES, Census
 from .._views.model import State
 from .._workflows.listing import WorkflowSummary, run_filter, summary_of
 from .._workflows.repairs import cause_of, is_failure, latest_reruns
@@ -41,9 +41,8 @@ class OpenFailures:
         rows = context.reader.list_runs(chosen) if context.census.totals()["failed"] else []
         reruns = latest_reruns(context.reader.states, rows)
         self._since = datetime.now(timezone.utc) - timedelta(hours=_HOURS)
-        self._is_cut = (
-            len(rows) == _FAILURES_MAX and utc_time(rows[-1]["completed_at"]) > self._since
-        )
+        self.is_partial = len(rows) == _FAILURES_MAX
+        """Whether there may be more. A run that began earlier may have failed just now."""
         self._causes = defaultdict[str, list[WorkflowSummary]](list)
         self.repaired = Counter[str]()
         for row in rows:
@@ -58,22 +57,27 @@ class OpenFailures:
                 self._causes[cause_of(run)].append(run)
 
     def _counted(self, count: int) -> str:
-        return f"{count:,}+ runs" if self._is_cut else count_of(count, "run")
+        return f"{count:,}+ runs" if self.is_partial else count_of(count, "run")
 
     def headline(self) -> list[str]:
         """Return the part of the headline, if there are open failures."""
         count = sum(map(len, self._causes.values()))
         return [f"{self._counted(count)} failed"] if count else []
 
+    def headline_without_problems(self) -> str:
+        """Return the headline that claims no more than has been read."""
+        partial = f"No open failures among the latest {_FAILURES_MAX:,} failed runs"
+        return partial if self.is_partial else "Everything is running normally"
+
     def section(self) -> Markup | None:
         """Render the most frequent causes, each with the button that reruns its runs."""
         causes = sorted(self._causes.items(), key=lambda it: -len(it[1]))
         words = f"not rerun, in the last {_HOURS} hours"
-        words += f", among the latest {_FAILURES_MAX:,} failed runs" * self._is_cut
+        words += f", among the latest {_FAILURES_MAX:,} failed runs" * self.is_partial
         words += f"; {_CAUSES_MAX} of {len(causes)} causes" * (len(causes) > _CAUSES_MAX)
         cases = [self._case(*it) for it in causes[:_CAUSES_MAX]]
         note = tag("span", words, class_="note")
-        return section("Open failures", cases, note=note) if cases or self._is_cut else None
+        return section("Open failures", cases, note=note) if cases else None
 
     def _case(self, cause: str, runs: list[WorkflowSummary]) -> Markup:
         last = runs[0]
@@ -97,16 +101,18 @@ def workflows_section(census: Census, failures: OpenFailures) -> Markup | None:
     states = [it for it in RUN_STATES if it in _ALWAYS_SHOWN or totals[it]]
 
     def cell(workflow: str, state: str) -> Markup:
+        more = "+" * ((workflow, state) in census.capped)
         if (found := census.runs[workflow].get(state)) is None:
-            return tag("span", "0", class_="note")
+            return tag("span", f"0{more}", class_="note")
         repaired = failures.repaired[workflow] if state == "failed" else 0
         link = tag(
             "a",
-            f"{found.count:,}{'+' * (found.count >= COUNT_MAX)}",
+            f"{found.count:,}{more}",
             href=url_of("/workflows", workflow=workflow, state=state),
             class_="pill bad" if State(state).tone == "bad" and repaired < found.count else None,
         )
-        note = tag("span", f" ({repaired:,} repaired)", class_="note") if repaired else None
+        words = f" ({repaired:,}{'+' * failures.is_partial} repaired)"
+        note = tag("span", words, class_="note") if repaired else None
         return tag("span", link, note, class_="number")
 
     rows = [[link_to_workflow(name), *(cell(name, it) for it in states)] for name in census.runs]

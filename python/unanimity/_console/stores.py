@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from .._base.workflow_names import INBOX_STORE, workflows_in
 from .._consensus.views import cluster_view
 from .._exceptions import UnanimityError
 from .._runtime.http_server import Response
@@ -42,6 +43,7 @@ def stores(context: PageContext, frame: Frame) -> Response:
     ]
     buttons = actions(
         pause(store) if reason is None else resume(store) for store, reason in sorted(known.items())
+        if reason is not None or not (workflows_in([store]) or store == INBOX_STORE)
     )
     parts.append(section("Maintenance", paused, buttons))
     return page(frame, "/stores", "Stores", parts)

@@ -63,11 +63,15 @@ class Reading:
     """The certificate files, each with the number of seconds until it expires."""
     queues: tuple[tuple[str, Count], ...] = ()
     """The queues, each with the work that is waiting in it."""
+    repaired: int = 0
+    """How many of the failures in the window are runs whose reruns have completed."""
 
     def with_runs(self, census: Census, parked_ids: Iterable[str] = ()) -> Reading:
-        """Add the parked runs and the queues of all processes."""
-        ids = (*self.parked.ids, *parked_ids)[:_EXAMPLES_MAX]
-        parked = replace(self.parked, count=self.parked.count + census.totals()["parked"], ids=ids)
+        """Add the parked work and the queues of all processes."""
+        ids = tuple(dict.fromkeys((*self.parked.ids, *census.parked, *parked_ids)))[:_EXAMPLES_MAX]
+        # The census is older than this reading, and does not change while the journal is down.
+        count = max(self.parked.count, len(census.parked)) + census.totals()["parked"]
+        parked = replace(self.parked, count=count, ids=ids)
         return replace(self, parked=parked, queues=tuple(census.waiting.items()))
 
     @staticmethod
@@ -193,20 +197,21 @@ def _has_samples(evidence: _RuleInput, is_firing: bool) -> bool:
 def _failure_rate(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     settings, recent = evidence.settings, evidence.recent
     threshold = settings.high_failure_rate_threshold
-    if not _has_samples(evidence, is_firing) or recent.failed <= threshold * recent.ended:
+    failed = recent.failed - evidence.reading.repaired
+    if not _has_samples(evidence, is_firing) or failed <= threshold * recent.ended:
         return None
-    rate = recent.failed / recent.ended
+    rate = failed / recent.ended
     example = recent.failures[-1][0] if recent.failures else "ID"
     return Finding(
-        f"{recent.failed} of {recent.ended} coordinations in the last "
-        f"{settings.window_seconds:g} s did not commit ({rate:.1%}, threshold "
+        f"{failed} of {recent.ended} runs and transactions in the last "
+        f"{settings.window_seconds:g} s failed ({rate:.1%}, threshold "
         f"{threshold:.1%}); list them with "
         f"{evidence.command('list', state='aborted')} (or --state failed), and see why one failed "
         f"with {evidence.command('show', example)}",
         {
             "rate": rate,
             "threshold": threshold,
-            "failed": recent.failed,
+            "failed": failed,
             "ended": recent.ended,
             "window_seconds": settings.window_seconds,
             "examples": [{"coordination_id": i, "error": words} for i, words in recent.failures],
@@ -438,8 +443,13 @@ class AlertRules:
     def evaluate(self, now: float, reading: Reading) -> list[Alert]:
         """Evaluate a reading, and return the alerts to send now."""
         evidence = self._collect(now, reading)
+        # A repair is no fluctuation, so it ends the alert without the usual delay.
+        is_repaired = 0 < evidence.recent.failed <= reading.repaired
         alerts = (
-            self._update(rule, now, rule.find(evidence, rule.name in self._firing))
+            self._update(
+                rule, now, rule.find(evidence, rule.name in self._firing),
+                is_over=is_repaired and rule.find is _failure_rate,
+            )
             for rule in RULES
         )
         return [alert for alert in alerts if alert is not None]
@@ -461,10 +471,11 @@ class AlertRules:
             self._settings, self._journal, recent, hour, reading, parked_seconds, gone
         )
 
-    def _update(self, rule: Rule, now: float, finding: Finding | None) -> Alert | None:
+    def _update(self, rule: Rule, now: float, finding: Finding | None, *, is_over: bool) -> Alert | None:
         firing = self._firing.get(rule.name)
         if finding is None:
-            if firing is None or now - firing.seen_at < self._settings.resolve_after_seconds:
+            delay = 0 if is_over else self._settings.resolve_after_seconds
+            if firing is None or now - firing.seen_at < delay:
                 return None
             del self._firing[rule.name]
             return _resolved_alert(rule, firing, now)

@@ -14,8 +14,9 @@ import asyncio
 import os
 import socket
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .. import _engine
@@ -43,6 +44,7 @@ class Watched(NamedTuple):
     coordinator: Callable[[Any], _engine.Coordinator | None]
     journal: Callable[[Any], str | None]
     participants: Callable[[Any], Collection[str]]
+    repaired: Callable[[Any, float], Awaitable[int] | None] = lambda service, seconds: None
 
 
 class AlertWatch:
@@ -64,6 +66,7 @@ class AlertWatch:
         self._runs: tuple[Census, list[str]] | None = None
         """The latest census, and the ids of some parked runs."""
         self._is_counting = False
+        self._repaired = 0
 
     def _coordinator(self) -> _engine.Coordinator | None:
         service = self._service()
@@ -124,14 +127,8 @@ class AlertWatch:
 
     def _count_runs(self, runs: _engine.Runs) -> None:
         """Take a census for the next evaluation, which must not wait for a journal that hangs."""
-        from .._base.workflow_names import INBOX_STORE
-
         service = self._service()
-        if (
-            self._is_counting
-            or service is None
-            or INBOX_STORE not in self._read.participants(service)
-        ):
+        if self._is_counting or service is None:
             return
         from .._history.census import UNLIMITED, Census
 
@@ -141,12 +138,17 @@ class AlertWatch:
             if not both.cancelled() and both.exception() is None:
                 ids = [it["id"] for it in parked.result().take(_ROWS_PER_BATCH)]
                 self._runs = Census(census.result(), UNLIMITED), ids
+                self._repaired = sum(both.result()[2:])
 
         census, parked = asyncio.Future[dict[str, Any]](), asyncio.Future[_engine.Rows]()
         runs.census(["parked"], UNLIMITED, census)
         runs.list({"states": ["parked"], "limit": _ROWS_PER_BATCH}, parked)
         self._is_counting = True
-        asyncio.gather(census, parked).add_done_callback(keep)
+        repairs = None
+        if self._repaired or "high_failure_rate" in self._rules.firing:
+            # A failure enters the window only with the next reading.
+            repairs = self._read.repaired(service, self._settings.window_seconds + self._interval)
+        asyncio.gather(census, parked, *filter(None, [repairs])).add_done_callback(keep)
 
     def _find_missing_stores(self, coordinator: _engine.Coordinator) -> None:
         """Report open coordinations of dead processes if this service lacks one of their stores."""
@@ -202,7 +204,7 @@ class AlertWatch:
             now = asyncio.get_running_loop().time()
             reading = Reading.from_engine(future.result(), self._outages())
             if self._runs is not None:
-                reading = reading.with_runs(*self._runs)
+                reading = replace(reading.with_runs(*self._runs), repaired=self._repaired)
             for alert in self._rules.evaluate(now, reading):
                 self._send(alert)
             self._last_error = ""

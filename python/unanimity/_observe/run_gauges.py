@@ -29,7 +29,7 @@ class RunGauges:
         row = coordinator.runs().try_census(OPEN_STATES, COUNT_MAX, _TIMEOUT_MS)
         if row is None:
             return
-        census, runs = Census(row), defaultdict[tuple[str, str], Count](Count)
+        census, runs = Census(row, COUNT_MAX), defaultdict[tuple[str, str], Count](Count)
         for workflow, states in census.runs.items():
             for state, count in states.items():
                 runs[_label(workflow, self._workflows), state] += count

@@ -162,6 +162,12 @@ class Workflows:
             for name, it in {**self.stores, OTHER_WORKFLOWS: self._stand_in}.items()
         }
 
+    async def count_repaired(self, seconds: float) -> int:
+        """Count this process's recent failed runs whose reruns have completed."""
+        from .repairs import count_repaired
+
+        return await count_repaired(self.internals, seconds)
+
     def attach(self, coordinator: Coordinator) -> None:
         """Use the service's coordinator, which is about to start."""
         self.runs = coordinator.runs()

@@ -12,6 +12,7 @@ import console_runs as runs
 from console_client import Outline, console
 from console_service import running_service
 from unanimity import CoordinationService, InvalidRequest, durable
+from unanimity._console import console as pages, run_overview
 from waiting import eventually
 
 HOSTILE = "<img src=x onerror=alert(1)> & 100%"
@@ -77,6 +78,39 @@ def test_a_failure_is_open_until_its_rerun_and_repaired_when_the_last_rerun_comp
     rerun(ask, {"selected": "yes", f"run:{quote(HOSTILE, safe='')}": "on"})
     eventually(lambda: "5 (5 repaired)" in Outline(ask("/")).text)
     assert "<h1>Everything is running normally<" in ask("/").body
+
+
+def test_partial_counts_look_neither_exact_nor_healthy(site, monkeypatch):
+    running, ask = site
+    monkeypatch.setattr(run_overview, "_FAILURES_MAX", 2)
+    monkeypatch.setattr(pages, "COUNT_MAX", 2)
+    for id in "abc":
+        runs.start(running, mail, "bad", id=id, until="failed")
+    assert "<h1>2+ runs failed<" in ask("/").body
+    fixed.add("bad")
+    rerun(ask, {"selected": "yes", "run:b": "on", "run:c": "on"})
+    eventually(lambda: "2+ (2+ repaired)" in Outline(ask("/")).text)
+    assert "<h1>No open failures among the latest 2 failed runs<" in ask("/").body
+
+
+def test_a_workflow_is_not_paused_as_a_store(site):
+    body = site[1]("/stores").body
+    assert "workflow mail" in body and "/act/pause" not in body
+
+
+def test_a_repair_ends_the_alert_without_a_restart(tmp_path):
+    fixed.clear()
+    journal, alerts = tmp_path / "j.db", {"evaluation_interval_seconds": 0.1, "minimum_samples": 2}
+    with (
+        running_service(journal, {}, workflows=[mail], alerts=alerts) as running,
+        console(journal) as ask,
+    ):
+        for id in "ab":
+            runs.start(running, mail, "bad", id=id, until="failed")
+        eventually(lambda: "<h1>High failure rate: 2 runs failed<" in ask("/").body)
+        fixed.add("bad")
+        rerun(ask, {"workflow": "mail", "state": "failed"})
+        eventually(lambda: "<h1>Everything is running normally<" in ask("/").body)
 
 
 def test_the_list_filters_by_time_and_shows_arguments_without_credentials(site):

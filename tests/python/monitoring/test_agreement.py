@@ -17,8 +17,17 @@ from cli_journals import run
 from console_client import Outline, console
 from metric_readings import Reading, reading_when
 from server_places import free_ports
-from unanimity import CoordinationService, RaftConsensusService, durable
+from unanimity import (
+    CoordinationRequest,
+    CoordinationService,
+    CoordinationType,
+    Participant,
+    Permanent,
+    RaftConsensusService,
+    durable,
+)
 from unanimity._history.census import OPEN_STATES, RUN_STATES, Census
+from unanimity._observe import run_gauges
 from unanimity._observe.run_gauges import NAMES_MAX
 from unanimity.cli.journal import open_reader
 from waiting import until
@@ -111,16 +120,16 @@ async def journal(request, tmp_path):
                 )
                 nodes.append(await stack.enter_async_context(node))
 
-        async def start(workflows, alerts=None):
+        async def start(workflows, alerts=None, **stores):
             config = {
                 "timeouts": {"drain_seconds": 0},
                 "monitoring": {"alerts": ALERTS if alerts else {"enabled": False}},
             }
             more = {"workflows": workflows, "config": config, "alerting_service": alerts}
             service = (
-                CoordinationService({}, nodes.pop(0), **more)
+                CoordinationService(stores, nodes.pop(0), **more)
                 if nodes
-                else CoordinationService({}, journal=where, **more)
+                else CoordinationService(stores, journal=where, **more)
             )
             return await stack.enter_async_context(service)
 
@@ -248,6 +257,33 @@ async def test_all_reports_agree_about_runs_in_every_state(journal):
     assert ("ingest", "orphaned") in runs.values()
     await check_service(observer, runs)
     await asyncio.to_thread(check_tools, where(), runs)
+
+
+async def test_another_process_reports_a_parked_transaction(journal):
+    (_, start), store, heard = journal, Participant("search"), Heard()
+
+    @store.operation("put")
+    async def put(_):
+        raise Permanent("the index is closed")
+
+    worker, observer = await start(None, search=store), await start(None, alerts=heard)
+    kind, operations = CoordinationType.EVENTUAL_CONSISTENCY, [{"store": "search", "type": "put"}]
+    await worker.coordinate_transaction(CoordinationRequest("e1", kind, ["search"], operations))
+    details = (await heard.hear("parked", "firing"))["details"]
+    assert (details["count"], details["coordination_ids"]) == (1, ["e1"])
+    assert [(it.kind, it.coordination_id) for it in await observer.stuck()] == [("parked", "e1")]
+    assert Reading(observer.metrics.render()).value("coordination_journal_parked_transactions") == 1
+
+
+async def test_a_gauge_says_when_counting_has_stopped(make_service, monkeypatch):
+    monkeypatch.setattr(run_gauges, "COUNT_MAX", 2)
+    async with make_service({}, workflows=[]) as service:
+        for name in "aaab":
+            await service.start_workflow(durable.remote(name))
+        gauge = "coordination_workflow_open_runs_capped"
+        await reading_when(
+            service.metrics, lambda it: [it.value(gauge, workflow=name) for name in "ab"] == [1, 0]
+        )
 
 
 async def test_finished_runs_are_measured_by_workflow_and_queue(make_service):

@@ -295,7 +295,7 @@ def test_alerts_are_logged_without_an_alerting_service(
     asyncio.run(scenario())
     (record,) = _alerts_in(caplog)
     assert record.levelno == logging.ERROR
-    assert record.getMessage().startswith("High failure rate: 20 of 20 coordinations")
+    assert record.getMessage().startswith("High failure rate: 20 of 20 runs and transactions")
 
 
 def test_the_alert_watch_does_not_keep_a_dropped_service_alive(make_service: Make) -> None:
