@@ -109,7 +109,7 @@ impl EngineState {
 
     fn may_hand_over(&self, core: &Core, key: SlotKey) -> bool {
         self.table.get(key).is_some_and(|entry| {
-            // In a process of an earlier release, it would overtake an earlier operation on its key.
+            // In an earlier release, it would overtake an earlier operation on its key.
             let keys = entry.queued_keys.as_deref().unwrap_or_default();
             let is_foreign = || core.first_store_mismatch(entry).is_some();
             (entry.machine.is_held() || (entry.machine.is_quiet() && is_foreign()))

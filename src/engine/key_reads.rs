@@ -257,10 +257,10 @@ impl EngineState {
             self.key_order.reads.is_stale |= is_change;
             match self.table.lookup(&adopted.id) {
                 Lookup::Recorded(slot) if self.is_replaced(slot, adopted.epoch) => {
-                    self.deposed(core, slot)
+                    self.deposed(core, slot);
                 }
                 Lookup::Waiting(slot) | Lookup::Beginning(slot) if is_change => {
-                    self.yield_to_adopted(core, slot)
+                    self.yield_to_adopted(core, slot);
                 }
                 _ => {}
             }

@@ -419,7 +419,7 @@ impl Journal for ReplicatedJournal {
                 reply.send(unavailable(
                     "individual coordinations can be removed only after all nodes have been \
                  upgraded from version 0.1.0",
-                ))
+                ));
             }
             Removable::WithIds(ids) | Removable::Replaced(ids, _) => {
                 let count = usize::try_from(at_most).unwrap_or(usize::MAX).min(ids.len());

@@ -546,7 +546,7 @@ impl Journal for SqliteJournal {
     fn new_changes(&self, seen: Vec<i64>, _: Vec<CoordinationId>, reply: JournalReply<NewChanges>) {
         let after = seen.first().copied().unwrap_or(0);
         self.submit_current(reply, move |writer, reply| {
-            reply.send(Ok(writer.view.changes_after(after)))
+            reply.send(Ok(writer.view.changes_after(after)));
         });
     }
 

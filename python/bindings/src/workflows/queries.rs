@@ -254,7 +254,7 @@ impl Runs {
             log.map_or_else(|| Ok(py.None()), |log| page_of(py, &log, &stream, after))
         };
         self.engine.ask(py, future, make, |engine, reply| {
-            engine.read_batches(id, (batch, u64::MAX), reply)
+            engine.read_batches(id, (batch, u64::MAX), reply);
         })
     }
 

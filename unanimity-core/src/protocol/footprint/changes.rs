@@ -261,7 +261,9 @@ fn add_scalars(value: &Value, found: &mut Vec<String>) {
         Value::Text(text) if text.len() <= ID_BYTES_MAX => found.push(text.to_string()),
         Value::List(values) => values.iter().for_each(|it| add_scalars(it, found)),
         Value::Map(all) if !value.is_omitted() => {
-            all.iter().for_each(|it| add_scalars(&it.1, found));
+            for (_, item) in all {
+                add_scalars(item, found);
+            }
         }
         _ => {}
     }

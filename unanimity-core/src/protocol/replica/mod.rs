@@ -241,7 +241,7 @@ impl Replica {
                 self.locks.leave_behind(instance, journal);
             }
             Command::RetireStores { stores } => {
-                self.events.disown(instance, |store| stores.contains(store))
+                self.events.disown(instance, |store| stores.contains(store));
             }
             Command::RetireLock { lock_id } => self.locks.leave_one_behind(instance, lock_id),
             _ => return Answer::No,
