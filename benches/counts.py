@@ -25,9 +25,13 @@ from pathlib import Path
 
 _ROOT = Path(__file__).resolve().parent.parent
 _MORE_MAX = 0.05
-_REPLY_PATHS = ("bridge: a reply", "bridge: a lock taken and released")
-# Few enough for valgrind. A second run with twice as many isolates the cost of the replies.
-_REPLIES = 2_000
+# With repetitions few enough for valgrind. A second run with twice as many isolates their cost.
+_REPLY_PATHS = {
+    "bridge: a reply": 2_000,
+    "bridge: a lock taken and released": 2_000,
+    "workflow: a number": 200,
+    "workflow: an order": 200,
+}
 _COLLECTED = re.compile(r"Collected : (\d+)")
 _HOW_TO_ACCEPT = "If the change is worth it, keep the new counts: make bench-counts ACCEPT=1"
 _PREFACE = """\
@@ -47,6 +51,7 @@ threads are not included.
 - **request**, **decision record**, **end record**: checking a request; writing and reading
   JSON.
 - **bridge**: one `await` in Python, including the interpreter and asyncio.
+- **workflow**: a run of three steps on a journal in memory, including all threads.
 """
 
 Counts = dict[str, int]
@@ -131,8 +136,9 @@ def _count_reply(path: str) -> int:
     python = [sys.executable, "-m", "cases.replies", path]
     # Run without valgrind first, because the first run also compiles modules.
     _output([*python, "1"])
-    few, many = (_collected([*python, str(count)]) for count in (_REPLIES, 2 * _REPLIES))
-    return round((many - few) / _REPLIES)
+    replies = _REPLY_PATHS[path]
+    few, many = (_collected([*python, str(count)]) for count in (replies, 2 * replies))
+    return round((many - few) / replies)
 
 
 def _collected(command: list[str]) -> int:

@@ -85,6 +85,14 @@ _ON_EVERY_JOURNAL = (
 )
 _FLOOR_GOALS = {1: 0.7, 64: 0.5}
 _QUEUED_AND_NOT = (Subject("queued workflow", "cases.w1", ""), Subject(_WORKFLOW, "cases.w1", ""))
+_VALUES = {
+    "order": "a pydantic model with five lines, about 280 bytes as JSON",
+    "number": "",
+    "embedding": "a list of 1,536 floats",
+    "order, failing step": "the last step raises an error, which the workflow handles",
+    "order, separate worker": "`unanimity worker` executes the runs in another process",
+}
+_WITH_VALUES = tuple(Subject(name, "cases.order", how) for name, how in _VALUES.items())
 
 
 def _at_scale(setups: dict[str, str]) -> tuple[Subject, ...]:
@@ -94,6 +102,39 @@ def _at_scale(setups: dict[str, str]) -> tuple[Subject, ...]:
 
 
 WORKLOADS = (
+    Workload(
+        "order",
+        "Workflows with typical values, on a journal in a file",
+        (
+            *_WITH_VALUES,
+            Subject(
+                "Restate, order", "cases.w1_restate", "as in `w1`", server="restate", is_apart=True
+            ),
+        ),
+        callers=(1, 64),
+        relative_goals={"number": {64: 0.5}, "Restate, order": {1: 6, 64: 8}},
+        note="Each of three steps receives the value and returns it. A caller starts a run, and "
+        "waits for its result.",
+    ),
+    Workload(
+        "order-postgres",
+        "Workflows with typical values, on a journal in PostgreSQL",
+        (
+            *_WITH_VALUES,
+            Subject("DBOS, order", "cases.w1_dbos", "as in `w1-postgres`", is_apart=True),
+            Subject(
+                "absurd, order",
+                "cases.w1_absurd",
+                "four connections spawn tasks, and four work on them, in one process. A caller is "
+                "woken without polling, and does not read the result",
+                is_apart=True,
+            ),
+        ),
+        callers=(1, 64),
+        server="database",
+        journal="postgres",
+        relative_goals={"DBOS, order": {1: 4, 64: 8}},
+    ),
     Workload(
         "w1",
         "Sagas, workflows and transactions on a journal in a file",
@@ -143,7 +184,7 @@ WORKLOADS = (
             _SAGA_REQUEST: {1: 0.85, 64: 0.85},
             (_TWO_PUTS, _TWO_PUTS_REQUEST): {1: 0.85, 64: 0.85},
             _RESTATE: {1: 6.2, 64: 20},
-            (_WORKFLOW, _RESTATE): {64: 16},
+            (_WORKFLOW, _RESTATE): {64: 10},
         },
     ),
     Workload(

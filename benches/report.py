@@ -51,11 +51,21 @@ _COLUMNS = {
     "count": ("count", "{:.0f}"),
 }
 _HEADLINE_CALLERS = (1, 64)
+_THREE_STEPS = "a workflow of three steps with"
 # For the README: a workload, a subject, its title, and a peer by its name here and there.
 _HEADLINES = (
-    ("w1", "workflow", "a workflow of three steps, journal in a file", "Restate", "Restate"),
+    (
+        "order",
+        "order",
+        f"{_THREE_STEPS} an order as a pydantic model, journal in a file",
+        "Restate, order",
+        "Restate",
+    ),
+    ("order-postgres", "order", "the same, journal in PostgreSQL", "DBOS, order", "DBOS"),
+    ("order-postgres", "order", "the same", "absurd, order", "Absurd"),
+    ("w1", "workflow", f"{_THREE_STEPS} a number, journal in a file", "Restate", "Restate"),
     ("w1-postgres", "workflow", "the same, journal in PostgreSQL", "DBOS", "DBOS"),
-    ("w1", "saga", "a saga of three steps, journal in a file", "Restate", "Restate"),
+    ("w1", "saga", "a saga of three steps with a number, journal in a file", "Restate", "Restate"),
     ("w1", "transaction", "a transaction over two stores in memory, journal in a file", "", ""),
     (
         "w1-postgres",
@@ -86,7 +96,7 @@ _TIMED = ("sustained", "recovery")
 _TOPICS = {
     "Transactions": ("w2", "w2-far-1", "w2-far-5", "w2-last", "request", "w3", "w3n", "outbox"),
     "Sagas and workflows": (
-        *("w1", "w1-postgres", "w1-cluster", "processes", "workers"),
+        *("order", "order-postgres", "w1", "w1-postgres", "w1-cluster", "processes", "workers"),
         *(f"workflow-{it}" for it in ("step", "replay", "message", "space", "asleep")),
         *(
             f"workflow-{it}"
@@ -110,7 +120,7 @@ Each run is a separate process. Within a table, the systems take turns on one ma
 and servers share its cores. Callers are tasks on one asyncio loop, each running one operation at a
 time. Journals and databases are on disk with fsync, and unanimity uses a file journal unless noted.
 
-Figures are medians of at least {rounds} runs of {seconds:g} s after a warm-up, except in tables
+Figures are medians of at least {rounds} runs of {seconds} s after a warm-up, except in tables
 marked as a single run. The lowest and highest rates are in parentheses. "CPU us" and
 "server CPU us" are the microseconds of processor time that the client and the server use per
 operation. The journal writes to a log first and updates its tables later; "settled" rates include
@@ -173,7 +183,8 @@ def page(facts: dict[str, Any], rows: list[dict[str, Any]]) -> str:
     }
     counts = [_rounds(own) for _, own in measured.values()]
     rounds = min((count for count in counts if count > 1), default=facts["rounds"])
-    parts = [_PREFACE.format(rounds=rounds, seconds=facts["seconds"])]
+    lengths = sorted({row.get("length", facts["seconds"]) for row in rows})
+    parts = [_PREFACE.format(rounds=rounds, seconds=" or ".join(f"{it:g}" for it in lengths))]
     parts += [*_batches(facts, rows), _machine(facts), *_unmeasured(rows)]
     listed = {name for names in _TOPICS.values() for name in names}
     others = tuple(name for name in measured if name not in listed)
@@ -249,6 +260,9 @@ def readme_table(rows: list[dict[str, Any]]) -> str:
         "| --- | ---: | ---: | --- | ---: | ---: |",
     ]
     for name, ours, title, peer, known_as in _HEADLINES:
+        # A number flatters a workflow, so it is shown only if the order was not measured.
+        if ours == "workflow" and any(row["workload"] == "order" for row in rows):
+            continue
         rates = {
             (cell.subject, cell.callers): f"{cell.figures['rate'].median:,.0f}"
             for cell in cells_of(row for row in rows if row["workload"] == name)

@@ -1,6 +1,6 @@
 """Runs the benchmarks: every case in a fresh process, ours and the peers in turn.
 
-    python benches/run.py [WORKLOAD ...] [--rounds 5] [--seconds 0.8] [--quick]
+    python benches/run.py [WORKLOAD ...] [--rounds 5] [--seconds 2] [--quick]
 
 Writes `target/bench/results.jsonl` (a description of the machine, then one row per run) and prints
 a table. The selected workloads replace their own rows in that file; other rows are kept.
@@ -34,6 +34,7 @@ from server import DistantServer, NoServer, Server
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "target" / "bench" / "results.jsonl"
+PUBLISHED = ROOT / "docs" / "reference" / "benchmarks.jsonl"
 PEERS_PYTHON = ROOT / "target" / "bench-peers-venv" / "bin" / "python"
 _CASE_SECONDS_MAX = 1_200
 _ERROR = re.compile(r"[\w.]+(Error|Exception|Closed): ")
@@ -79,7 +80,7 @@ def _arguments() -> argparse.Namespace:
     names = [each.name for each in WORKLOADS]
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=", ".join(names))
     parser.add_argument("--rounds", type=int, help="runs of each case (5; quick: 1)")
-    parser.add_argument("--seconds", type=float, help="length of a run (0.8; quick: 0.2)")
+    parser.add_argument("--seconds", type=float, help="length of a run (2; quick: 0.2)")
     parser.add_argument("--count", type=int, help="how many, where a workload has a number")
     parser.add_argument("--quick", action="store_true", help="only see that everything runs")
     parser.add_argument("--folder", type=Path, help="where journals are written (target/bench)")
@@ -87,18 +88,17 @@ def _arguments() -> argparse.Namespace:
     if unknown := set(given.workloads) - set(names):
         parser.error(f"{', '.join(sorted(unknown))}: not a workload; there are {', '.join(names)}")
     given.rounds = given.rounds or (1 if given.quick else 5)
-    given.seconds = given.seconds or (0.2 if given.quick else 0.8)
+    given.seconds = given.seconds or (0.2 if given.quick else 2.0)
     given.folder = given.folder or RESULTS.parent
     return given
 
 
 def _rows_of_others(chosen: set[str]) -> list[Row]:
     """Return an earlier run's rows, with its date, for the workloads that are not being run now."""
-    if not RESULTS.exists():
-        return []
-    first, *rows = [json.loads(line) for line in RESULTS.read_text().splitlines()]
-    date = first["facts"]["date"]
-    return [{"date": date, **row} for row in rows if row["workload"] not in chosen]
+    source = RESULTS if RESULTS.exists() else PUBLISHED
+    first, *rows = [json.loads(line) for line in source.read_text().splitlines()]
+    batch = {"date": first["facts"]["date"], "length": first["facts"]["seconds"]}
+    return [{**batch, **row} for row in rows if row["workload"] not in chosen]
 
 
 def _write(results: Any, row: Row) -> None:

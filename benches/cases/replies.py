@@ -1,4 +1,4 @@
-"""Replies that cross the bridge, and nothing else: run under valgrind by `benches/counts.py`.
+"""Replies that cross the bridge, and workflow runs: run under valgrind by `benches/counts.py`.
 
     python -m cases.replies SUBJECT COUNT
 
@@ -11,8 +11,15 @@ from __future__ import annotations
 import asyncio
 import gc
 import sys
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
 
-from unanimity import LocalLockManager, LockType
+from payloads import check, order
+from three_steps import Counted
+
+from cases.order import workflow_for
+from unanimity import CoordinationService, LocalLockManager, LockType
 from unanimity.stores import MemoryStore
 
 
@@ -32,7 +39,20 @@ async def locks(count: int) -> None:
             assert await manager.release_lock(taken.lock_id, "worker")
 
 
-SUBJECTS = {"bridge: a reply": reads, "bridge: a lock taken and released": locks}
+async def runs(value: object, count: int) -> None:
+    """Pass a value through a workflow of three steps."""
+    workflow = workflow_for(type(value), Counted())
+    async with CoordinationService({}, journal="memory:", workflows=[workflow]) as service:
+        for _ in range(count):
+            check(await (await service.start_workflow(workflow, value)).result(), value)
+
+
+SUBJECTS: dict[str, Callable[[int], Coroutine[Any, Any, None]]] = {
+    "bridge: a reply": reads,
+    "bridge: a lock taken and released": locks,
+    "workflow: a number": partial(runs, 1),
+    "workflow: an order": partial(runs, order(1)),
+}
 
 if __name__ == "__main__":
     # Garbage collection depends on object counts, and could affect only one of the two runs.

@@ -15,6 +15,7 @@ import os
 from typing import Any
 
 from measure import Case, Row, main, run_callers
+from payloads import Order, check, echo, order
 from three_steps import NAMES, Counted
 
 # The environment variables allow retuning these values.
@@ -65,6 +66,20 @@ class Workers:
             worked.append(number)
             return results
 
+        async def purchase(params: Any, context: Any) -> object:
+            # Absurd stores JSON, so the program converts its models itself.
+            value = first = Order.model_validate(params)
+            for name in NAMES:
+
+                async def step(name: str = name, value: Order = value) -> object:
+                    return echo(self._counted, name, value).model_dump(mode="json")
+
+                value = Order.model_validate(await context.step(name, step))
+            check(value, first)
+            worked.append(value.id.int)
+            return value.model_dump(mode="json")
+
+        client.register_task(name="purchase")(purchase)
         client.register_task(name="trip")(trip)
         return client
 
@@ -86,12 +101,10 @@ class Workers:
             while worked:
                 self._waiting.pop(worked.pop()).set_result(None)
 
-    async def saga(self, number: int) -> None:
+    async def saga(self, number: int, task: str, params: object) -> None:
         """Spawn a task, and wait until it is completed."""
         done = self._waiting[number] = asyncio.get_running_loop().create_future()
-        await self._spawners[number % len(self._spawners)].spawn(
-            "trip", {"number": number}, queue="default"
-        )
+        await self._spawners[number % len(self._spawners)].spawn(task, params, queue="default")
         self._spawned.set()
         await done
 
@@ -123,7 +136,10 @@ async def over_postgres(case: Case) -> Row:
     await workers.open(database, count)
 
     async def saga(number: int) -> None:
-        await workers.saga(number)
+        if case.subject == "absurd":
+            await workers.saga(number, "trip", {"number": number})
+        else:
+            await workers.saga(number, "purchase", order(number).model_dump(mode="json"))
         counted.ended()
 
     row = await run_callers(case, saga)
@@ -133,4 +149,4 @@ async def over_postgres(case: Case) -> Row:
 
 
 if __name__ == "__main__":
-    main({"absurd": over_postgres})
+    main({"absurd": over_postgres, "absurd, order": over_postgres})

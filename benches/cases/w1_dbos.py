@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from measure import Case, Row, main, run_callers
+from payloads import Order, check, echo, order
 from three_steps import NAMES, Counted
 
 _POLL_SECONDS = 0.05
@@ -28,6 +29,16 @@ async def _measure(case: Case, database: str) -> Row:
 
     workflow = dbos.workflow(name="trip")(three_steps)
 
+    async def echo_step(name: str, value: Order) -> Any:
+        return echo(counted, name, value)
+
+    async def three_echoes(value: Order) -> Order:
+        for name in NAMES:
+            value = await passed_on(name, value)
+        return value
+
+    passed_on, purchase = dbos.step()(echo_step), dbos.workflow()(three_echoes)
+
     async def enqueued(number: int) -> Any:
         handle = await dbos.enqueue_workflow_async("trips", workflow, number)
         return await handle.get_result(polling_interval_sec=_POLL_SECONDS)
@@ -36,7 +47,10 @@ async def _measure(case: Case, database: str) -> Row:
     call = enqueued if is_queued else workflow
 
     async def saga(number: int) -> None:
-        if len(await call(number)) != len(NAMES):
+        if case.subject == "DBOS, order":
+            value = order(number)
+            check(await purchase(value), value)
+        elif len(await call(number)) != len(NAMES):
             raise AssertionError(f"workflow {number} did not give three results")
         counted.ended()
 
@@ -78,4 +92,11 @@ async def over_postgres(case: Case) -> Row:
 
 
 if __name__ == "__main__":
-    main({"DBOS, SQLite": over_sqlite, "DBOS": over_postgres, "DBOS queue": over_postgres})
+    main(
+        {
+            "DBOS, SQLite": over_sqlite,
+            "DBOS": over_postgres,
+            "DBOS, order": over_postgres,
+            "DBOS queue": over_postgres,
+        }
+    )

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from measure import Case, Row, main, run_callers
+from payloads import Order, check, order
 from three_steps import NAMES
 
 
@@ -43,6 +44,15 @@ async def through_ingress(case: Case) -> Row:
             raise AssertionError(f"invocation {number} gave {results}")
         ended += 1
 
+    async def purchase(number: int) -> None:
+        nonlocal ended
+        value, headers = order(number), {"content-type": "application/json"}
+        body = value.model_dump_json()
+        async with session.post(f"{ingress}/trip/purchase", data=body, headers=headers) as answer:
+            check(Order.model_validate_json(await answer.read()), value)
+        ended += 1
+
+    operation = saga if case.subject == "Restate" else purchase
     connector = aiohttp.TCPConnector(limit=0)
     with _service() as service:
         assert service.stdin is not None and service.stdout is not None
@@ -50,7 +60,7 @@ async def through_ingress(case: Case) -> Row:
         async with aiohttp.ClientSession(connector=connector, raise_for_status=True) as session:
             await _register(session, admin, f"http://127.0.0.1:{port}")
             await _wait_until_routed(session, ingress)
-            row = await run_callers(case, saga, helper=service.pid)
+            row = await run_callers(case, operation, helper=service.pid)
         service.communicate(str(ended))
     if service.returncode != 0:
         raise AssertionError("the service found that a step did not run once in each saga")
@@ -75,4 +85,4 @@ async def _wait_until_routed(session: Any, ingress: str) -> None:
 
 
 if __name__ == "__main__":
-    main({"Restate": through_ingress})
+    main({"Restate": through_ingress, "Restate, order": through_ingress})

@@ -5,14 +5,13 @@ them ran each step once. Hypercorn has the production settings from Restate's do
 only one process, because the server and the service share the cores.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import socket
 import sys
 from typing import Any
 
+from payloads import Order, echo
 from three_steps import NAMES, Counted
 
 _UNBOUNDED = 2**31 - 1
@@ -32,10 +31,20 @@ def _application(counted: Counted) -> Any:
             results.append(await context.run_typed(name, step))
         return results
 
+    # Restate chooses its serializers by the annotations, so they must not be strings.
+    async def passed_on(step: str, value: Order) -> Order:
+        echo(counted, step, value)
+        return value
+
+    async def purchase(context: Any, value: Order) -> Order:
+        for name in NAMES:
+            value = await context.run_typed(name, passed_on, step=name, value=value)
+        return value
+
     async def ping(context: Any, number: int) -> int:
         return number
 
-    for handler in (run, ping):
+    for handler in (run, purchase, ping):
         service.handler()(handler)
     return restate.app(services=[service])
 
