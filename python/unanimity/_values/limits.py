@@ -6,11 +6,13 @@ shared parts are expanded. The engine applies its journal's exact limits later.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import UserDict, deque
 from collections.abc import Collection, Mapping
+from types import MappingProxyType
 from typing import Any
 
 from . import encode, is_registered
+from .caching import by_class
 from .objects import attributes_of, fields_of, is_model, model_state, state_of
 from .problems import Problem
 from .tags import SCALARS, Tagged
@@ -56,15 +58,45 @@ def stored_parts(value: Any) -> int | list[Any]:
     """Return the size of a buffer, or the values that a request certainly stores for an object."""
     kind = type(value)
     # Encoders and serializers may omit anything.
-    if is_registered(kind) or is_model(kind):
+    if is_registered(kind):
         return 0
+    if is_model(kind):
+        # The fields that a subclass adds to a declared class are not dumped.
+        declared = _plainly_dumped(kind)
+        if declared is None or any(map(type.__subclasses__, declared)):
+            return 0
+    if kind in (MappingProxyType, UserDict):
+        return list(value.values())
     if kind is memoryview or hasattr(kind, "__array_interface__"):
         return int(getattr(value, "nbytes", 0))
     if (fields := fields_of(kind)) is not None:
         return [item for name, item in attributes_of(value).items() if name in fields]
-    if isinstance(value, (dict, list, tuple, set, frozenset)):
+    if isinstance(value, (dict, list, tuple, set, frozenset, deque)):
         return list(dict.values(value) if isinstance(value, dict) else value)
     return len(value) if kind is bytearray else 0
+
+
+@by_class
+def _plainly_dumped(model: Any) -> list[type] | None:
+    """Return the classes inside a model of pydantic 2, or None if its dump may omit a field."""
+    schema = getattr(model, "__pydantic_core_schema__", None)
+    if type(schema) is not dict or not model.model_dump.__module__.startswith("pydantic."):
+        return None
+    parts: list[Any] = [schema]
+    classes = []
+    for part in parts:
+        if type(part) is dict:
+            kind = part.get("type")
+            if kind == "typed-dict" or any(str(it).startswith("serialization") for it in part):
+                return None
+            if kind in ("model", "dataclass") and part is not schema:
+                classes.append(part["cls"])
+            # A default and the metadata are the program's data, and not schemas.
+            data = ("default", "metadata") if type(kind) is str else ()
+            parts += [it for name, it in part.items() if name not in data]
+        elif type(part) in (list, tuple):
+            parts += part
+    return classes
 
 
 def _step_to(container: Any, key: Any) -> str:

@@ -20,6 +20,7 @@ from .lazy import PASS_THE_KEY, is_mapped, load_columns, without_relationships
 from .problems import Problem
 
 __all__ = [
+    "INTERNAL",
     "Field",
     "attributes_of",
     "caches_hash",
@@ -37,7 +38,7 @@ __all__ = [
 ]
 
 # Internal attributes of `typing`, attrs, pydantic and `StableSet`.
-_INTERNAL = frozenset(
+INTERNAL = frozenset(
     (
         *("__dict__", "__weakref__", "__orig_class__", "_attrs_cached_hash", "__fields_set__"),
         *("__pydantic_extra__", "__pydantic_fields_set__", "__pydantic_private__"),
@@ -156,7 +157,7 @@ def state_of(value: Any) -> dict[str, Any]:
 def _skipped(kind: type) -> frozenset[str]:
     members = (member for base in kind.__mro__ for member in vars(base).items())
     cached = {name for name, member in members if isinstance(member, cached_property)}
-    return _INTERNAL | cached.difference(fields_of(kind) or ())
+    return INTERNAL | cached.difference(fields_of(kind) or ())
 
 
 def set_attributes(value: Any, attributes: Mapping[str, Any]) -> None:

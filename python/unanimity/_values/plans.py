@@ -20,7 +20,7 @@ from .caching import ClassCache
 from .hints import ANY, Hint
 from .lazy import is_mapped
 from .names import name_of, names_of, recorded_class
-from .objects import caches_hash, fields_of, is_model, slots_of
+from .objects import INTERNAL, caches_hash, fields_of, is_model, slots_of
 from .standard import base_of
 from .tags import Tag, Tagged, tagged, untagged
 from .writer import Writer
@@ -163,6 +163,8 @@ def _consists_of_fields(kind: Any) -> bool:
     if fields is None or kind.__new__ is not new_object or issubclass(kind, (Enum, Collection)):
         return False
     if base_of(kind) or is_mapped(kind) or caches_hash(kind) or hasattr(kind, "lower_inc"):
+        return False
+    if not INTERNAL.isdisjoint(fields):
         return False
     slots = slots_of(kind).keys()
     if is_model(kind):

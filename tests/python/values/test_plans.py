@@ -6,6 +6,7 @@ import dataclasses
 import enum
 import random
 import tracemalloc
+from collections import UserDict
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Annotated, Any, TypedDict
@@ -24,6 +25,7 @@ from unanimity import CoordinationService, InvalidRequest, MemoryStore, register
 from unanimity._engine import run_plan, values_from_json, values_to_json
 from unanimity._values import recording
 from unanimity._values.hints import ANY, hint_of
+from unanimity._values.limits import stored_parts
 from unanimity._values.plans import plan_of
 from unanimity._values.recording import EVENTS, SAGAS, WORKFLOWS
 
@@ -178,7 +180,18 @@ def test_plans_follow_a_redefinition_and_a_registration():
     assert WORKFLOWS.record(old(1), ANY, "it", "value").tag.kind == "registered"
 
 
-@pytest.mark.parametrize("wrap", [lambda it: it, list, memoryview, Line, lambda it: {"a": (it,)}])
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda it: it,
+        list,
+        memoryview,
+        Line,
+        lambda it: {"a": (it,)},
+        lambda it: Model(price=it),
+        lambda it: UserDict(a=it),
+    ],
+)
 async def test_an_oversized_array_is_rejected_before_it_is_copied(wrap):
     value = wrap(numpy.zeros((100, 5 << 20), numpy.uint8))
     operation = {"store": "a", "type": "put", "key": "k", "value": value}
@@ -195,7 +208,10 @@ async def test_an_oversized_array_is_rejected_before_it_is_copied(wrap):
             tracemalloc.stop()
 
 
-@pytest.mark.parametrize("pair", [lambda *it: it, lambda a, b: {"a": a, "b": [b]}, Line])
+@pytest.mark.parametrize(
+    "pair",
+    [lambda *it: it, lambda a, b: {"a": a, "b": [b]}, Line, lambda a, b: Model(price=a, s=b)],
+)
 async def test_shared_parts_are_measured_once(pair):
     value = 1
     for _ in range(40):
@@ -206,3 +222,19 @@ async def test_shared_parts_are_measured_once(pair):
         with pytest.raises(InvalidRequest, match="400 MiB"):
             async with service.transaction() as tx:
                 tx.on("a").put("k", value)
+
+
+def test_fields_that_a_dump_omits_do_not_count():
+    class Outer(pydantic.BaseModel):
+        inner: Model
+
+    assert stored_parts(Model(price=1)) == [1, None]
+    for value in Hidden(price=1), Serialized(price=1), Outer(inner=Open(price=1)):
+        assert stored_parts(value) == 0
+
+
+def test_a_rejected_class_is_rejected_again():
+    kind = dataclasses.make_dataclass("Reserved", ["_stable_order"])
+    for _ in range(2):
+        with pytest.raises(InvalidRequest):
+            WORKFLOWS.record(kind(1), ANY, "it", "value")
