@@ -90,7 +90,7 @@ def activity_of(run: Mapping[str, Any]) -> str | None:
         return f"runs {calls}" if calls else None
     if calls and not run["topics"]:
         return f"waits for {calls}"
-    return waiting_words(run["topics"], until)
+    return waiting_words(run["topics"], until, run.get("more_topics", 0))
 
 
 def _sleep_of(owner: str) -> str | None:
@@ -102,10 +102,11 @@ def _sleep_of(owner: str) -> str | None:
     return f"waits until about {about} UTC" if about[:1].isdigit() else "waits for a message"
 
 
-def waiting_words(topics: Collection[str] | None, until: str | None) -> str:
+def waiting_words(topics: Collection[str] | None, until: str | None, more: int = 0) -> str:
     """Describe what a run is waiting for. `until` is a time in UTC."""
     time = "" if until is None else f" until {until} UTC"
     named = ", ".join(f"'{topic}'" for topic in topics or ())
+    named += f" and {more} more" if more else ""
     return f"waits for a message {named}{time}" if named else f"sleeps{time}"
 
 

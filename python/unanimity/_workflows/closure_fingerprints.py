@@ -23,7 +23,14 @@ from uuid import UUID
 from .._values.objects import attributes_of, fields_of
 from .fingerprint import free_variables, nested_code
 
-__all__ = ["arguments_with", "digest_of", "fingerprint_of", "scalars_in", "without_fingerprint"]
+__all__ = [
+    "LongValues",
+    "arguments_with",
+    "digest_of",
+    "fingerprint_of",
+    "scalars_in",
+    "without_fingerprint",
+]
 
 _KEY = "fingerprint"
 _DEPTH_MAX = 20
@@ -33,6 +40,9 @@ _FIELDS_MAX = 200
 # No common hash has this length, so an argument of a declared step is not mistaken for one.
 _DIGITS = 22
 _DIGEST = re.compile(f"[0-9a-f]{{{_DIGITS}}}")
+# A value with a longer description contributes only its own digest. This is part of the format.
+_DESCRIPTION_MAX = 1 << 15
+_REMEMBERED_MAX, _REMEMBERED_LENGTH_MIN = 16, 1 << 12
 
 
 def arguments_with(fingerprint: str | None) -> dict[str, Any]:
@@ -52,9 +62,44 @@ def digest_of(description: object) -> str:
 
 
 def fingerprint_of(function: Callable[..., Any]) -> str | None:
-    """Hash the immutable scalars that are bound to a function. Returns None if there are none."""
+    """Hash the immutable scalars that are bound to a function. Returns None if there are none.
+
+    This is the form of earlier releases, which hash even long values in full.
+    """
     scalars = scalars_in({name: _identity(it) for name, it in _bound_values(function).items()})
     return digest_of(scalars) if scalars else None
+
+
+class LongValues:
+    """Computes the fingerprints of one run, and hashes each long value only once."""
+
+    def __init__(self) -> None:
+        """Start without values."""
+        # By id, least recently used first. The reference keeps the id from being reused.
+        self._known: dict[int, tuple[object, object, bool]] = {}
+
+    def fingerprint(self, function: Callable[..., Any]) -> tuple[str | None, bool]:
+        """Return a fingerprint, and whether a long value makes it differ from `fingerprint_of`."""
+        values = sorted(_bound_values(function).items(), key=lambda it: it[0])
+        found = {name: self._entry(_identity(value)) for name, value in values}
+        scalars = [(name, it[1]) for name, it in found.items() if it[1] is not None]
+        return digest_of(scalars) if scalars else None, any(it[2] for it in found.values())
+
+    def _entry(self, value: object) -> tuple[object, object, bool]:
+        entry = self._known.pop(id(value), None)
+        if entry is None:
+            described = _described(value)
+            text = ascii(described)
+            if len(text) > _DESCRIPTION_MAX:
+                entry = value, ("long", sha256(text.encode()).hexdigest()), True
+            else:
+                entry = value, described, False
+                if not (isinstance(value, (bytes, tuple)) and len(value) > _REMEMBERED_LENGTH_MIN):
+                    return entry
+        self._known[id(value)] = entry
+        for oldest in list(self._known)[:-_REMEMBERED_MAX]:
+            self._known.pop(oldest, None)
+        return entry
 
 
 def _identity(value: Any) -> object:

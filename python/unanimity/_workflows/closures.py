@@ -7,12 +7,13 @@ from functools import partial
 from typing import Any
 
 from .._base.log import logger
+from .._engine import digest_of_call
 from .._exceptions import InvalidUse
 from .._stores import is_async
-from .closure_fingerprints import arguments_with, fingerprint_of
+from .closure_fingerprints import LongValues, arguments_with, fingerprint_of
 from .definitions import StepFunction, StepOptions, checked_name, for_call, policy_of
 from .queues import check_queue_use
-from .run import current_run
+from .run import Run, current_run
 from .values import Shape
 
 __all__ = ["call_closure", "call_function"]
@@ -20,6 +21,7 @@ __all__ = ["call_closure", "call_function"]
 _logger = logger("unanimity.workflows")
 
 _DEFAULTS = StepOptions()
+_LONG_VALUES_PATCH = "unanimity.long values"
 
 
 class _ClosureShape(Shape):
@@ -85,8 +87,10 @@ class _BoundClosure(_Closure):
         return not has_moved
 
 
-def _warn_if_rebound(name: str, function: Callable[[], Any], fingerprint: str) -> None:
-    if fingerprint_of(function) != fingerprint:
+def _warn_if_rebound(
+    name: str, function: Callable[[], Any], values: LongValues, fingerprint: str
+) -> None:
+    if values.fingerprint(function)[0] != fingerprint:
         _logger.warning(
             "a variable of the function of durable.call(%r) has changed since the call, for "
             "example in a loop; bind it with functools.partial",
@@ -94,16 +98,31 @@ def _warn_if_rebound(name: str, function: Callable[[], Any], fingerprint: str) -
         )
 
 
+def _recorded_form(run: Run, function: Callable[[], Any], fingerprint: str) -> str:
+    """Choose the fingerprint of long values that the run's history, or its original, has."""
+    if not run.patched(_LONG_VALUES_PATCH):
+        return fingerprint_of(function) or fingerprint
+    inherited = run.earlier_digests
+    if inherited and digest_of_call(arguments_with(fingerprint)) not in inherited:
+        earlier = fingerprint_of(function)
+        if earlier and digest_of_call(arguments_with(earlier)) in inherited:
+            return earlier
+    return fingerprint
+
+
 def call_function(
     name: str, function: Callable[[], Any], options: StepOptions
 ) -> Coroutine[Any, Any, Any]:
     """Call a user's function as a step, with the fingerprint of the values that it is bound to."""
-    run, fingerprint = current_run("durable.call()"), fingerprint_of(function)
+    run = current_run("durable.call()")
+    fingerprint, is_long = run.long_values.fingerprint(function)
     if fingerprint is None or not callable(function):
         return call_closure(name, function, options)
     step = _BoundClosure(name, function, options, function)
     step.changes = run.changed_closures
-    step.shape.check = partial(_warn_if_rebound, name, function, fingerprint)
+    step.shape.check = partial(_warn_if_rebound, name, function, run.long_values, fingerprint)
+    if is_long:
+        fingerprint = _recorded_form(run, function, fingerprint)
     if ("recorded", name, fingerprint) in step.changes:
         run.reject(
             f"the calls of durable.call({name!r}) have another order than before the replay, so "

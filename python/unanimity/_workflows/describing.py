@@ -19,6 +19,7 @@ from .._engine import (
     KEYS_PREFIX,
     RERUN_KEY,
     RESUMPTION_TOPIC,
+    QueueMirror,
     RunHistory,
     position_in_queue,
     queue_id,
@@ -48,6 +49,7 @@ _STREAMS_MAX = 50
 _STREAM_VALUES_MAX = 100
 # The name of each service's own process, which is certainly alive.
 _processes: WeakKeyDictionary[ServiceCore, dict[str, str]] = WeakKeyDictionary()
+_queues: WeakKeyDictionary[ServiceCore, dict[str, QueueMirror]] = WeakKeyDictionary()
 
 
 def describe_with(reader: HistoryReader) -> Describe:
@@ -84,8 +86,13 @@ async def describe_in(service: ServiceCore, run: CoordinationRecord) -> Workflow
     found = _description(run, history, processes, roster, processes)
     if found.queue is None:
         return await _with_rerun(found, Internals(service).describe, run)
-    queue = await Internals(service).run_records(queue_id(found.queue))
-    return await asyncio.to_thread(_with_position, found, queue)
+    queue = _queues.setdefault(service, {}).setdefault(found.queue, QueueMirror(found.queue))
+    position: int | None = 0
+    while position == 0:
+        position = await Internals(service).call_engine(
+            lambda it, future: queue.position(it.runs(), found.id, future)
+        )
+    return replace(found, queue_position=position)
 
 
 def read_run(

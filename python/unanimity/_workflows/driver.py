@@ -210,7 +210,9 @@ class Driver:
             run.has_cleanup = True
         if (origin := activation.origin()) is not None:
             run.origin, run.earlier_calls, run.earlier_counts = origin, {}, Counter()
-            for target, path, digest, recorded in activation.earlier_calls():
+            earlier = activation.earlier_calls()
+            run.earlier_digests = frozenset(it[2] for it in earlier)
+            for target, path, digest, recorded in earlier:
                 run.earlier_counts[target["name"]] += 1
                 if recorded is not None:
                     of_step = run.earlier_calls.setdefault(target["name"], {})

@@ -69,8 +69,9 @@ class WorkflowRun(Generic[_Result]):
                     return cast(_Result, returned[0])
                 record = await describe(run_id)
                 if record is not None and record._run is not None and record._run["joined"]:
-                    run_id = record._run["joined"]
                     left = None if until is None else max(0.0, until - monotonic())
+                    last = self._workflows.bursts.last_run(record._run)
+                    run_id = await asyncio.wait_for(last, left)
                     continue
                 is_over = record is not None and record.completed_at is not None
                 outcome = await outcome_of(describe, record) if record and is_over else {}

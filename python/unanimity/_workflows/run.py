@@ -29,6 +29,7 @@ from .._engine import CANCEL_TOPIC, CLEANUP_PATCH, RESUMPTION_TOPIC, Policy
 from .._exceptions import DeadlockDetected, InvalidUse
 from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
+from .closure_fingerprints import LongValues
 from .errors import StepFailed, WorkflowCancelled
 from .eviction import unwind
 from .generators import IS_CLOSING, close_abandoned
@@ -151,6 +152,7 @@ class Run:
     earlier_calls: dict[str, dict[str, tuple[str, Any]]]
     """For a rerun: the digests and arguments of the original's calls, by name and path."""
     earlier_counts: dict[str, int]
+    earlier_digests: frozenset[str] = frozenset()
     cancelled_at: float | None = None
     _seed: tuple[str, int] | None = None
     has_failed_before = False
@@ -266,6 +268,11 @@ class Run:
         if self.used_mailbox is None:
             self.used_mailbox = Mailbox()
         return self.used_mailbox
+
+    @cached_property
+    def long_values(self) -> LongValues:
+        """The digests of the long values that closures are bound to."""
+        return LongValues()
 
     @cached_property
     def changed_closures(self) -> set[tuple[str, ...]]:

@@ -37,6 +37,7 @@ from .._runtime.attempt import CURRENT, Attempt
 from .._runtime.cleanup import run_to_completion
 from .._stores import PythonStore
 from .._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
+from .bursts import Bursts
 from .causes import is_interruption
 from .definitions import WorkflowFunction
 from .driver import Driver, Scheduler
@@ -118,6 +119,7 @@ class Workflows:
         self._awaited: dict[str, list[Driver]] = {}
         self.internals = internals = Internals(service)
         self.mistakes = Mistakes(lambda: internals.journal_location() is None, self._parent_of)
+        self.bursts = Bursts(self)
         self.settings = dict(SETTINGS)
         self.is_closing = self.has_skipped_time = False
         self._background: set[asyncio.Task[None]] = set()

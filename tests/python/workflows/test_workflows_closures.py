@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 
 from unanimity import CoordinationService, durable
-from unanimity._workflows.closure_fingerprints import arguments_with, fingerprint_of
+from unanimity._workflows.closure_fingerprints import LongValues, arguments_with, fingerprint_of
 from unanimity._workflows.closures import call_closure
 from unanimity.testing import memory_service
 from workflow_journals import shows
@@ -86,6 +86,8 @@ def test_the_stored_form_of_a_fingerprint_stays_the_same():
     function = in_cell(("a", b"b", 1, UUID(int=2)))
     assert arguments_with(fingerprint_of(function)) == {"fingerprint": "5b057ce2e3db28f0aae19c"}
     assert arguments_with(fingerprint_of(in_cell([1]))) == {}
+    assert LongValues().fingerprint(function) == (fingerprint_of(function), False)
+    assert LongValues().fingerprint(lambda text="a" * 40_000: 0) == ("5032fd2bd768d01f11ca79", True)
 
 
 async def test_any_string_or_integer_has_a_fingerprint():
