@@ -42,7 +42,6 @@ _OPEN_MAX = 1_000
 _CAUSES = 8
 # Work that was waiting for a store continues within this time after the store is resumed.
 _RESUMED_MAX = timedelta(seconds=10)
-_RESUMED = "resumed "
 
 
 class OpenWorkView:
@@ -212,10 +211,10 @@ class OpenWorkView:
 def resumed_stores(services: Iterable[Service]) -> dict[str, datetime]:
     """Return the time at which each store was last resumed."""
     return {
-        one["did"].removeprefix(_RESUMED): utc_time(one["at"])
+        one["resumed"]: utc_time(one["at"])
         for service in services
         for one in service.interventions()
-        if one["did"].startswith(_RESUMED)
+        if "resumed" in one
     }
 
 

@@ -347,7 +347,7 @@ class ServiceReader:
         _log(f"resume the store {store}", reason, by)
         was_paused = self.coordinator().resume(store)
         if was_paused:
-            self._record_intervention(f"resumed {store}", reason, by)
+            self._record_intervention(f"resumed {store}", reason, by, resumed=store)
         return was_paused
 
     def release(self, holder: str, reason: str) -> int:
@@ -406,10 +406,12 @@ class ServiceReader:
         self._record_intervention(f"proposed reverting the draft {id}", reason, by)
         return inverse
 
-    def _record_intervention(self, did: str, why: str | None, who: str | None = None) -> None:
+    def _record_intervention(
+        self, did: str, why: str | None, who: str | None = None, **fields: str
+    ) -> None:
         """Remember an operator action that is not journaled. The reason may be signed."""
         at = time.time_ns() // 1000
-        self._interventions.append({"at": at, "who": who, "did": did, "why": why})
+        self._interventions.append({"at": at, "who": who, "did": did, "why": why, **fields})
 
     def interventions(self) -> list[dict[str, Any]]:
         """List recent actions on stores, locks and drafts, which belong to no coordination."""

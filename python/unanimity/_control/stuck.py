@@ -28,8 +28,9 @@ from .._base.workflow_names import (
 from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
 from .._exceptions import JournalError, UnanimityError
 from .._history.disk_space import full_disk
+from .._history.operators import is_retry_note
 from .._history.records import CoordinationRecord, history_filter
-from .._history.steps import DeadLetter, StepRecord, cause_of, is_projection
+from .._history.steps import DeadLetter, cause_of, is_projection
 from .._types import CoordinationType, TransactionState
 from .._workflows.dispatchers import QueueSummary, ScheduleSummary, queues_in, schedule_of
 from .._workflows.listing import OPEN_STATES, read_runs, run_filter, summary_of
@@ -526,7 +527,8 @@ def _classify(
         # A run may legitimately wait for a timer, a message or its steps.
         return None
     is_stalled = now - record.updated_at > timedelta(seconds=after_seconds)
-    if not is_stalled and any(_is_redriven(step) for step in record.steps or ()):
+    retried = [step for step in record.steps or () if step.state in _RETRIED]
+    if not is_stalled and any(map(is_retry_note, retried)):
         # An operator has just retried it, typically after its timeout had passed.
         return None
     is_late = now - record.created_at > timedelta(seconds=record.timeout_seconds)
@@ -538,14 +540,7 @@ def _classify(
     if state is not None:
         why = f"{state.what}: {state.why}"
         return stuck("waiting", why, state.next_step, state.what, state.store)
-    failing = next(
-        (
-            step
-            for step in record.steps or ()
-            if step.note and step.state in _RETRIED and not _is_redriven(step)
-        ),
-        None,
-    )
+    failing = next((step for step in retried if step.note and not is_retry_note(step)), None)
     if failing is not None:
         tries = failing.compensation_attempts or failing.attempts
         verb = "undo" if failing.compensation_attempts else "do"
@@ -585,11 +580,6 @@ def _classify(
         "they respond"
     )
     return stuck("waiting", why, step, f"the stores {stores} are making no progress")
-
-
-def _is_redriven(step: StepRecord) -> bool:
-    """Whether the step's note records an operator's retry rather than an error."""
-    return step.state in _RETRIED and (step.note or "").startswith("redriven by an operator")
 
 
 def _how_to_take_over(stores: Collection[str]) -> str:

@@ -16,7 +16,7 @@ from .._base.formatting import plain
 from .._base.times import utc_time
 
 if TYPE_CHECKING:
-    from .records import CoordinationRecord
+    from .records import CoordinationRecord, StepRecord
 
 _NAME_CHARACTERS_MAX = 80
 _SIGNATURE = r" \((?P<who>[^()]+), (?P<at>\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ)\)"
@@ -85,10 +85,18 @@ def intervention_of(row: dict[str, Any]) -> Intervention:
     return Intervention(utc_time(row["at"]), who, row["did"], unsigned(why))
 
 
+def is_retry_note(step: StepRecord) -> bool:
+    """Whether a step's note is the reason for an operator's retry, rather than an error."""
+    if step.redrives:
+        return step.note == step.redrives[-1]
+    # Earlier releases kept only the note.
+    return (step.note or "").startswith("redriven by an operator")
+
+
 def _notes(record: CoordinationRecord) -> Iterable[tuple[str, str | None]]:
     for step in record.steps:
         yield from ((f": {step.operation_id}", reason) for reason in step.redrives)
-        if not (step.redrives and (step.note or "").startswith("redriven by an operator")):
+        if not (step.redrives and is_retry_note(step)):
             yield f": {step.operation_id}", step.note
     if not record.steps:
         yield from ((f": {store.store}", store.note) for store in record.stores)

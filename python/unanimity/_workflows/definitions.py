@@ -16,7 +16,9 @@ from datetime import datetime
 from enum import Enum
 from functools import partial, update_wrapper
 from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from inspect import isasyncgenfunction, isgeneratorfunction
+from itertools import accumulate
 from pathlib import Path
 from typing import (
     TYPE_CHECKING,
@@ -69,6 +71,7 @@ __all__ = [
     "for_call",
     "known_step",
     "look_like",
+    "may_be_unimported",
     "may_have_compensation",
     "policy_of",
     "register",
@@ -138,6 +141,16 @@ def known_step(name: str, scope: str, workflow: str) -> Registered | None:
     imported = [it for it in found.values() if any(it is value for value in names.values())]
     is_kept = len(imported) == 1 and names.get(imported[0].__name__) is imported[0]
     return found.get(scope, imported[0] if is_kept else None)
+
+
+def may_be_unimported(scope: str) -> bool:
+    """Whether a scope's module may exist, although this process has not imported it."""
+    names = accumulate(scope.partition(":")[0].split("."), "{}.{}".format)
+    missing = next((it for it in names if _module(it) is None), None)
+    try:
+        return missing is not None and find_spec(missing) is not None
+    except ImportError:
+        return False
 
 
 def _module(name: str) -> object:

@@ -20,7 +20,7 @@ from .._runtime.django_connections import await_like_request, uses_django
 from .causes import is_interruption
 from .children import work_on_child
 from .cleanup_code import has_cleanup
-from .definitions import UNNAMED_MODULES, StepFunction, known_step
+from .definitions import UNNAMED_MODULES, StepFunction, known_step, may_be_unimported
 from .driver import Driver
 from .failures import CallFailure
 from .fingerprint import fingerprint_of_workflow
@@ -241,9 +241,8 @@ class Worker:
             return found
         step = known_step(task.name, scope, self.workflow.module)
         if step is None:
-            # A namesake in another module may be a different step.
-            is_own = isinstance(found, StepFunction) and found.options.author is not None
-            return found if is_own or scope in UNNAMED_MODULES else None
+            # The replay has matched the call, so a step that has left its module has moved.
+            return found if scope in UNNAMED_MODULES or not may_be_unimported(scope) else None
         if not location:
             return step
         instance = object_at(location, self.workflow)

@@ -105,9 +105,6 @@ class Incident:
             block.insert(at, self.node(kind, step=f"{kind}_added"))
         elif self.edit == "reword":
             node.memo = "reworded"
-        elif node.fault and sum(it.step == node.step for it in self.nodes.values()) > 1:
-            # Another call of the step would count as the corrected one, as the manual says.
-            self.edit = "repair"
         elif self.edit == "remove":
             del block[at]
         elif self.edit == "swap" and not any(it.fault for _, it in walk(block[at - 1 : at])):

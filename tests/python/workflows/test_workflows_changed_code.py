@@ -91,7 +91,11 @@ async def test_a_compensation_never_comes_from_another_module(
         await service.get_workflow("replayed").cancel()
         with pytest.raises(UnanimityError):
             await service.get_workflow("replayed").result(PATIENCE)
+    # The module exists, but this process has not imported it.
     del definitions._STEPS["book"][recorded]
+    monkeypatch.delitem(sys.modules, recorded)
+    (source := tmp_path / recorded.partition(".")[0]).mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
     async with service_on(tmp_path) as web:
         await web.abort_coordination("aborted", "not needed")
     async with service_on(tmp_path, new) as service:
@@ -99,7 +103,8 @@ async def test_a_compensation_never_comes_from_another_module(
         await (moved := service.get_workflow("moved")).cancel()
         await shows(moved, f"in the module {recorded};")
         assert log == [f"undo {recorded}"]
-        sys.modules[recorded].book = sys.modules[other].book
+        # Without that module, the step has moved.
+        source.rmdir()
         await moved.retry()
         await until(lambda: f"undo {other}" in log)
 
@@ -224,6 +229,11 @@ async def test_the_workers_queue_applies(tmp_path, before, after, by_schedule):
             return 2 in log or (await second.describe()).queue == "new"
 
         await until(is_decided)
+        if "key" in after:
+            # A run is queued even while it gets a free slot. This later one proves that it waits.
+            gates[3].set()
+            await (await web.start_workflow(old, None, "bob", 3)).result(PATIENCE)
+            log.remove(3)
         assert log == ([1] if after else [1, 2])
         for number, run in enumerate((first, second), 1):
             gates[number].set()
@@ -340,6 +350,33 @@ async def test_a_restored_run_that_is_cancelled_keeps_its_cleanup(tmp_path):
         with pytest.raises(durable.WorkflowCancelled):
             await run.result(PATIENCE)
     assert log == ["cleaned"]
+
+
+@pytest.mark.parametrize("has_step", [False, True])
+async def test_a_run_of_an_earlier_release_keeps_its_cleanup(tmp_path, monkeypatch, has_step):
+    @durable.workflow(name="program")
+    async def old():
+        try:
+            if has_step:
+                await note("step")
+            await durable.receive("go")
+        finally:
+            await note("cleaned")
+
+    with monkeypatch.context() as earlier:
+        earlier.setattr("unanimity._workflows.worker.fingerprint_of_workflow", lambda _: "")
+        earlier.setattr("unanimity._workflows.worker.has_cleanup", lambda _: False)
+        async with service_on(tmp_path, old) as service:
+            await shows(await service.start_workflow(old, id="a"), "go")
+    # Neither a version that does not match nor a process without the code may end it.
+    async with service_on(tmp_path, *[program("b")] * has_step) as service:
+        await (run := service.get_workflow("a")).cancel()
+        if has_step:
+            await shows(run, "its cancellation waits too")
+    async with service_on(tmp_path, old) as service:
+        with pytest.raises(durable.WorkflowCancelled):
+            await service.get_workflow("a").result(PATIENCE)
+    assert log[-1:] == ["cleaned"]
 
 
 async def restore(folder):

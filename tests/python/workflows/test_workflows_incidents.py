@@ -21,6 +21,8 @@ BATCH, ROUNDS_MAX = 20, 12
 def without_logs(monkeypatch):
     # Searching each traceback's programs for credentials would take a third of the time.
     monkeypatch.setattr("unanimity._values.credentials._VALUES_SEARCHED", 0)
+    # Each poll visits all runs of the batch.
+    monkeypatch.setattr("unanimity.testing._clock._POLL_SECONDS", 0.02)
     logging.disable()
     yield
     logging.disable(logging.NOTSET)

@@ -915,7 +915,7 @@ async def test_a_rerun_warns_of_a_call_that_may_be_for_another_item(caplog, befo
     async with memory_service(workflows=[batch]) as service:
         run = await failed(service, batch)
         world.fix()
-        await (await run.rerun(id="second")).result(30)
+        await (await run.rerun(id="second", keep=["pay"] if key else [])).result(30)
     warning = "the run second calls pay() with other arguments than the run first, and gives it "
     if key:
         await until(lambda: f"{warning}{key} idempotency key" in caplog.text)
@@ -2405,18 +2405,67 @@ def test_an_error_that_is_handled_around_the_service_makes_no_call_a_cleanup():
     assert world.since_fix == ["ship", "mark"]
 
 
-@pytest.mark.xfail(strict=True, reason="the next item counts as the corrected first one")
-async def test_no_item_gets_the_key_of_a_skipped_first_item():
+@pytest.mark.parametrize("answer", ["allow", "keep"])
+@pytest.mark.parametrize("how", ["loop", "thread", "map", "child"])
+async def test_no_item_gets_the_key_of_a_skipped_first_item(how, answer):
     world = World("pay")
     pay = world.step("pay")
 
     @durable.workflow
-    async def batch() -> None:
-        for item in "ab" if world.broken else "b":
-            await pay(item)
+    async def payment(item: str) -> None:
+        await pay(item)
 
-    async with memory_service(workflows=[batch]) as service:
+    def in_thread() -> None:
+        for item in "ab" if world.broken else "b":
+            pay(item)
+
+    async def in_task() -> None:
+        items = "ab" if world.broken else "b"
+        if how == "map":
+            await durable.map(pay, list(items), window=1)
+        else:
+            [await (payment if how == "child" else pay)(it) for it in items]
+
+    batch = durable.workflow(in_thread if how == "thread" else in_task)
+    async with memory_service(workflows=[batch, payment]) as service:
         run = await failed(service, batch)
         world.fix()
-        await service.wait_for((await run.rerun()).id)
-    assert len(set(world.keys["pay"])) == len(world.keys["pay"])
+        await (await answered(run, **{answer: ["payment" if how == "child" else "pay"]})).result(30)
+    first, second = world.keys["pay"]
+    assert (first == second) == (answer == "keep")
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+async def test_a_step_that_waits_for_a_held_call_stops_the_rerun(is_retry):
+    world = World("load", "ship")
+    load, pay, ship = map(world.step, ("load", "pay", "ship"))
+
+    @durable.step(read_only=True)
+    async def until_loaded() -> None:
+        world.calls.append("wait")
+        await until(lambda: "load" in world.since_fix)
+
+    async def paying() -> None:
+        if not world.broken:
+            await until_loaded()
+        await pay()
+
+    @durable.workflow
+    async def order() -> None:
+        others = [load()] if is_retry or not world.broken else []
+        for error in await asyncio.gather(paying(), *others, return_exceptions=True):
+            if isinstance(error, Exception):
+                raise error
+        await ship()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        run, allow = await run.rerun(), ["load", "pay"] if is_retry else ["load"]
+        await until(lambda: world.since_fix)
+        # `skip_time` would wait for the step.
+        Internals(service).workflows.runs.skip_time(4_000_000_000)
+        with pytest.raises(durable.StepFailed, match=re.escape(f"allow={allow}")):
+            await run.result(30)
+        await (await run.rerun(allow=allow)).result(30)
+    assert [it for it in world.since_fix if it != "wait"] == ["load", "ship"]

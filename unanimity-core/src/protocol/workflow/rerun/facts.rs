@@ -80,7 +80,8 @@ pub fn facts(
             let own = &history.calls[number];
             match own.scheduled.origin.as_ref().and_then(|it| all.calls.get_mut(it.index?)) {
                 _ if own.is_reused() || !call.has_effect() && call.is_stale => {}
-                _ if !call.fate.keeps_key() => {}
+                // A read that the stop has interrupted is no failure to replay.
+                _ if !call.fate.keeps_key() || call.is_abandoned && call.target.is_read_only => {}
                 Some(old) => *old = EarlierCall { made: old.made, ended: old.ended, ..call },
                 None => all.calls.push(call),
             }
