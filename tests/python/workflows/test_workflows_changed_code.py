@@ -387,14 +387,11 @@ async def restore(folder):
     return restored
 
 
-async def test_a_restored_run_without_recorded_code_waits_for_a_retry(tmp_path):
+async def test_a_restored_run_without_recorded_code_is_reported(tmp_path, caplog):
     async with service_on(tmp_path) as web:
         await web.start_workflow(durable.remote("program"), id="a")
-    async with service_on(await restore(tmp_path), program("s")) as service:
-        await shows(run := service.get_workflow("a"), "restored from a backup")
-        assert log == []
-        await run.retry()
-        await until(lambda: log)
+    async with service_on(await restore(tmp_path), program("s")):
+        await until(lambda: log and "does not record its code" in caplog.text)
 
 
 async def test_a_step_is_not_internal_because_of_its_name():

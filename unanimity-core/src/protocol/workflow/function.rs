@@ -266,6 +266,7 @@ impl Workflow {
         if !self.may_activate(now, effects) {
             return;
         }
+        effects.early.extend(self.warning_of_restore().map(|it| Effect::Run(RunEffect::Warn(it))));
         self.bind_stores();
         self.execution.reset();
         // An attempt may fail before the replay has declared its call again.

@@ -17,10 +17,10 @@ impl Workflow {
             .then_some(Code { fingerprint, accepted_restore })
     }
 
-    /// The recorded code (empty if unknown), and the restore because of which it must not change.
+    /// The recorded code, and the restore because of which it must not change.
     fn pinned_code(&self) -> Option<(Code, i64)> {
         let restore = self.assignment.request.metadata.get(RESTORE_KEY)?.as_int()?;
-        let code = self.history.code.clone().unwrap_or_default();
+        let code = self.history.code.clone()?;
         (code.accepted_restore != Some(restore)).then_some((code, restore))
     }
 
@@ -31,6 +31,18 @@ impl Workflow {
                 "the run was restored from a backup that does not record this version of its code, \
                  so it could repeat a step with another idempotency key; start the code that it \
                  last ran with, or check what it did after the backup, and then {RETRY_HINT}"
+            )
+        })
+    }
+
+    /// A run without recorded code continues, as it did in earlier releases, but not silently.
+    pub(super) fn warning_of_restore(&self) -> Option<String> {
+        let request = &self.assignment.request;
+        (self.history.code.is_none() && request.metadata.get(RESTORE_KEY).is_some()).then(|| {
+            format!(
+                "the run {} was restored from a backup that does not record its code; if that has \
+                 changed, check whether a step is repeated with another idempotency key",
+                request.id
             )
         })
     }
@@ -46,7 +58,7 @@ impl Workflow {
     pub(super) fn accept_restore(&mut self) {
         if let Some((code, restore)) = self.pinned_code()
             && self.was_parked()
-            && (!self.has_code() || self.reason_of_restore().is_some())
+            && self.reason_of_restore().is_some()
         {
             self.note(self.entry_of(Code { accepted_restore: Some(restore), ..code }));
         }
