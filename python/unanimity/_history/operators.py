@@ -16,7 +16,8 @@ from .._base.formatting import plain
 from .._base.times import utc_time
 
 if TYPE_CHECKING:
-    from .records import CoordinationRecord, StepRecord
+    from .records import CoordinationRecord
+    from .steps.py .._stores.staging import StepRecord
 
 _NAME_CHARACTERS_MAX = 80
 _SIGNATURE = r" \((?P<who>[^()]+), (?P<at>\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ)\)"
