@@ -17,7 +17,7 @@ from .._base.times import utc_time
 
 if TYPE_CHECKING:
     from .records import CoordinationRecord
-    from .steps.py .._stores.staging import StepRecord
+    from .steps import StepRecord
 
 _NAME_CHARACTERS_MAX = 80
 _SIGNATURE = r" \((?P<who>[^()]+), (?P<at>\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ)\)"
