@@ -100,7 +100,7 @@ def recent_failures(
     # A coordination that needs an operator is failed but not finished.
     ended = [it for it in sample if it.created_at >= since and it.completed_at and not it._run]
     failed = [one for one in ended if one.state.value in _ENDED[1:]]
-    if ended and len(sample) >= _READ_MAX and sample[-1].created_at >= since:
+    if len(sample) >= _READ_MAX and sample[-1].created_at >= since:
         # The sample does not cover the entire period, so query for the failures.
         chosen = history_filter(_ENDED[1:], None, None, since, _READ_MAX, outline=True)
         rows = (CoordinationRecord.from_engine(row) for row in reader.history(chosen))
