@@ -8,7 +8,6 @@ cause of another error.
 from __future__ import annotations
 
 import errno
-import re
 import threading
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -17,8 +16,6 @@ from .._exceptions import UnanimityError
 from .error_groups import is_group, members_of
 
 __all__ = ["is_outage", "is_unanswered", "may_have_succeeded"]
-
-# The engine's messages in `store_identities.rs`.
 
 _CAUSES_MAX = 8
 # Anthropic reports an overload with 529.
@@ -239,9 +236,19 @@ def _is_unavailable(error: BaseException) -> bool:
         return True
     if isinstance(error, OSError) and _is_system_outage(error):
         return True
-    if any(name in _FAILED_CONNECTS for _, name in _classes(error)):
+    if any(name in _FAILED_CONNECTS for _, name in _classes(error)) or _is_read_only(error):
         return True
     return _is_busy(error) or _is_lost_session(error) or _is_interpreter_shutdown(error)
+
+
+def _is_read_only(error: BaseException) -> bool:
+    """Whether a database accepts no writes, as during a failover."""
+    classes = _classes(error)
+    if any(package in _MYSQL_DRIVERS for package, _ in classes):
+        # MySQL also uses 1290 for its other options, such as --secure-file-priv.
+        return error.args[:1] in ((1290,), (1836,)) and "read-only" in _text(error)
+    code = _attribute(error, "sqlstate", _attribute(error, "pgcode"))
+    return (isinstance(code, str) and code == "25006") or ("redis", "ReadOnlyError") in classes
 
 
 def _is_system_outage(error: OSError) -> bool:

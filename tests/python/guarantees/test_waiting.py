@@ -4,13 +4,24 @@ import asyncio
 import shutil
 import subprocess
 import sys
+from functools import partial
 
+import psycopg
+import pymysql
 import pytest
 
 from outbox_databases import make_database
 from pgbouncer_server import PgBouncer, find_pgbouncer
-from unanimity import CoordinationService, JournalEventBus, PostgresEventBus, durable
-from unanimity.stores import MemoryStore, PostgresStore
+from unanimity import (
+    CoordinationService,
+    CoordinationType,
+    JournalEventBus,
+    PostgresEventBus,
+    durable,
+)
+from unanimity._base.outages import is_outage
+from unanimity._coordination.internals import Internals
+from unanimity.stores import MemoryStore, MySqlStore, PostgresStore
 from waiting import PATIENCE, until
 
 
@@ -21,32 +32,78 @@ async def until_listed(service, text):
     await until(is_listed, f"that stuck lists {text!r}")
 
 
-@pytest.mark.parametrize("key", [{}, {"key": "lamp"}])
-async def test_a_workflow_waits_for_a_read_only_database(postgres, tmp_path, key):
-    name = postgres.create_database()
-    postgres.query(name, "CREATE TABLE orders (id int)")
+@pytest.fixture(params=["postgres", "mariadb"])
+def failing_over(request):
+    """A store, a driver's `connect`, and a function that makes their database read-only."""
+    server = request.getfixturevalue(request.param)
+    name = server.create_database()
+    server.query(name, "CREATE TABLE orders (id int)")
 
     def set_read_only(value):
-        postgres.query(
-            "postgres", f"ALTER DATABASE {name} SET default_transaction_read_only={value}"
-        )
+        if request.param == "mariadb":
+            server.query(name, f"SET GLOBAL read_only = {value}")
+            return
+        server.query("postgres", f"ALTER DATABASE {name} SET default_transaction_read_only={value}")
         sessions = f"pg_stat_activity WHERE datname = '{name}'"
-        postgres.query("postgres", f"SELECT pg_terminate_backend(pid) FROM {sessions}")
+        server.query("postgres", f"SELECT pg_terminate_backend(pid) FROM {sessions}")
+
+    if request.param == "mariadb":
+        # The setting does not apply to root.
+        user = f"{name}@'127.0.0.1'"
+        server.query(name, f"CREATE USER {user}; GRANT ALL ON {name}.* TO {user}")
+        store = MySqlStore(server.url(name).replace("root", name))
+        connect = partial(
+            pymysql.connect, host="127.0.0.1", port=server.port, user=name, database=name
+        )
+    else:
+        store, connect = PostgresStore(server.dsn(name)), partial(psycopg.connect, server.dsn(name))
+    yield store, connect, set_read_only
+    set_read_only("off")
+
+
+@pytest.mark.parametrize("work", ["one store", "key", "two stores", "driver", "eventual"])
+async def test_work_waits_for_a_read_only_database(failing_over, tmp_path, work):
+    (store, connect, set_read_only), insert = failing_over, "INSERT INTO orders VALUES (1)"
+    errors = []
+
+    @durable.step
+    def write():
+        try:
+            with connect(autocommit=True) as connection:
+                connection.cursor().execute(insert)
+        except Exception as error:
+            errors.append(error)
+            raise
 
     @durable.workflow
     async def buy():
+        if work == "driver":
+            return await write()
         async with durable.transaction() as tx:
-            tx.on("rows").execute("INSERT INTO orders VALUES (1)", **key)
+            tx.on("rows").execute(insert, **({"key": "lamp"} if work == "key" else {}))
+            if work == "two stores":
+                tx.on("cache").put("lamp", 1)
 
-    stores = {"rows": PostgresStore(postgres.dsn(name))}
+    stores = {"rows": store, "cache": MemoryStore()}
     async with CoordinationService(stores, journal=tmp_path / "j.db", workflows=[buy]) as service:
         set_read_only("on")
-        run = await service.start_workflow(buy)
+        if work == "eventual":
+            kind = CoordinationType.EVENTUAL_CONSISTENCY
+            async with service.transaction(
+                "buy", coordination_type=kind, consistency_level="eventual"
+            ) as tx:
+                tx.on("rows").execute(insert)
+        else:
+            await service.start_workflow(buy, id="buy")
         await until_listed(service, "read-only")
+        assert all(map(is_outage, errors))
+        assert work != "eventual" or Internals(service).coordinator.outages()
         set_read_only("off")
-        await run.result(timeout=PATIENCE)
+        assert (await service.wait_for("buy", PATIENCE)).success
         assert not await service.stuck(after_seconds=0)
-    assert postgres.query(name, "SELECT id FROM orders") == [["1"]]
+    with connect() as connection, connection.cursor() as cursor:
+        cursor.execute("SELECT id FROM orders")
+        assert list(cursor) == [(1,)]
 
 
 @pytest.mark.long
