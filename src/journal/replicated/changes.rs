@@ -1,11 +1,41 @@
 //! Reads the open changes. The local replica suffices if it has the caller's begins, because it
 //! then has all earlier ones.
 
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
 use super::{ReplicatedJournal, fold_records};
+use crate::cluster::ReplicatedLog;
 use crate::journal::JournalReply;
 use crate::journal::changes::{NewChanges, identities_in, is_ordered};
 use crate::model::ids::CoordinationId;
 use crate::protocol::replica::Replica;
+
+/// Detects the changes that another journal has begun, so that one that is alone need not read.
+#[derive(Default)]
+pub(super) struct ForeignChanges {
+    checked_through: AtomicU64,
+    may_exist: AtomicBool,
+}
+
+impl ForeignChanges {
+    /// Compares the replica's new changes with those that a proposal has just begun.
+    pub(super) fn check(&self, log: &dyn ReplicatedLog, begun: &[&CoordinationId]) {
+        if begun.is_empty() {
+            return;
+        }
+        log.read_local(&mut |replica| {
+            let after = self.checked_through.swap(replica.last_order(), Ordering::SeqCst);
+            let new = replica.open_since(after).filter(|it| is_ordered(&it.request));
+            let own = begun.iter().rev().map(|id| (*id, log.instance()));
+            let differs = new.map(|it| (&it.request.id, &it.owner)).ne(own);
+            self.may_exist.fetch_or(differs, Ordering::SeqCst);
+        });
+    }
+
+    pub(super) fn take(&self) -> bool {
+        self.may_exist.swap(false, Ordering::SeqCst)
+    }
+}
 
 impl ReplicatedJournal {
     pub(super) fn read_changes(

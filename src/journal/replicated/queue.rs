@@ -9,9 +9,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use super::changes::ForeignChanges;
 use super::{BATCH_BYTES_MAX, fold_records};
 use crate::base::reply::Reply;
 use crate::cluster::{ClusterError, QuorumLost, ReplicaListener, ReplicatedLog};
+use crate::journal::changes::begins_change;
 use crate::journal::queue::Listener;
 use crate::journal::{Answer, Append, Durability, JournalError, Meter, count_fitting};
 use crate::model::record::Record;
@@ -51,13 +53,15 @@ pub(super) struct Inner {
     changed: Condvar,
     pub(super) listener: Listener,
     pub(super) meter: Meter,
+    pub(super) foreign_changes: ForeignChanges,
 }
 
 impl Inner {
     pub(super) fn new(log: Arc<dyn ReplicatedLog>) -> Arc<Self> {
         let (state, changed) = (Mutex::default(), Condvar::new());
         let (listener, meter) = (Listener::default(), Meter::default());
-        let inner = Arc::new(Self { log, state, changed, listener, meter });
+        let foreign_changes = ForeignChanges::default();
+        let inner = Arc::new(Self { log, state, changed, listener, meter, foreign_changes });
         inner.log.listen(Arc::new(ClusterListener(Arc::downgrade(&inner))));
         inner
     }
@@ -166,6 +170,11 @@ impl Inner {
 
     fn written(self: &Arc<Self>, batch: Vec<Pending>, answers: Vec<ReplicaAnswer>) {
         let count = batch.len() as u64;
+        let begun = batch.iter().zip(&answers).filter(|(it, answer)| {
+            matches!(answer, ReplicaAnswer::Recorded) && begins_change(&it.append.record)
+        });
+        let begun: Vec<_> = begun.map(|(it, _)| &it.append.id).collect();
+        self.foreign_changes.check(&*self.log, &begun);
         let answered = batch.iter().zip(answers);
         let awaited = answered.filter(|(it, _)| it.append.durability != Durability::Lazy);
         let answers =
