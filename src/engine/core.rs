@@ -156,6 +156,8 @@ pub(super) struct Core {
     /// Wakes projections, and callers that are waiting for events.
     pub(super) signals: Arc<Signals>,
     pub(super) waits: Arc<Waits>,
+    /// Only logged and counted, because `stuck` lists the work of these stores from the journal.
+    pub(super) store_waits: Waits,
     /// An empty lock list, shared by all coordinations without locks.
     pub(super) no_locks: Arc<[PlannedLock]>,
     /// The number of deadlocks that the lock manager has reported.
@@ -190,6 +192,7 @@ impl Core {
             ports,
             signals: Arc::default(),
             waits: Arc::default(),
+            store_waits: Waits::default(),
             no_locks: Arc::default(),
             deadlocks: AtomicU64::new(0),
             journal_health: Arc::default(),

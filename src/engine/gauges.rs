@@ -212,7 +212,8 @@ impl Coordinator {
     pub fn gauges(&self, reply: Reply<Result<Vec<Sample>, EngineError>>) {
         let core = &self.core;
         let mut all = journal_samples(core.ports.journal.as_ref());
-        all.push(Sample::count(&metrics::STALLED_WAITS, core.waits.count_long()));
+        let stalled = core.waits.count_long() + core.store_waits.count_long();
+        all.push(Sample::count(&metrics::STALLED_WAITS, stalled));
         let is_writable = self.journal_error().is_none();
         all.push(Sample::boolean(&metrics::JOURNAL_WRITABLE, is_writable));
         let reply = Reply::new(move |gauges: Result<Vec<Sample>, EngineError>| {

@@ -177,7 +177,7 @@ impl EngineState {
         self.step(core, key, input);
         match change {
             Some((store, Some(message))) => {
-                core.waits.note(&subject_of(&store), &message, RETRIED, OUTAGE_RETENTION / 4);
+                core.store_waits.note(&subject_of(&store), &message, RETRIED, OUTAGE_RETENTION / 4);
                 self.outages.unanswered(store.clone(), key, core.clock.now(), message);
                 self.outages.0.entry(store).or_default().replaced = replaced;
                 // The step may have finished the coordination, in which case it is no longer
@@ -188,7 +188,7 @@ impl EngineState {
             }
             // Do this even if the step finished the coordination.
             Some((store, None)) => {
-                core.waits.clear(&subject_of(&store));
+                core.store_waits.clear(&subject_of(&store));
                 self.retry_calls(core, &store, RETRIES_PER_RESPONSE);
             }
             _ => {}

@@ -197,8 +197,7 @@ def _noted(services: Mapping[str, Service], after_seconds: float) -> Iterator[St
         # A service that does not respond is reported through its work.
         with suppress(UnanimityError):
             for subject, cause, remedy, age in service.stalls():
-                # The journal lists that work, each item with the state of its store.
-                if age >= after_seconds and not subject.startswith("the work of store '"):
+                if age >= after_seconds:
                     since = datetime.now(timezone.utc) - timedelta(seconds=age)
                     yield _entry(subject, "blocked", since, "waiting", cause, remedy)
 
