@@ -242,7 +242,7 @@ fn condition(wanted: RowFilter<'_>) -> String {
     let has_only =
         |stores: &str| format!("JSON_CONTAINS({}, participating_stores)", literal(stores));
     match wanted {
-        RowFilter::Next { after, stores, claimed } => {
+        RowFilter::Next { after, stores, claimed, .. } => {
             let mut text =
                 format!("(refused IS NULL OR refused LIKE 'waits: %') AND position > {after}");
             if !claimed.is_empty() {
@@ -258,8 +258,10 @@ fn condition(wanted: RowFilter<'_>) -> String {
 }
 
 fn skipped_condition(wanted: RowFilter<'_>, last: i64) -> String {
-    let RowFilter::Next { claimed, stores, .. } = wanted else { return "FALSE".to_owned() };
-    let open = condition(RowFilter::Next { after: 0, stores: None, claimed });
+    let RowFilter::Next { claimed, stores, reads_skipped: true, .. } = wanted else {
+        return "FALSE".to_owned();
+    };
+    let open = condition(RowFilter::Next { after: 0, stores: None, claimed, reads_skipped: false });
     let stores: Vec<serde_json::Value> =
         stores.and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default();
     let has = |store: &serde_json::Value| {

@@ -89,7 +89,7 @@ pub(in crate::participants) trait OutboxSession: Send {
 pub(in crate::participants) enum RowFilter<'a> {
     /// Rows after this position whose stores are all in `stores`, or all rows if that is `None`.
     /// Excludes rejected rows, and those in `claimed`, whose keys the worker knows.
-    Next { after: i64, stores: Option<&'a str>, claimed: &'a [i64] },
+    Next { after: i64, stores: Option<&'a str>, claimed: &'a [i64], reads_skipped: bool },
     /// Rows that no service has taken for several seconds, and that need a store outside this list.
     Unclaimed { stores: &'a str },
 }

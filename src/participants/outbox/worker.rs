@@ -43,7 +43,8 @@ const WAIT_VALIDITY: Duration = Duration::from_secs(8);
 const SLOW_MAX: usize = 1_000;
 /// The minimum delay before postponed rows are resubmitted.
 const RETRY_MIN: Duration = Duration::from_millis(10);
-/// A scan stops after this many batches without an accepted row.
+/// A scan stops after this many batches without an accepted row. If its first rows are stalled, it
+/// tries as many again, and passes all blocked rows before each.
 const IDLE_BATCHES_MAX: u32 = 10;
 /// How long to wait for a session to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -184,12 +185,21 @@ struct ScanState {
     fruitless_scans: u32,
     slow: Vec<PendingRow>,
     unclaimed_at: Option<Instant>,
+    /// The first row that the last scan passed, and the time from which it counts as stalled.
+    front: Option<(i64, Instant)>,
+    /// The time that this scan has spent in `pass_blocked`.
+    passing_time: Duration,
 }
 
 impl ScanState {
     /// Restarts the scan from the first row. Returns how long to wait before scanning, unless woken
     /// earlier.
     fn restart(&mut self) -> Duration {
+        let (now, rest) = (Instant::now(), std::mem::take(&mut self.passing_time) * 4);
+        self.front = self.passed.first().map(|first| match self.front {
+            Some((same, from)) if same == *first => (same, from.max(now + rest)),
+            _ => (*first, now + SCAN_INTERVAL),
+        });
         self.after = 0;
         self.idle_batches = 0;
         self.blocked_keys.clear();
@@ -274,11 +284,39 @@ impl<D: OutboxDatabase> Scanner<'_, D> {
         }
         let (next, has_worked) = self.batch().await?;
         self.scan.idle_batches = if has_worked { 0 } else { self.scan.idle_batches + 1 };
-        if let Some(next) = next
-            && self.scan.idle_batches < IDLE_BATCHES_MAX
-        {
+        let Some(next) = next else { return Ok(false) };
+        self.scan.after = next;
+        let (now, idle) = (Instant::now(), self.scan.idle_batches);
+        let is_stalled = self.scan.front.is_some_and(|(_, from)| from <= now);
+        if !is_stalled || !(IDLE_BATCHES_MAX..2 * IDLE_BATCHES_MAX).contains(&idle) {
+            return Ok(idle < IDLE_BATCHES_MAX);
+        }
+        let has_more = self.pass_blocked().await;
+        self.scan.passing_time += now.elapsed();
+        has_more
+    }
+
+    /// Advances to the next row without a blocked key, and returns whether there is one. It submits
+    /// nothing, so unlike a batch it need not search the passed range for late commits.
+    async fn pass_blocked(&mut self) -> Result<bool, String> {
+        let slow: Vec<i64> = self.scan.slow.iter().map(|pending| pending.position).collect();
+        while !self.worker.is_stopped() {
+            let (after, stores) = (self.scan.after, self.stores.as_deref());
+            let wanted = RowFilter::Next { after, stores, claimed: &slow, reads_skipped: false };
+            let claimed = self.session.claim(wanted).await?;
+            let released = claimed.rows.iter().map(|row| row.position).collect();
+            self.session.settle(&Settlement { released, ..Settlement::default() }).await?;
+            for row in &claimed.rows {
+                let keys = row.request().as_ref().map(keys_of).unwrap_or_default();
+                if !keys.iter().any(|key| self.scan.blocked_keys.contains(key)) {
+                    return Ok(true);
+                }
+                self.scan.blocked_keys.extend(keys.into_iter().filter(|key| key.key.is_some()));
+                self.scan.passed.push(row.position);
+                self.scan.after = row.position;
+            }
+            let Some(next) = claimed.next else { break };
             self.scan.after = next;
-            return Ok(true);
         }
         Ok(false)
     }
@@ -289,8 +327,8 @@ impl<D: OutboxDatabase> Scanner<'_, D> {
         let slow = self.scan.slow.iter().map(|pending| pending.position);
         let known: Vec<i64> = slow.chain(self.scan.passed.iter().copied()).collect();
         let (after, stores) = (self.scan.after, self.stores.as_deref());
-        let claimed =
-            self.session.claim(RowFilter::Next { after, stores, claimed: &known }).await?;
+        let wanted = RowFilter::Next { after, stores, claimed: &known, reads_skipped: true };
+        let claimed = self.session.claim(wanted).await?;
         let mut blocked_keys = std::mem::take(&mut self.scan.blocked_keys);
         blocked_keys.extend(self.scan.slow.iter().flat_map(PendingRow::ordered_keys));
         let mut batch = Batch::after(blocked_keys);

@@ -61,7 +61,7 @@ const LOCK_BATCH: &str = "WITH taken AS (SELECT * FROM unanimity_outbox WHERE {o
      SELECT {columns}, refused IS NULL AND written_at < now() - interval '5 seconds', \
      pg_try_advisory_xact_lock(hashtextextended('{lock} ' || position, 0)) FROM taken \
      UNION ALL SELECT {columns}, false, NULL FROM unanimity_outbox WHERE {open} \
-     AND position > 0 AND position < (SELECT max(position) FROM taken) \
+     AND $5::bool AND position > 0 AND position < (SELECT max(position) FROM taken) \
      AND position <> ALL (ARRAY(SELECT position FROM taken)) AND ($4::text IS NULL \
          OR participating_stores ?| ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb))) \
      ORDER BY position";
@@ -218,8 +218,9 @@ impl PostgresSession {
         self.is_in_batch = true;
         let limit = i64::from(BATCH_SIZE);
         let rows = match wanted {
-            RowFilter::Next { after, stores, claimed } => {
-                let parameters: [&(dyn ToSql + Sync); 4] = [&limit, &after, &claimed, &stores];
+            RowFilter::Next { after, stores, claimed, reads_skipped } => {
+                let parameters: [&(dyn ToSql + Sync); 5] =
+                    [&limit, &after, &claimed, &stores, &reads_skipped];
                 self.begin(&self.prepared.lock_batch, &parameters).await?
             }
             RowFilter::Unclaimed { stores } => {

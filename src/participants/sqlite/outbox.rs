@@ -218,8 +218,10 @@ impl OutboxSession for SqliteSession {
 
     async fn claim(&mut self, wanted: RowFilter<'_>) -> Result<ClaimedRows, String> {
         let (after, stores, known, query) = match wanted {
-            RowFilter::Next { after, stores, claimed } => (after, stores, claimed.to_vec(), NEXT),
-            RowFilter::Unclaimed { stores } => (0, Some(stores), Vec::new(), UNCLAIMED),
+            RowFilter::Next { after, stores, claimed, reads_skipped } => {
+                (after, stores, reads_skipped.then(|| claimed.to_vec()), NEXT)
+            }
+            RowFilter::Unclaimed { stores } => (0, Some(stores), None, UNCLAIMED),
         };
         let stores = stores.map(str::to_owned);
         self.run(move |claimant| claimant.claim(query, after, stores.as_deref(), known)).await
@@ -305,7 +307,7 @@ impl Claimant {
         query: &str,
         after: i64,
         stores: Option<&str>,
-        mut known: Vec<i64>,
+        known: Option<Vec<i64>>,
     ) -> rusqlite::Result<ClaimedRows> {
         let dead = self.dead_owners()?;
         if dead.is_empty() {
@@ -338,8 +340,9 @@ impl Claimant {
             insert.execute(params![row.position, self.owners.own().as_str()])?;
         }
         drop(insert);
+        let last = rows.last().filter(|_| known.is_some()).map_or(0, |row| row.position);
+        let mut known = known.unwrap_or_default();
         known.extend(rows.iter().map(|row| row.position));
-        let last = rows.last().map_or(0, |row| row.position);
         let skipped = transaction
             .prepare_cached(&format!("{COLUMNS} {SKIPPED}"))?
             .query_map(params![last, stores, format!("{known:?}")], read)?

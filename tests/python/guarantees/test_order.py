@@ -200,3 +200,16 @@ async def test_an_outbox_row_waits_for_one_that_needs_another_service(request, t
         async with service(other=recording([])):
             await until(lambda: len(applied) == 3)
     assert applied == [3, 1, 2]
+
+
+@pytest.mark.parametrize("name", NAMES)
+async def test_many_blocked_outbox_rows_hold_up_no_other_key(request, tmp_path, name):
+    database, applied = make_database(name, request, tmp_path), []
+    rows = [[put("lamp", 0), put("lamp", 0, "other")]]
+    rows += [[put("lamp", 1)]] * sized(gate=1_250, long=10_000)
+    rows += [[put("lamp", 2), put("desk", 2)], [put("chair", 3)], [put("desk", 4)], [put("bed", 5)]]
+    stores = {"rows": database.store(), "target": recording(applied)}
+    async with CoordinationService(stores, journal=tmp_path / "journal.db"):
+        database.run(*map(insert, rows))
+        await until(lambda: {3, 5} <= {*applied})
+    assert sorted(applied) == [3, 5]
