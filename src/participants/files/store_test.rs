@@ -425,7 +425,7 @@ fn a_thread_that_cannot_be_started_refuses_what_waits_and_nothing_later() {
     let root = TestFolder::new();
     let store = root.store();
     store.fail_starts(2);
-    let Vote::Abort { reason } = prepare(&store, "t", vec![put("a", "1")]) else {
+    let Vote::Unreachable { reason } = prepare(&store, "t", vec![put("a", "1")]) else {
         panic!("nobody could judge it")
     };
     assert!(reason.contains("could not start a thread"), "{reason}");
