@@ -29,9 +29,10 @@ from event_bus_backends import PATIENCE, Inbox, bus_source, event, make_bus
 from rabbitmq_server import RabbitMqServer
 from suite import ROOT
 from test_event_bus_shared import STREAMS, WORKER, in_order, until_handled
-from unanimity import ConfigError, EventBusError, RabbitMqEventBus
+from unanimity import ConfigError, CoordinationService, EventBusError, Permanent, RabbitMqEventBus
 from unanimity import sync as blocking
 from unanimity._events.rabbitmq.partition import decoded
+from waiting import until
 
 PAGE = ROOT / "docs" / "how-to" / "events.md"
 
@@ -215,6 +216,31 @@ def test_kills_lose_no_event_and_streams_keep_their_order(tmp_path: Path) -> Non
 
     with RabbitMqServer() as server, contextlib.ExitStack() as stack:
         asyncio.run(scenario(server, stack))
+
+
+@needs_server
+async def test_stuck_lists_an_outage_and_the_parked_events(source: str, tmp_path: Path) -> None:
+    calls, errors = [], {"a": ConnectionError("down"), "b": Permanent("never")}
+
+    async def handle(received: dict[str, Any]) -> None:
+        calls.append(received["name"])
+        if calls[-1] in errors:
+            raise errors[calls[-1]]
+
+    async def lists(text: str) -> bool:
+        return any(text in it.why for it in await service.stuck(after_seconds=0))
+
+    bus = make_bus(source)
+    async with bus, CoordinationService({}, event_bus=bus, journal=tmp_path / "j.db") as service:
+        await bus.subscribe("*", handle, group="workers")
+        for name in "abc":
+            await bus.publish_event(event(name, "one"))
+        await until(lambda: len(calls) > 6)
+        assert {*calls} == {"a"} and await lists("down")
+        del errors["a"]
+        await until(lambda: "c" in calls)
+        await until(lambda: lists("parked (1)"))
+        assert calls[-3:] == ["a", "b", "c"] and not await lists("down")
 
 
 @needs_server

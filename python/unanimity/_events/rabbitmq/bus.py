@@ -88,11 +88,11 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         self._timeout_seconds = checked_seconds(publish_seconds, "publish_seconds")
         retention = checked_seconds(retention_seconds, "retention_seconds")
         self._server = Server(urls, self._names, retention)
-        self._parked = ParkedEvents(self._server, self._timeout_seconds)
+        self._waits = _engine.Waits()
+        self._parked = ParkedEvents(self._server, self._timeout_seconds, self._waits)
         self._members: set[Member] = set()
         self._is_open = self._closed = False
         self._longest_timeout = 0.0
-        self._waits = _engine.Waits()
         # At interpreter exit, the loop thread closes the buses that are still open.
         weakref.finalize(self, self._server.abandon).atexit = False
 

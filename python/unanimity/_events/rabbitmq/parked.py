@@ -24,21 +24,44 @@ from ..async_handler import stream_of
 from ..relay import Offer
 from .names import short
 from .partition import decoded
-from .server import REQUEST_TIMEOUT_SECONDS, Disconnected, Message, Refusal, Server, await_response
+from .server import (
+    REQUEST_TIMEOUT_SECONDS,
+    Disconnected,
+    Link,
+    Message,
+    Refusal,
+    Server,
+    await_response,
+)
 
 __all__ = ["ParkedEvents"]
 
 _PAUSE_SECONDS = 0.02
+_COUNT_SECONDS = 5.0
 
 
 class ParkedEvents:
     """The queue of parked events."""
 
-    def __init__(self, server: Server, patience_seconds: float) -> None:
+    def __init__(self, server: Server, patience_seconds: float, waits: _engine.Waits) -> None:
         """Store the server and the timeout for requests to it."""
         self._server = server
         self._timeout_seconds = patience_seconds
         self._reading = asyncio.Lock()
+        self._waits, self._count_at = waits, 0.0
+
+    async def note_wait(self, link: Link) -> None:
+        """Tell `stuck` their number, if that is due. Listing them would block other readers."""
+        if time.monotonic() < self._count_at:
+            return
+        self._count_at, queue = time.monotonic() + _COUNT_SECONDS, self._server.names.parked
+        with contextlib.suppress(Refusal):
+            async with link.channel() as channel:
+                found = await await_response(channel.queue_declare(queue, passive=True))
+            if found.message_count:
+                cause = f"they are parked ({found.message_count}); the bus's parked() lists them"
+                remedy = "fix the handler, then call redrive() on the bus"
+                self._waits.note(f"the events in '{queue}'", cause, remedy, 3 * _COUNT_SECONDS)
 
     async def park(self, offer: Offer, group: str) -> None:
         """Store an event that has run out of attempts."""

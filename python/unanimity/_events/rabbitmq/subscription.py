@@ -176,6 +176,8 @@ class Member:
                     raise Disconnected("the connection to RabbitMQ was closed")
                 if log.is_cut_off() or any(one.is_cut_off() for one in self._positions.values()):
                     raise Disconnected("RabbitMQ cancelled one of the subscription's consumers")
+                if not self._stopping.is_set():
+                    await self._parked.note_wait(link)
         finally:
             for waiting in (stopping, *closings):
                 if not waiting.cancel() and not waiting.cancelled():
