@@ -190,6 +190,9 @@ class Blocking:
                 f"code, use `await` with {module}.{kind.__name__}, which has the same methods"
             )
         loop = self._loop_source.loop()
+        if name in ("close", "__aexit__") and loop.is_closed():
+            # The exit sequence has closed the object before the application's own handler.
+            return cast(_Answer, None)
         if not self._is_used:
             self._is_used = True
             # Stores are skipped, because their service closes them.

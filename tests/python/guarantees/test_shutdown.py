@@ -329,7 +329,7 @@ async def book(_):
 
 shop.operation("pay")(lambda _: print("next step"))
 shop.operation("other")(lambda _: None)
-atexit.register(print, "clients")
+atexit.register(lambda: service.close() or print("clients"))
 service = CoordinationService({"shop": shop}, journal="memory:")
 
 def run(id, *types):
