@@ -72,6 +72,9 @@ class WorkflowHost(Protocol):
     def for_engine(self) -> dict[str, Any]:
         """Return the participants, adapted for the engine."""
 
+    def check_schedules(self) -> None:
+        """Note the schedules that wait for the clock, in the background, if a check is due."""
+
     def operation_to_start(
         self, workflow: Any, args: tuple[Any, ...], kwargs: dict[str, Any], run_id: str, /
     ) -> tuple[str, str, dict[str, Any]]:

@@ -190,6 +190,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             lambda it: it._journal_location(),
             lambda it: Internals(it).participants(),
             lambda it, seconds: it._workflows and it._workflows.count_repaired(seconds),
+            lambda it: it._workflows and it._workflows.check_schedules(),
         )
         self._watch = alert_watch_of(self, watched, self.config, self._settings)
         self._in_flight: dict[str, tuple[CoordinationRequest, float]] = {}

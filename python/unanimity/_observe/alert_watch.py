@@ -45,6 +45,7 @@ class Watched(NamedTuple):
     journal: Callable[[Any], str | None]
     participants: Callable[[Any], Collection[str]]
     repaired: Callable[[Any, float], Awaitable[int] | None] = lambda service, seconds: None
+    note_stalls: Callable[[Any], object] = lambda service: None
 
 
 class AlertWatch:
@@ -121,6 +122,8 @@ class AlertWatch:
             # The service has not started yet, or is closed.
             self.start()
             return
+        if (service := self._service()) is not None:
+            self._read.note_stalls(service)
         if not self._has_searched_journal:
             self._has_searched_journal = True
             self._find_missing_stores(coordinator)

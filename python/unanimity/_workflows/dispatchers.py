@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.times import utc_time
 from .._coordination.internals import Internals
-from .._engine import COMPACT_TOPIC, KEYS_PREFIX, QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, schedule_in
+from .._engine import (
+    COMPACT_TOPIC,
+    KEYS_PREFIX,
+    QUEUE_WORKFLOW,
+    SCHEDULE_WORKFLOW,
+    schedule_id,
+    schedule_in,
+)
 from .._views.model import Facts, State, Table, View
 from .._views.viewed import Viewed
 from .listing import list_rows, read_runs, run_filter
@@ -22,6 +29,8 @@ if TYPE_CHECKING:
     from .runtime import Workflows
 
 __all__ = [
+    "STALL_CHECK_SECONDS",
+    "note_stall",
     "QueueChange",
     "QueueList",
     "QueueSummary",
@@ -37,6 +46,8 @@ __all__ = [
     "schedule_of",
     "schedules_in",
 ]
+
+STALL_CHECK_SECONDS = 600.0
 
 
 @dataclass(frozen=True)
@@ -291,6 +302,15 @@ async def read_schedule(service: ServiceCore, stored_id: str) -> ScheduleSummary
     """Read a schedule by its id in the journal."""
     records = await Internals(service).run_records(stored_id)
     return schedule_of(records)
+
+
+def note_stall(service: ServiceCore, schedule: ScheduleSummary) -> None:
+    """Log and count a schedule that waits for the clock, or end its wait."""
+    waits, subject = Internals(service).waits(), schedule_id(schedule.id)
+    if stall := schedule._stall():
+        waits.note(subject, *stall[:2], min(stall[2], 2 * STALL_CHECK_SECONDS))
+    else:
+        waits.clear(subject)
 
 
 async def list_queues(service: ServiceCore) -> QueueList:

@@ -122,6 +122,7 @@ class Workflows:
         self.bursts = Bursts(self)
         self.settings = dict(SETTINGS)
         self.is_closing = self.has_skipped_time = False
+        self._check_schedules_at = 0.0
         self._background: set[asyncio.Task[None]] = set()
         self._loop_watch: asyncio.Task[None] | None = None
 
@@ -169,6 +170,18 @@ class Workflows:
         from .repairs import count_repaired
 
         return await count_repaired(self.internals, seconds)
+
+    def check_schedules(self) -> None:
+        """Note the schedules that wait for the clock, in the background, if a check is due."""
+        from .dispatchers import STALL_CHECK_SECONDS, list_schedules, note_stall
+
+        async def check() -> None:
+            for schedule in await list_schedules(self.service):
+                note_stall(self.service, schedule)
+
+        if self.known and monotonic() >= self._check_schedules_at:
+            self._check_schedules_at = monotonic() + STALL_CHECK_SECONDS
+            self.in_background(check())
 
     def attach(self, coordinator: Coordinator) -> None:
         """Use the service's coordinator, which is about to start."""

@@ -8,11 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import NAME_MAX, brief, checked_text
 from .._base.log import logger
-from .._coordination.internals import Internals
 from .._engine import schedule_id
 from .._exceptions import InvalidRequest
 from .._values.annotations import signature_of
-from .dispatchers import ScheduleSummary, read_schedule
+from .dispatchers import ScheduleSummary, note_stall, read_schedule
 from .handle import WorkflowRun
 from .inbox import checked_id
 from .legacy_messages import is_older_release_running
@@ -180,12 +179,9 @@ async def define(
         (json.dumps({**plan, "times": times, "missed": missed}), arguments, metadata)
     )
     await schedule._workflows.warn_unless_served(workflow.name)
-    service, stored_id = schedule._workflows.service, schedule_id(schedule.id)
-    found, waits = await read_schedule(service, stored_id), Internals(service).waits()
-    if found is not None and (stall := found._stall()):
-        waits.note(stored_id, *stall)
-    else:
-        waits.clear(stored_id)
+    service = schedule._workflows.service
+    if (found := await read_schedule(service, schedule_id(schedule.id))) is not None:
+        note_stall(service, found)
 
 
 def _bind(

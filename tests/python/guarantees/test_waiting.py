@@ -155,7 +155,12 @@ async def tidy(): ...
 async def main():
     metrics = PrometheusMetrics()
     options = {"journal": "j.db", "workflows": [tidy], "metrics_collector": metrics}
+    alerts = {"evaluation_interval_seconds": 0.1}
+    options["config"] = {"monitoring": {"alerts": alerts}}
     async with CoordinationService({}, **options) as service:
+        while await service.schedules():
+            if "stalled_waits 1" in await asyncio.to_thread(metrics.render):
+                break
         await (await service.start_workflow(tidy)).result(timeout=30)
         for _ in range(2):
             schedule = await service.schedule(tidy, id="often", every_seconds=3600)
