@@ -16,6 +16,7 @@ use crate::protocol::workflow::RunInput;
 
 use super::core::Core;
 use super::drive::EngineState;
+use super::planted::Bug;
 use super::table::Entry;
 
 /// How often the journal is polled. Runs younger than this are skipped.
@@ -33,7 +34,9 @@ pub(super) struct OwnerReads {
 
 /// Whether it waits for an operator, or may be queued behind something that does.
 fn is_parked(entry: &Entry) -> bool {
-    let is_queued = entry.queued_keys.is_some() && entry.machine.is_quiet();
+    let is_queued = entry.queued_keys.is_some()
+        && entry.machine.is_quiet()
+        && !Bug::OvertakesReplaced.is_planted();
     (entry.machine.is_parked() || is_queued) && entry.pending_record.is_none()
 }
 
