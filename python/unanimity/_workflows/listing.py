@@ -178,17 +178,10 @@ async def list_runs(
     service: ServiceCore, chosen: dict[str, Any]
 ) -> AsyncGenerator[WorkflowSummary, None]:
     """Like `find_runs`, through a service."""
-    wanted, coordinator = chosen["wanted"], Internals(service).coordinator
-    alive = set() if coordinator is None else {coordinator.identity()[1]}
-    checked = set[str]()
+    wanted = chosen["wanted"]
+    # Programs that select waiting runs must also get those that are between two workers.
+    alive = await Internals(service).processes() if "orphaned" in wanted else None
     async for row in list_rows(service, chosen):
-        # An owner is looked up after its row was read, because it may just have started.
-        if (
-            row["owner"] not in checked
-            and state_of(row["state"], row["owner"], alive) != row["state"]
-        ):
-            alive.update(await Internals(service).processes())
-            checked.add(row["owner"])
         run = summary_of(row, alive)
         if not wanted or run.state in wanted:
             yield run

@@ -139,7 +139,8 @@ async def journal(request, tmp_path):
 
 async def reach(service, states):
     async def are_reached():
-        return states.items() <= {(it.id, it.state) async for it in service.list_workflows()}
+        runs = service.list_workflows(state=RUN_STATES)
+        return states.items() <= {(it.id, it.state) async for it in runs}
 
     await until(are_reached)
 
