@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from .._base.formatting import plain
-from .._base.workflow_names import workflows_in
 from .._control.operating import LIMITS, check_override
 from .._exceptions import InvalidRequest
 from .._history.records import CoordinationRecord
@@ -104,13 +103,6 @@ def pause(store: str) -> Markup:
         f"New coordinations that need {store} will be rejected with your reason until you resume "
         "the store or the service restarts."
     )
-    if workflows_in([store]):
-        explanation = (
-            "This service will reject its own starts of the workflow with your reason, and run "
-            "none of its steps, until you resume it or the service restarts. To hold back the "
-            "workflow's runs in all processes and through deployments, and reject none, "
-            "pause its queue on the Workflows page instead."
-        )
     return action(f"Pause {store}", explanation, "pause", store=store)
 
 

@@ -42,10 +42,13 @@ def stores(context: PageContext, frame: Frame) -> Response:
         if reason
     ]
     buttons = actions(
-        pause(store) if reason is None else resume(store) for store, reason in sorted(known.items())
+        pause(store) if reason is None else resume(store)
+        for store, reason in sorted(known.items())
         if reason is not None or not (workflows_in([store]) or store == INBOX_STORE)
     )
-    parts.append(section("Maintenance", paused, buttons))
+    advice = "To hold back the runs of a workflow, pause its queue on the Workflows page."
+    notes = [tag("p", advice, class_="note")] if workflows_in(known) else []
+    parts.append(section("Maintenance", paused, buttons, notes))
     return page(frame, "/stores", "Stores", parts)
 
 

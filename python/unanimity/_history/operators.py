@@ -89,7 +89,7 @@ def intervention_of(row: dict[str, Any]) -> Intervention:
 def is_retry_note(step: StepRecord) -> bool:
     """Whether a step's note is the reason for an operator's retry, rather than an error."""
     if step.redrives:
-        return step.note == step.redrives[-1]
+        return step.note in (step.redrives[-1], unsigned(step.redrives[-1]))
     # Earlier releases kept only the note.
     return (step.note or "").startswith("redriven by an operator")
 

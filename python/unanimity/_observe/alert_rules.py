@@ -447,7 +447,9 @@ class AlertRules:
         is_repaired = 0 < evidence.recent.failed <= reading.repaired
         alerts = (
             self._update(
-                rule, now, rule.find(evidence, rule.name in self._firing),
+                rule,
+                now,
+                rule.find(evidence, rule.name in self._firing),
                 is_over=is_repaired and rule.find is _failure_rate,
             )
             for rule in RULES
@@ -471,7 +473,9 @@ class AlertRules:
             self._settings, self._journal, recent, hour, reading, parked_seconds, gone
         )
 
-    def _update(self, rule: Rule, now: float, finding: Finding | None, *, is_over: bool) -> Alert | None:
+    def _update(
+        self, rule: Rule, now: float, finding: Finding | None, *, is_over: bool
+    ) -> Alert | None:
         firing = self._firing.get(rule.name)
         if finding is None:
             delay = 0 if is_over else self._settings.resolve_after_seconds

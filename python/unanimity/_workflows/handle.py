@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterable
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast, overload
 
+from .._base.timeouts import with_timeout
 from .._engine import RETRY_TOPIC
 from .._exceptions import InvalidRequest, TransactionFailed, UnanimityError
 from .._types import CoordinationResult, Outcome
@@ -71,7 +72,7 @@ class WorkflowRun(Generic[_Result]):
                 if record is not None and record._run is not None and record._run["joined"]:
                     left = None if until is None else max(0.0, until - monotonic())
                     last = self._workflows.bursts.last_run(record._run)
-                    run_id = await asyncio.wait_for(last, left)
+                    run_id = await with_timeout(last, left)
                     continue
                 is_over = record is not None and record.completed_at is not None
                 outcome = await outcome_of(describe, record) if record and is_over else {}

@@ -127,7 +127,8 @@ class CheckpointTables:
     def delete_thread(self, thread: str) -> list[Operation]:
         """Delete a conversation."""
         return [
-            self._sql.execute(f"DELETE FROM {table} WHERE thread = ?", thread) for table in self._tables
+            self._sql.execute(f"DELETE FROM {table} WHERE thread = ?", thread)
+            for table in self._tables
         ]
 
     def delete_checkpoints(

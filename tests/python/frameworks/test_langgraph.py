@@ -142,7 +142,8 @@ def test_a_batch_changes_as_one_and_the_times_are_kept(tmp_path: Path) -> None:
         async with memory_in(tmp_path) as memory:
             store = LangGraphStore(memory, subject=lambda namespace: namespace[-1])
             await store.abatch([PutOp(("users", "ann"), str(n), {"n": n}) for n in range(5)])
-            assert len(await memory.service.history(limit=100)) == 3
+            # The other three have created the tables of rows, vectors and owners.
+            assert len(await memory.service.history(limit=100)) == 4
             first = await store.aget(("users", "ann"), "1")
             assert first is not None and first.created_at == first.updated_at
             with pytest.raises((InvalidRequest, TransactionAborted)):

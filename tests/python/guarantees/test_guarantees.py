@@ -245,7 +245,8 @@ BOUNDED = Cell(
 )
 UNDRAINED = Cell(
     "differs",
-    "The drain waits only for its threads, and the next process may repeat the call.",
+    "Closing waits for this call only while it is running in a thread. The next process may "
+    "repeat the call.",
     {"calls": 2},
 )
 RETRIED = Cell("differs", "`Permanent` is retried like any other error.", {"is_retried": True})
