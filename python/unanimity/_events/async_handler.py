@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Coroutine
 from functools import partial
 from typing import Any
 
+from .._base.log import logger
 from .._runtime.attempt import AttemptGroup, UserCode
 from .._runtime.bridge import in_step_thread
 from .._runtime.cleanup import run_later
@@ -31,7 +31,7 @@ def selected_type(event_type: str) -> str | None:
     if event_type == "*":
         return None
     if "*" in event_type or event_type.endswith((".>", ".#")):
-        logging.getLogger("unanimity").warning(
+        logger("unanimity").warning(
             'the subscription to "%s" receives only events with exactly that type, because '
             'patterns are not supported; subscribe to each type, or to "*"',
             event_type,

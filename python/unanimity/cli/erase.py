@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import plain
 from .compare import by_name
 from .journal import existing_journal
-from .output import report
+from .output import report, warn
 from .recover import check_paths, stores_of
 from .services import all_in_cluster, call_service, is_in_cluster, service_with
 
@@ -22,7 +20,7 @@ def erase_verb(arguments: Namespace) -> int:
     from .._audit.table_search import progress
 
     keys = by_name(arguments.keys, "KEYS", "rows=facts.id or files=facts/{}.txt")
-    options = {"subject": arguments.subject, "keys": keys or None, "column": arguments.column}
+    options = {"subject": arguments.subject, "keys": keys, "column": arguments.column}
     # A service of an earlier release does not know these arguments.
     options |= {name: it for name in ("checked", "confirmed") if (it := getattr(arguments, name))}
     if is_in_cluster(arguments.journal):
@@ -30,7 +28,7 @@ def erase_verb(arguments: Namespace) -> int:
     else:
         journal, stores = existing_journal(arguments.journal), stores_of(arguments)
         check_paths(stores, stores)
-        progress.set(_show_progress)
+        progress.set(warn)
         erasure = call_service(
             journal, stores, arguments.settings, lambda service: service.erase(**options)
         )
@@ -38,13 +36,9 @@ def erase_verb(arguments: Namespace) -> int:
     return 0 if erasure.is_complete else 1
 
 
-def _show_progress(line: str) -> None:
-    print(plain(line), file=sys.stderr, flush=True)
-
-
 def _erase_in_cluster(arguments: Namespace, options: dict[str, Any]) -> Erasure:
     from .._audit.erasure import Erasure, StoreErasure
 
-    service = service_with(options["keys"] or (), all_in_cluster(arguments.journal, arguments))
+    service = service_with(options["keys"], all_in_cluster(arguments.journal, arguments))
     found = service.work("erase", **options)
     return Erasure(**{**found, "stores": [StoreErasure(**one) for one in found["stores"]]})
