@@ -11,16 +11,17 @@ import ast
 import asyncio
 import builtins
 from collections import ChainMap
+from collections.abc import Mapping
 from datetime import timedelta
 from inspect import getattr_static
-from types import FunctionType, MethodType
+from types import CodeType, CoroutineType, FunctionType, GeneratorType, MethodType
 from typing import Any
 
-from .._values.declarations import definition_of
+from .._values.declarations import definition_of, parsed
 from .definitions import Decorated, WorkflowFunction
 from .fingerprint import free_variables, nested_code
 
-__all__ = ["has_cleanup"]
+__all__ = ["has_cleanup", "task_has_cleanup"]
 
 # These call none of their arguments, and neither does `durable`, except for `map`.
 _INERT = (
@@ -39,7 +40,7 @@ def has_cleanup(workflow: WorkflowFunction[..., Any]) -> bool:
         function = found.__func__ if type(found) is MethodType else found
         if type(function) is not FunctionType or (tree := definition_of(function)) is None:
             return True
-        code = _Code(function)
+        code = _Code(function.__code__, free_variables(function), function.__globals__)
         for node in (it for statement in tree.body for it in ast.walk(statement)):
             if code.may_clean_up(node):
                 return True
@@ -49,12 +50,30 @@ def has_cleanup(workflow: WorkflowFunction[..., Any]) -> bool:
     return False
 
 
+def task_has_cleanup(task: asyncio.Task[Any]) -> bool:
+    """Whether any function in which a task is suspended may have cleanup code."""
+    waiting: Any = task.get_coro()
+    while isinstance(waiting, (CoroutineType, GeneratorType)):
+        if isinstance(waiting, CoroutineType):
+            frame, waiting = waiting.cr_frame, waiting.cr_await
+        else:
+            frame, waiting = waiting.gi_frame, waiting.gi_yieldfrom
+        if frame is None or frame.f_globals.get("__package__") in (__package__, "asyncio"):
+            continue
+        if (tree := parsed(frame.f_code, frame.f_code.co_filename)) is None:
+            return True
+        code = _Code(frame.f_code, frame.f_locals, frame.f_globals)
+        if any(code.may_clean_up(it) for statement in tree.body for it in ast.walk(statement)):
+            return True
+    return waiting is not None and type(waiting).__module__ != "_asyncio"
+
+
 class _Code:
     """Judges the syntax of one function, with the values of its global names."""
 
-    def __init__(self, function: FunctionType) -> None:
-        self._names = ChainMap(free_variables(function), function.__globals__, vars(builtins))
-        scopes = nested_code(function.__code__)
+    def __init__(self, code: CodeType, free: Mapping[str, Any], names: dict[str, Any]) -> None:
+        self._names = ChainMap(dict(free), names, vars(builtins))
+        scopes = nested_code(code)
         self._locals = {name for it in scopes for name in (*it.co_varnames, *it.co_cellvars)}
 
     def may_clean_up(self, node: ast.AST) -> bool:

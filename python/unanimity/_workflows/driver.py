@@ -23,6 +23,7 @@ from .._values.annotations import signature_of
 from .._values.tracebacks import report_of
 from .call_sites import is_in_loop
 from .causes import is_mistake, uses_foreign_loop
+from .cleanup_code import task_has_cleanup
 from .errors import WorkflowCancelled
 from .failures import record_of_failed_run, report_parked_run
 from .loop import NeverIdle
@@ -424,7 +425,7 @@ class Driver:
     def _has_no_cleanup_left(self) -> bool:
         if (run := self.run) is None or run.task is None:
             return self._is_new
-        return self._replaying is None and not run.pending_tasks()
+        return self._replaying is None and not any(map(task_has_cleanup, run.pending_tasks()))
 
 
 def _in_rerun(run: Run, call: Call) -> tuple[str, bool, bool]:

@@ -184,6 +184,37 @@ def test_abandoned_transactions_are_not_retried_on_replay(tmp_path: Path) -> Non
     assert done == [*["asked"] * 4, "given up", "ended"]
 
 
+async def test_a_run_with_a_bug_waits_for_the_cleanup_of_its_other_task() -> None:
+    handlers: list[Any] = [None]
+
+    async def hold() -> None:
+        try:
+            await durable.receive("never")
+        finally:
+            async with durable.transaction() as tx:
+                tx.on("stock").put("lamp", "released")
+
+    async def outer() -> None:
+        await hold()
+
+    @durable.workflow
+    async def mistaken() -> None:
+        holding = asyncio.ensure_future(outer())
+        await note("begun")
+        handlers[0]()
+        await holding
+
+    async with memory_service(["stock"], workflows=[mistaken]) as service:
+        started = await service.start_workflow(mistaken)
+        with pytest.raises(TypeError):
+            await started.result()
+        await started.cancel()
+        handlers[0] = list
+        await started.retry()
+        await service.wait_for(started.id, 60)
+        assert await service.stores["stock"].get("lamp") == "released"
+
+
 def test_a_transaction_that_waits_for_a_lock_ends_with_its_run() -> None:
     @durable.workflow
     async def mistaken() -> None:
