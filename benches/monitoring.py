@@ -21,9 +21,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-from server import PostgresCluster
+import server  # noqa: F401 (it adds the support code of the tests to the path)
 
+from postgres_cluster import PostgresCluster
 from server_places import free_port
 from unanimity import CoordinationService, RaftConsensusService, durable
 from unanimity._console.console import Console
@@ -53,7 +55,7 @@ class Journal:
     port: int
 
     @asynccontextmanager
-    async def service(self, **options: int) -> AsyncIterator[CoordinationService]:
+    async def service(self, **options: Any) -> AsyncIterator[CoordinationService]:
         """Open it. The options are those of a node."""
         async with AsyncExitStack() as stack:
             if self.kind == "cluster":
