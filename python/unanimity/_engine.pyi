@@ -128,6 +128,9 @@ __all__ = [
     "Task",
     "is_small",
     "run_plan",
+    "QueueMirror",
+    "Waits",
+    "digest_of_call",
 ]
 
 # The keys of a request's metadata that the engine reads. See `unanimity-core/src/model/notes.rs`.
