@@ -38,7 +38,6 @@ from ._drafts.proposal import Proposal
 from ._exceptions import DraftOutdated, InvalidRequest, InvalidUse
 from ._workflows import fan_out, streams
 from ._workflows.bulk import BulkResult
-from ._workflows.callables import as_function
 from ._workflows.closures import call_function
 from ._workflows.definitions import (
     CallKind,
@@ -58,7 +57,6 @@ from ._workflows.dispatchers import QueueChange, QueueSummary, ScheduleSummary
 from ._workflows.errors import StepFailed, WorkflowCancelled
 from ._workflows.fan_out import ChildRun
 from ._workflows.handle import WorkflowRun
-from ._workflows.keys import CURRENT_KEY, CURRENT_TASK
 from ._workflows.listing import WorkflowSummary
 from ._workflows.queue_handle import QueueHandle
 from ._workflows.queues import Queue
@@ -68,10 +66,12 @@ from ._workflows.retries import Backoff, RetryAfter
 from ._workflows.run import current_run, run_here
 from ._workflows.run_options import RunOptions
 from ._workflows.schedules import Schedule
+from ._workflows.step_binding import as_function
 from ._workflows.streams import StreamItem
 from ._workflows.texts import limited_text
 from ._workflows.transactions import TransactionBlock, TransactionFunction
 from ._workflows.turns import BLOCKS, awaited
+from ._workflows.variables import CURRENT_KEY, CURRENT_TASK
 
 __all__ = [
     "Backoff",

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from weakref import WeakValueDictionary
 
 from . import _engine
+from ._base.forks import live_members
 from ._base.secrets import store_addresses
-from ._base.weak import live_members
 from ._exceptions import ConfigError, StoreError
 from ._runtime.bridge import call_engine
 from ._runtime.cleanup import run_to_completion

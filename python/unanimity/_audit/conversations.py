@@ -14,8 +14,8 @@ from uuid import uuid4
 from weakref import WeakSet
 
 from .._base.batches import batches
+from .._base.forks import live_members
 from .._base.formatting import count_of
-from .._base.weak import live_members
 from .._facts.owners import owner_of
 from .._tables import Operation, Table
 from ..stores import PostgresStore, SqliteStore, SqlStore

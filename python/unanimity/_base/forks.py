@@ -1,4 +1,4 @@
-"""Prevents a forked child from deadlocking on interpreter locks held by another thread.
+"""Keeps imports, cached properties and weak collections safe across threads and forks.
 
 The package imports most of its modules lazily, from any thread. Python holds a lock for each module
 that is being imported. In a child process the importing thread does not exist, so that lock is
@@ -13,10 +13,11 @@ import _thread
 import os
 import sys
 import time
-from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
-__all__ = ["cached_property", "protect_imports"]
+__all__ = ["cached_property", "live_members", "protect_imports", "reset_in_child"]
 
 _WAIT_SECONDS = 5.0
 _POLL_SECONDS = 0.001
@@ -84,3 +85,41 @@ else:
             if instance is None:
                 return self
             return vars(instance).setdefault(self._name, self._compute(instance))
+
+
+# ---- weak collections ----------------------------------------------------------------------------
+
+# Reads weak collections that other threads may be changing. They iterate in Python code, so even
+# `list(weak_set)` raises RuntimeError if another thread adds a member concurrently. A lock would
+# not be safe in finalizers and forked children.
+
+_Member = TypeVar("_Member")
+
+
+def live_members(
+    collection: WeakSet[_Member]
+    | WeakKeyDictionary[_Member, Any]
+    | WeakValueDictionary[Any, _Member],
+) -> list[_Member]:
+    """Return the weakly referenced objects that are still alive."""
+    # Each branch copies a built-in collection, which is atomic.
+    if isinstance(collection, WeakSet):
+        references = list(cast("Any", collection).data)
+    elif isinstance(collection, WeakKeyDictionary):
+        references = collection.keyrefs()
+    else:
+        references = collection.valuerefs()
+    return [member for reference in references if (member := reference()) is not None]
+
+
+def reset_in_child(reset: Callable[[_Member], object]) -> WeakSet[_Member]:
+    """Return an empty weak set. A forked child calls `reset` with each of its members."""
+    members: WeakSet[_Member] = WeakSet()
+
+    def reset_all() -> None:
+        for member in live_members(members):
+            reset(member)
+
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=reset_all)
+    return members

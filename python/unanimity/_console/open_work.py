@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
-from .._base.shell import command, journal_options
+from .._base.formatting import command, journal_options
 from .._base.times import utc_time
 from .._base.workflow_names import call_in, workflows_in
 from .._control.causes import Cause, causes_of

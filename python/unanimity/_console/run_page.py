@@ -16,8 +16,7 @@ from .._runtime.http_server import Response
 from .._views.data import as_json
 from .._views.masked import masked
 from .._views.svg import svg_of_picture
-from .._workflows.describing import read_run
-from .._workflows.description import WorkflowDescription, format_counts
+from .._workflows.description import WorkflowDescription, format_counts, read_run
 from .._workflows.repairs import latest_reruns
 from .actions import (
     abort_run,

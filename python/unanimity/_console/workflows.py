@@ -19,10 +19,16 @@ from .._views.data import as_json
 from .._views.masked import masked
 from .._views.shortened import shortened
 from .._workflows.bulk import STATES, Selection
-from .._workflows.listing import OPEN_STATES, RUN_STATES, WorkflowSummary, run_filter, summary_of
+from .._workflows.listing import (
+    OPEN_STATES,
+    RUN_STATES,
+    WorkflowSummary,
+    read_roster,
+    run_filter,
+    summary_of,
+)
 from .._workflows.remote import named_arguments
 from .._workflows.repairs import Rerun, cause_of, latest_reruns
-from .._workflows.unserved import read_roster
 from .actions import actions, checkbox, count_runs, for_selected
 from .coordinations import parse_time
 from .dispatchers import KINDS, full_list, preview

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from .._base.contexts import contextmanager
+from .._base.forks import reset_in_child
 from .._base.journal_address import is_postgres_journal
 from .._base.log import logger
-from .._base.weak import reset_in_child
 from .._coordination.internals import Internals
 from .._exceptions import ConfigError
 from .._runtime.native_threads import is_replaced

@@ -12,7 +12,7 @@ import weakref
 from hashlib import sha256
 
 from .. import _engine
-from .._base.weak import reset_in_child
+from .._base.forks import reset_in_child
 from .local_sockets import folder_for_database
 
 __all__ = ["AddressLock"]

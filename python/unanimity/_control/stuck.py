@@ -14,8 +14,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import moment
-from .._base.shell import command, quoted
+from .._base.formatting import command, moment, quoted
 from .._base.times import utc_time
 from .._base.workflow_names import (
     NOBODY,
@@ -33,8 +32,16 @@ from .._history.records import CoordinationRecord, history_filter
 from .._history.steps import DeadLetter, cause_of, is_projection
 from .._types import CoordinationType, TransactionState
 from .._workflows.dispatchers import QueueSummary, ScheduleSummary, queues_in, schedule_of
-from .._workflows.listing import OPEN_STATES, read_runs, run_filter, summary_of
-from .._workflows.unserved import Roster, needs_process, no_process_has, read_roster
+from .._workflows.listing import (
+    OPEN_STATES,
+    Roster,
+    needs_process,
+    no_process_has,
+    read_roster,
+    read_runs,
+    run_filter,
+    summary_of,
+)
 from .causes import grouped
 from .store_states import States, StoreState, one_per_store, states_of
 

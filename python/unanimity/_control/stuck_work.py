@@ -49,7 +49,7 @@ class StuckWork(list["Stuck"], Printed):
 
 async def find_stuck(service: AuditedService, after_seconds: float) -> StuckWork:
     """Find the stuck work in a service's journal, using a worker thread."""
-    from .._base.shell import journal_options
+    from .._base.formatting import journal_options
     from .._runtime.bridge import in_thread
     from .handler import source_of
     from .stuck import find_open_work

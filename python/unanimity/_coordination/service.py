@@ -23,9 +23,9 @@ from weakref import ref
 from .. import _engine
 from .._base.arguments import checked_text
 from .._base.batches import batches
+from .._base.formatting import command
 from .._base.ids import mint
 from .._base.journal_address import checked_journal, shown_journal
-from .._base.shell import command
 from .._base.timeouts import with_timeout
 from .._base.workflow_names import workflows_in
 from .._config import CoordinationConfig, as_config, settings_of

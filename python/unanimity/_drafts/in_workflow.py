@@ -21,13 +21,13 @@ from .._exceptions import InvalidRequest, InvalidUse, TransactionInDoubt, Unanim
 from .._workflows.causes import is_interruption, is_temporary
 from .._workflows.closures import call_closure
 from .._workflows.definitions import StepFunction, step_options
-from .._workflows.keys import CURRENT_TASK
 from .._workflows.retries import RetryAfter
 from .._workflows.run import run_here
 from .._workflows.texts import limited_text
 from .._workflows.transactions import taking_transaction
 from .._workflows.turns import awaited
 from .._workflows.values import Shape
+from .._workflows.variables import CURRENT_TASK
 from .draft import check_applied, checked_function, checked_timeout
 from .proposal import time_in
 from .recording import DraftTransaction

@@ -31,7 +31,7 @@ class MissingStores:
 
     def text(self, **options: str) -> str:
         """Return the warning, with a suggested command. `options` identify the journal."""
-        from .._base.shell import command
+        from .._base.formatting import command
 
         one = len(self.ids) == 1
         shown = ", ".join(f"'{plain(id)}'" for id in self.ids[:_NAMED_MAX])

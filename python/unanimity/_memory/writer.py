@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from .._facts.links import NO_LINKS
 from .._facts.owners import RUN_PREFIX, inherit, owners_of, recorded
 from .._tables import Operation
-from .._workflows.keys import CURRENT_TASK
+from .._workflows.variables import CURRENT_TASK
 from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, links_of
 from .rows import COLUMNS
 

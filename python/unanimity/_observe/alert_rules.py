@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from .._base.shell import command
+from .._base.formatting import command
 from .._config import ConfigSection
 from .._history.census import Census, Count
 

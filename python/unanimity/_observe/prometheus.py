@@ -16,10 +16,9 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from .. import _engine
-from .._base.forks import cached_property
+from .._base.forks import cached_property, reset_in_child
 from .._base.log import logger
 from .._base.module_names import keep_module_name
-from .._base.weak import reset_in_child
 from .metric_families import (
     Buckets,
     Family,

@@ -13,7 +13,7 @@ from threading import get_ident
 from typing import TYPE_CHECKING, ClassVar
 from weakref import WeakSet
 
-from .._base.weak import live_members
+from .._base.forks import live_members
 from .._exceptions import ServiceElsewhere
 
 if TYPE_CHECKING:

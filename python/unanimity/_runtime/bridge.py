@@ -24,8 +24,8 @@ from time import monotonic
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from .. import _engine
+from .._base.forks import live_members
 from .._base.log import logger
-from .._base.weak import live_members
 from .._exceptions import Permanent
 from .attempt import CURRENT, Attempt, Interrupted, UserCode, is_loop_ending
 from .django_connections import call_like_request, uses_django

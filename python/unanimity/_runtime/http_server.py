@@ -23,8 +23,8 @@ from typing import Any
 from urllib.parse import unquote
 
 from .._base.exit_sequence import Stage, at_exit
+from .._base.forks import live_members
 from .._base.log import logger
-from .._base.weak import live_members
 
 _logger = logger("unanimity.control")
 

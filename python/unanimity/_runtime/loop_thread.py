@@ -20,8 +20,8 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from .._base.exit_sequence import Stage, at_exit
+from .._base.forks import live_members
 from .._base.timeouts import with_timeout
-from .._base.weak import live_members
 from .._exceptions import ServiceClosed
 from .native_threads import Mailbox, mailbox, native, start_thread
 from .threads import waiting_in_thread

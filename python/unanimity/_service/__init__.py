@@ -432,7 +432,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         if record is None:
             return await self._step(coordination_id)
         if record._run is not None:
-            from .._workflows.describing import display_as_run
+            from .._workflows.description import display_as_run
 
             await display_as_run(self, record)
         return record

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
 
-from .._base.weak import live_members
+from .._base.forks import live_members
 
 if TYPE_CHECKING:
     from asyncio import Future

@@ -321,7 +321,7 @@ class StagedDuties(IStorageStore):
             reason,
             extra={"coordination_id": transaction_id, "store": self.store_name, "code": None},
         )
-        from .._base.shell import command
+        from .._base.formatting import command
 
         return (
             f"it rejected {what}: {reason}. The change is held: after fixing the cause, run "

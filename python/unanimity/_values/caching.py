@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
-from .._base.weak import live_members
+from .._base.forks import live_members
 
 __all__ = ["ClassCache", "by_class", "clear_class_caches"]
 

@@ -6,13 +6,15 @@ guaranteed, the state is not recorded, or the snapshot is not used.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from .hints import ANY
-from .limits import check_limits
+from .limits import check_limits, parts_of
+from .objects import fields_of
+from .problems import Problem
 from .recording import WORKFLOWS, exact, recording
-from .sharing import check_unshared
-from .tags import Tagged
+from .tags import SCALARS, Tagged
 
 __all__ = ["read_attributes", "record_attributes"]
 
@@ -21,7 +23,7 @@ def record_attributes(attributes: dict[str, Any], what: str) -> Any:
     """Return the record of an object's attributes, or raise `InvalidRequest`."""
     with recording(what, "self"):
         check_limits(attributes)
-        check_unshared(attributes)
+        _check_unshared(attributes)
     return exact(WORKFLOWS.record(attributes, ANY, what, "attributes"))
 
 
@@ -37,3 +39,37 @@ def _may_have_lost_its_class(value: Any) -> bool:
     if isinstance(value, (list, set, frozenset)):
         return any(map(_may_have_lost_its_class, value))
     return isinstance(value, (dict, tuple))
+
+
+def _check_unshared(attributes: Mapping[str, Any]) -> None:
+    """Raise `Problem` if a mutable object is referenced twice. Check the limits first."""
+    seen: dict[int, Any] = {}
+    for name, root in attributes.items():
+        pending = [root]
+        while pending:
+            value = pending.pop()
+            if type(value) in SCALARS:
+                continue
+            parts = parts_of(value)
+            if _is_mutable(value, parts is not None):
+                if id(value) in seen:
+                    raise Problem(
+                        f"contains a {type(value).__name__} that is also referenced elsewhere in "
+                        "the value; keep one reference, and replace the others with a key or an "
+                        "index"
+                    ).inside(f".{name}")
+                seen[id(value)] = value
+            pending += parts.values() if isinstance(parts, Mapping) else parts or ()
+
+
+def _is_mutable(value: Any, has_parts: bool) -> bool:
+    kind = type(value)
+    if isinstance(value, (tuple, frozenset)):
+        return False
+    if fields_of(kind) is None:
+        return has_parts or kind.__hash__ is None
+    return not (
+        getattr(getattr(kind, "__dataclass_params__", None), "frozen", False)
+        or getattr(kind, "model_config", {}).get("frozen", False)
+        or getattr(kind.__setattr__, "__name__", "") == "_frozen_setattrs"
+    )

@@ -14,13 +14,13 @@ from .._engine import SCHEDULE_WORKFLOW, schedule_arguments
 from .._exceptions import InvalidRequest
 from .._values.tracebacks import report_of
 from .causes import is_mistake
-from .describing import describe_with
+from .description import describe_with
 from .dispatchers import schedule_of
+from .errors import NEVER_IDLE, ReplayMismatch
 from .history_files import RecordedRun
 from .legacy import history_of
 from .listing import OPEN_STATES, read_runs, run_filter
 from .loop import NeverIdle
-from .mismatch import NEVER_IDLE, ReplayMismatch
 from .remote import options_in_effect
 from .replay import ReplayAgain, locate, replay
 from .run import Run

@@ -10,7 +10,7 @@ from .._exceptions import InvalidRequest
 from .._types import Outcome
 from .causes import ABANDONED, id_is_taken
 from .definitions import WorkflowFunction
-from .describing import history_in
+from .description import history_in
 from .identity import is_part_of, marks_of
 from .legacy import outcome_of
 from .values import record_of_error

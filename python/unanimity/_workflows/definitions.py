@@ -45,15 +45,14 @@ from .._values.binder import CallForm
 from . import retries
 from .fingerprint import fingerprint
 from .inbox import checked_id
-from .keys import IS_DYNAMIC_TOOL, unrecorded
-from .labels import checked_labels
-from .methods import bind, bind_step, class_of, is_called_on_object, location_of
 from .queues import Queue, check_queue_use, digest_of_key
 from .retries import Backoff
 from .run import Run, run_here
-from .run_options import NO_OPTIONS, RunOptions, check_step_queue
+from .run_options import NO_OPTIONS, RunOptions, check_step_queue, checked_labels
+from .step_binding import bind, bind_step, class_of, is_called_on_object, location_of
 from .threads import calling_attempt, check_thread, watch_threads
 from .values import Shape
+from .variables import IS_DYNAMIC_TOOL, unrecorded
 
 if TYPE_CHECKING:
     from .transactions import TransactionFunction

@@ -24,11 +24,10 @@ from .._values.tracebacks import report_of
 from .call_sites import is_in_loop
 from .causes import is_mistake, uses_foreign_loop
 from .cleanup_code import task_has_cleanup
-from .errors import WorkflowCancelled
+from .errors import NEVER_IDLE, ReplayMismatch, WorkflowCancelled
 from .failures import record_of_failed_run, report_parked_run
 from .loop import NeverIdle
 from .mailbox import Message
-from .mismatch import NEVER_IDLE, ReplayMismatch
 from .remote import options_in_effect
 from .replay import ReplayAgain, has_raised, replay
 from .run import SHARED_PRIMITIVE, Call, CallWork, Run

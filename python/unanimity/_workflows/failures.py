@@ -25,7 +25,7 @@ from .values import error_from_record, record_of_error
 if TYPE_CHECKING:
     from .._engine import Activation, Task
     from .driver import Driver
-    from .mismatch import ReplayMismatch
+    from .errors import ReplayMismatch
     from .worker import Worker
 
 __all__ = ["CallFailure", "record_of_failed_run", "report_parked_run"]

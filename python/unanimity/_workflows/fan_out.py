@@ -19,13 +19,13 @@ from .closure_fingerprints import digest_of
 from .closures import call_closure
 from .definitions import StepFunction, StepOptions, WorkflowFunction
 from .identity import is_part_of
-from .keys import CURRENT_KEY, CURRENT_TASK
 from .retries import RetryAfter
 from .run import Collected, current_run
 from .texts import limited_text
 from .transactions import TransactionFunction
 from .turns import awaited
 from .values import plain
+from .variables import CURRENT_KEY, CURRENT_TASK
 
 __all__ = ["ChildRun", "calls_for", "child_call", "map_calls", "start_child"]
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast, overload
 
@@ -16,8 +18,7 @@ from .._values.recording import WORKFLOWS
 from .._values.tracebacks import attach_traceback
 from . import streams
 from .causes import PAUSE_SECONDS, is_journal_outage
-from .describing import describe_in
-from .description import WorkflowDescription
+from .description import WorkflowDescription, describe_in
 from .errors import WorkflowCancelled
 from .legacy import outcome_of
 from .reruns import Answers, RerunPlan, finished_run, plan_of, rerun
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from .definitions import WorkflowFunction
     from .runtime import Workflows
 
-__all__ = ["WorkflowRun"]
+__all__ = ["Bursts", "Mistakes", "WorkflowRun"]
 
 _Value = TypeVar("_Value")
 _Result = TypeVar("_Result")
@@ -233,3 +234,104 @@ def _result_of(workflow: WorkflowFunction[..., Any] | None, recorded: Any) -> An
     if workflow is None:
         return WORKFLOWS.read(recorded, ANY, "result")
     return workflow.shape.result(recorded)
+
+
+# ---- results of debounced runs -------------------------------------------------------------------
+
+# Finds the run that does the work of a debounced run. Each run of a burst joins the next one.
+# Invariant: the callers in a process share their walk along that chain, so each link is read once,
+# however many of them wait.
+
+_REMEMBERED_MAX = 10_000
+# The id of a joined run and its start time, because retention frees an id for another run.
+_Link = tuple[str, int]
+
+
+class Bursts:
+    """The last run of the burst of each joined run that was recently awaited."""
+
+    def __init__(self, workflows: Workflows) -> None:
+        """Start without any."""
+        self._workflows = workflows
+        self._walks: dict[_Link, asyncio.Task[str]] = {}
+        self._ends: OrderedDict[_Link, str] = OrderedDict()
+
+    async def last_run(self, joined: Mapping[str, Any]) -> str:
+        """Wait for the last run to finish, and return its id. Takes the row of a joined run."""
+        link = joined["id"], joined["started_at"]
+        if link in self._ends:
+            return self._ends[link]
+        if link not in self._walks:
+            self._walks[link] = asyncio.create_task(self._walk(joined["joined"]))
+            self._walks[link].add_done_callback(partial(self._walked, link))
+        return await asyncio.shield(self._walks[link])
+
+    async def _walk(self, run_id: str) -> str:
+        await self._workflows.returned_by(run_id, None)
+        record = await self._workflows.internals.describe(run_id)
+        row = None if record is None else record._run
+        return await self.last_run(row) if row and row["joined"] else run_id
+
+    def _walked(self, link: _Link, walk: asyncio.Task[str]) -> None:
+        del self._walks[link]
+        # The callers that are still waiting get the error, and later ones try again.
+        if not walk.cancelled() and walk.exception() is None:
+            self._ends[link] = walk.result()
+            if len(self._ends) > _REMEMBERED_MAX:
+                self._ends.popitem(last=False)
+
+
+# ---- results of runs with a bug ------------------------------------------------------------------
+
+# Passes the programming errors of runs to the callers of `result()`, if the journal is in memory.
+# With such a journal, no other process can continue a parked run, so waiting would be pointless.
+
+
+class Mistakes:
+    """The programming error of each parked run."""
+
+    def __init__(
+        self, is_wanted: Callable[[], bool], parent_of: Callable[[str], str | None]
+    ) -> None:
+        """`is_wanted` tells whether the journal is in memory."""
+        self._is_wanted, self._parent_of = is_wanted, parent_of
+        self._errors: dict[str, asyncio.Future[BaseException]] = {}
+        self._final: set[str] = set()
+
+    def _future(self, run_id: str) -> asyncio.Future[BaseException]:
+        if run_id not in self._errors:
+            self._errors[run_id] = asyncio.get_running_loop().create_future()
+        return self._errors[run_id]
+
+    def found(self, run_id: str, error: BaseException, *, is_final: bool) -> None:
+        """Report an error. `is_final`: the run is past its pivot, so cancelling cannot end it."""
+        if not self._is_wanted():
+            return
+        if is_final:
+            self._final.add(run_id)
+        affected: str | None = run_id
+        # The parents of the run cannot finish either.
+        while affected is not None:
+            if not self._future(affected).done():
+                self._future(affected).set_result(error)
+            affected = self._parent_of(affected)
+
+    def forget(self, run_id: str) -> None:
+        """Drop the error of a run that was cancelled or retried, so that `result()` waits again."""
+        future = self._errors.get(run_id)
+        if future is not None and future.done() and run_id not in self._final:
+            del self._errors[run_id]
+
+    async def unless_found(self, run_id: str, ending: Awaitable[_Result]) -> _Result:
+        """Wait for `ending`, or raise the run's programming error."""
+        mistake, ended = self._future(run_id), asyncio.ensure_future(ending)
+        try:
+            either: set[asyncio.Future[Any]] = {ended, mistake}
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            if not ended.done():
+                raise mistake.result()
+            result = ended.result()
+            self._errors.pop(run_id, None)
+            return result
+        finally:
+            ended.cancel()

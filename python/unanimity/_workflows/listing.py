@@ -5,22 +5,24 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from time import time
 from typing import TYPE_CHECKING, Any
 
 from .._base.times import utc_time
 from .._base.workflow_names import (
     DISPATCHERS,
     activity_of,
+    is_asleep,
     is_dispatcher,
     store_name,
 )
 from .._coordination.internals import Internals
+from .._engine import REGISTRY_ID, workflows_by_roster
 from .._exceptions import InvalidRequest
 from .._history.census import OPEN_STATES, OWNED_STATES, RUN_STATES, state_of
 from .._runtime.portions import taken
 from .._views.model import State, Table
-from .labels import checked_labels
-from .unserved import Roster, needs_process, no_process_has, read_roster
+from .run_options import checked_labels
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
@@ -29,10 +31,14 @@ if TYPE_CHECKING:
 __all__ = [
     "OPEN_STATES",
     "RUN_STATES",
+    "Roster",
     "WorkflowSummary",
     "find_runs",
     "list_rows",
     "list_runs",
+    "needs_process",
+    "no_process_has",
+    "read_roster",
     "read_runs",
     "reject_dispatcher",
     "run_filter",
@@ -215,3 +221,38 @@ def runs_table(runs: Iterable[WorkflowSummary]) -> Table:
         (it.id, it.workflow, State(it.state), it.started_at, it.duration, it.message) for it in runs
     ]
     return Table("", _COLUMNS, rows, "no workflow runs")
+
+
+# ---- workflows that no live process executes -----------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Roster:
+    """The workflows that live processes execute, and the known ones that they do not."""
+
+    served: frozenset[str] | None = None
+    """None if that is unknown."""
+    unserved: tuple[str, ...] = ()
+
+    def lacks(self, workflow: str) -> bool:
+        """Whether it is certain that no live process has the workflow."""
+        return not (self.served is None or workflow in self.served or workflow in DISPATCHERS)
+
+
+def read_roster(reader: HistoryReader, alive: Collection[str]) -> Roster:
+    """Read which workflows the processes in `alive` have registered."""
+    records = reader.read_run(REGISTRY_ID)
+    found = None if records is None else workflows_by_roster(records, list(alive))
+    return Roster() if found is None else Roster(frozenset(found[1]), tuple(found[0]))
+
+
+def needs_process(row: Mapping[str, Any]) -> bool:
+    """Whether an open run has something to do now, as opposed to sleeping."""
+    wake_at = row.get("wake_at")
+    is_due = wake_at is not None and wake_at <= time() * 1e6
+    return is_due or row.get("queue") is not None or not is_asleep(row["owner"])
+
+
+def no_process_has(workflow: str) -> str:
+    """Return the reason why the runs of a workflow are not making progress."""
+    return f"no live process has the workflow '{workflow}'"

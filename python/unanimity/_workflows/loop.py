@@ -8,10 +8,12 @@ callbacks, never from a task, which Python 3.14 rejects; it never blocks.
 from __future__ import annotations
 
 import asyncio
+import heapq
 import sys
-from asyncio import events
+from asyncio import TimerHandle, events
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterator
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from threading import get_ident
@@ -21,17 +23,24 @@ from weakref import WeakSet
 
 from .._base.log import logger
 from .._exceptions import InvalidUse
-from .as_completed import given_to_as_completed
-from .futures import RunFuture, number_gathers
-from .task_groups import calling_group, prefer_cancellation
-from .wait_for import CREATES_TASK, VirtualTask, calling_wait_for
+from .asyncio_patches import (
+    CREATES_TASK,
+    RunFuture,
+    VirtualTask,
+    calling_group,
+    calling_wait_for,
+    given_to_as_completed,
+    number_gathers,
+    prefer_cancellation,
+)
 
 if TYPE_CHECKING:
     from .run import Run
 
-__all__ = ["NeverIdle", "RunLoop", "RunTask"]
+__all__ = ["NeverIdle", "RunLoop", "RunTask", "Timers", "unwind"]
 
 _logger = logger("unanimity.workflows")
+
 
 # A function that runs this many callbacks without becoming idle is considered to loop forever.
 _CALLBACKS_MAX = 5_000_000
@@ -412,3 +421,87 @@ for _what, _methods in _OUTSIDE.items():
 
 async def _result_of(future: asyncio.Future[Any]) -> Any:
     return await future
+
+
+# Cancelled timers are pruned once there are more than this many.
+_CANCELLED_KEPT = 64
+
+
+class Timers:
+    """The callbacks that the function has scheduled on its event loop."""
+
+    def __init__(self) -> None:
+        """Start with no timers."""
+        self._heap: list[tuple[float, int, TimerHandle]] = []
+        self._count = self._cancelled = 0
+
+    def add(self, handle: TimerHandle) -> None:
+        """Add a timer."""
+        self._count += 1
+        heapq.heappush(self._heap, (handle.when(), self._count, handle))
+
+    def note_cancelled(self) -> None:
+        """Count a cancelled timer, and prune the heap if it has many."""
+        self._cancelled += 1
+        if self._cancelled > _CANCELLED_KEPT + len(self._heap) // 2:
+            self._heap = [timer for timer in self._heap if not timer[2].cancelled()]
+            heapq.heapify(self._heap)
+            self._cancelled = 0
+
+    def shift(self, seconds: float) -> None:
+        """Postpone all timers."""
+        self._heap = [(when + seconds, count, handle) for when, count, handle in self._heap]
+
+    def next_due(self) -> float | None:
+        """Return when the next timer is due, in seconds since 1970."""
+        while self._heap and self._heap[0][2].cancelled():
+            heapq.heappop(self._heap)
+        return self._heap[0][0] if self._heap else None
+
+    def take_due(self, now: float) -> Iterator[TimerHandle]:
+        """Remove and yield the timers that are due at `now`."""
+        while self._heap and self._heap[0][0] <= now + 1e-6:
+            _, _, handle = heapq.heappop(self._heap)
+            if not handle.cancelled():
+                yield handle
+
+
+# ---- eviction ------------------------------------------------------------------------------------
+
+# Unwinds the tasks of a run that is removed from memory. Invariants: no coroutine of a run is left
+# to the garbage collector, which would run its `finally` blocks outside the run, where a step is an
+# ordinary function; eviction takes bounded time, even if the function suppresses every exception.
+
+# Each `finally` block that awaits something needs one round.
+_ROUNDS = 50
+_CANCEL_SECONDS = 0.1
+# Coroutines that ignore even `GeneratorExit`. They are kept alive, so they never run again.
+_UNSTOPPABLE: list[Any] = []
+
+
+def unwind(loop: RunLoop, pending: Callable[[], list[asyncio.Task[Any]]]) -> None:
+    """Cancel the `pending` tasks repeatedly, and close the coroutines of those that survive."""
+    until = monotonic() + _CANCEL_SECONDS
+    with suppress(NeverIdle):
+        for _ in range(_ROUNDS):
+            tasks = pending()
+            if not tasks:
+                return
+            for task in tasks:
+                task.cancel()
+            if not loop.work(until) or monotonic() > until:
+                break
+    for _ in range(_ROUNDS):
+        coroutines = _open_coroutines(pending())
+        if not coroutines:
+            return
+        for coroutine in coroutines:
+            # The outcome of an evicted function is irrelevant: the run is replayed.
+            with suppress(Exception, asyncio.CancelledError):
+                loop.call_inside(coroutine.close)
+    _UNSTOPPABLE.extend(_open_coroutines(pending()))
+
+
+def _open_coroutines(tasks: list[asyncio.Task[Any]]) -> list[Any]:
+    coroutines = (task.get_coro() for task in tasks)
+    return [it for it in coroutines if getattr(it, "cr_frame", it) is not None]

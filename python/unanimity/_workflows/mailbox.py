@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from .._base.workflow_names import waiting_words
-from .mismatch import ReplayMismatch
+from .errors import ReplayMismatch
 
 __all__ = ["RECEIVE_PATCH", "Mailbox", "Message"]
 

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any
 
 from .._values.credentials import masked_message
 from .._values.tracebacks import location_in, stack_text
+from .asyncio_patches import OTHER_PIN, PINNED
 from .call_sites import stack_at
 from .causes import is_mistake
+from .errors import ReplayMismatch
 from .mailbox import RECEIVE_PATCH, Message
-from .mismatch import ReplayMismatch
 from .run import Call, Run
 from .values import is_same
-from .wait_for import OTHER_PIN, PINNED
 
 if TYPE_CHECKING:
     from .._engine import RecordedCall, RunHistory
@@ -32,7 +32,7 @@ __all__ = ["ReplayAgain", "has_raised", "locate", "replay"]
 
 
 class ReplayAgain(Exception):
-    """The history may come from another version of Python (see `wait_for`)."""
+    """The history may come from another version of Python (see `asyncio_patches`)."""
 
     def __init__(self, mismatch: ReplayMismatch, history: RunHistory, left: int) -> None:
         """Keep the mismatch, and the number of events that were not replayed."""

@@ -29,19 +29,15 @@ from .._engine import CANCEL_TOPIC, CLEANUP_PATCH, RESUMPTION_TOPIC, Policy
 from .._exceptions import DeadlockDetected, InvalidUse
 from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
+from .asyncio_patches import IS_CLOSING, OWN_PIN, PINNED, close_abandoned
 from .closure_fingerprints import LongValues
-from .errors import StepFailed, WorkflowCancelled
-from .eviction import unwind
-from .generators import IS_CLOSING, close_abandoned
+from .errors import ReplayMismatch, StepFailed, WorkflowCancelled
 from .identity import RunRandom, id_of_rerun
-from .loop import RunLoop, RunTask
+from .loop import RunLoop, RunTask, Timers, unwind
 from .mailbox import Mailbox, Message
-from .mismatch import ReplayMismatch
-from .timers import Timers
 from .turns import BLOCKS, TURNS, run_in_turns
 from .values import error_from_record, record_of_error, unchecked_message
 from .variables import Variables, current_variables, keep_from_steps
-from .wait_for import OWN_PIN, PINNED
 
 if TYPE_CHECKING:
     from threading import Thread
@@ -738,7 +734,7 @@ class Run:
         return self.patches[name]
 
     def _pin_if_raced(self, topic: str | None) -> None:
-        """Note that a task uses a topic, or the random generator (see `wait_for`)."""
+        """Note that a task uses a topic, or the random generator (see `asyncio_patches`)."""
         if self.is_leaving or not self.loop.has_used_wait_for or OWN_PIN in self.patches:
             return
         task = self.loop.current_task()

@@ -1,17 +1,19 @@
-"""The options that decide when a run may begin, and their form in the run's request."""
+"""The options and labels of a run: their validation, and their form in the run's request."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
 
+from .._base.arguments import checked_text
 from .._engine import KEYS_PREFIX
 from .._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .queues import Queue, check_queue_use, digest_of_key, micros_of
 
-__all__ = ["NO_OPTIONS", "RunOptions", "check_step_queue"]
+__all__ = ["NO_OPTIONS", "RunOptions", "check_step_queue", "checked_labels"]
 
 _YEAR_MAX = 9998
 _PRIORITY_MAX = 2**31 - 1
@@ -145,3 +147,35 @@ def check_step_queue(name: str, queue: Queue, key: str | None, of_run: str | Non
             f"the queue '{queue.name}' has max_per_key, so {name}() needs a key; name a parameter "
             "of the step or of its workflow with key=..."
         )
+
+
+# ---- labels --------------------------------------------------------------------------------------
+
+_LABELS_MAX = 16
+_LABEL_NAME_MAX = 64
+_LABEL_VALUE_MAX = 400
+
+
+def checked_labels(labels: object) -> dict[str, str]:
+    """Return a copy of valid labels, or raise `InvalidRequest`."""
+    if not isinstance(labels, Mapping):
+        raise InvalidRequest(f"labels must be a dict of strings, got {labels!r}")
+    if len(labels) > _LABELS_MAX:
+        raise InvalidRequest(f"a run can have at most {_LABELS_MAX} labels, got {len(labels)}")
+    for name, value in labels.items():
+        _check_label(
+            checked_text(name, "the name of a label", None), "the name of a label", _LABEL_NAME_MAX
+        )
+        if not isinstance(value, str):
+            raise InvalidRequest(
+                f"the label '{name}' must be a string, got {value!r}; convert it with str()"
+            )
+        _check_label(value, f"the label '{name}'", _LABEL_VALUE_MAX)
+    return dict(labels)
+
+
+def _check_label(text: str, what: str, length_max: int) -> None:
+    if len(text) > length_max:
+        raise InvalidRequest(f"{what} must have at most {length_max} characters, got {len(text)}")
+    if "\0" in text or text != text.encode(errors="replace").decode():
+        raise InvalidRequest(f"{what} must not contain NUL or a lone surrogate, got {text!r}")

@@ -37,15 +37,13 @@ from .._runtime.attempt import CURRENT, Attempt
 from .._runtime.cleanup import run_to_completion
 from .._stores import PythonStore
 from .._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
-from .bursts import Bursts
 from .causes import is_interruption
 from .definitions import WorkflowFunction
 from .driver import Driver, Scheduler
 from .fingerprint import is_same_definition
-from .handle import WorkflowRun
+from .handle import Bursts, Mistakes, WorkflowRun
 from .inbox import Inbox, operation_to_send, operation_to_start
 from .legacy_messages import is_older_release_running, send_to_older_release
-from .mistakes import Mistakes
 from .remote import RemoteWorkflow, is_same_call
 from .step_queues import step_queues_of
 from .store import WorkflowStore

@@ -15,9 +15,9 @@ from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
 from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
 from .causes import PAUSE_SECONDS, is_journal_outage
-from .keys import CURRENT_TASK, IS_UNRECORDED
 from .run import run_here
 from .values import plain
+from .variables import CURRENT_TASK, IS_UNRECORDED
 
 if TYPE_CHECKING:
     from .runtime import Workflows

@@ -30,7 +30,6 @@ from .._values.operation_id import OperationId
 from .._values.recording import WORKFLOWS
 from .._values.tags import untagged
 from .._values.untyped import as_earlier_releases, for_stores
-from .callables import as_function, is_adapted
 from .definitions import (
     Decorated,
     StepOptions,
@@ -45,8 +44,8 @@ from .definitions import (
     scope_of,
 )
 from .inbox import operation_to_send, operation_to_start
-from .methods import bind_step, class_of, is_called_on_object
 from .run import Run, current_run, run_here
+from .step_binding import as_function, bind_step, class_of, is_adapted, is_called_on_object
 from .turns import awaited, is_plain
 from .values import Shape, is_same
 

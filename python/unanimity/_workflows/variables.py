@@ -1,4 +1,4 @@
-"""Passes the context variables of a workflow function to the steps that it calls.
+"""The context variables of a step: those that it inherits from its workflow, and its own.
 
 They are not recorded: a replay sets them again. Invariant: nothing that a step sets reaches the
 function, or another attempt.
@@ -9,11 +9,27 @@ from __future__ import annotations
 import decimal
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar, copy_context
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from .._base.contexts import contextmanager
 
-__all__ = ["Variables", "current_variables", "keep_from_steps", "set_variables", "withholding"]
+if TYPE_CHECKING:
+    from .._engine import Task
+    from .runtime import Workflows
+
+__all__ = [
+    "CURRENT_KEY",
+    "CURRENT_TASK",
+    "IS_DYNAMIC_TOOL",
+    "IS_UNRECORDED",
+    "Variables",
+    "current_variables",
+    "keep_from_steps",
+    "key_of",
+    "set_variables",
+    "unrecorded",
+    "withholding",
+]
 
 Variables: TypeAlias = "list[tuple[ContextVar[Any], Any]]"
 
@@ -63,3 +79,30 @@ def set_variables(variables: Variables) -> None:
 def _detached(value: Any) -> Any:
     # Programs change `decimal.getcontext()` in place, and so does every rounding.
     return value.copy() if type(value) is decimal.Context else value
+
+
+# ---- the running call ----------------------------------------------------------------------------
+
+CURRENT_KEY: ContextVar[str | None] = ContextVar("unanimity_idempotency_key", default=None)
+"""The idempotency key of the current step, which is the same for all of its attempts."""
+CURRENT_TASK: ContextVar[tuple[Workflows, Task]] = ContextVar("unanimity_task")
+IS_DYNAMIC_TOOL = ContextVar("unanimity_dynamic_tool", default=False)
+"""Whether the current step runs a tool of an agent's dynamic toolset."""
+IS_UNRECORDED = ContextVar("unanimity_unrecorded", default=False)
+
+
+@contextmanager
+def unrecorded() -> Iterator[None]:
+    """Mark a step that was called outside a workflow, as an ordinary function."""
+    # The garbage collector may close a coroutine in another context, where a token is invalid.
+    before = IS_UNRECORDED.get()
+    IS_UNRECORDED.set(True)
+    try:
+        yield
+    finally:
+        IS_UNRECORDED.set(before)
+
+
+def key_of(run_id: str, call_path: str, generation: int) -> str:
+    """Return the idempotency key of a call."""
+    return f"{run_id}/{generation}:{call_path}" if generation else f"{run_id}/{call_path}"

@@ -25,14 +25,13 @@ from .driver import Driver
 from .failures import CallFailure
 from .fingerprint import fingerprint_of_workflow
 from .isolation import Isolation
-from .keys import CURRENT_KEY, CURRENT_TASK, key_of
 from .legacy import convert
-from .methods import bind_step, object_at
 from .remote import completed_options
+from .step_binding import bind_step, object_at
 from .step_queues import step_queues_of
 from .steps import attempt_step
 from .transaction_attempts import work_on_transaction
-from .variables import set_variables
+from .variables import CURRENT_KEY, CURRENT_TASK, key_of, set_variables
 
 if TYPE_CHECKING:
     from .._engine import Activation, Task

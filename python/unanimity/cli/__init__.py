@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextvars import copy_context
 from importlib import import_module
 
-from .._base.shell import journal_options
+from .._base.formatting import journal_options
 from .output import UsageError, prepare_terminal
 from .parser import build_parser
 

@@ -14,8 +14,8 @@ from argparse import Namespace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from .._base.formatting import journal_options
 from .._base.secrets import Secrets
-from .._base.shell import journal_options
 from .._console.access import Access
 from .._console.console import Console
 from .._control.handler import respond_in_thread

@@ -10,8 +10,7 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of, moment, plain
-from .._base.shell import command
+from .._base.formatting import command, count_of, moment, plain
 from .._base.workflow_names import call_in
 from .._control.client import ServiceClient
 from .._control.redriving import Plan, parked_steps, plan_of

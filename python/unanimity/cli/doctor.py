@@ -16,9 +16,8 @@ from datetime import datetime, timezone
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import count_of
+from .._base.formatting import command, count_of
 from .._base.journal_address import is_postgres_journal
-from .._base.shell import command
 from .._config.node import durability_warnings
 from .._control.causes import causes_of
 from .._control.stuck import AFTER_SECONDS, find_open_work

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from .._base.formatting import command
 from .._base.paths import is_dir
-from .._base.shell import command
 from .._config import CoordinationConfig
 from .._config.node import data_dir_of
 from .._exceptions import UnanimityError

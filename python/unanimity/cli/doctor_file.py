@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from .._base.shell import command
+from .._base.formatting import command
 from .._runtime.system import sync_file
 from .findings import Finding, bad, note, ok, warning
 from .output import size

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 
-from .._base.shell import command
+from .._base.formatting import command
 from .._config import CoordinationConfig
 from .._exceptions import UnanimityError
 from .findings import Finding, bad, note, ok, warning

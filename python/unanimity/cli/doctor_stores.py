@@ -15,9 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, unquote
 
-from .._base.formatting import count_of
+from .._base.formatting import command, count_of
 from .._base.paths import is_dir, is_file
-from .._base.shell import command
 from .._engine import files_prepared
 from .._exceptions import StoreError, UnanimityError
 from .._history.records import CoordinationRecord

@@ -11,9 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from .._base.formatting import count_of
+from .._base.formatting import command, count_of
 from .._base.journal_address import is_postgres_journal
-from .._base.shell import command
 from .._exceptions import UnanimityError
 from .databases import MARKER_TABLES, Database, databases_of
 from .doctor_file import room_findings

@@ -19,7 +19,7 @@ from .._history.records import CoordinationRecord
 from .._views.data import as_json, as_plain
 from .._views.shortened import shortened
 from .._workflows.closure_fingerprints import without_fingerprint
-from .._workflows.describing import describe_with
+from .._workflows.description import describe_with
 from .._workflows.legacy import history_of
 from .journal import filter_of, open_reader, short_record, whole_records
 from .output import UsageError, print_json_list

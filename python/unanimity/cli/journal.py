@@ -15,10 +15,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .._base.contexts import contextmanager
-from .._base.formatting import count_of, plain
+from .._base.formatting import command, count_of, plain
 from .._base.journal_address import is_postgres_journal, refuse_address, shown_journal
 from .._base.paths import is_file
-from .._base.shell import command
 from .._base.workflow_names import WORKFLOW_KEY, call_in
 from .._control.client import ServiceClient
 from .._control.store_states import StoreState, one_per_store, states_of

@@ -13,9 +13,8 @@ import asyncio
 from argparse import Namespace
 from pathlib import Path
 
-from .._base.formatting import plain
+from .._base.formatting import journal_options, plain, quoted
 from .._base.secrets import text_of
-from .._base.shell import journal_options, quoted
 from .._config import CoordinationConfig
 from .._consensus.client import RaftClient
 from .._consensus.raft import checked_secret

@@ -14,8 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from .. import _engine
-from .._base.formatting import moment, plain
-from .._base.shell import command
+from .._base.formatting import command, moment, plain
 from .._base.times import utc_time_or_none
 from .._base.workflow_names import without_dispatchers
 from .._config import CoordinationConfig

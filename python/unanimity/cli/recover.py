@@ -13,9 +13,8 @@ from collections.abc import Callable, Collection
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import count_of, plain
+from .._base.formatting import command, count_of, plain
 from .._base.paths import exists
-from .._base.shell import command
 from .._control.stuck import future_of, open_coordinations
 from .._engine import without_secrets
 from .._exceptions import ConfigError

@@ -19,7 +19,7 @@ from .._views.data import as_json, as_plain
 from .._views.model import View
 from .._views.shortened import shortened
 from .._views.text import text_of, text_table
-from .._workflows.describing import read_run
+from .._workflows.description import read_run
 from .._workflows.dispatchers import queues_in, schedules_in
 from .._workflows.step_records import describe_or_step
 from .journal import masked_record, open_reader, print_record, short_record, unknown_id

@@ -36,10 +36,9 @@ from .. import durable
 from .._base.extras import unsupported
 from .._exceptions import ConfigError, InvalidUse
 from .._workflows.definitions import step_options
-from .._workflows.keys import CURRENT_TASK
 from .._workflows.queues import check_queue_use
 from .._workflows.run import run_here
-from .._workflows.variables import withholding
+from .._workflows.variables import CURRENT_TASK, withholding
 from ._pydantic_ai_steps import MessageWaiter, NotRetryable, StepBackend, finds_tool_functions
 
 __all__ = ["UnanimityDurability"]

@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 
 import unanimity
+from unanimity._base.formatting import command
 from unanimity._base.log import logger
-from unanimity._base.shell import command
 from unanimity._history.export import _no_formula
 from unanimity.cli.parser import build_parser
 

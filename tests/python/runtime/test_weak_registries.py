@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 import pytest
 
 from suite import ROOT
-from unanimity._base.weak import live_members
+from unanimity._base.forks import live_members
 
 
 class Member:

@@ -60,7 +60,7 @@ _SHARED_WAITS = {
     "_coordination/service.py",
     "_events/relay.py",
     "_stores/http_app.py",
-    "_workflows/bursts.py",
+    "_workflows/handle.py",
 }
 
 

@@ -14,7 +14,7 @@ from server_places import free_ports
 from unanimity import CoordinationService, InvalidRequest, Permanent, UnanimityError, durable
 from unanimity._workflows import definitions
 from unanimity._workflows.check import RecordedRun, problem_in_history
-from unanimity._workflows.describing import history_in
+from unanimity._workflows.description import history_in
 from unanimity._workflows.worker import Worker
 from unanimity.testing import memory_service
 from waiting import PATIENCE, until

@@ -25,7 +25,7 @@ from unanimity import (
     sync,
 )
 from unanimity._coordination.internals import Internals
-from unanimity._workflows.cancellations import has_cancellation
+from unanimity._workflows.bulk import has_cancellation
 from unanimity._workflows.cleanup_code import has_cleanup
 from unanimity.testing import memory_service, skip_time
 from waiting import PATIENCE, until
