@@ -12,17 +12,25 @@ from suite import ROOT
 
 DOCS = ROOT / "docs"
 STEP_BY_STEP = [
+    "how-to/child-workflows",
+    "how-to/choreography",
+    "how-to/debounce",
+    "how-to/debugging",
+    "how-to/event-handlers",
     "how-to/incidents",
     "how-to/last-resource",
     "how-to/locks",
     "how-to/outbox",
+    "how-to/projections",
     "how-to/queues",
     "how-to/sagas",
     "how-to/schedules",
+    "how-to/streams",
+    "how-to/views",
     "operate/workers",
 ]
 # The failures that a page provokes, which are logged.
-FAILURES = {"how-to/incidents": "ValueError: no address"}
+FAILURES = {"how-to/debugging": "KeyError: 'address'", "how-to/incidents": "ValueError: no address"}
 # Allows `await` outside a function, as `python -m asyncio` does.
 RUNNER = """
 import ast, asyncio, pathlib

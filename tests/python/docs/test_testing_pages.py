@@ -1,4 +1,4 @@
-"""testing.md and your-own-store.md are accurate: their programs print what they show.
+"""The pages in `PAGES` are accurate: their programs print what they show.
 
 A block that starts with a file name is written to that file for later programs. The table of duties
 is compared, or rewritten if UPDATE_DOCS=1.
@@ -21,7 +21,7 @@ from suite import ROOT
 from unanimity.testing._check import _DUTIES
 
 DOCS = ROOT / "docs" / "how-to"
-PAGES = ("testing.md", "your-own-store.md")
+PAGES = ("celery.md", "testing.md", "your-own-store.md")
 BLOCK = re.compile(r"```python\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.S)
 FILE = re.compile(r"# (\w+\.py)\n")
 

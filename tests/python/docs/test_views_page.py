@@ -15,7 +15,7 @@ from unanimity._coordination.inspection import ServiceInspection
 from unanimity._history.frames import _KINDS
 from unanimity._views.svg import _PHASES
 
-TEXT = (ROOT / "docs" / "how-to" / "views.md").read_text(encoding="utf-8")
+TEXT = (ROOT / "docs" / "reference" / "views.md").read_text(encoding="utf-8")
 FORMS = ("to_text", "to_json", "to_html", "to_svg", "to_pandas")
 
 
