@@ -192,6 +192,10 @@ impl TableBatch {
         if self.coordinations.iter().any(ProjectedCoordination::is_asleep) {
             table::index_sleepers(transaction)?;
         }
+        // The log is the authority: a power failure may have undone the creation of the tables.
+        if self.coordinations.iter().any(|it| !it.run_records.is_empty()) {
+            run_table::create_in(transaction)?;
+        }
         let layout = Layout {
             has_runs: run_table::exist(transaction)?,
             has_operations_view: operation_table::is_view(transaction)?,

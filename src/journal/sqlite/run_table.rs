@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 
 use rusqlite::types::Value as SqlValue;
-use rusqlite::{Connection, TransactionBehavior, params, params_from_iter};
+use rusqlite::{Connection, Transaction, TransactionBehavior, params, params_from_iter};
 
 use super::error::{Result, StorageError};
 use super::{query, table};
@@ -35,7 +35,13 @@ pub(super) fn exist(connection: &Connection) -> Result<bool> {
 /// Creates the tables if they are missing, and indexes the runs of earlier releases.
 pub(super) fn create(connection: &mut Connection) -> Result<()> {
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    if !exist(&transaction)? {
+    create_in(&transaction)?;
+    Ok(transaction.commit()?)
+}
+
+/// Like [`create`], in the caller's transaction.
+pub(super) fn create_in(transaction: &Transaction<'_>) -> Result<()> {
+    if !exist(transaction)? {
         transaction.execute_batch(RUNS_STEP)?;
         let sql = format!(
             "SELECT {} FROM coordination_transactions \
@@ -43,11 +49,11 @@ pub(super) fn create(connection: &mut Connection) -> Result<()> {
             table::COLUMNS
         );
         for stored in transaction.prepare(&sql)?.query_and_then([], table::read)? {
-            index(&transaction, &stored?)?;
+            index(transaction, &stored?)?;
         }
         transaction.pragma_update(None, "user_version", SCHEMA_WITH_RUNS)?;
     }
-    Ok(transaction.commit()?)
+    Ok(())
 }
 
 /// Writes a run's row of the index. Does nothing for other coordinations.

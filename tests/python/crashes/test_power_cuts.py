@@ -163,3 +163,39 @@ def test_one_node_of_three_keeps_what_it_acknowledged_before_its_power_cut(machi
             for id in decided:
                 assert absent.insist("read", id)["decision"] == "COMMIT"
             witness.start()
+
+
+FIRST_RUN = """
+import asyncio, os, pathlib, sys
+from unanimity import CoordinationService, durable
+
+@durable.workflow
+async def echo():
+    return await durable.receive("word")
+
+async def main(root, is_first):
+    async with CoordinationService({}, journal=root / "journal.db", workflows=[echo]) as service:
+        run = await service.start_workflow(echo, id="run")
+        if not is_first:
+            return print(await asyncio.wait_for(run.result(), 20))
+        await run.send("word", "hello")
+        os._exit(0)
+
+asyncio.run(main(pathlib.Path(sys.argv[1]), sys.argv[2] == "first"))
+"""
+
+
+def test_the_log_restores_the_tables_of_runs_after_their_sync_failed(machine):
+    def fails(call, path):
+        if call == "sync" and path.match("*-wal") and b"workflow_records" in path.read_bytes():
+            failed.append(path)
+            return len(failed) == 1
+        return False
+
+    failed, machine.fails = [], fails
+    assert machine.python("-c", FIRST_RUN, machine.root, "first") == 0
+    assert failed
+    machine.fails = lambda *_: False
+    machine.boot(machine.image())
+    assert machine.python("-c", FIRST_RUN, machine.root, "again") == 0
+    assert machine.output.read_text() == "hello\n"
