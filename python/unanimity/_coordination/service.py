@@ -11,7 +11,6 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
-from dataclasses import replace
 from datetime import datetime, timezone
 from functools import partial
 from inspect import isawaitable
@@ -30,7 +29,6 @@ from .._base.timeouts import with_timeout
 from .._base.workflow_names import workflows_in
 from .._config import CoordinationConfig, as_config, settings_of
 from .._consensus import IConsensusService
-from .._engine import HELD_LOCKS_KEY
 from .._events import IEventBus
 from .._exceptions import (
     ConsensusError,
@@ -42,7 +40,7 @@ from .._exceptions import (
 )
 from .._locks import IDistributedLockManager
 from .._locks.journal import locks_of_journal, usable, warn_of_custom
-from .._locks.lent import cover, is_any_lent, lent_to
+from .._locks.lent import annotated, cover, covering, is_any_lent, lent_to
 from .._locks.managers import LocalLockManager
 from .._observe.alert_watch import Watched, alert_watch_of
 from .._observe.alerting import LogAlerting
@@ -496,11 +494,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         """Run a request, annotated with the locks that the calling task already holds."""
         await self._ready()
         async with lent_to(request, self._manager()) as held:
-            if held:
-                names = [it.resource_id for it in held]
-                request = replace(request, metadata={**request.metadata, HELD_LOCKS_KEY: names})
-            future, active_id = self._submit(await self._ready(), request, decider)
-            ending = cover(request, held)
+            coordinator, locks = await self._ready(), covering(request, held)
+            future, active_id = self._submit(coordinator, annotated(request, held, locks), decider)
+            ending = cover(locks)
             try:
                 with showing_wait(self, request.coordination_id, is_submitted=True):
                     result = await (future if ending is None else asyncio.shield(future))

@@ -11,6 +11,8 @@ import asyncio
 import warnings
 from dataclasses import dataclass, field
 from functools import partial
+from hashlib import sha256
+from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
 __all__ = ["KeyLocks", "ServiceLock"]
 
 _INTENTS = (LockType.INTENT_EXCLUSIVE, LockType.INTENT_SHARED)
+# A transaction releases its guard just after it reports its result. That must cause no timeout.
+_GUARD_SECONDS_MIN = 2.0
 
 
 @dataclass
@@ -102,9 +106,12 @@ class ServiceLock:
             self._holding = manager.lock(*self._names, self._timeout)
         else:
             self._holding = _CustomManagerLock(manager, self._names, self._timeout)
+        began = monotonic()
         try:
             with showing_wait(self._service, self._names[2]):
                 held: ActiveLock = await self._holding.__aenter__()
+                if self.covers and isinstance(manager, NativeLockManager):
+                    await self._await_guard(manager, began)
         except LockTimeout as error:
             self._service._refusals.note_lock(self._names[2], error, self._timeout)
             raise
@@ -112,6 +119,27 @@ class ServiceLock:
             self._holding.lent.withdraw()
         self.note_held_by(asyncio.current_task())
         return held
+
+    async def _await_guard(self, manager: NativeLockManager, began: float) -> None:
+        """Wait for the transactions of blocks that lost the lock. Releases it on failure."""
+        name, mode, requester = self._names
+        # The guard is recorded in the journal, and the name may identify a person.
+        guard = f"unanimity.block.{sha256(name.encode()).hexdigest()[:32]}"
+        self._holding.lent.guard, timeout = guard, self._timeout
+        if timeout is not None:
+            timeout = max(timeout - (monotonic() - began), _GUARD_SECONDS_MIN)
+        try:
+            if await manager.check_lock_status(guard):
+                async with manager.lock(guard, mode, requester, timeout):
+                    pass
+        except BaseException as error:
+            if isinstance(error, LockTimeout):
+                error.hint = (
+                    f"an earlier holder of '{name}' left a transaction unfinished; "
+                    "`unanimity stuck` shows why"
+                )
+            await self._holding.__aexit__(type(error), error, None)
+            raise
 
     def note_held_by(self, holder: object) -> None:
         """Note in the caller's context which task or thread holds the lock, or that none does."""

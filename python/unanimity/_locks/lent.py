@@ -3,6 +3,10 @@
 Invariants: a lock is not released until these have finished, whatever its name. An exclusive lock
 that they need themselves is lent to one of them at a time, because they would otherwise wait for
 their own block. A task is inside a block if it has entered it, or was started in it.
+
+A block's lock ends with its process, but a transaction's locks last until recovery has finished it.
+Each transaction therefore takes an intent lock on the *guard* of its block, and the next block
+waits for the guard.
 """
 
 from __future__ import annotations
@@ -12,30 +16,33 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from contextvars import ContextVar
+from dataclasses import replace
 
 from .._base.contexts import asynccontextmanager
 from .._base.log import logger
-from .._engine import RUN_KEY, WORKFLOW_KEY, resource_of_key
+from .._engine import HELD_LOCKS_KEY, READ_LOCKS_KEY, RUN_KEY, WORKFLOW_KEY, resource_of_key
 from .._exceptions import LockError
 from .._runtime.cleanup import run_later
-from .._types import CoordinationRequest, LockType
+from .._types import CoordinationRequest, CoordinationType, LockType
 from . import ActiveLock
 
-__all__ = ["LentLock", "cover", "is_any_lent", "lent_to"]
+__all__ = ["LentLock", "annotated", "cover", "covering", "is_any_lent", "lent_to"]
 
 _LOG = logger("unanimity.locks")
+_GUARDED = (CoordinationType.TWO_PHASE_COMMIT, CoordinationType.SAGA_ORCHESTRATION)
 _lent: ContextVar[tuple[LentLock, ...]] = ContextVar("unanimity_lent_locks", default=())
 
 
 class LentLock:
     """A lock that the task that created this object holds until `end`."""
 
-    __slots__ = ("_held", "_is_over", "_use", "endings", "manager", "resource_id")
+    __slots__ = ("_held", "_is_over", "_use", "endings", "guard", "manager", "resource_id")
 
     def __init__(self, manager: object, held: ActiveLock) -> None:
         """`manager` is None for a lock that no transaction can borrow."""
         self.manager = manager
         self.resource_id = held.resource_id
+        self.guard: str | None = None
         self._held = held
         self._use = asyncio.Lock()
         self._is_over = False
@@ -110,15 +117,35 @@ async def lent_to(request: CoordinationRequest, manager: object) -> AsyncIterato
         yield held
 
 
-def cover(request: CoordinationRequest, borrowed: list[LentLock]) -> Future[None] | None:
-    """Keep the locks of the enclosing blocks, if any, until the returned future has a result."""
+def covering(request: CoordinationRequest, borrowed: list[LentLock]) -> set[LentLock]:
+    """Return the locks of the enclosing blocks that must outlast a request."""
     metadata = request.metadata if isinstance(request.metadata, dict) else {}
     # A workflow run is independent of its starter, and may last for years.
     is_of_run = WORKFLOW_KEY in metadata or RUN_KEY in metadata
     around = [it for it in _lent.get() if not (it._is_over or is_of_run)]
     # A request that acquires the same lock itself may be waiting for the block to end.
     needed = _resources_of(request) if around else ()
-    locks = {*borrowed, *(it for it in around if it.resource_id not in needed)}
+    return {*borrowed, *(it for it in around if it.resource_id not in needed)}
+
+
+def annotated(
+    request: CoordinationRequest, borrowed: list[LentLock], locks: set[LentLock]
+) -> CoordinationRequest:
+    """Return a request that names the locks which it has borrowed, and the guards of `locks`."""
+    if not isinstance(request.metadata, dict) or request.consistency_level != "strong":
+        return request
+    metadata = dict(request.metadata)
+    if borrowed:
+        metadata[HELD_LOCKS_KEY] = [it.resource_id for it in borrowed]
+    for lock in locks:
+        if lock.guard and request.coordination_type in _GUARDED:
+            guard = [lock.guard, request.coordination_id, lock._held.lock_type is LockType.SHARED]
+            metadata[READ_LOCKS_KEY] = [*metadata.get(READ_LOCKS_KEY, ()), guard]
+    return request if metadata == request.metadata else replace(request, metadata=metadata)
+
+
+def cover(locks: set[LentLock]) -> Future[None] | None:
+    """Keep the locks, if there are any, until the returned future has a result."""
     if not locks:
         return None
     ending: Future[None] = Future()

@@ -1,0 +1,66 @@
+"""A block's lock covers its transactions and sagas even after its process has died."""
+
+import asyncio
+import signal
+import sys
+
+import pytest
+
+from unanimity import CoordinationService, FileStore, LockTimeout
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="platform: it needs SIGKILL")
+
+PROGRAM = """
+import asyncio, sys
+from unanimity import CoordinationService, FileStore, Saga
+
+async def main(journal, folder, kind, mode):
+    async with CoordinationService({"files": FileStore(folder)}, journal=journal) as service:
+        async with service.lock("customer-ann", shared=mode == "shared"):
+            if kind == "saga":
+                saga = Saga("deposit")
+                saga.step("files", "put", {"key": "ann", "value": "10"}, id="pay", compensation=None)
+                await saga.run(service)
+            else:
+                async with service.transaction() as tx:
+                    tx.on("files").put("ann", "10")
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("place", "kind", "mode"),
+    [
+        ("file", "transaction", "exclusive"),
+        ("file", "saga", "shared"),
+        ("postgres", "saga", "exclusive"),
+    ],
+)
+async def test_the_next_block_waits_for_recovery(
+    tmp_path, monkeypatch, postgres, place, kind, mode
+):
+    monkeypatch.setattr(
+        "unanimity._coordination.service_locks._GUARD_SECONDS_MIN", 0, raising=False
+    )
+    journal = (
+        tmp_path / "journal.db" if place == "file" else postgres.dsn(postgres.create_database())
+    )
+    # The survivor lacks the store, so it cannot finish the work.
+    async with CoordinationService({}, journal=journal) as survivor:
+        point = "before_ask:execute:pay" if kind == "saga" else "before_ask:commit:files"
+        words = [sys.executable, "-c", PROGRAM, journal, tmp_path / "files", kind, mode]
+        process = await asyncio.create_subprocess_exec("env", f"UNANIMITY_CRASH_AT={point}", *words)
+        assert await process.wait() == -signal.SIGKILL
+        async with survivor._manager().lock("customer-ann", "exclusive", "until-released"):
+            pass
+        with pytest.raises(LockTimeout, match="unfinished"):
+            await survivor.lock("customer-ann", timeout_seconds=0).__aenter__()
+        async with survivor.lock("customer-ann" if mode == "shared" else "other", shared=True):
+            pass
+        files = FileStore(tmp_path / "files")
+        async with (
+            CoordinationService({"files": files}, journal=journal),
+            survivor.lock("customer-ann"),
+        ):
+            assert await files.get_text("ann") == "10"
