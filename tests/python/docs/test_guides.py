@@ -16,6 +16,7 @@ STEP_BY_STEP = [
     "how-to/choreography",
     "how-to/debounce",
     "how-to/debugging",
+    "how-to/drafts",
     "how-to/event-handlers",
     "how-to/incidents",
     "how-to/last-resource",

@@ -21,7 +21,7 @@ from suite import ROOT
 from unanimity.testing._check import _DUTIES
 
 DOCS = ROOT / "docs" / "how-to"
-PAGES = ("celery.md", "testing.md", "your-own-store.md")
+PAGES = ("celery.md", "memory-graph.md", "testing.md", "your-own-store.md")
 BLOCK = re.compile(r"```python\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.S)
 FILE = re.compile(r"# (\w+\.py)\n")
 
