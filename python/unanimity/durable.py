@@ -71,7 +71,7 @@ from ._workflows.streams import StreamItem
 from ._workflows.texts import limited_text
 from ._workflows.transactions import TransactionBlock, TransactionFunction
 from ._workflows.turns import BLOCKS, awaited
-from ._workflows.variables import CURRENT_KEY, CURRENT_TASK
+from ._workflows.variables import CURRENT_TASK
 
 __all__ = [
     "Backoff",
@@ -680,7 +680,7 @@ def run_id() -> str:
         'order-7'
     """
     in_step = CURRENT_TASK.get(None)
-    return current_run("durable.run_id()").id if in_step is None else in_step[1].run_id
+    return current_run("durable.run_id()").id if in_step is None else in_step.task.run_id
 
 
 def uuid4() -> UUID:
@@ -738,12 +738,11 @@ def idempotency_key() -> str:
         >>> await run.result()
         'order-7/1/1'
     """
-    key = CURRENT_KEY.get()
-    if key is None:
+    if (running := CURRENT_TASK.get(None)) is None:
         raise InvalidUse(
             "idempotency_key() can be used only inside a step that a workflow has called"
         )
-    return key
+    return running.key
 
 
 class _SilentInReplays(logging.Filter):

@@ -71,7 +71,7 @@ class DraftDecision:
 
 
 def _service() -> ServiceCore:
-    return CURRENT_TASK.get()[0].service
+    return CURRENT_TASK.get().workflows.service
 
 
 async def _patiently(work: Awaitable[_Result]) -> _Result:
@@ -92,7 +92,7 @@ async def _create(id: str, title: str) -> None:
 
 async def _origins() -> list[str]:
     """Identify the run and its ancestors. Any of them may be all that an erasure can still find."""
-    task = CURRENT_TASK.get()[1]
+    task = CURRENT_TASK.get().task
     run_id, incarnation, origins = task.run_id, task.incarnation, list[str]()
     while (origin := origin_of(run_id, incarnation)) not in origins:
         origins.append(origin)

@@ -49,7 +49,7 @@ class FactWriter:
         """Return the operations that give the current run the owners of the facts it writes."""
         if (current := CURRENT_TASK.get(None)) is None or self._rows.owners is None:
             return []
-        task, owners = current[1], owners_of(*(it.fact for it in edits if not it.is_indirect))
+        task, owners = current.task, owners_of(*(it.fact for it in edits if not it.is_indirect))
         run = f"{RUN_PREFIX}{task.incarnation}/{task.run_id}"
         return self._rows.owners.add(run, dict.fromkeys(owners))
 

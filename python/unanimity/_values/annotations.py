@@ -11,11 +11,10 @@ import inspect
 import sys
 from collections import ChainMap
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from .declarations import inserted_parameters
+from .declarations import free_variables, inserted_parameters
 
 __all__ = [
     "Unresolved",
@@ -116,10 +115,7 @@ def namespace_of(owner: Any) -> Mapping[str, Any]:
         own[owner.__name__] = owner
     elif callable(owner):
         owner = _defining(owner)
-        free = owner.__code__.co_freevars if inspect.isfunction(owner) else ()
-        for name, cell in zip(free, getattr(owner, "__closure__", None) or (), strict=False):
-            with suppress(ValueError):
-                own[name] = cell.cell_contents
+        own = free_variables(owner) if inspect.isfunction(owner) else {}
     parameters = getattr(owner, "__type_params__", ())
     if isinstance(parameters, tuple):
         own |= {parameter.__name__: parameter for parameter in parameters}

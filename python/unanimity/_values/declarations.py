@@ -1,5 +1,8 @@
 """Finds what a signature does not show: the effect of decorators, and how defaults are written.
 
+A *wrapper* is the function that a decorator returns. It *forwards* its arguments if it passes all
+of them on unchanged, and may *insert* others, as `db` in `function(db, *args, **kwargs)`.
+
 Invariant: the source code is only parsed. Without it, a decorator may do anything with the
 arguments, and every default is a literal.
 """
@@ -17,6 +20,7 @@ from typing import Any
 __all__ = [
     "computed_defaults",
     "definition_of",
+    "free_variables",
     "inserted_parameters",
     "may_alter_arguments",
     "parsed",
@@ -44,6 +48,16 @@ def definition_of(function: Any) -> _Definition | None:
     return parsed(function.__code__, function.__code__.co_filename)
 
 
+def free_variables(function: Any) -> dict[str, Any]:
+    """Return the variables that a function takes from the functions around it."""
+    values = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        # The cell is empty until its variable is assigned.
+        with suppress(ValueError):
+            values[name] = cell.cell_contents
+    return values
+
+
 def _layers(function: Any) -> Iterator[Any]:
     """Yield the wrappers from the outermost to the innermost, and then the plain function."""
     while function is not None:
@@ -64,27 +78,29 @@ def _inserted_positions(wrapper: Any) -> list[int] | None:
     node = definition_of(wrapper)
     if node is None or node.args.defaults or node.args.kwonlyargs:
         return None
-    names = set()
-    for name, cell in zip(wrapper.__code__.co_freevars, wrapper.__closure__ or (), strict=True):
-        with suppress(ValueError):
-            if cell.cell_contents is wrapper.__wrapped__:
-                names.add(name)
+    aliases = {name for name, it in free_variables(wrapper).items() if it is wrapper.__wrapped__}
     calls = [it for it in ast.walk(node) if isinstance(it, ast.Call)]
-    calls = [it for it in calls if isinstance(it.func, ast.Name) and it.func.id in names]
-    star, stars = (it and it.arg for it in (node.args.vararg, node.args.kwarg))
-    uses = [it for it in ast.walk(node) if isinstance(it, ast.Name) and it.id in (star, stars)]
-    if not calls or len(uses) != len(calls) * (bool(star) + bool(stars)):
+    calls = [it for it in calls if isinstance(it.func, ast.Name) and it.func.id in aliases]
+    # Any other use of `args` or `kwargs` may inspect or change them.
+    variadic = [it.arg for it in (node.args.vararg, node.args.kwarg) if it]
+    uses = [it for it in ast.walk(node) if isinstance(it, ast.Name) and it.id in variadic]
+    if not calls or len(uses) != len(calls) * len(variadic):
         return None
-    own = [it.arg for it in (*node.args.posonlyargs, *node.args.args)]
-    rest = [*([f"*{star}"] if star else []), *([f"**{stars}"] if stars else [])]
-    found = []
-    for call in calls:
-        passed = [ast.unparse(it) for it in (*call.args, *call.keywords)]
-        count = sum(not isinstance(it, ast.Starred) for it in call.args)
-        if passed[count:] != rest or [it for it in passed[:count] if it in own] != own:
-            return None
-        found.append([place for place in range(count) if passed[place] not in own])
-    return found[0] if found.count(found[0]) == len(found) else None
+    first, *others = (_inserted_by_call(call, node.args) for call in calls)
+    return first if all(it == first for it in others) else None
+
+
+def _inserted_by_call(call: ast.Call, parameters: ast.arguments) -> list[int] | None:
+    """Like `_inserted_positions`, for one call in a wrapper with these parameters."""
+    named = [it.arg for it in (*parameters.posonlyargs, *parameters.args)]
+    starred = [f"*{parameters.vararg.arg}"] if parameters.vararg else []
+    starred += [f"**{parameters.kwarg.arg}"] if parameters.kwarg else []
+    passed = [ast.unparse(it) for it in (*call.args, *call.keywords)]
+    count = sum(not isinstance(it, ast.Starred) for it in call.args)
+    positional, rest = passed[:count], passed[count:]
+    if rest != starred or [it for it in positional if it in named] != named:
+        return None
+    return [index for index, it in enumerate(positional) if it not in named]
 
 
 def may_alter_arguments(function: Any) -> bool:

@@ -165,8 +165,7 @@ def _deliver_remaining(run: Run, history: RunHistory) -> None:
 
 def _next_problem(run: Run, recorded: RecordedRun) -> str | None:
     """Return the next problem of a function that has made all recorded calls, if it has one."""
-    task, awaited, topics = run.task, run.awaited_topics(), recorded.topics
-    error = task.exception() if task is not None and task.done() and not task.cancelled() else None
+    error, awaited, topics = run.error, run.awaited_topics(), recorded.topics
     if error is not None and is_mistake(error):
         return f"the code has a bug: {report_of(error)}"
     if error is not None and recorded.state == "completed":

@@ -17,23 +17,23 @@ from .values import record_of_error
 
 if TYPE_CHECKING:
     from .._engine import Task
-    from .worker import Worker
+    from .call_executor import CallExecutor
 
 __all__ = ["work_on_child"]
 
 
-async def work_on_child(worker: Worker, task: Task) -> None:
+async def work_on_child(executor: CallExecutor, task: Task) -> None:
     """Start, cancel or abort the child of a task, and respond."""
-    workflows, describe = worker.workflows, worker.workflows.internals.describe
+    workflows, describe = executor.workflows, executor.workflows.internals.describe
     call = {CALL_KEY: task.call} if task.has_chosen_id else {}
     if task.purpose == "attempt":
-        called = worker.target_of(task)
+        called = executor.target_of(task)
         try:
             workflow = workflows.checked(
                 called if isinstance(called, WorkflowFunction) else task.name
             )
         except InvalidRequest as problem:
-            return worker.hold(task, f"the child workflow cannot start: {problem}", problem)
+            return executor.hold(task, f"the child workflow cannot start: {problem}", problem)
         if task.other_stores and await describe(task.id) is None:
             return task.needs_code(task.other_stores[0][1], False, is_for_store=True)
         arguments = task.arguments()

@@ -17,9 +17,9 @@ from inspect import getattr_static
 from types import CodeType, CoroutineType, FunctionType, GeneratorType, MethodType
 from typing import Any
 
-from .._values.declarations import definition_of, parsed
+from .._values.declarations import definition_of, free_variables, parsed
 from .definitions import Decorated, WorkflowFunction
-from .fingerprint import free_variables, nested_code
+from .fingerprint import nested_code
 
 __all__ = ["has_cleanup", "task_has_cleanup"]
 

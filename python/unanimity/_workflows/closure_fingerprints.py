@@ -20,8 +20,9 @@ from types import CodeType, FunctionType
 from typing import Any
 from uuid import UUID
 
+from .._values.declarations import free_variables
 from .._values.objects import attributes_of, fields_of
-from .fingerprint import free_variables, nested_code
+from .fingerprint import nested_code
 
 __all__ = [
     "LongValues",

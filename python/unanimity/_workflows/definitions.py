@@ -49,7 +49,7 @@ from .queues import Queue, check_queue_use, digest_of_key
 from .retries import Backoff
 from .run import Run, run_here
 from .run_options import NO_OPTIONS, RunOptions, check_step_queue, checked_labels
-from .step_binding import bind, bind_step, class_of, is_called_on_object, location_of
+from .step_binding import BINDING_PATCH, bind, bind_step, class_of, is_called_on_object, location_of
 from .threads import calling_attempt, check_thread, watch_threads
 from .values import Shape
 from .variables import IS_DYNAMIC_TOOL, unrecorded
@@ -343,7 +343,7 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
             advice = "" if self.is_async else f" (await it, or call {self.__name__}.function())"
             call.__name__, call.__qualname__ = self.__name__, f"{self.__name__}{advice}"
             return call  # type: ignore[no-any-return]
-        if self.class_name is not None and is_called_on_object(self, args, run):
+        if self.class_name and is_called_on_object(self, args) and run.patched(BINDING_PATCH):
             return bind_step(self, args[0])(*args[1:], **kwargs)  # type: ignore[no-any-return]
         arguments = self.shape.bind(args, kwargs, self.name)
         return self.call_with(run, arguments, self.shape.form(args, kwargs))

@@ -35,7 +35,6 @@ from .time_parameter import check_not_an_option
 
 if TYPE_CHECKING:
     from .._engine import Activation
-    from .._observe.tracing import Tracing
     from .definitions import WorkflowFunction
     from .runtime import Workflows
     from .variables import Variables
@@ -46,6 +45,7 @@ __all__ = ["Driver", "Scheduler"]
 _TURN_SECONDS = 0.01
 # Later timers never fire. This is in the year 9999.
 _TIME_MAX = 253_402_214_400.0
+_REPORTED_MAX = 1_000
 _END = object()
 
 
@@ -95,7 +95,7 @@ class Driver:
 
     __slots__ = (
         *("_activation", "_commands", "_is_new", "_is_scheduled", "_jobs", "_now"),
-        *("_has_cleanup", "_replaying", "_token", "_workflows"),
+        *("_has_cleanup", "_replaying", "_token", "workflows"),
         *("parent_id", "reported", "returned", "run", "run_id", "targets", "variables", "workflow"),
     )
 
@@ -119,7 +119,7 @@ class Driver:
         """The function's serialized result, until a caller takes it."""
         self.reported: tuple[str, ...] = ()
         """The failures that have parked the run, and are logged."""
-        self._workflows, self._has_cleanup = workflows, has_cleanup
+        self.workflows, self._has_cleanup = workflows, has_cleanup
         self._activation: Activation | None = None
         self._jobs: deque[tuple[Any, ...]] = deque()
         self._commands: list[tuple[Any, ...]] = []
@@ -127,10 +127,9 @@ class Driver:
         self._is_scheduled = self._is_new = False
         self._now = 0
 
-    @property
-    def tracing(self) -> Tracing | None:
-        """The spans of the service."""
-        return self._workflows.internals.tracing
+    def note_reported(self, failure: str) -> None:
+        """Remember a logged failure, because parked code is tried again every minute."""
+        self.reported = (*self.reported[-_REPORTED_MAX:], failure)
 
     def activate(self, activation: Activation, jobs: list[tuple[Any, ...]]) -> None:
         """Schedule the delivery of the jobs."""
@@ -154,17 +153,17 @@ class Driver:
             run.close()
         elif run is not None:
             run.is_leaving = True
-            self._workflows.loop.call_soon(run.leave, context=Context())
+            self.workflows.loop.call_soon(run.leave, context=Context())
 
     # ---- turns ---------------------------------------------------------------------------------
 
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._workflows.scheduler.add(self)
+            self.workflows.scheduler.add(self)
 
     def _schedule_from_thread(self) -> None:
-        self._workflows.loop.call_soon_threadsafe(self._schedule)
+        self.workflows.loop.call_soon_threadsafe(self._schedule)
 
     def turn(self) -> None:
         """Deliver jobs until the function is idle, or until the turn has lasted too long."""
@@ -172,7 +171,7 @@ class Driver:
         activation, run = self._activation, self.run
         if activation is None:
             if run is not None and (run.loop.ready or run.trouble):
-                self._workflows.runs.wake_function(self._token)
+                self.workflows.runs.wake_function(self._token)
             return
         try:
             if run is None:
@@ -203,7 +202,7 @@ class Driver:
 
     def _begin(self, activation: Activation, job: tuple[Any, ...]) -> Run:
         arguments, began_at = activation.input()
-        service = self._workflows.service
+        service = self.workflows.service
         run = self.run = Run(self.workflow, self.run_id, began_at, service.stores)
         run.on_thread, run.is_in_turn = self._schedule_from_thread, True
         if self._has_cleanup:
@@ -228,7 +227,7 @@ class Driver:
             )
         if options is not None:
             run.options = options
-        if (tracing := self._workflows.internals.tracing) is not None:
+        if (tracing := self.workflows.tracing) is not None:
             run.traced = tracing.context_of_run(self.run_id, activation.context)
         if job[0] == "start":
             run.begin(arguments)
@@ -330,7 +329,7 @@ class Driver:
         timer = None if due is None else ceil(min(due, _TIME_MAX) * 1e6)
         inbox = ([], {}) if run.used_mailbox is None else (run.awaited_topics(), run.unread())
         commands = self._take_commands(run)
-        is_costly, bytes_max = not self.workflow.is_async, self._workflows.limits[0]
+        is_costly, bytes_max = not self.workflow.is_async, self.workflows.limits[0]
         try:
             activation.waiting(commands, timer, inbox, is_costly, bytes_max)
         except UnanimityError as problem:
@@ -343,7 +342,7 @@ class Driver:
     def _report_continuation(self, activation: Activation, run: Run) -> None:
         run.check_no_open_calls()
         _check_awaited(run.forgotten())
-        commands, bytes_max = self._take_commands(run), self._workflows.limits[0]
+        commands, bytes_max = self._take_commands(run), self.workflows.limits[0]
         unread = {**run.unread(), **({CANCEL_TOPIC: 1} if run.has_deferred_cancel else {})}
         activation.continued(commands, run.continuation, unread, bytes_max)
         self._activation = None
@@ -367,7 +366,7 @@ class Driver:
                 outcome = {"value": self.workflow.shape.record_result(task.result(), name)}
             except UnanimityError as problem:
                 raise ReplayMismatch(str(problem)) from problem
-        commands, bytes_max = self._take_commands(run), self._workflows.limits[1]
+        commands, bytes_max = self._take_commands(run), self.workflows.limits[1]
         try:
             activation.finished(commands, outcome, run.unread(), bytes_max)
         except UnanimityError as problem:
@@ -414,7 +413,7 @@ class Driver:
         traceback = report_parked_run(self, activation, mismatch)
         self._activation = None
         self.evict()
-        self._workflows.mistakes.found(
+        self.workflows.mistakes.found(
             self.run_id,
             cause or TransactionFailed(str(mismatch), code="transaction.failed"),
             is_final=is_past_pivot,

@@ -1,5 +1,8 @@
 """Records, logs and traces the failures of steps and workflow functions.
 
+A `Report` is the message and the traceback of an error, with its credentials masked. A *record* is
+the form in which the journal stores the error.
+
 Invariant: an exception is logged with its traceback once, where it was raised. A run that only
 passes on the error of a step or a child does not log it again.
 """
@@ -24,32 +27,32 @@ from .values import error_from_record, record_of_error
 
 if TYPE_CHECKING:
     from .._engine import Activation, Task
+    from .call_executor import CallExecutor
     from .driver import Driver
     from .errors import ReplayMismatch
-    from .worker import Worker
 
 __all__ = ["CallFailure", "record_of_failed_run", "report_parked_run"]
 
 _logger = logger("unanimity.workflows")
 
 _OUTAGE_LOG_SECONDS = 60.0
-_REPORTED_MAX = 1_000
+_LOGGED_LENGTH_MAX = 1_000
 _PARENTS_MAX = 10
 
 
 class CallFailure:
     """An exception in an attempt of a step, a transaction or a compensation."""
 
-    def __init__(self, worker: Worker, task: Task, error: BaseException) -> None:
+    def __init__(self, executor: CallExecutor, task: Task, error: BaseException) -> None:
         """Format the traceback, and add it to the attempt's span."""
-        self._worker, self._task, self.error = worker, task, error
+        self._executor, self._task, self.error = executor, task, error
         self._is_logged = False
         self.report = report_of(
-            error, secrets_in_value(task.arguments()) | _secrets_of_callers(worker, task)
+            error, secrets_in_value(task.arguments()) | _secrets_of_callers(executor, task)
         )
         name = f"{task.name or 'transaction'}()"
         self.name = f"the compensation of {name}" if task.is_compensation else name
-        tracing = worker.workflows.internals.tracing
+        tracing = executor.workflows.tracing
         if tracing is not None and task.kind == "step":
             tracing.fail_current(self.report)
 
@@ -72,7 +75,7 @@ class CallFailure:
         """Log an error after which the call is retried. An outage is logged once a minute."""
         task = self._task
         if is_outage:
-            kind, now, logged = (task.name, type(self.error)), monotonic(), self._worker.outages
+            kind, now, logged = (task.name, type(self.error)), monotonic(), self._executor.outages
             if now < logged.get(kind, now):
                 return
             logged[kind] = now + _OUTAGE_LOG_SECONDS
@@ -82,8 +85,12 @@ class CallFailure:
 
     def log_held(self, driver: Driver | None) -> None:
         """Log an error that parks the run, unless this process has done so."""
-        if driver is None or _is_new(driver, f"{self._task.call} {self.report.traceback}"):
-            self._log(ERROR, "and the run is parked")
+        failure = f"{self._task.call} {self.report.traceback}"
+        if driver is not None:
+            if failure in driver.reported:
+                return
+            driver.note_reported(failure)
+        self._log(ERROR, "and the run is parked")
 
     def _log(self, level: int, result: str) -> None:
         task = self._task
@@ -91,13 +98,13 @@ class CallFailure:
             level,
             "the run %s: %s has failed in attempt %d%s: %s",
             *(task.run_id, self.name, task.attempt, result and f", {result}"),
-            str(self.report)[:1_000],
+            str(self.report)[:_LOGGED_LENGTH_MAX],
             **self.report.log_options(**self._fields()),
         )
 
     def _fields(self) -> dict[str, object]:
         task = self._task
-        fields = _fields(task.run_id, self._worker.workflow.name, task.name)
+        fields = _fields(task.run_id, self._executor.workflow.name, task.name)
         return {**fields, "unanimity_attempt": task.attempt}
 
 
@@ -108,16 +115,21 @@ def record_of_failed_run(
     record = {**record_of_error(error), "unanimity.ending": ending_of(run, error, _call_of)}
     if isinstance(error, WorkflowCancelled) and error.__traceback__ is None:
         return record
-    report = _report(driver, activation, error)
+    report = _trace_in_run(driver, activation, error)
     if not run.has_failed_before:
         calls = [_call_of(error)] if _call_of(error) else list(map(_call_of, members_of(error)))
-        is_logged = all(call and call.error and call.error.get("is_logged") for call in calls)
+        is_logged = all(map(_has_logged_error, calls))
         step = calls[0].name if calls[0] else None
         fields = _fields(run.id, run.workflow.name, step)
         _logger.log(
             INFO if is_logged else ERROR,
             "the run %s of %s() has failed%s: %s",
-            *(run.id, run.workflow.name, f" in {step}()" if step else "", str(report)[:1_000]),
+            *(
+                run.id,
+                run.workflow.name,
+                f" in {step}()" if step else "",
+                str(report)[:_LOGGED_LENGTH_MAX],
+            ),
             **({"extra": fields} if is_logged else report.log_options(**fields)),
         )
     return {**report.added_to(record), "is_logged": True}
@@ -130,34 +142,36 @@ def report_parked_run(
     error = mismatch.error or mismatch.__cause__
     if error is None:
         return mismatch.traceback
-    report = _report(driver, activation, error)
-    call = _call_of(error)
-    is_logged = call and call.error and call.error.get("is_logged")
-    if _is_new(driver, report.traceback) and not is_logged:
+    report = _trace_in_run(driver, activation, error)
+    if report.traceback not in driver.reported and not _has_logged_error(_call_of(error)):
+        driver.note_reported(report.traceback)
         name = driver.workflow.name
         _logger.error(
             "the run %s of %s() is parked: %s",
-            *(driver.run_id, name, str(report)[:1_000]),
+            *(driver.run_id, name, str(report)[:_LOGGED_LENGTH_MAX]),
             **report.log_options(**_fields(driver.run_id, name, None)),
         )
     return report.traceback
 
 
-def _report(driver: Driver, activation: Activation, error: BaseException) -> Report:
-    secrets = secrets_in_value(activation.input()[0])
+def _trace_in_run(driver: Driver, activation: Activation, error: BaseException) -> Report:
+    """Add the error of a function to the span of its run, and return its report."""
+    arguments, _ = activation.input()
+    secrets = secrets_in_value(arguments)
     for call in map(_call_of, linked_errors(error)):
         if call and call.error and "masked_text" in call.error:
             secrets |= secrets_masked_in(call.error["text"], call.error["masked_text"])
     report = report_of(error, secrets, _recorded_traceback)
-    if (tracing := driver.tracing) is not None:
+    if (tracing := driver.workflows.tracing) is not None:
         tracing.record_in_run(driver.run_id, report)
     return report
 
 
-def _secrets_of_callers(worker: Worker, task: Task) -> set[str]:
+def _secrets_of_callers(executor: CallExecutor, task: Task) -> set[str]:
     """Find the credentials that a run or its parents may have passed under another name."""
     found: set[str] = set()
-    drivers, path = worker.workflows.drivers, task.path.partition("/")[0]
+    drivers = executor.workflows.drivers
+    path: str | None = task.path
     driver = drivers.get(task.run_id)
     for _ in range(_PARENTS_MAX):
         if driver is None:
@@ -165,16 +179,12 @@ def _secrets_of_callers(worker: Worker, task: Task) -> set[str]:
         if driver.run is not None:
             frames = frames_at(driver.run, path)
             found |= secrets_in_frames(it for it in frames if not is_own(it.f_code.co_filename))
-        driver, path = drivers.get(driver.parent_id or ""), "1"
+        driver, path = drivers.get(driver.parent_id or ""), None
     return found
 
 
-def _is_new(driver: Driver, failure: str) -> bool:
-    """Whether a failure is new to this process. Parked code is tried again every minute."""
-    if failure in driver.reported:
-        return False
-    driver.reported = (*driver.reported[-_REPORTED_MAX:], failure)
-    return True
+def _has_logged_error(call: Call | None) -> bool:
+    return bool(call and call.error and call.error.get("is_logged"))
 
 
 def _fields(run_id: str, workflow: str, step: str | None) -> dict[str, object]:

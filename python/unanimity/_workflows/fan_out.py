@@ -25,7 +25,7 @@ from .texts import limited_text
 from .transactions import TransactionFunction
 from .turns import awaited
 from .values import plain
-from .variables import CURRENT_KEY, CURRENT_TASK
+from .variables import CURRENT_TASK
 
 __all__ = ["ChildRun", "calls_for", "child_call", "map_calls", "start_child"]
 
@@ -162,11 +162,11 @@ class ChildRun(Generic[_Result]):
         topic, value = limited_text(topic, "topic", NAME_MAX), plain(value, "the message")
 
         async def send() -> bool:
-            workflows = CURRENT_TASK.get()[0]
+            workflows = CURRENT_TASK.get().workflows
             await self._until_started()
             with _retrying_outages():
                 return not self._task.done() and await workflows.deliver(
-                    self.id, topic, value, str(CURRENT_KEY.get())
+                    self.id, topic, value, CURRENT_TASK.get().key
                 )
 
         content = digest_of([topic, values_to_json(value, "the message")])
@@ -180,7 +180,9 @@ class ChildRun(Generic[_Result]):
         async def cancel() -> bool:
             await self._until_started()
             with _retrying_outages():
-                return not self._task.done() and await CURRENT_TASK.get()[0].cancel(self.id, reason)
+                return not self._task.done() and await CURRENT_TASK.get().workflows.cancel(
+                    self.id, reason
+                )
 
         return call_closure("unanimity.cancel", cancel, _OF_HANDLE)
 
@@ -191,7 +193,7 @@ class ChildRun(Generic[_Result]):
 
     async def _is_own(self) -> bool:
         """Wait until the id is in the journal. Returns whether it is a child of this run."""
-        workflows, task = CURRENT_TASK.get()
+        workflows, task, _ = CURRENT_TASK.get()
         for poll in range(_START_POLLS):
             with _retrying_outages():
                 record = await workflows.internals.describe(self.id)

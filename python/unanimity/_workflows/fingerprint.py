@@ -9,20 +9,15 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from inspect import unwrap
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-__all__ = [
-    "fingerprint",
-    "fingerprint_of_workflow",
-    "free_variables",
-    "is_same_definition",
-    "nested_code",
-]
+from .._values.declarations import free_variables
+
+__all__ = ["fingerprint", "fingerprint_of_workflow", "is_same_definition", "nested_code"]
 
 _FUNCTIONS_MAX = 200
 _ITEMS_MAX = 1_000
@@ -138,16 +133,6 @@ def _definition(function: Any) -> list[object]:
     values += free_variables(function).values()
     simple = [repr(value) for value in values if isinstance(value, _SIMPLE)]
     return [*map(_described, nested_code(function.__code__)), *simple]
-
-
-def free_variables(function: Any) -> dict[str, Any]:
-    """Return the variables that a function takes from the functions around it."""
-    values = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        # The cell is empty until its variable is assigned.
-        with suppress(ValueError):
-            values[name] = cell.cell_contents
-    return values
 
 
 def nested_code(code: CodeType) -> Iterator[CodeType]:

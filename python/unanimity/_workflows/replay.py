@@ -112,15 +112,9 @@ def _replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterato
             f"{len(run.published)}"
         )
     # A bug suspends the run too, and is the more useful report.
-    if run.used_mailbox is not None and not _has_bug(run):
+    if run.used_mailbox is not None and (run.error is None or not is_mistake(run.error)):
         run.used_mailbox.check_matched()
     _check_undone(run, [it for it in recorded if it.is_compensation])
-
-
-def _has_bug(run: Run) -> bool:
-    task = run.task
-    error = task.exception() if task is not None and task.done() and not task.cancelled() else None
-    return error is not None and is_mistake(error)
 
 
 def _check_undone(run: Run, compensations: list[RecordedCall]) -> None:
@@ -223,12 +217,9 @@ def _shown(arguments: Any) -> str:
 
 def _describe_mismatch(started: RecordedCall, run: Run) -> str:
     waiting = sorted({call.name for call in run.calls.values() if not call.future.done()})
-    task = run.task
-    if not waiting and task is not None and task.done() and not task.cancelled():
-        error = task.exception()
-        if error is not None:
-            # For example, the recorded arguments lack a new parameter.
-            return f"recorded: {started.name}(); the code raises {type(error).__name__}: {error}"
+    if not waiting and (error := run.error) is not None:
+        # For example, the recorded arguments lack a new parameter.
+        return f"recorded: {started.name}(); the code raises {type(error).__name__}: {error}"
     calls = ", ".join(f"{name}()" for name in waiting) or "nothing"
     due = None if waiting or run.used_timers is None else run.used_timers.next_due()
     if due is not None:

@@ -467,6 +467,12 @@ class Run:
         """Return the topics that the function is waiting for."""
         return [] if self.used_mailbox is None else sorted(self.used_mailbox.awaited)
 
+    @property
+    def error(self) -> BaseException | None:
+        """The error that the function has raised, unless that was a cancellation."""
+        task = self.task
+        return task.exception() if task and task.done() and not task.cancelled() else None
+
     def has_unfinished(self) -> bool:
         """Whether the function has an unfinished task or call."""
         return self.open_calls > 0 or not all(map(RunTask.done, self._tasks))
@@ -532,7 +538,7 @@ class Run:
     def add_task(self, task: asyncio.Task[Any]) -> None:
         """Track a task of the function, so that it can be cancelled at the end."""
         if len(self._tasks) >= self._tasks_max:
-            self._tasks = [task for task in self._tasks if not task.done()]
+            self._tasks = self.pending_tasks()
             self._tasks_max = _TASKS_KEPT + 2 * len(self._tasks)
         self._tasks.append(task)
 

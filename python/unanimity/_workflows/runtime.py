@@ -46,13 +46,13 @@ from .inbox import Inbox, operation_to_send, operation_to_start
 from .legacy_messages import is_older_release_running, send_to_older_release
 from .remote import RemoteWorkflow, is_same_call
 from .step_queues import step_queues_of
-from .store import WorkflowStore
 from .values import is_same, plain
+from .worker import Worker
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
     from .._engine import Coordinator, Runs
-    from .worker import Worker
+    from .._observe.tracing import Tracing
 
 __all__ = ["Workflows", "workflows_by_name"]
 
@@ -94,6 +94,7 @@ class Workflows:
 
     runs: Runs
     """The engine's methods for runs, once the service has started."""
+    tracing: Tracing | None = None
 
     def __init__(
         self, service: ServiceCore, workflows: Iterable[WorkflowFunction[..., Any]]
@@ -105,7 +106,7 @@ class Workflows:
         # The definitions of other workflows that it has been given.
         self._others: dict[str, WorkflowFunction[..., Any]] = {}
         self._checked_at: dict[str, float] = {}
-        self._stand_in: WorkflowStore | None = None
+        self._stand_in: Worker | None = None
         for name in (Inbox.store_name, OTHER_WORKFLOWS, *map(store_name, self.known)):
             if name in service.stores:
                 raise ConfigError(
@@ -125,10 +126,10 @@ class Workflows:
         self._loop_watch: asyncio.Task[None] | None = None
 
     @cached_property
-    def stores(self) -> Mapping[str, WorkflowStore | Inbox]:
+    def stores(self) -> Mapping[str, Worker | Inbox]:
         """The participants that run the workflows."""
-        runners = (WorkflowStore(workflow, self) for workflow in self.known.values())
-        return {**{it.store_name: it for it in runners}, Inbox.store_name: Inbox(self)}
+        workers = (Worker(workflow, self) for workflow in self.known.values())
+        return {**{it.store_name: it for it in workers}, Inbox.store_name: Inbox(self)}
 
     def keep_only(self, queues: Iterable[str]) -> None:
         """Execute only the workflows that use one of these queues, or whose steps do."""
@@ -155,10 +156,10 @@ class Workflows:
         self.isolation = asyncio.Lock()
         """Held by a call that is suspected of crashing its process."""
         # Through this participant, the engine manages the runs of all other workflows.
-        self._stand_in = WorkflowStore(RemoteWorkflow(workflows_in([OTHER_WORKFLOWS])[0]), self)
+        self._stand_in = Worker(RemoteWorkflow(workflows_in([OTHER_WORKFLOWS])[0]), self)
         return {
             name: it.for_engine()
-            if isinstance(it, WorkflowStore)
+            if isinstance(it, Worker)
             else PythonStore.adapt(name, it, self.internals.attempts)
             for name, it in {**self.stores, OTHER_WORKFLOWS: self._stand_in}.items()
         }
@@ -183,7 +184,7 @@ class Workflows:
 
     def attach(self, coordinator: Coordinator) -> None:
         """Use the service's coordinator, which is about to start."""
-        self.runs = coordinator.runs()
+        self.runs, self.tracing = coordinator.runs(), self.internals.tracing
 
     @cached_property
     def limits(self) -> tuple[int, int]:
@@ -377,8 +378,8 @@ class Workflows:
         run must not borrow the caller's locks.
         """
         context = _OF_RUNS.copy()
-        if (tracing := self.internals.tracing) is not None:
-            tracing.carry_into(context)
+        if self.tracing is not None:
+            self.tracing.carry_into(context)
         return context
 
     def in_background(self, coroutine: Coroutine[Any, Any, None]) -> None:
@@ -547,7 +548,7 @@ class Workflows:
 
     def _workers(self) -> list[Worker]:
         stores = (*self.stores.values(), self._stand_in)
-        return [it.worker for it in stores if isinstance(it, WorkflowStore)]
+        return [it for it in stores if isinstance(it, Worker)]
 
     async def close(self) -> None:
         """Release all resources after the engine has closed."""

@@ -1,7 +1,8 @@
-"""Binds steps and workflows that are methods. The object is not recorded.
+"""Makes steps and workflows of methods, callable objects and partials.
 
-A replay supplies the object again. An aborted run is compensated without a replay, so a call that
-may be needed then records where its object is found.
+The object of a method is not recorded: a replay supplies it again. An aborted run is compensated
+without a replay, so a call that may be needed then records a *location*: the name under which the
+workflow function reaches the object, such as "payments" or "self.payments".
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from .._exceptions import InvalidUse
 from .._stores import is_async
 from .._values.annotations import signature_of
-from .fingerprint import free_variables
+from .._values.declarations import free_variables
 
 if TYPE_CHECKING:
     from .definitions import WorkflowFunction
-    from .run import Run
 
 __all__ = [
+    "BINDING_PATCH",
     "as_function",
     "bind",
     "bind_step",
@@ -35,6 +36,9 @@ __all__ = [
 ]
 
 _Wrapper = TypeVar("_Wrapper")
+
+BINDING_PATCH = "unanimity.binds methods"
+"""Without it, a run records an explicit `self` as an argument, as earlier releases did."""
 
 
 def class_of(function: Callable[..., Any]) -> str | None:
@@ -64,15 +68,14 @@ def bind_step(step: Any, instance: object) -> Any:
     return bound
 
 
-def is_called_on_object(step: Any, args: tuple[Any, ...], run: Run) -> bool:
+def is_called_on_object(step: Any, args: tuple[Any, ...]) -> bool:
     """Whether a decorator or an overriding method passes `self` to a step that is not bound."""
-    if not args or args[0] is None or getattr_static(args[0], step.__name__, None) is step:
-        return False
-    # Earlier releases recorded the object as an argument.
-    return run.patched("unanimity.binds methods")
+    instance = args[0] if args else None
+    return instance is not None and getattr_static(instance, step.__name__, None) is not step
 
 
 def _locations(workflow: WorkflowFunction[..., Any]) -> Iterator[tuple[str, object]]:
+    """Yield each location with its object, from the innermost scope outward."""
     function = workflow.function
     if isinstance(function, MethodType):
         owner = function.__self__

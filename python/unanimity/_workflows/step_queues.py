@@ -10,8 +10,9 @@ from inspect import getattr_static
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
+from .._values.declarations import free_variables
 from .definitions import StepFunction, WorkflowFunction
-from .fingerprint import free_variables, nested_code
+from .fingerprint import nested_code
 from .queues import Queue
 
 __all__ = ["step_queues_of"]

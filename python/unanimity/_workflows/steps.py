@@ -23,7 +23,7 @@ from .retries import RetryAfter, requested_delay
 
 if TYPE_CHECKING:
     from .._engine import Task
-    from .worker import Worker
+    from .call_executor import CallExecutor
 
 __all__ = ["attempt_step"]
 
@@ -33,55 +33,57 @@ _TIMER_RESOLUTION_SECONDS = 0.02
 _THREADS_MAX = 500
 
 
-async def attempt_step(worker: Worker, task: Task) -> None:
+async def attempt_step(executor: CallExecutor, task: Task) -> None:
     """Call the function of a task once, and respond."""
-    step, is_compensation = worker.target_of(task), task.is_compensation
+    step, is_compensation = executor.target_of(task), task.is_compensation
     if not isinstance(step, StepFunction):
-        return worker.hold(
+        return executor.hold(
             task,
             f"no step '{task.name}' is defined in this process, in the module "
             f"{task.module.partition('@')[0]}; if it was moved, import it there, and import that "
             "module; if it was renamed, keep its name with @durable.step(name=...)",
         )
     if is_compensation and step.options.compensation is None:
-        return worker.hold(task, f"{step.name}() no longer has a compensation in the current code")
+        return executor.hold(
+            task, f"{step.name}() no longer has a compensation in the current code"
+        )
     try:
         args, kwargs = ([], {}) if is_compensation else step.shape.arguments(task.arguments())
     except InvalidRequest as problem:
         message = f"the arguments of {step.name}() cannot be read: {problem}"
-        return worker.hold(task, message, problem)
+        return executor.hold(task, message, problem)
     if is_compensation or not step.is_async:
-        _choose_threads(worker, step)
+        _choose_threads(executor, step)
     try:
         result = None
         if is_compensation:
             await step.undo(task.arguments(), task.result())
         elif task.is_rated:
-            result = await _limited(_reporting_start(worker, task, step), args, kwargs)
+            result = await _limited(_reporting_start(executor, task, step), args, kwargs)
         elif step.is_async and step.options.timeout_seconds is None:
             result = await step.function(*args, **kwargs)
         else:
             result = await _limited(step, args, kwargs)
         check_none_dropped()
     except Exception as error:
-        return _failed(worker, task, step, error)
+        return _failed(executor, task, step, error)
     except BaseException as error:
         if not _is_own(error):
             raise
         failure = RuntimeError(f"{step.name}() raised {error!r}")
         failure.__cause__ = error
-        return _failed(worker, task, step, failure)
+        return _failed(executor, task, step, failure)
     try:
         value = None if is_compensation else step.shape.record_result(result, step.name)
     except InvalidRequest as mistake:
-        return worker.hold(task, str(mistake), mistake, is_bug=True)
-    _complete(worker, task, {"value": value})
+        return executor.hold(task, str(mistake), mistake, is_bug=True)
+    _complete(executor, task, {"value": value})
 
 
-def _choose_threads(worker: Worker, step: StepFunction[..., Any]) -> None:
+def _choose_threads(executor: CallExecutor, step: StepFunction[..., Any]) -> None:
     """Give a synchronous function the threads of the queue that limits it."""
     running = CURRENT.get()
-    queues = [it for it in (step.options.queue, worker.workflow.run_options.queue) if it]
+    queues = [it for it in (step.options.queue, executor.workflow.run_options.queue) if it]
     pools = [(it.name, it._most_here) for it in queues if it._most_here]
     pools += [(it.name, _THREADS_MAX) for it in queues if it.max_per_key or it.max_starts]
     if running is not None and pools:
@@ -89,12 +91,12 @@ def _choose_threads(worker: Worker, step: StepFunction[..., Any]) -> None:
 
 
 def _reporting_start(
-    worker: Worker, task: Task, step: StepFunction[..., Any]
+    executor: CallExecutor, task: Task, step: StepFunction[..., Any]
 ) -> StepFunction[..., Any]:
     """Return a step that tells its queue when it is called, after any wait for a thread."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        worker.workflows.runs.attempt_began(task)
+        executor.workflows.runs.attempt_began(task)
         return step.function(*args, **kwargs)
 
     reporting = copy(step)
@@ -139,16 +141,18 @@ async def _limited(step: StepFunction[..., Any], args: list[Any], kwargs: dict[s
         raise TimeoutError(f"{step.name}() took more than {seconds} s") from None
 
 
-def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exception) -> None:
+def _failed(
+    executor: CallExecutor, task: Task, step: StepFunction[..., Any], error: Exception
+) -> None:
     if (attempt := CURRENT.get()) is not None:
         attempt.has_failed = True
     if is_loop_ending(error):
         return None
-    workflows, is_compensation = worker.workflows, task.is_compensation
-    failure = CallFailure(worker, task, error)
+    workflows, is_compensation = executor.workflows, task.is_compensation
+    failure = CallFailure(executor, task, error)
     if is_mistake(error) and not (is_compensation and workflows.is_closing):
         message = f"{failure.name} has a bug: {failure.report}"
-        return worker.hold(task, message, failure, is_bug=True)
+        return executor.hold(task, message, failure, is_bug=True)
     is_in_doubt = step.options.is_pivot and _is_in_doubt(error, step.options.in_doubt)
     declared = step.options.permanent
     outcome = None if is_compensation else _permanent_outcome(error, declared, is_in_doubt)
@@ -156,9 +160,9 @@ def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exc
         try:
             check_none_dropped()
         except InvalidUse as mistake:
-            return _failed(worker, task, step, mistake)
+            return _failed(executor, task, step, mistake)
         failure.log_expected()
-        return _complete(worker, task, {**outcome, "error": failure.record()})
+        return _complete(executor, task, {**outcome, "error": failure.record()})
     if (seconds := requested_delay(error)) is not None:
         return task.retry_after(seconds, is_in_doubt)
     # During a shutdown, the resources that the step needs may already be closed.
@@ -198,9 +202,9 @@ def _permanent_outcome(
     return {} if count and is_of_tasks else None
 
 
-def _complete(worker: Worker, task: Task, outcome: dict[str, Any]) -> None:
+def _complete(executor: CallExecutor, task: Task, outcome: dict[str, Any]) -> None:
     try:
-        task.completed(outcome, worker.workflows.limits[1])
+        task.completed(outcome, executor.workflows.limits[1])
     except InvalidRequest as problem:
         mistake = InvalidRequest(f"the result of {task.name}() cannot be recorded: {problem}")
-        worker.hold(task, str(mistake), mistake, is_bug=True)
+        executor.hold(task, str(mistake), mistake, is_bug=True)

@@ -1,5 +1,8 @@
 """Publishes values to the streams of a run, and reads them from any process.
 
+The values are in the run's history, which consists of numbered *batches*. A *position* is the
+number of a value within its stream.
+
 Invariant: a reader receives consecutive positions, or an error.
 """
 
@@ -7,8 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Generator
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from .._base.arguments import checked_text
 from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
@@ -29,7 +32,8 @@ _Value = TypeVar("_Value")
 _NAME_MAX = 100
 # The journal announces values. Polling finds the end of the run, and makes up for lost notices.
 _POLL_SECONDS_MIN, _POLL_SECONDS_MAX = 0.01, 1.0
-_NO_BATCH = 2**63 - 1
+# Higher than any batch or position.
+_END = 2**63 - 1
 
 
 @dataclass(frozen=True)
@@ -78,7 +82,7 @@ def publish(stream: str, value: Any) -> Awaitable[None]:
         if run is not None:
             run.published.append(("publish", stream, record))
         elif current is not None:
-            current[0].runs.publish(current[1], stream, record)
+            current.workflows.runs.publish(current.task, stream, record)
     except InvalidRequest as problem:
         # As with a result that cannot be recorded, a retry would not help.
         raise InvalidUse(f"cannot publish to the stream '{stream}': {problem}") from problem
@@ -87,7 +91,17 @@ def publish(stream: str, value: Any) -> Awaitable[None]:
     return _Published()
 
 
+class _Page(NamedTuple):
+    """The result of one read. The values are still in their recorded form."""
+
+    items: list[StreamItem[Any]]
+    next_batch: int
+    is_last: bool
+
+
 class _Reader:
+    """Reads one stream. If the run has joined a later one, `run_id` changes to that run."""
+
     def __init__(self, workflows: Workflows, run_id: str, stream: str, kind: Any) -> None:
         self.workflows, self.run_id = workflows, run_id
         self._stream = checked_text(stream, "stream")
@@ -95,7 +109,8 @@ class _Reader:
             raise InvalidRequest(f"kind must be a type, got {kind!r}; pass a position as after=")
         self._hint = hint_of(Any if kind is None else kind)
 
-    async def page(self, batch: int, after: int | None) -> dict[str, Any]:
+    async def page(self, batch: int, after: int | None) -> _Page:
+        """Read from a batch on: the values after a position, or with None only the last value."""
         await self.workflows.internals.ready()
         read = self.workflows.runs.read_stream
         while True:
@@ -104,37 +119,39 @@ class _Reader:
             if page is None:
                 raise InvalidRequest(f"there is no run '{self.run_id}'", code="request.not_found")
             if not (page["is_sealed"] and page["joined"]):
-                return page
+                items = [StreamItem(n, value, *(step or ())) for n, value, step in page["items"]]
+                return _Page(items, page["batches"], page["is_sealed"])
             self.run_id, batch = page["joined"], 0
 
-    def item(self, position: int, record: Any, source: Any) -> StreamItem[Any]:
+    def rebuilt(self, item: StreamItem[Any]) -> StreamItem[Any]:
+        """Convert a recorded value to the requested type."""
         try:
-            return StreamItem(position, read_message(record, self._hint), *(source or ()))
+            return replace(item, value=read_message(item.value, self._hint))
         except (UnknownClass, WrongMessage) as problem:
             raise InvalidRequest(
-                f"the value {position} of the stream '{self._stream}' of the run '{self.run_id}' "
-                f"cannot be read: {problem}; pass the type that was published"
+                f"the value {item.position} of the stream '{self._stream}' of the run "
+                f"'{self.run_id}' cannot be read: {problem}; pass the type that was published"
             ) from None
 
 
 async def latest(workflows: Workflows, run_id: str, stream: str, kind: Any) -> Any:
     """Return the last value of a stream, or None. Reads the history from its end."""
-    reader, first, count = _Reader(workflows, run_id, stream, kind), _NO_BATCH, 1
+    reader, first, count = _Reader(workflows, run_id, stream, kind), _END, 1
     while True:
         page = await reader.page(first, None)
-        if page["items"]:
-            return reader.item(*page["items"][-1]).value
+        if page.items:
+            return reader.rebuilt(page.items[-1]).value
         if first == 0:
             return None
         count *= 16
-        first = max(0, page["batches"] - count)
+        first = max(0, page.next_batch - count)
 
 
 async def follow(
     workflows: Workflows, run_id: str, stream: str, kind: Any, after: int | None
 ) -> AsyncIterator[StreamItem[Any]]:
     """Yield the values of a stream after a position, until the run has finished."""
-    if after is not None and (type(after) is not int or not 0 <= after <= _NO_BATCH):
+    if after is not None and (type(after) is not int or not 0 <= after <= _END):
         raise InvalidRequest(f"after must be the position of an item, or 0, got {after!r}")
     reader, batch, pause = _Reader(workflows, run_id, stream, kind), 0, _POLL_SECONDS_MIN
     await workflows.internals.ready()
@@ -145,6 +162,7 @@ async def follow(
     try:
         while True:
             if run_id != reader.run_id:
+                # End the watch of the run that has joined another.
                 workflows.runs.wake_watchers(run_id)
             if notice.done():
                 run_id = reader.run_id
@@ -156,19 +174,19 @@ async def follow(
                     raise
                 await asyncio.sleep(PAUSE_SECONDS)
                 continue
-            for row in page["items"]:
-                if after is not None and row[0] != after + 1:
+            for item in page.items:
+                if after is not None and item.position != after + 1:
                     raise InvalidRequest(
-                        f"the values {after + 1} to {row[0] - 1} of the stream '{stream}' were "
-                        f"dropped when the run '{reader.run_id}' continued as new; call follow() "
-                        "again without `after` to start at the oldest value that is kept"
+                        f"the values {after + 1} to {item.position - 1} of the stream '{stream}' "
+                        f"were dropped when the run '{reader.run_id}' continued as new; call "
+                        "follow() again without `after` to start at the oldest value that is kept"
                     )
-                after = row[0]
-                yield reader.item(*row)
-            if page["is_sealed"] or (not page["batches"] and await _has_ended(reader)):
+                after = item.position
+                yield reader.rebuilt(item)
+            if page.is_last or (not page.next_batch and await _has_ended(reader)):
                 return
-            pause = _POLL_SECONDS_MIN if page["items"] else min(2 * pause, _POLL_SECONDS_MAX)
-            batch, after = page["batches"], after or 0
+            pause = _POLL_SECONDS_MIN if page.items else min(2 * pause, _POLL_SECONDS_MAX)
+            batch, after = page.next_batch, after or 0
             await asyncio.wait([notice], timeout=pause)
     finally:
         notice.cancel()

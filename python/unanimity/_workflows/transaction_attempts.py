@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from .._coordination.transaction import Transaction
     from .._engine import Task
     from .._history.records import CoordinationRecord
-    from .worker import Worker
+    from .call_executor import CallExecutor
 
 __all__ = ["work_on_transaction"]
 
@@ -55,11 +55,11 @@ class _OtherStore(Exception):
     """The transaction would change a store that only has the name of one of the run's stores."""
 
 
-async def work_on_transaction(worker: Worker, task: Task) -> None:
+async def work_on_transaction(executor: CallExecutor, task: Task) -> None:
     """Run, inspect or stop the transaction of a task, and respond."""
     if task.purpose == "attempt":
-        return await _run(worker, task)
-    workflows = worker.workflows
+        return await _run(executor, task)
+    workflows = executor.workflows
     record = await _committed(workflows.service, task, aborts=task.purpose != "inspect")
     if record is not None:
         outcome = record.metadata.get(ANSWER_KEY) or {"value": None}
@@ -97,14 +97,14 @@ async def _is_foreign(service: ServiceCore, id: str, task: Task) -> bool:
     return record is not None and not is_part_of(record, task)
 
 
-async def _run(worker: Worker, task: Task) -> None:
+async def _run(executor: CallExecutor, task: Task) -> None:
     """Run a transaction until it commits or fails. A compensation must not fail."""
-    workflows, service = worker.workflows, worker.workflows.service
-    work, undoing, is_compensation = worker.target_of(task), task.undoing(), task.is_compensation
+    workflows, service = executor.workflows, executor.workflows.service
+    work, undoing, is_compensation = executor.target_of(task), task.undoing(), task.is_compensation
     if undoing is None and (work is None or isinstance(work, StepFunction)):
-        return _without_code(worker, task)
+        return _without_code(executor, task)
     if is_compensation and undoing is None and work.options.compensation is None:
-        return _without_code(worker, task)
+        return _without_code(executor, task)
     tries = Attempts(service, task.id, _ATTEMPTS, {"metadata": marks_of(task)})
 
     def record(tx: Transaction, result: Any) -> None:
@@ -115,7 +115,7 @@ async def _run(worker: Worker, task: Task) -> None:
                 raise _OtherStore(reason)
         if not own.request.operations and own.enlisted_store is None:
             # A transaction that changes nothing still records its result.
-            add_to(own.request, worker.workflow.store_name, "note", {})
+            add_to(own.request, executor.workflow.store_name, "note", {})
         tries.record(tx, {"value": None if is_compensation else _recorded_result(work, result)})
 
     async def attempt() -> None:
@@ -139,12 +139,12 @@ async def _run(worker: Worker, task: Task) -> None:
         if (seconds := requested_delay(error)) is not None and not is_mistake(error):
             return task.retry_after(seconds)
         if is_mistake(error) and isinstance(work, TransactionFunction):
-            failure = CallFailure(worker, task, error)
+            failure = CallFailure(executor, task, error)
             message = f"{failure.name} has a bug: {failure.report}"
-            return worker.hold(task, message, failure, is_bug=True)
+            return executor.hold(task, message, failure, is_bug=True)
         if is_compensation or stops_run(error) or is_interruption(error) or workflows.is_closing:
             raise
-        failure = CallFailure(worker, task, error)
+        failure = CallFailure(executor, task, error)
         if isinstance(error, UnanimityError) or is_permanent(error):
             failure.log_expected()
         else:
@@ -155,15 +155,15 @@ async def _run(worker: Worker, task: Task) -> None:
     task.completed(tries.answer or {"value": None}, workflows.limits[0])
 
 
-def _without_code(worker: Worker, task: Task) -> None:
+def _without_code(executor: CallExecutor, task: Task) -> None:
     if task.is_compensation:
         message = (
             f"{task.name}() no longer has a compensation in the current code; if it was moved, "
             f"import it in the module {task.module}"
         )
-        return worker.hold(task, message)
+        return executor.hold(task, message)
     # The function was not replayed, so the run was aborted, and this pivot has not committed.
-    task.completed({"stopped": ABANDONED}, worker.workflows.limits[1])
+    task.completed({"stopped": ABANDONED}, executor.workflows.limits[1])
 
 
 def _recorded_result(work: Any, result: Any) -> Any:

@@ -45,7 +45,14 @@ from .definitions import (
 )
 from .inbox import operation_to_send, operation_to_start
 from .run import Run, current_run, run_here
-from .step_binding import as_function, bind_step, class_of, is_adapted, is_called_on_object
+from .step_binding import (
+    BINDING_PATCH,
+    as_function,
+    bind_step,
+    class_of,
+    is_adapted,
+    is_called_on_object,
+)
 from .turns import awaited, is_plain
 from .values import Shape, is_same
 
@@ -268,7 +275,7 @@ class TransactionFunction(Decorated, Generic[_Parameters, _Result]):
                 f"{self.name}() can be called only inside a workflow; elsewhere, use "
                 f"service.retry(id, lambda tx: {self.name}.function(tx, ...))"
             )
-        if self.class_name is not None and is_called_on_object(self, args, run):
+        if self.class_name and is_called_on_object(self, args) and run.patched(BINDING_PATCH):
             return bind_step(self, args[0])(*args[1:], **kwargs)  # type: ignore[no-any-return]
         arguments = self.shape.bind(args, kwargs, self.name)
         return self.call_with(run, arguments, self.shape.form(args, kwargs))

@@ -9,23 +9,23 @@ from __future__ import annotations
 import decimal
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar, copy_context
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from .._base.contexts import contextmanager
 
 if TYPE_CHECKING:
     from .._engine import Task
+    from .._runtime.attempt import Attempt
     from .runtime import Workflows
 
 __all__ = [
-    "CURRENT_KEY",
     "CURRENT_TASK",
     "IS_DYNAMIC_TOOL",
     "IS_UNRECORDED",
     "Variables",
     "current_variables",
     "keep_from_steps",
-    "key_of",
+    "RunningTask",
     "set_variables",
     "unrecorded",
     "withholding",
@@ -83,9 +83,22 @@ def _detached(value: Any) -> Any:
 
 # ---- the running call ----------------------------------------------------------------------------
 
-CURRENT_KEY: ContextVar[str | None] = ContextVar("unanimity_idempotency_key", default=None)
-"""The idempotency key of the current step, which is the same for all of its attempts."""
-CURRENT_TASK: ContextVar[tuple[Workflows, Task]] = ContextVar("unanimity_task")
+
+class RunningTask(NamedTuple):
+    """The engine's request to work on a call, and the attempt that does the work."""
+
+    workflows: Workflows
+    task: Task
+    attempt: Attempt
+
+    @property
+    def key(self) -> str:
+        """The idempotency key of the call, which is the same for all of its attempts."""
+        run_id, call_path, generation = self.task.key
+        return f"{run_id}/{generation}:{call_path}" if generation else f"{run_id}/{call_path}"
+
+
+CURRENT_TASK: ContextVar[RunningTask] = ContextVar("unanimity_task")
 IS_DYNAMIC_TOOL = ContextVar("unanimity_dynamic_tool", default=False)
 """Whether the current step runs a tool of an agent's dynamic toolset."""
 IS_UNRECORDED = ContextVar("unanimity_unrecorded", default=False)
@@ -101,8 +114,3 @@ def unrecorded() -> Iterator[None]:
         yield
     finally:
         IS_UNRECORDED.set(before)
-
-
-def key_of(run_id: str, call_path: str, generation: int) -> str:
-    """Return the idempotency key of a call."""
-    return f"{run_id}/{generation}:{call_path}" if generation else f"{run_id}/{call_path}"

@@ -204,7 +204,7 @@ class StepBackend(JournalCallableOperationBackend[_Config]):
 
     def execution_attempt(self) -> int:
         """Return the number of the current step's attempt."""
-        return CURRENT_TASK.get()[1].attempt
+        return CURRENT_TASK.get().task.attempt
 
 
 @dataclass

@@ -184,7 +184,7 @@ async def clean_up(label: int) -> None: ...
 
 @durable.step
 async def ask(topic: str) -> None:
-    workflows, task = CURRENT_TASK.get()
+    workflows, task, _ = CURRENT_TASK.get()
     await workflows.service.send(task.run_id, topic)
 
 

@@ -16,8 +16,8 @@ import cli_process
 from alert_recorder import Heard
 from small_disk import small_disk
 from unanimity import ConfigError, CoordinationService, InvalidRequest, UnanimityError, durable
+from unanimity._workflows.call_executor import Isolation
 from unanimity._workflows.driver import Scheduler
-from unanimity._workflows.isolation import Isolation
 from unanimity._workflows.runtime import SETTINGS
 from unanimity.stores import FileStore, MemoryStore, SqliteStore
 from unanimity.testing import memory_service
