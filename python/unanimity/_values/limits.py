@@ -57,14 +57,33 @@ def parts_of(value: Any) -> Mapping[Any, Any] | Collection[Any] | None:
 def stored_parts(value: Any) -> int | list[Any]:
     """Return the size of a buffer, or the values that a request certainly stores for an object."""
     kind = type(value)
-    # Encoders and serializers may omit anything.
-    if is_registered(kind):
-        return 0
-    if is_model(kind):
+    if is_model(kind) and not is_registered(kind):
         # The fields that a subclass adds to a declared class are not dumped.
         declared = _plainly_dumped(kind)
         if declared is None or any(map(type.__subclasses__, declared)):
-            return 0
+            # Only the dump tells what serializers omit. They run an extra time only if it matters.
+            return [encode(value)] if _buffer_bytes(value) > BYTES_MAX else 0
+    return _held_parts(value)
+
+
+def _buffer_bytes(value: Any) -> int:
+    """Return the size of the arrays that a copy of a value would duplicate."""
+    total, seen, pending = 0, set(), [value]
+    for part in pending:
+        if id(part) not in seen:
+            seen.add(id(part))
+            if isinstance(held := _held_parts(part), int):
+                total += held
+            elif not SCALARS.issuperset(map(type, held)):
+                pending += [it for it in held if type(it) not in SCALARS]
+    return total
+
+
+def _held_parts(value: Any) -> int | list[Any]:
+    kind = type(value)
+    # An encoder may omit anything.
+    if is_registered(kind):
+        return 0
     if kind in (MappingProxyType, UserDict):
         return list(value.values())
     if kind is memoryview or hasattr(kind, "__array_interface__"):

@@ -25,7 +25,7 @@ from unanimity import CoordinationService, InvalidRequest, MemoryStore, register
 from unanimity._engine import run_plan, values_from_json, values_to_json
 from unanimity._values import recording
 from unanimity._values.hints import ANY, hint_of
-from unanimity._values.limits import stored_parts
+from unanimity._values.limits import check_limits, stored_parts
 from unanimity._values.plans import plan_of
 from unanimity._values.recording import EVENTS, SAGAS, WORKFLOWS
 
@@ -180,6 +180,11 @@ def test_plans_follow_a_redefinition_and_a_registration():
     assert WORKFLOWS.record(old(1), ANY, "it", "value").tag.kind == "registered"
 
 
+class Embedded(pydantic.BaseModel):
+    name: Annotated[str, pydantic.PlainSerializer(lambda it: it.upper())] = "a"
+    array: Annotated[Any, pydantic.PlainSerializer(lambda it: {"rows": it})]
+
+
 @pytest.mark.parametrize(
     "wrap",
     [
@@ -190,6 +195,8 @@ def test_plans_follow_a_redefinition_and_a_registration():
         lambda it: {"a": (it,)},
         lambda it: Model(price=it),
         lambda it: UserDict(a=it),
+        lambda it: Embedded(array=it),
+        lambda it: Embedded(array=[Embedded(array=row) for row in it]),
     ],
 )
 async def test_an_oversized_array_is_rejected_before_it_is_copied(wrap):
@@ -231,6 +238,8 @@ def test_fields_that_a_dump_omits_do_not_count():
     assert stored_parts(Model(price=1)) == [1, None]
     for value in Hidden(price=1), Serialized(price=1), Outer(inner=Open(price=1)):
         assert stored_parts(value) == 0
+    omitted = Hidden(price=1, s=numpy.zeros(500 << 20, numpy.uint8))
+    assert check_limits(stored_parts(omitted)) < 100
 
 
 def test_a_rejected_class_is_rejected_again():
