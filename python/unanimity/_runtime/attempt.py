@@ -337,7 +337,7 @@ class Attempt:
 
 def check_none_dropped() -> None:
     """Check the current attempt early, because it is about to record its outcome."""
-    if (attempt := CURRENT.get()) is not None:
+    if (attempt := CURRENT.get()) is not None and attempt.unstarted:
         attempt.check_none_dropped()
 
 

@@ -289,7 +289,8 @@ class Runners:
         try:
             waited_for = context.run(coroutine.send, None)
         except StopIteration as stop:
-            attempt.check_none_dropped()
+            if attempt.unstarted:
+                attempt.check_none_dropped()
             return False, stop.value
         except Permanent:
             attempt.check_none_dropped()

@@ -348,7 +348,7 @@ class RunLoop(_Base):  # type: ignore[misc]
                     if monotonic() > until:
                         return False
                 handle = ready.popleft()
-                if not handle.cancelled():
+                if not handle._cancelled:
                     handle._run()
             self._worked = 0
             return True
