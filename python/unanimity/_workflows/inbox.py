@@ -50,7 +50,7 @@ class Inbox(IStorageStore):
         self._workflows = workflows
 
     def detach(self) -> None:
-        """Hold the service only weakly, as `Worker.detach` does."""
+        """Hold the service only weakly, as `WorkflowStore.detach` does."""
         self._workflows = proxy(self._workflows)
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:

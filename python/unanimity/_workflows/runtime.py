@@ -47,7 +47,7 @@ from .legacy_messages import is_older_release_running, send_to_older_release
 from .remote import RemoteWorkflow, is_same_call
 from .step_queues import step_queues_of
 from .values import is_same, plain
-from .worker import Worker
+from .worker import WorkflowStore
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
@@ -106,7 +106,7 @@ class Workflows:
         # The definitions of other workflows that it has been given.
         self._others: dict[str, WorkflowFunction[..., Any]] = {}
         self._checked_at: dict[str, float] = {}
-        self._stand_in: Worker | None = None
+        self._stand_in: WorkflowStore | None = None
         for name in (Inbox.store_name, OTHER_WORKFLOWS, *map(store_name, self.known)):
             if name in service.stores:
                 raise ConfigError(
@@ -126,9 +126,9 @@ class Workflows:
         self._loop_watch: asyncio.Task[None] | None = None
 
     @cached_property
-    def stores(self) -> Mapping[str, Worker | Inbox]:
+    def stores(self) -> Mapping[str, WorkflowStore | Inbox]:
         """The participants that run the workflows."""
-        workers = (Worker(workflow, self) for workflow in self.known.values())
+        workers = (WorkflowStore(workflow, self) for workflow in self.known.values())
         return {**{it.store_name: it for it in workers}, Inbox.store_name: Inbox(self)}
 
     def keep_only(self, queues: Iterable[str]) -> None:
@@ -156,10 +156,10 @@ class Workflows:
         self.isolation = asyncio.Lock()
         """Held by a call that is suspected of crashing its process."""
         # Through this participant, the engine manages the runs of all other workflows.
-        self._stand_in = Worker(RemoteWorkflow(workflows_in([OTHER_WORKFLOWS])[0]), self)
+        self._stand_in = WorkflowStore(RemoteWorkflow(workflows_in([OTHER_WORKFLOWS])[0]), self)
         return {
             name: it.for_engine()
-            if isinstance(it, Worker)
+            if isinstance(it, WorkflowStore)
             else PythonStore.adapt(name, it, self.internals.attempts)
             for name, it in {**self.stores, OTHER_WORKFLOWS: self._stand_in}.items()
         }
@@ -546,9 +546,9 @@ class Workflows:
         for worker in self._workers():
             worker.stop()
 
-    def _workers(self) -> list[Worker]:
+    def _workers(self) -> list[WorkflowStore]:
         stores = (*self.stores.values(), self._stand_in)
-        return [it for it in stores if isinstance(it, Worker)]
+        return [it for it in stores if isinstance(it, WorkflowStore)]
 
     async def close(self) -> None:
         """Release all resources after the engine has closed."""

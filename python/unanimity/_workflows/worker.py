@@ -38,10 +38,10 @@ if TYPE_CHECKING:
     from .definitions import WorkflowFunction
     from .runtime import Workflows
 
-__all__ = ["Worker"]
+__all__ = ["WorkflowStore"]
 
 
-class Worker(IStorageStore):
+class WorkflowStore(IStorageStore):
     """The participant for one workflow. Only a process that has it can take over a run."""
 
     def __init__(self, workflow: WorkflowFunction[..., Any], workflows: Workflows) -> None:

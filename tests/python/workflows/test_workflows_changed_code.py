@@ -15,7 +15,7 @@ from unanimity import CoordinationService, InvalidRequest, Permanent, UnanimityE
 from unanimity._workflows import definitions
 from unanimity._workflows.check import RecordedRun, problem_in_history
 from unanimity._workflows.description import history_in
-from unanimity._workflows.worker import Worker
+from unanimity._workflows.worker import WorkflowStore
 from unanimity.testing import memory_service
 from waiting import PATIENCE, until
 from workflow_journals import quick_suspension, shows, until_suspended  # noqa: F401
@@ -145,7 +145,7 @@ def test_the_code_that_a_restore_compares_includes_methods(body):
             f"class Cart:\n def pay(self): return {method}\ncart = Cart(); ways = [cart.pay]", names
         )
         exec(f"@durable.step\ndef load() -> Cart: return {step}\nasync def order{body}", names)
-        return Worker(durable.workflow(shop.order), None).code
+        return WorkflowStore(durable.workflow(shop.order), None).code
 
     assert code(1, 1) == code(1, 2) != code(2, 1)
 
