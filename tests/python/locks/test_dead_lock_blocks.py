@@ -19,7 +19,8 @@ async def main(journal, folder, kind, mode):
         async with service.lock("customer-ann", shared=mode == "shared"):
             if kind == "saga":
                 saga = Saga("deposit")
-                saga.step("files", "put", {"key": "ann", "value": "10"}, id="pay", compensation=None)
+                fields = {"key": "ann", "value": "10"}
+                saga.step("files", "put", fields, id="pay", compensation=None)
                 await saga.run(service)
             else:
                 async with service.transaction() as tx:
