@@ -11,9 +11,8 @@ import os
 from collections.abc import Callable
 from threading import get_ident
 from typing import TYPE_CHECKING, ClassVar
-from weakref import WeakSet
 
-from .._base.forks import live_members
+from .._base.forks import reset_in_child
 from .._exceptions import ServiceElsewhere
 
 if TYPE_CHECKING:
@@ -75,11 +74,4 @@ class LoopBound:
             )
 
 
-def _disable_fast_checks() -> None:
-    for known in live_members(_KNOWN):
-        known._disable_fast_check()
-
-
-_KNOWN: WeakSet[LoopBound] = WeakSet()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_disable_fast_checks)
+_KNOWN = reset_in_child(LoopBound._disable_fast_check)

@@ -233,10 +233,8 @@ class BlockingContext(Blocking):
     ) -> None:
         if kind is not None and is_loop_running_here():
             # The garbage collector can close an unfinished generator from any thread.
-            loop, leave = (
-                self._loop_source.loop(),
-                partial(self._async.__aexit__, kind, error, trace),
-            )
+            loop = self._loop_source.loop()
+            leave = partial(self._async.__aexit__, kind, error, trace)
             loop.call_soon_threadsafe(lambda: loop.create_task(leave()))
         else:
             self._wait("__aexit__", (kind, error, trace))

@@ -61,13 +61,7 @@ def bridge_for_running_loop(threads: int | None = None) -> _engine.Bridge:
     `threads` is the number of threads for synchronous store methods. The highest number requested
     before the first such call is used.
     """
-    loop = asyncio.get_running_loop()
-    known = _runners_of.get(loop)
-    runners = None if known is None else known()
-    if runners is None:
-        _close_runners_of_closed_loops()
-        runners = Runners(loop)
-        _runners_of[loop] = weakref.ref(runners)
+    runners = _own_runners()
     if threads is not None:
         runners.allow_threads(threads)
     return runners.bridge
@@ -145,9 +139,13 @@ def _current_task() -> asyncio.Task[Any]:
 
 
 def _own_runners() -> Runners:
-    bridge_for_running_loop()
-    runners = _runners_of[asyncio.get_running_loop()]()
-    assert runners is not None, "the loop keeps its runners alive"
+    loop = asyncio.get_running_loop()
+    known = _runners_of.get(loop)
+    runners = None if known is None else known()
+    if runners is None:
+        _close_runners_of_closed_loops()
+        runners = Runners(loop)
+        _runners_of[loop] = weakref.ref(runners)
     return runners
 
 

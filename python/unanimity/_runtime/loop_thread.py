@@ -34,11 +34,7 @@ _Work = Coroutine[Any, Any, _Answer]
 
 def is_loop_running_here() -> bool:
     """Whether an event loop is running in this thread, so that waiting would block it."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
+    return asyncio._get_running_loop() is not None
 
 
 def wait_for(

@@ -182,14 +182,10 @@ def _in_zone(detail: str, decoded: Any) -> Any:
     return decoded.replace(fold=1) if fold else decoded
 
 
-def _any_timedelta(value: timedelta) -> _Encoded | str:
+def _timedelta(value: timedelta) -> _Encoded | str:
     # pandas has durations with nanoseconds.
     if getattr(value, "nanoseconds", 0):
         return "has nanoseconds, which timedelta does not support; round it to microseconds"
-    return _timedelta(value)
-
-
-def _timedelta(value: timedelta) -> _Encoded:
     fraction = f".{value.microseconds:06}" if value.microseconds else ""
     return "timedelta", f"P{value.days}DT{value.seconds}{fraction}S"
 
@@ -266,7 +262,7 @@ _PURE_PATHS = {kind.__name__: kind for kind in (PurePosixPath, PureWindowsPath)}
 
 
 def _as_path(detail: str, value: str | bytes) -> PurePath:
-    text = os.fsdecode(value) if isinstance(value, bytes) else value
+    text = os.fsdecode(value)
     return _PURE_PATHS[detail](text) if detail in _PURE_PATHS else Path(text)
 
 
@@ -488,7 +484,7 @@ _ENCODERS: dict[type, Callable[[Any], Any]] = {
     datetime: _datetime,
     date: lambda value: ("date", date.isoformat(value)),
     time: lambda value: (_with_zone("time", value), value.isoformat()),
-    timedelta: _any_timedelta,
+    timedelta: _timedelta,
     OperationId: lambda value: (None, str(value)),
     Enum: _enum,
     PurePath: _path,

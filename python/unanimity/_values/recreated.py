@@ -24,12 +24,12 @@ from .tags import SCALARS, Tagged
 
 __all__ = ["check_not_advanced", "check_not_emptied", "check_recreated"]
 
+# The class name of each unrecorded attribute, by its kind ("attributes" or "private") and name.
+_Omitted = Mapping[str, Mapping[str, str]]
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 
 
-def check_recreated(
-    value: Any, record: Tagged, fields: dict[str, Any], omitted: Mapping[str, Mapping[str, str]]
-) -> None:
+def check_recreated(value: Any, record: Tagged, fields: dict[str, Any], omitted: _Omitted) -> None:
     """Reject an object if an omitted attribute may be derived from a field converted twice."""
     hint, kind = hint_of(type(value)), type(value)
     try:
@@ -56,9 +56,7 @@ def check_recreated(
             ).inside(f".{name}")
 
 
-def check_not_advanced(
-    value: Any, record: Tagged, omitted: Mapping[str, Mapping[str, str]]
-) -> None:
+def check_not_advanced(value: Any, record: Tagged, omitted: _Omitted) -> None:
     """Reject an object if an omitted iterator or seeded random generator would repeat itself."""
     own, hint = _with_private(value), hint_of(type(value))
     for name in [name for names in omitted.values() for name in names]:
@@ -78,10 +76,7 @@ def check_not_advanced(
 
 
 def check_not_emptied(
-    value: Any,
-    record: Tagged,
-    omitted: Mapping[str, Mapping[str, str]],
-    write: Callable[[Any], object],
+    value: Any, record: Tagged, omitted: _Omitted, write: Callable[[Any], object]
 ) -> None:
     """Reject an object if an omitted attribute has plain data that would not be created again."""
     own, hint = _with_private(value), hint_of(type(value))

@@ -25,7 +25,7 @@ from .._coordination.attempts import ANSWER_KEY
 from .._engine import CANCEL_TOPIC, RERUN_KEY, RETRY_TOPIC, RunHistory
 from .._exceptions import InvalidRequest
 from .._runtime.cleanup import run_to_completion
-from .errors import WorkflowCancelled
+from .errors import CANCELLED_TYPE
 from .legacy import outcome_of
 from .listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter, summary_of
 from .repairs import cause_of
@@ -472,8 +472,6 @@ async def rerun_all(
 # Reads whether a run was cancelled, replaced or aborted. Invariant: this depends on recorded
 # messages, causes and classes, never on the text of an error.
 
-_CANCELLED = f"{WorkflowCancelled.__module__}:{WorkflowCancelled.__qualname__}"
-
 
 async def _history(internals: Internals, run_id: str) -> RunHistory:
     return RunHistory(await internals.run_records(run_id) or "[[], []]")
@@ -515,4 +513,4 @@ async def was_ended_on_purpose(internals: Internals, run: CoordinationRecord) ->
         return "stopped" in aborted and aborted.get("cause") != "deadlock"
     # The runs of earlier releases may have no history.
     error = (await outcome_of(internals.describe, run)).get("error", {})
-    return run.code == "transaction.aborted.requested" or error.get("type") == _CANCELLED
+    return run.code == "transaction.aborted.requested" or error.get("type") == CANCELLED_TYPE

@@ -387,11 +387,7 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
         """Call the underlying function. A synchronous function runs in a thread."""
         if self.is_async:
             return await self.function(*args, **kwargs)  # type: ignore[misc, no-any-return]
-
-        def call() -> Any:
-            return self.function(*args, **kwargs)
-
-        return cast(_Result, await in_step_thread(call))
+        return cast(_Result, await in_step_thread(partial(self.function, *args, **kwargs)))
 
     async def undo(self, arguments: dict[str, Any], result: Any) -> None:
         """Call the compensation with recorded arguments."""
@@ -446,10 +442,8 @@ class WorkflowFunction(Decorated, Generic[_Parameters, _Result]):
         """Bind a method to its object, whose `durable_name` or class qualifies the name."""
         if instance is None or self.class_name is None:
             return self
-        bound, default = (
-            bind(self, instance),
-            None if self._has_own_name else type(instance).__name__,
-        )
+        bound = bind(self, instance)
+        default = None if self._has_own_name else type(instance).__name__
         if (prefix := getattr(instance, "durable_name", default)) is not None:
             bound._set_name(checked_name(self.function, f"{prefix}.{self.name}"))
         return bound

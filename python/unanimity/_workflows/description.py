@@ -353,10 +353,8 @@ class WorkflowDescription(Drawn):
     def _sections(self, table: Table) -> Sequence[Section]:
         tables = table, self._values_table(), self._streams_table(), self._messages_table()
         tracebacks = self._tracebacks()
-        first, others = (
-            [it for it in tracebacks if it.is_open],
-            [it for it in tracebacks if not it.is_open],
-        )
+        first = [it for it in tracebacks if it.is_open]
+        others = [it for it in tracebacks if not it.is_open]
         return Facts(self._facts()), *first, self._lanes(), *tables, *others
 
     def _view(self) -> View:
@@ -463,7 +461,9 @@ def read_run(
     found = _description(run, history, alive, roster, processes or {})
     if found.queue is None:
         return asyncio.run(_with_rerun(found, describe_with(reader), run))
-    return _with_position(found, reader.read_run(queue_id(found.queue)))
+    if (queue := reader.read_run(queue_id(found.queue))) is None:
+        return found
+    return replace(found, queue_position=position_in_queue(queue, found.id))
 
 
 async def display_as_run(service: ServiceCore, run: CoordinationRecord) -> None:
@@ -478,10 +478,6 @@ async def display_as_run(service: ServiceCore, run: CoordinationRecord) -> None:
 
 def _is_owned(run: CoordinationRecord) -> bool:
     return run.completed_at is None and run.owner != NOBODY and not is_asleep(run.owner)
-
-
-def _with_position(run: WorkflowDescription, queue: str | None) -> WorkflowDescription:
-    return run if queue is None else replace(run, queue_position=position_in_queue(queue, run.id))
 
 
 def _description(

@@ -225,10 +225,8 @@ def _limits_of(limits: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _change_of(control: Mapping[str, Any]) -> QueueChange:
-    change, signature = (
-        control["change"],
-        (control["by"], utc_time(control["at"]), control["reason"]),
-    )
+    change = control["change"]
+    signature = control["by"], utc_time(control["at"]), control["reason"]
     if isinstance(change, str):
         return QueueChange(change, *signature)
     return QueueChange("override", *signature, _limits_of(change["override"]))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .._exceptions import UnanimityError
 
-__all__ = ["NEVER_IDLE", "ReplayMismatch", "StepFailed", "WorkflowCancelled"]
+__all__ = ["CANCELLED_TYPE", "NEVER_IDLE", "ReplayMismatch", "StepFailed", "WorkflowCancelled"]
 
 
 class StepFailed(UnanimityError):
@@ -42,6 +42,10 @@ class WorkflowCancelled(UnanimityError):
     """
 
     default_code = "workflow.cancelled"
+
+
+CANCELLED_TYPE = "unanimity._workflows.errors:WorkflowCancelled"
+"""How the record of an error names that class."""
 
 
 NEVER_IDLE = "the function loops without waiting for a step, a timer or a message"

@@ -44,10 +44,8 @@ def fingerprint_of_workflow(function: Callable[..., Any]) -> str:
     package = str(function.__module__).partition(".")[0]
 
     def is_own(module: object) -> bool:
-        top, file = (
-            str(module).partition(".")[0],
-            _fields(sys.modules.get(str(module))).get("__file__"),
-        )
+        top = str(module).partition(".")[0]
+        file = _fields(sys.modules.get(str(module))).get("__file__")
         is_library = (
             top in sys.stdlib_module_names or top == "unanimity" or "-packages" in str(file)
         )

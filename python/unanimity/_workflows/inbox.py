@@ -85,10 +85,6 @@ class Inbox(IStorageStore):
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
         """Apply the recorded operations. This is idempotent: the record determines all ids."""
-        await self._apply(transaction_id)
-        return CommitResult(self.store_name, "SUCCESS")
-
-    async def _apply(self, transaction_id: str) -> None:
         record = await self._workflows.internals.describe(transaction_id)
         operations = [] if record is None else record.operations
         own = [it for it in operations if it["store"] == self.store_name]
@@ -106,6 +102,7 @@ class Inbox(IStorageStore):
             key = (operation["workflow"], options.get("key", ""))
             await workflows.do_with_commit(operation, at + rivals[key])
             rivals[key] += _RIVAL_MICROS
+        return CommitResult(self.store_name, "SUCCESS")
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
         """Do nothing, because prepare has no effects."""

@@ -21,7 +21,7 @@ from .._coordination.attempts import ANSWER_KEY, attempt_id
 from .._engine import HISTORY_KEY, RETRY_TOPIC, Policy, RunHistory
 from .._types import CoordinationType, TransactionState
 from .definitions import may_have_compensation
-from .errors import StepFailed, WorkflowCancelled
+from .errors import CANCELLED_TYPE, StepFailed, WorkflowCancelled
 
 if TYPE_CHECKING:
     from .._history.records import CoordinationRecord
@@ -36,7 +36,6 @@ SUPERSEDED = {"superseded": True}
 _WINDOW = 32
 _READ_AHEAD_MAX = 250
 _NO_RECORDS = "[[], []]"
-_CANCELLED = "unanimity._workflows.errors:WorkflowCancelled"
 
 
 @dataclass
@@ -222,7 +221,7 @@ async def outcome_of(describe: Describe, record: CoordinationRecord) -> dict[str
 
 def _with_attributes(error: dict[str, Any]) -> dict[str, Any]:
     """Complete the record of a cancellation, which release 3d7cb57c wrote without attributes."""
-    if error["type"] == _CANCELLED and "state" not in error:
+    if error["type"] == CANCELLED_TYPE and "state" not in error:
         return {**error, "state": vars(WorkflowCancelled())}
     return error
 

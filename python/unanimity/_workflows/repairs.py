@@ -14,7 +14,7 @@ from .._coordination.attempts import ANSWER_KEY, attempt_id
 from .._coordination.internals import Internals
 from .._engine import WORKFLOW_KEY, Coordinator
 from .._runtime.portions import taken
-from .errors import WorkflowCancelled
+from .errors import CANCELLED_TYPE
 from .listing import WorkflowSummary
 from .reruns import link_id
 
@@ -23,7 +23,6 @@ __all__ = ["Rerun", "cause_of", "count_repaired", "is_failure", "latest_reruns"]
 _COUNTED_MAX = 1_000
 # Quoted values, addresses, and words with digits.
 _DETAILS = re.compile(r"""(?<!\w)'[^']*'|"[^"]*"|(?<![\w.-])[\w.-]*[\d@][\w.@-]*""")
-_CANCELLED = f"{WorkflowCancelled.__module__}:{WorkflowCancelled.__qualname__}"
 
 
 class Rerun(NamedTuple):
@@ -42,7 +41,7 @@ def cause_of(run: WorkflowSummary) -> str:
 def is_failure(row: Mapping[str, Any]) -> bool:
     """Whether a run has ended with an error, as opposed to being cancelled or aborted."""
     is_requested = row.get("code") == "transaction.aborted.requested"
-    return row["state"] == "failed" and not is_requested and row.get("error_type") != _CANCELLED
+    return row["state"] == "failed" and not is_requested and row.get("error_type") != CANCELLED_TYPE
 
 
 def latest_reruns(

@@ -21,6 +21,7 @@ from .._values.annotations import signature_of
 from .._values.binder import Binder, CallForm, accepts_call, unmarked
 from .._values.compare import is_same
 from .._values.declarations import computed_defaults, may_alter_arguments
+from .._values.errors import record_of_error
 from .._values.hints import ANY, Hint, hint_of, hints_of
 from .._values.limits import BYTES_MAX, check_limits
 from .._values.plans import Plan, plan_of
@@ -41,7 +42,6 @@ __all__ = [
     "unchecked_message",
 ]
 
-record_of_error = errors.record_of_error
 
 # The largest result that any journal can store.
 _RESULT_BYTES_MAX = 100 << 20
