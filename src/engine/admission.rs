@@ -62,9 +62,7 @@ pub(super) fn respond_from_journal(
     followers: Vec<Follower>,
     stored: &StoredCoordination,
 ) -> Vec<Follower> {
-    let is_same = stored.request.is_withdrawn()
-        || stored.request.tombstone().is_some_and(|digest| digest == request.digest())
-        || stored.request.is_same_work(request);
+    let is_same = stored.request.is_withdrawn() || stored.request.is_same_work(request);
     // A `wait_for` caller submitted no request, so it cannot conflict.
     let (followers, others): (Vec<_>, Vec<_>) =
         followers.into_iter().partition(|follower| is_same || follower.until.is_none());
@@ -128,10 +126,7 @@ impl Core {
 
     /// The operations for the begin record, if it omits private or large values. In a two-phase
     /// commit only the stores need those values, and they have staged them.
-    pub(super) fn recorded_operations(
-        &self,
-        request: &CoordinationRequest,
-    ) -> Option<Vec<Operation>> {
+    fn recorded_operations(&self, request: &CoordinationRequest) -> Option<Vec<Operation>> {
         if request.kind != CoordinationType::TwoPhaseCommit {
             return None;
         }
@@ -327,7 +322,7 @@ impl EngineState {
         self.begin_refused(core, key, "request.conflict", message);
     }
 
-    fn begin_refused(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
+    pub(super) fn begin_refused(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
         self.release_unstarted(core, key);
         self.reject_released(core, key, code, message);
     }

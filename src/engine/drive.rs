@@ -255,8 +255,7 @@ impl EngineState {
     ) -> bool {
         let Some(entry) = self.table.get_mut(key) else { return true };
         let mut at = core.clock.now();
-        if let Record::Begin { request, stores, locks, .. } = &mut record {
-            entry.lock_tokens.clone_from(locks);
+        if let Record::Begin { request, stores, .. } = &mut record {
             if let Some(operations) = entry.recorded.take() {
                 *request = Arc::new(request.with_operations(operations));
             }
@@ -423,9 +422,14 @@ impl EngineState {
                 entry.pending_effects.clear();
                 self.step(core, key, Input::Run(RunInput::Outdated));
             }
-            Answer::Exists(stored) if entry.machine.request().replaces(&stored.request) => {
-                entry.pending_record = Some(record);
-                Self::replace_tombstone(core, key, stored.request.id.clone());
+            Answer::Exists(stored) if stored.request.id.is_tombstone() => {
+                let message = format!(
+                    "the request '{}' has already finished, and its result was erased with a \
+                     person's data; it was not executed again. Use a new id only for different \
+                     work",
+                    entry.id()
+                );
+                self.begin_refused(core, key, "request.erased", message);
             }
             Answer::Exists(stored) => self.begin_exists(core, key, &stored),
             Answer::VersionMismatch { stream, expected, actual } => {

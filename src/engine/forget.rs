@@ -25,6 +25,8 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
+
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::removal::{Removal, is_erasure_note, needs_clearing, with_parts};
@@ -176,19 +178,16 @@ impl Coordinator {
     }
 
     /// Removes these coordinations with all of their parts, first from the stores and then from the
-    /// journal. Responds with the number removed, and the ids of those that remain. The
-    /// `repeatable` ones leave tombstones.
+    /// journal. Responds with the number removed, and the ids of those that remain. Requests
+    /// that a caller can repeat leave tombstones.
     pub fn remove(
         &self,
         ids: Vec<CoordinationId>,
-        repeatable: Vec<CoordinationId>,
         reply: Reply<Result<(u64, Vec<CoordinationId>), EngineError>>,
     ) {
-        let (history, removal) = (History::of(&self.core), Removal::with_tombstones(repeatable));
+        let history = History::of(&self.core);
         self.after_records(move |core| {
-            core.ports.runtime.spawn_boxed(async move {
-                reply.send(history.remove(&ids, removal).await);
-            });
+            core.ports.runtime.spawn_boxed(async move { reply.send(history.remove(&ids).await) });
         });
     }
 
@@ -247,8 +246,12 @@ impl History {
             if Core::running(&self.core).is_none() {
                 return Err(EngineError::Closed);
             }
-            let filter =
-                HistoryFilter { until: Some(began_until), limit: PAGE, ..HistoryFilter::default() };
+            let filter = HistoryFilter {
+                until: Some(began_until),
+                tombstones: true,
+                limit: PAGE,
+                ..HistoryFilter::default()
+            };
             let page: Result<Vec<StoredCoordination>, JournalError> =
                 answer_of(|reply| self.journal.history(filter, reply)).await;
             let page = page?;
@@ -282,12 +285,9 @@ impl History {
     async fn remove(
         &self,
         ids: &[CoordinationId],
-        mut removal: Removal,
     ) -> Result<(u64, Vec<CoordinationId>), EngineError> {
-        let journal = &*self.journal;
-        let is_live = |it: &StoredCoordination| it.request.tombstone().is_none();
-        let mut found = with_parts(journal, ids).await?;
-        found.retain(is_live);
+        let (journal, mut removal) = (&*self.journal, Removal::default());
+        let found = with_parts(journal, ids).await?;
         let (until, mut requests) = (Clock::start().now(), Vec::new());
         for some in found.chunks(PAGE) {
             let some: Vec<&StoredCoordination> = some.iter().rev().collect();
@@ -295,13 +295,22 @@ impl History {
             done?;
             requests.extend(removable(&some, &cleared, until, true, &mut removal));
         }
+        // A repeat must find either the request or its tombstone at all times.
+        for some in found.chunks(PAGE) {
+            let core = Core::running(&self.core).ok_or(EngineError::Closed)?;
+            let mut writes = Vec::new();
+            for stored in some {
+                let tombstone = stored.request.to_tombstone(stored.created_at);
+                writes.extend(tombstone.map(|it| core.record_empty(it)));
+            }
+            try_join_all(writes).await?;
+        }
         let removed = removal.remove(journal, requests, Duration::ZERO).await?;
         let mut kept = Vec::new();
         for some in found.chunks(PAGE).filter(|_| removed < found.len() as u64) {
             let ids: Vec<_> = some.iter().map(|stored| stored.request.id.clone()).collect();
-            let left: Vec<StoredCoordination> =
-                answer_of(|reply| journal.find_all(ids, reply)).await?;
-            kept.extend(left.into_iter().filter(is_live).map(|it| it.request.id.clone()));
+            let gone = answer_of(|reply| journal.find_unknown(ids.clone(), reply)).await?;
+            kept.extend(ids.into_iter().filter(|id| !gone.contains(id)));
         }
         Ok((removed, kept))
     }

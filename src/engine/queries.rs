@@ -37,7 +37,7 @@ pub(super) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> Co
     let duration = until.since(stored.created_at).as_millis();
     CoordinationResult {
         id: stored.request.id.clone(),
-        outcome: stored.request.erased_outcome().unwrap_or(outcome),
+        outcome,
         duration_ms: u64::try_from(duration).unwrap_or(u64::MAX),
         stores: stored.request.stores.clone(),
         is_repeated: false,

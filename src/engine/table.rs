@@ -94,8 +94,6 @@ pub(super) struct Entry {
     pub(super) attachment: Option<Attachment>,
     /// The operations for the begin record, if large values are omitted from it.
     pub(super) recorded: Option<Vec<Operation>>,
-    /// The fencing tokens in the begin record.
-    pub(super) lock_tokens: Vec<u64>,
     /// The caller's open transaction, until it is asked to decide.
     pub(super) enlisted: Option<Arc<dyn Enlisted>>,
     /// The global position of the request's last event, once the journal has reported it.
@@ -143,7 +141,6 @@ impl Entry {
             postponed: Vec::new(),
             attachment,
             recorded: None,
-            lock_tokens: Vec::new(),
             enlisted: None,
             events_through: None,
             store_identities: Vec::new(),

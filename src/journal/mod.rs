@@ -274,6 +274,7 @@ pub struct OpenCoordination {
 
 /// A filter for listing coordinations. Queues and schedules are never listed or counted as such.
 #[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub struct HistoryFilter {
     /// Only these states; empty for all.
     pub states: Vec<TransactionState>,
@@ -290,6 +291,8 @@ pub struct HistoryFilter {
     pub open: bool,
     /// With `open`, include sleeping runs.
     pub asleep: bool,
+    /// Include finished tombstones.
+    pub tombstones: bool,
     /// The maximum number of coordinations to return, newest first.
     pub limit: usize,
     /// Omits operation values, metadata and step results.
@@ -309,6 +312,7 @@ impl HistoryFilter {
         let request = &stored.request;
         (self.states.is_empty() || self.states.contains(&stored.state))
             && !request.is_dispatcher()
+            && (self.tombstones || self.open || !request.id.is_tombstone())
             && self.kind.is_none_or(|kind| kind == request.kind)
             && self.since.is_none_or(|since| stored.created_at >= since)
             && self.until.is_none_or(|until| stored.created_at <= until)
@@ -469,7 +473,7 @@ pub fn open_on_full_disk(
 }
 
 /// Which of the finished coordinations may be removed.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Removable {
     /// All finished coordinations.
     All,
@@ -479,9 +483,6 @@ pub enum Removable {
     WithoutSteps,
     /// Only coordinations with these ids.
     WithIds(Arc<[CoordinationId]>),
-    /// Like `WithIds`, but these tombstones take the ids of theirs in the same atomic write. They
-    /// finish at the cutoff, so a repeated removal spares them.
-    Replaced(Arc<[CoordinationId]>, Arc<[Arc<CoordinationRequest>]>),
     /// Removes no coordinations. Instead, erases the data and metadata of the events at these
     /// positions, and the snapshots of their streams. The events themselves are kept, so that
     /// positions and versions have no gaps.
@@ -489,10 +490,6 @@ pub enum Removable {
 }
 
 impl Removable {
-    fn tombstones(&self) -> &[Arc<CoordinationRequest>] {
-        if let Self::Replaced(_, tombstones) = self { tombstones } else { &[] }
-    }
-
     /// Whether this only asks to overwrite the traces of records that are already gone.
     fn is_purge(&self) -> bool {
         matches!(self, Self::WithIds(ids) if ids.is_empty())
@@ -512,7 +509,7 @@ impl Removable {
             .into(),
             Self::EventData(_) => "false".into(),
             Self::WithIds(ids) if ids.is_empty() => "false".into(),
-            Self::WithIds(ids) | Self::Replaced(ids, _) => {
+            Self::WithIds(ids) => {
                 let quoted = ids.iter().map(|id| format!("'{}'", id.as_str().replace('\'', "''")));
                 format!("coordination_id IN ({})", quoted.collect::<Vec<_>>().join(", ")).into()
             }

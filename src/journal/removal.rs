@@ -11,15 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::search::each_containing;
-use super::{Journal, JournalError, Removable, StoredCoordination, Texts, fold};
+use super::{Journal, JournalError, Removable, StoredCoordination, Texts};
 use crate::base::failpoint;
 use crate::base::reply::answer_of;
-use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::ids::CoordinationId;
 use crate::model::notes::{ERASURE_NOTE_KEY, INCARNATION_KEY, ORIGINAL_KEY, RUN_KEY};
-use crate::model::outcome::{Outcome, OutcomeKind, TransactionState};
-use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, CoordinationType};
-use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
 const IDS_PER_REQUEST: usize = 200;
@@ -28,25 +25,6 @@ const IDS_PER_REQUEST: usize = 200;
 /// complete, so retention and `gc` keep it.
 pub fn is_erasure_note(request: &CoordinationRequest) -> bool {
     request.metadata.get(ERASURE_NOTE_KEY).is_some()
-}
-
-/// The begin and the end of a request without operations or an owner.
-pub fn empty_records(request: &Arc<CoordinationRequest>, epoch: u32) -> [Record; 2] {
-    let outcome =
-        Outcome::for_all_operations(OutcomeKind::Committed, TransactionState::Committed, 0);
-    let begin = Record::begin(Arc::clone(request), InstanceId::nobody(), epoch, Vec::new());
-    [begin, Record::End { outcome, stores: Vec::new(), steps: Vec::new() }]
-}
-
-/// The row of a tombstone.
-pub(super) fn finished(
-    request: &Arc<CoordinationRequest>,
-    at: Timestamp,
-) -> Option<StoredCoordination> {
-    let [begin, end] = empty_records(request, 1);
-    let mut stored = fold::from_begin(at, &begin)?;
-    fold::apply(&mut stored, at, &end);
-    Some(stored)
 }
 
 /// The run or the choreographed saga that a request is a part of.
@@ -116,15 +94,9 @@ pub struct Removal {
     held: HashSet<CoordinationId>,
     /// The links that are removed with their originals, by original.
     links: HashMap<CoordinationId, Vec<CoordinationId>>,
-    repeatable: HashSet<CoordinationId>,
 }
 
 impl Removal {
-    /// A removal that replaces the requests with these ids by tombstones.
-    pub fn with_tombstones(ids: Vec<CoordinationId>) -> Self {
-        Self { repeatable: ids.into_iter().collect(), ..Self::default() }
-    }
-
     /// Notes that a coordination stays, and therefore also the one that it is a part of.
     pub fn keep(&mut self, request: &CoordinationRequest) {
         self.held.extend(whole_of(request));
@@ -196,10 +168,7 @@ impl Removal {
         let wanted = (leaves.len() + links.len()) as u64;
         ids.extend(links);
         if !ids.is_empty() {
-            let replaced =
-                leaves.iter().filter(|it| self.repeatable.contains(&it.id) && ids.contains(&it.id));
-            let tombstones = replaced.map(|it| Arc::new(it.to_tombstone())).collect();
-            let these = Removable::Replaced(ids.into(), tombstones);
+            let these = Removable::WithIds(ids.into());
             removed = answer_of(|reply| journal.retain_some(age, these, u64::MAX, reply)).await?;
         }
         let parts: Vec<_> = leaves.iter().filter(|it| whole_of(it).is_some()).collect();

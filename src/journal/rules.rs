@@ -11,7 +11,7 @@ use crate::protocol::begin::{BeginAdmission, Submission, admit_begin};
 use crate::protocol::workflow::{Admission, admit};
 
 /// Returns the response for a begin that must not be written, or `None` if it should be written.
-/// `stored` is the coordination with its id, and `run_epoch` is the epoch of the calling run.
+/// `stored` has its id, or else is its tombstone. `run_epoch` is the epoch of the calling run.
 pub(super) fn response_to_begin(
     append: &Append,
     stored: Option<&StoredCoordination>,

@@ -19,7 +19,6 @@ use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::run::RunLog;
 use crate::model::stream::{Snapshot, StreamEvent};
-use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::footprint::{
     Change, EarlierGenerations, Footprint, Ids, Mention, Progress, Subject, Syntaxes, texts_in,
@@ -39,8 +38,6 @@ const CONTINUED: &str = "continued";
 pub struct Traced {
     /// The request.
     pub request: Arc<CoordinationRequest>,
-    /// When it began.
-    pub began_at: Timestamp,
     /// The run or the choreographed saga that it is a part of.
     pub whole: Option<CoordinationId>,
     /// Whether it has finished.
@@ -314,7 +311,6 @@ impl Search {
         let messages = log.messages.iter().map(|message| message.id.to_string()).collect();
         let earlier = EarlierGenerations::of(log.batches.iter().flat_map(|it| it.iter()));
         let (is_sealed, joined) = (log.summary.is_sealed, stored.joined().cloned());
-        let began_at = stored.created_at;
         for record in records_of(stored, log) {
             let found = self.findings(&record.footprint(&history));
             (mention, has_id) = (mention.max(found.0), has_id || found.1);
@@ -322,7 +318,6 @@ impl Search {
         let whole = whole_of(&request);
         Traced {
             request,
-            began_at,
             whole,
             is_finished,
             is_sealed,

@@ -460,21 +460,13 @@ impl Coordinator {
 
     /// Removes finished coordinations with their parts. Completes the future with their number, and
     /// the ids that remain.
-    fn remove(
-        &self,
-        py: Python<'_>,
-        ids: Vec<String>,
-        repeatable: Vec<String>,
-        future: Py<PyAny>,
-    ) -> PyResult<()> {
-        let checked =
-            |ids: &[String]| ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>();
-        let (ids, repeatable) = (checked(&ids)?, checked(&repeatable)?);
+    fn remove(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
+        let ids = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
         let make = |py: Python<'_>, done: (u64, Vec<CoordinationId>)| {
             let kept: Vec<&str> = done.1.iter().map(CoordinationId::as_str).collect();
             Ok((done.0, kept).into_pyobject(py)?.into_any().unbind())
         };
-        self.engine.ask(py, future, make, |engine, reply| engine.remove(ids, repeatable, reply))
+        self.engine.ask(py, future, make, |engine, reply| engine.remove(ids, reply))
     }
 
     /// Overwrites what the journal's files still have of removed and dropped records.

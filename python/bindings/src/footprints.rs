@@ -85,7 +85,6 @@ impl Change {
 pub(crate) struct Trace {
     id: String,
     kind: &'static str,
-    began_at: i64,
     whole: Option<String>,
     joined: Option<String>,
     stores: Vec<String>,
@@ -107,7 +106,6 @@ fn trace(py: Python<'_>, traced: &Traced) -> PyResult<Py<PyAny>> {
     let trace = Trace {
         id: request.id.to_string(),
         kind: request.kind.as_str(),
-        began_at: traced.began_at.0,
         whole: traced.whole.as_ref().map(ToString::to_string),
         joined: traced.joined.as_ref().map(ToString::to_string),
         stores: request.stores.iter().map(ToString::to_string).collect(),

@@ -14,7 +14,6 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import count_of
-from .._base.ids import is_minted
 from .._base.workflow_names import INBOX_STORE, WORKFLOW_KEY, is_dispatcher, workflows_in
 from .._coordination.internals import Internals
 from .._engine import ERASURE_NOTE_KEY, OPTIONS_KEY, RunHistory, is_short_number
@@ -277,11 +276,6 @@ class JournalErasure:
         """Whether `remove` would remove anything."""
         return bool(self._streams.events or self._streams.snapshots or self.traces)
 
-    def _needs_tombstone(self, trace: Trace) -> bool:
-        """Whether a caller can repeat the request. An id with the subject cannot stay."""
-        is_named = not self._person.is_short_number and self._person.mention_in(trace.id)
-        return not (trace.whole or is_minted(trace.id, trace.began_at) or is_named)
-
     async def remove(self, receipt: Erasure, open_at_erasure: Collection[str]) -> None:
         """Remove the finished coordinations and the data of events, and report the others."""
         finished = {it.id: it for it in self.traces if it.is_finished}
@@ -319,12 +313,10 @@ class JournalErasure:
         """Remove coordinations with their parts. Returns their number, and the ids that remain."""
         removed, kept = 0, list(ids)
         wholes = {it.id for it in self.traces if it.whole or it.is_run}
-        repeatable = [it.id for it in self.traces if self._needs_tombstone(it)]
         for attempt in range(_ATTEMPTS_MAX if kept else 0):
             # A transaction stays until its end is recorded and its locks are released.
             await asyncio.sleep(_POLL_SECONDS * attempt)
-            remove = partial(_remove, kept, repeatable)
-            more, kept = await Internals(self._service).call_engine(remove)
+            more, kept = await Internals(self._service).call_engine(partial(_remove, kept))
             removed += more
             if wholes.issuperset(kept):
                 break
@@ -410,7 +402,5 @@ def _has_own_statements(trace: Trace) -> bool:
     return not is_ours and any(it.tables for it in trace.changes)
 
 
-def _remove(
-    ids: list[str], repeatable: list[str], engine: Coordinator, future: asyncio.Future[Any]
-) -> None:
-    engine.remove(ids, repeatable, future)
+def _remove(ids: list[str], engine: Coordinator, future: asyncio.Future[Any]) -> None:
+    engine.remove(ids, future)

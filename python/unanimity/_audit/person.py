@@ -12,7 +12,6 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from .._base.erasures import TOMBSTONE
 from .._coordination.internals import Internals
 from .._engine import Search, Trace, is_short_number
 from .._exceptions import InvalidRequest
@@ -118,8 +117,7 @@ class Person:
 
     async def _rows(self, call: Callable[..., None]) -> list[Any]:
         rows: Any = await Internals(self._service).call_engine(call)
-        found: list[Any] = await taken(rows, lambda row: row)
-        return [it for it in found if not (isinstance(it, Trace) and TOMBSTONE in it.metadata)]
+        return await taken(rows, lambda row: row)
 
     def masked(self, name: str) -> str:
         """Return a key or an id as a receipt shows it."""

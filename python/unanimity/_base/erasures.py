@@ -2,6 +2,3 @@
 
 count = 0
 """The number of erasures that this process has run."""
-
-TOMBSTONE = "unanimity.erased"
-"""The metadata key that marks the record which keeps an erased request from running again."""

@@ -21,9 +21,3 @@ def mint() -> str:
     # Two threads may race here and get the same microsecond. The random part keeps the ids unique.
     _last = max(_last + 1, time.time_ns() // 1000)
     return f"{_last:014x}{os.urandom(9).hex()}"
-
-
-def is_minted(id: str, at: int) -> bool:
-    """Whether `mint` has generated an id within an hour of a time in microseconds."""
-    is_hexadecimal = len(id) == 32 and not id.strip("0123456789abcdef")
-    return is_hexadecimal and abs(int(id[:14], 16) - at) < 3_600_000_000

@@ -13,7 +13,6 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._base.arguments import checked_text
-from .._base.erasures import TOMBSTONE
 from .._exceptions import InvalidRequest
 from .._runtime.portions import taken
 from .._types import CoordinationType, TransactionState
@@ -60,12 +59,7 @@ class ServiceInspection:
         from .._history.records import CoordinationRecord, History, history_filter
 
         chosen = history_filter(state, coordination_type, store, since, limit)
-        while True:
-            rows = await self._history_rows(chosen, CoordinationRecord.from_engine)
-            shown = [it for it in rows if TOMBSTONE not in it.metadata]
-            if len(shown) >= limit or len(rows) < chosen["limit"]:
-                return History(shown[:limit])
-            chosen["limit"] *= 2
+        return History(await self._history_rows(chosen, CoordinationRecord.from_engine))
 
     async def _history_rows(
         self, chosen: dict[str, Any], make: Callable[[dict[str, Any]], _Made]
@@ -88,8 +82,7 @@ class ServiceInspection:
         row: dict[str, Any] | None = await self._call_coordinator(
             lambda coordinator, future: coordinator.describe(coordination_id, future)
         )
-        is_known = row is not None and TOMBSTONE not in row["metadata"]
-        return CoordinationRecord.from_engine(row) if row and is_known else None
+        return None if row is None else CoordinationRecord.from_engine(row)
 
     async def locks(self, resource_id: str | None = None) -> LockTable:
         """List the lock holders and the waiting requests, for one resource or for all.

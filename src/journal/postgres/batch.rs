@@ -66,7 +66,12 @@ pub(super) async fn write(
 ) -> Result<Written> {
     let has_only_runs = changes.iter().all(|change| change.stored.run.is_some());
     let detaches_bytes = statements.has_bytes;
-    let batch = Batch { detaches_bytes, has_runs, has_only_runs, ..Batch::default() };
+    let mut batch = Batch { detaches_bytes, has_runs, has_only_runs, ..Batch::default() };
+    for RowChange { stored, .. } in changes.iter().filter(|it| it.before.is_none()) {
+        if let Some(tombstone) = stored.request.tombstone_id(stored.created_at) {
+            batch.not_erased.extend([stored.request.id.to_string(), tombstone.to_string()]);
+        }
+    }
     write_batch(connection, statements, batch, changes.iter()).await
 }
 
@@ -118,6 +123,7 @@ async fn write_batch<'a>(
 struct Batch<'a> {
     begins: BeginColumns<'a>,
     buckets: Vec<i32>,
+    not_erased: Vec<String>,
     begun: StateColumns<'a>,
     changed: StateColumns<'a>,
     versions_before: Vec<i64>,
@@ -280,6 +286,7 @@ impl<'a> Batch<'a> {
         let (has_begins, has_changes) = (!self.begun.ids.is_empty(), !self.changed.ids.is_empty());
         let (has_bytes, has_events) = (!self.bytes.ids.is_empty(), !self.events.is_empty());
         parts.add(!self.buckets.is_empty(), &statement::KEY_LOCKS, &[&self.buckets]);
+        parts.add(!self.not_erased.is_empty(), &statement::NOT_ERASED, &[&self.not_erased]);
         if self.has_only_runs && self.records.ids.is_empty() && !has_bytes {
             let (changed, known) = (&self.changed, &self.versions_before);
             let few: [Parameter<'_>; 5] =

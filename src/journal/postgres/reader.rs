@@ -20,16 +20,15 @@ use super::pool::Pool;
 use super::queue::{Removal, Request};
 use super::shared::Inner;
 use super::table::{self, COLUMNS, StoredRow, first, get};
-use super::validation::RowChange;
 use super::values::Timestamptz;
-use super::{batch, event_table, instances, run_table};
+use super::{event_table, instances, run_table};
 use crate::journal::queue::Request as _;
 use crate::journal::{
     HistoryFilter, JournalError, JournalReply, JournalStatus, Removable, StoredCoordination,
-    removal,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::TransactionState;
+use crate::model::privacy::TOMBSTONE_PREFIX;
 use crate::model::request::CoordinationType;
 use crate::model::sleep::ASLEEP;
 use crate::model::time::Timestamp;
@@ -245,7 +244,8 @@ pub(super) async fn history(
     let is_open = match filter.open {
         true if filter.excludes_sleeping() => awake().into(),
         true => Cow::Borrowed("t.completed_at IS NULL"),
-        false => "true".into(),
+        false if filter.tombstones => "true".into(),
+        false => format!("t.coordination_id NOT LIKE '{TOMBSTONE_PREFIX}%'").into(),
     };
     let of_states =
         if states.is_empty() { "$1::text[] IS NOT NULL" } else { "t.state = ANY($1::text[])" };
@@ -355,23 +355,5 @@ async fn remove(
     };
     let sql = REMOVE.replace("{runs}", &tables.iter().map(delete).collect::<String>());
     let sql = sql.replace("{is_needed}", IS_NEEDED).replace("{kinds}", &removable.condition());
-    let tombstones = removable.tombstones();
-    if !tombstones.is_empty() {
-        // After an error, the pool closes the connection, which rolls back.
-        connection.batch_execute("BEGIN").await?;
-    }
-    let removed = first(&connection.query(&sql, &[&cutoff, &portion]).await?).map(unsigned)?;
-    if !tombstones.is_empty() {
-        let ids: Vec<_> = tombstones.iter().map(|it| it.id.clone()).collect();
-        let free = find_unknown(connection, &ids).await?;
-        let freed = tombstones.iter().filter(|it| free.contains(&it.id));
-        let rows: Vec<_> =
-            freed.filter_map(|it| removal::finished(it, cutoff.0)).map(RowChange::begin).collect();
-        if !rows.is_empty() {
-            let statements = batch::prepare(connection, false, false).await?;
-            batch::write(connection, &statements, &rows, false).await?;
-        }
-        connection.batch_execute("COMMIT").await?;
-    }
-    Ok(removed)
+    first(&connection.query(&sql, &[&cutoff, &portion]).await?).map(unsigned)
 }

@@ -45,6 +45,14 @@ pub(super) const KEY_LOCKS: Part = Part::call(
      FROM unnest($1::int[]) AS bucket)",
 );
 
+/// Takes the ids of new requests and of their tombstones. During an erasure, the statement's
+/// snapshot has at least one of the two.
+pub(super) const NOT_ERASED: Part = Part::call(
+    "not_erased",
+    "CASE WHEN EXISTS (SELECT FROM coordination_transactions \
+     WHERE coordination_id = ANY($1::text[])) THEN $! END",
+);
+
 /// Does the work of the next five parts, and inserts into `coordination_records`. The functions
 /// after it see its rows.
 pub(super) const ANY_ROWS: Part = Part::call("any_rows", "unanimity_journal_write($*)");

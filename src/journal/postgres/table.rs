@@ -10,10 +10,11 @@ use tokio_postgres::Row;
 use super::error::{Connection, Result, StorageError};
 use super::tails;
 use super::values::{Timestamptz, stores_in};
+use crate::journal::queue::Pending;
 use crate::journal::row::{CoordinationRow, invalid, json};
 use crate::journal::texts::SEARCHED_COLUMNS;
 use crate::journal::{HistoryFilter, OpenCoordination, StoredCoordination};
-use crate::model::ids::{InstanceId, StoreName};
+use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 
@@ -136,6 +137,21 @@ pub(super) async fn find(connection: &Connection, ids: &[&str]) -> Result<Vec<St
     let mut found: Vec<_> = rows.iter().map(StoredRow::read).collect::<Result<_>>()?;
     tails::count(connection, found.iter_mut().map(|it| &mut it.stored)).await?;
     Ok(found)
+}
+
+/// Loads the tombstones that reject begins of this batch.
+pub(super) async fn tombstones_of(
+    connection: &Connection,
+    batch: &[&Pending],
+) -> Result<Vec<StoredRow>> {
+    let mut ids: Vec<CoordinationId> = Vec::new();
+    for pending in batch {
+        if let Record::Begin { request, .. } = &pending.append.record {
+            ids.extend(request.tombstone_id(pending.append.at));
+        }
+    }
+    let names: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();
+    if names.is_empty() { Ok(Vec::new()) } else { find(connection, &names).await }
 }
 
 /// Loads the records of open coordinations, except their begins, each with its coordination id.

@@ -9,6 +9,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::table::StoredRow;
 use super::tails;
 use crate::journal::queue::Pending;
 use crate::journal::{Answer, Append, JournalError, StoredCoordination, fold, rules, runs};
@@ -129,6 +130,8 @@ pub(super) struct Validator<'a> {
     pub(super) view: &'a View,
     pub(super) own: &'a InstanceId,
     pub(super) label: &'a str,
+    /// The tombstones of the batch's begins. They are read only after a conflict.
+    pub(super) tombstones: Vec<StoredRow>,
     /// The changes to write, ordered by their first record.
     changes: Vec<RowChange>,
     by_id: HashMap<CoordinationId, usize, foldhash::fast::RandomState>,
@@ -136,7 +139,14 @@ pub(super) struct Validator<'a> {
 
 impl<'a> Validator<'a> {
     pub(super) fn new(view: &'a View, own: &'a InstanceId, label: &'a str) -> Self {
-        Self { view, own, label, changes: Vec::new(), by_id: HashMap::default() }
+        Self {
+            view,
+            own,
+            label,
+            tombstones: Vec::new(),
+            changes: Vec::new(),
+            by_id: HashMap::default(),
+        }
     }
 
     /// Returns the response to each record. `written` has the positions of those that an earlier
@@ -180,6 +190,10 @@ impl<'a> Validator<'a> {
                 rules::response_if_skipped(stored, (pending, is_written), self.own, self.label);
             return answer.unwrap_or_else(|| self.add(append));
         };
+        let stored = stored.or_else(|| {
+            let id = self.tombstones.first().and_then(|_| request.tombstone_id(append.at))?;
+            self.tombstones.iter().map(|it| &it.stored).find(|it| it.request.id == id)
+        });
         let run = request.parent();
         let run_epoch = run.as_ref().and_then(|run| self.existing(run)).map(|run| run.epoch);
         if let Some(answer) = rules::response_to_begin(append, stored, run_epoch) {

@@ -238,6 +238,9 @@ impl<'a> Writer<'a> {
             let Some((connection, statements)) = &self.connection else { continue };
             let written = unconfirmed::find_written(connection, batch).await?;
             let mut validator = Validator::new(&self.view, &self.inner.own, self.inner.label());
+            if conflicts > 0 {
+                validator.tombstones = table::tombstones_of(connection, batch).await?;
+            }
             let mut answers = validator.validate_all(batch, &written);
             let mut changes = validator.into_changes(is_locking);
             for change in changes.iter_mut().filter(|it| it.is_tail) {

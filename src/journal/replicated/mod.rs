@@ -331,7 +331,7 @@ impl Journal for ReplicatedJournal {
     }
 
     fn take_foreign_changes(&self) -> bool {
-        self.inner.foreign_changes.take()
+        true
     }
 
     fn new_changes(
@@ -413,22 +413,15 @@ impl Journal for ReplicatedJournal {
             let (path, reason) = ("the cluster".to_owned(), reason.to_owned());
             Err(JournalError::Unavailable { path, reason })
         };
-        match &removable {
+        match removable {
             Removable::All => self.remove_oldest(ago(age), at_most, reply),
-            Removable::WithIds(_) | Removable::Replaced(..) if !self.removes_by_id() => {
-                reply.send(unavailable(
-                    "individual coordinations can be removed only after all nodes have been \
+            Removable::WithIds(_) if !self.removes_by_id() => reply.send(unavailable(
+                "individual coordinations can be removed only after all nodes have been \
                  upgraded from version 0.1.0",
-                ));
-            }
-            Removable::WithIds(ids) | Removable::Replaced(ids, _) => {
+            )),
+            Removable::WithIds(ids) => {
                 let count = usize::try_from(at_most).unwrap_or(usize::MAX).min(ids.len());
-                self.remove_by_id(
-                    ids[..count].to_vec(),
-                    removable.tombstones().to_vec(),
-                    ago(age),
-                    reply,
-                );
+                self.remove_by_id(ids[..count].to_vec(), ago(age), reply);
             }
             Removable::EventData(positions) => {
                 streams::remove_data(&self.inner, positions.to_vec(), reply);
@@ -453,9 +446,7 @@ impl Journal for ReplicatedJournal {
                 && match &removable {
                     Removable::All => true,
                     Removable::WithoutSteps => !super::removal::needs_clearing(&stored.request),
-                    Removable::WithIds(ids) | Removable::Replaced(ids, _) => {
-                        ids.contains(&stored.request.id)
-                    }
+                    Removable::WithIds(ids) => ids.contains(&stored.request.id),
                     Removable::EventData(_) => false,
                 }
         };

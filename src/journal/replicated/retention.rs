@@ -10,10 +10,8 @@ use super::ReplicatedJournal;
 use super::queue::Inner;
 use crate::base::reply::Reply;
 use crate::cluster::ClusterError;
-use crate::journal::removal::empty_records;
 use crate::journal::{JournalError, JournalReply};
 use crate::model::ids::CoordinationId;
-use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{Answer, Command, Replica};
 
@@ -61,26 +59,12 @@ impl ReplicatedJournal {
     pub(super) fn remove_by_id(
         &self,
         mut ids: Vec<CoordinationId>,
-        tombstones: Vec<Arc<CoordinationRequest>>,
         before: Timestamp,
         reply: JournalReply<u64>,
     ) {
         let inner = Arc::clone(&self.inner);
         let then = Reply::new(move |ids: Result<Vec<CoordinationId>, JournalError>| match ids {
-            Ok(ids) => {
-                let mut commands = vec![Command::ForgetThese { ids, before }];
-                for it in &tombstones {
-                    // With epoch 0, the end is rejected too if another coordination has the id.
-                    let append = |record| Command::Append {
-                        id: it.id.clone(),
-                        epoch: 0,
-                        at: before,
-                        record,
-                    };
-                    commands.extend(empty_records(it, 0).map(append));
-                }
-                propose(&inner, commands, reply);
-            }
+            Ok(ids) => propose(&inner, Command::ForgetThese { ids, before }, reply),
             Err(error) => reply.send(Err(error)),
         });
         self.query_in_background(then, move |replica| {
@@ -100,11 +84,11 @@ fn forget(inner: &Arc<Inner>, before: Timestamp, left: u64, count: u64, reply: J
         }
         more => reply.send(more.map(|more| count + more)),
     };
-    propose(inner, vec![Command::Forget { before, at_most: portion }], Reply::new(answered));
+    propose(inner, Command::Forget { before, at_most: portion }, Reply::new(answered));
 }
 
 /// Proposes a removal, and replies with the number of coordinations removed.
-fn propose(inner: &Arc<Inner>, commands: Vec<Command>, reply: JournalReply<u64>) {
+fn propose(inner: &Arc<Inner>, command: Command, reply: JournalReply<u64>) {
     let same = Arc::clone(inner);
     let answered = move |answers: Result<Vec<Answer>, ClusterError>| {
         let count = |answers: Vec<Answer>| match answers.first() {
@@ -113,5 +97,5 @@ fn propose(inner: &Arc<Inner>, commands: Vec<Command>, reply: JournalReply<u64>)
         };
         reply.send(answers.map(count).map_err(|error| same.journal_error(error)));
     };
-    inner.log.propose(commands, Reply::new(answered));
+    inner.log.propose(vec![command], Reply::new(answered));
 }

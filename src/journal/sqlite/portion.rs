@@ -259,12 +259,6 @@ fn serialize_error(error: &serde_json::Error) -> StorageError {
     StorageError::Corrupt(format!("cannot serialize a row: {error}"))
 }
 
-/// Writes the row of a tombstone, which has no records in the log.
-pub(super) fn insert_tombstone(connection: &Connection, stored: &StoredCoordination) -> Result<()> {
-    let has_operations_view = operation_table::is_view(connection)?;
-    upsert(connection, stored, Layout { has_runs: false, has_operations_view })
-}
-
 fn upsert(connection: &Connection, stored: &StoredCoordination, layout: Layout) -> Result<()> {
     let request = &stored.request;
     let columns = RequestColumns::of(request, true).map_err(|error| serialize_error(&error))?;

@@ -11,12 +11,12 @@ use rusqlite::types::Value as SqlValue;
 
 use super::ahead::Overlay;
 use super::error::{Result, StorageError};
-use super::portion::insert_tombstone;
 use super::{event_table, operation_table, run_table, table};
 use crate::db::instance::Instances;
-use crate::journal::{HistoryFilter, JournalStatus, Removable, Space, removal};
+use crate::journal::{HistoryFilter, JournalStatus, Removable, Space};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::TransactionState;
+use crate::model::privacy::TOMBSTONE_PREFIX;
 use crate::model::sleep::ASLEEP;
 use crate::model::time::Timestamp;
 
@@ -107,6 +107,8 @@ fn conditions(filter: &HistoryFilter, state: Option<TransactionState>) -> (Strin
     }
     if filter.open {
         conditions.push("completed_at IS NULL".to_owned());
+    } else if !filter.tombstones {
+        conditions.push(format!("coordination_id NOT GLOB '{TOMBSTONE_PREFIX}*'"));
     }
     if let Some(kind) = filter.kind {
         conditions.push("coordination_type = ?".to_owned());
@@ -243,10 +245,5 @@ pub(super) fn remove_ended(
                (SELECT value FROM json_each(?1))";
     connection.prepare_cached(sql)?.execute([&ids_json])?;
     run_table::remove(connection, &ids_json)?;
-    let freed =
-        removable.tombstones().iter().filter(|it| ids.iter().any(|id| id == it.id.as_str()));
-    for stored in freed.filter_map(|it| removal::finished(it, cutoff)) {
-        insert_tombstone(connection, &stored)?;
-    }
     Ok(ids.len())
 }

@@ -48,7 +48,13 @@ pub(super) fn validate(
         if let Some(error) = context.overload.filter(|_| !pending.is_retry) {
             return Ok(Verdict::Reject(Answer::Failed(error.clone())));
         }
-        let existing = existing_begin(connection, view, id)?;
+        let mut existing = existing_begin(connection, view, id)?;
+        if existing.is_none()
+            && view.has_tombstones
+            && let Some(tombstone) = request.tombstone_id(pending.append.at)
+        {
+            existing = existing_begin(connection, view, &tombstone)?;
+        }
         let run_epoch = epoch_of_caller(connection, view, request)?;
         return match rules::response_to_begin(&pending.append, existing.as_ref(), run_epoch) {
             None => validate_events(connection, view, pending, context),

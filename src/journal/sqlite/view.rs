@@ -22,6 +22,7 @@ use super::{log, table};
 use crate::journal::changes::{NewChanges, begins_change, identities_in};
 use crate::journal::{Answer, Append, StoredCoordination, fold, runs};
 use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::privacy::TOMBSTONE_PREFIX;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 
@@ -178,6 +179,8 @@ pub(super) struct View {
     foreign_writes: u64,
     /// The greatest id in the tables, not counting coordinations in the view.
     newest: Option<CoordinationId>,
+    /// If false, a begin need not look for its tombstone.
+    pub(super) has_tombstones: bool,
     events: UnprojectedEvents,
     /// The messages that have not been reported yet.
     arrivals: Vec<Arrival>,
@@ -203,7 +206,10 @@ impl View {
         let watermark = log::watermark(connection)?;
         let newest = table::newest_id(connection)?;
         let events = UnprojectedEvents::load(connection, watermark)?;
-        let mut view = Self { watermark, newest, events, ..Self::default() };
+        let select = "SELECT 1 FROM coordination_transactions WHERE coordination_id GLOB";
+        let has_tombstones =
+            connection.prepare_cached(&format!("{select} '{TOMBSTONE_PREFIX}*'"))?.exists([])?;
+        let mut view = Self { watermark, newest, has_tombstones, events, ..Self::default() };
         for entry in log::read_rows(connection)? {
             // These rows are below the watermark, so their size does not count toward the backlog.
             view.add_logged(connection, entry, 0)?;
@@ -436,6 +442,7 @@ impl View {
         record: &Record,
     ) {
         self.tail = position;
+        self.has_tombstones |= id.is_tombstone();
         if position > self.watermark {
             self.unprojected.push_back(UnprojectedRecord { position, id: id.clone(), bytes });
             self.unprojected_bytes += bytes;

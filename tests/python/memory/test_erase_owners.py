@@ -53,12 +53,12 @@ async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, t
 
     async def pay(who):
         async with service.transaction(
-            "pay", metadata={"to": who}, consistency_level="strong"
+            "pay-ann", metadata={"to": who}, consistency_level="strong"
         ) as tx:
             await insert(tx)
 
     async def talk(who):
-        return await (await service.start_workflow(chat, who, id="talk")).result()
+        return await (await service.start_workflow(chat, who, id="talk-ann")).result()
 
     async def retry(who):
         await service.retry("retry", insert, metadata={"to": who})
@@ -71,7 +71,7 @@ async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, t
             with suppress(InvalidRequest):
                 await retry("ann")
         assert erasure.result().is_complete
-        assert not await service.history() and not await service.describe("pay")
+        assert not await service.history() and not await service.describe("pay-ann")
         for call in (pay, talk, retry):
             with pytest.raises(InvalidRequest) as raised:
                 await call("ann")
@@ -82,16 +82,25 @@ async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, t
             assert await talk("carl") == "carl"
         assert len(await rows.fetch("SELECT * FROM paid")) == 3
         await Internals(service).remove_finished(0)
-        assert await service.get_coordination_status("retry") is None
+        await retry("ann")
+        assert len(await rows.fetch("SELECT * FROM paid")) == 4
 
 
-@pytest.mark.xfail(strict=True, reason="a tombstone is found by its id, which must be erased too")
-async def test_an_erased_request_with_the_subject_in_its_id_is_rejected():
-    async with CoordinationService({}, journal="memory:", workflows=[chat]) as service:
-        await (await service.start_workflow(chat, "ann", id="chat-ann")).result()
-        await service.erase("ann")
+async def test_a_tombstone_has_only_a_digest_and_stops_other_services(tmp_path):
+    def new():
+        return CoordinationService({}, journal=tmp_path / "j.db", workflows=[chat])
+
+    async def repeat(service):
         with pytest.raises(InvalidRequest, match="erased"):
             await service.start_workflow(chat, "ann", id="chat-ann")
+
+    async with new() as service, new() as other:
+        await (await service.start_workflow(chat, "ann", id="chat-ann")).result()
+        assert (await service.erase("ann")).is_complete
+        await repeat(other)
+    async with new() as later:
+        await repeat(later)
+    assert b"chat-ann" not in (tmp_path / "j.db").read_bytes()
 
 
 @pytest.mark.parametrize("is_resumed", [True, False])

@@ -180,7 +180,7 @@ async def test_a_run_whose_failed_child_was_erased_is_not_rerun(service) -> None
 async def test_the_rerun_of_an_earlier_run_with_the_same_id_is_kept(service) -> None:
     async with service:
         await fail(service, "nowhere", "first", "second")
-        await Internals(service).call_engine(lambda it, future: it.remove(["first"], [], future))
+        await Internals(service).call_engine(lambda it, future: it.remove(["first"], future))
         kept = await ids_in(service)
         await fail(service, "result", "first", "other")
         assert (await erase(service)).left == []

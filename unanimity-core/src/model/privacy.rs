@@ -1,27 +1,42 @@
 //! What a journal keeps of a request with personal data, before and after an erasure.
 //!
-//! A *tombstone* takes the id of an erased request until retention removes it. Invariant: it has
-//! only a digest of that request, which every repeat shares.
+//! A *tombstone* is an empty transaction whose id has the digest of an erased request. Until
+//! retention removes it, the journal rejects the begin of a request with that digest. Invariant:
+//! the digest is a stored format, and a rule on which the nodes of a cluster must agree.
 
 use std::borrow::Cow;
 
-use super::ids::StoreName;
-use super::notes::{WORKFLOWS_STORE, is_internal_key};
+use super::ids::{CoordinationId, StoreName};
+use super::notes::{ORIGINAL_KEY, RUN_KEY, WORKFLOWS_STORE, is_internal_key};
 use super::operation::Operation;
-use super::outcome::Outcome;
 use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
+use super::time::Timestamp;
 use super::value::Value;
 
 /// The label, and the `metadata` key, that says whose a run, a transaction or an event is.
 pub const SUBJECT_KEY: &str = "subject";
-/// The `metadata` key for the digest in a tombstone.
-pub const TOMBSTONE_KEY: &str = "unanimity.erased";
+/// Begins the id of a tombstone. It sorts before generated ids, which SQLite expects to be last.
+pub const TOMBSTONE_PREFIX: &str = ".unanimity/erased/";
 /// The `metadata` key for the sorted `[start, end]` ranges of operations with unjournaled values.
 pub const PRIVATE_KEY: &str = "unanimity.private";
 /// The `metadata` key for the digests of the subjects whose data a request has inherited.
 pub const OWNERS_KEY: &str = "unanimity.owners";
 /// The name of the operations that record owners. A repeat finds them recorded, and may omit them.
 const OWNERS_NAME: &str = ".unanimity/owners";
+
+impl CoordinationId {
+    /// Whether this is the id of a tombstone.
+    pub fn is_tombstone(&self) -> bool {
+        self.as_str().starts_with(TOMBSTONE_PREFIX)
+    }
+
+    /// Whether the package has generated this id within an hour of a time.
+    fn is_generated(&self, at: Timestamp) -> bool {
+        let digits = self.as_str().get(..14).filter(|_| self.as_str().len() == 32);
+        let time = digits.and_then(|it| i64::from_str_radix(it, 16).ok());
+        time.is_some_and(|time| time.abs_diff(at.0) < 3_600_000_000)
+    }
+}
 
 impl CoordinationRequest {
     fn is_private(&self, index: usize) -> bool {
@@ -71,11 +86,12 @@ impl CoordinationRequest {
 
     /// The digest for this request's tombstone. It leaves out what a memory has added, because that
     /// depends on the erased facts.
-    pub fn digest(&self) -> String {
+    fn digest(&self) -> String {
         let mut parts = vec![Value::from(self.id.as_str()), Value::from(self.kind.as_str())];
         for (index, it) in self.operations.iter().enumerate() {
             if !self.is_private(index) && it.body.get("listed_as").is_none() {
                 let event = self.with_subject(it);
+                parts.push(Value::from(it.store.as_str()));
                 parts.push(event.as_ref().unwrap_or(it).compared_body().omitting(0));
             }
         }
@@ -87,37 +103,27 @@ impl CoordinationRequest {
         Value::List(parts).digest()
     }
 
-    /// The tombstone that takes the place of this request.
-    #[must_use]
-    pub fn to_tombstone(&self) -> Self {
+    /// The id of the tombstone for a request that began at `at`, if a caller can repeat it.
+    pub fn tombstone_id(&self, at: Timestamp) -> Option<CoordinationId> {
+        let is_internal = self.id.is_generated(at)
+            || self.id.is_tombstone()
+            || self.is_dispatcher()
+            || self.root.is_some()
+            || [RUN_KEY, ORIGINAL_KEY].into_iter().any(|key| self.metadata.get(key).is_some());
+        let id = (!is_internal).then(|| format!("{TOMBSTONE_PREFIX}{}", self.digest()))?;
+        CoordinationId::new(&id).ok()
+    }
+
+    /// The tombstone with that id.
+    pub fn to_tombstone(&self, at: Timestamp) -> Option<Self> {
         let inbox = StoreName::new(WORKFLOWS_STORE).ok().filter(|_| self.is_workflow_run());
-        Self {
+        Some(Self {
+            id: self.tombstone_id(at)?,
             kind: CoordinationType::TwoPhaseCommit,
             stores: inbox.iter().chain(&self.stores).take(1).cloned().collect(),
-            metadata: Value::Map(vec![(TOMBSTONE_KEY.into(), self.digest().as_str().into())]),
+            metadata: Value::Map(Vec::new()),
             consistency: ConsistencyLevel::Session,
             ..self.with_operations(Vec::new())
-        }
-    }
-
-    /// The digest of the erased request, if this is a tombstone.
-    pub fn tombstone(&self) -> Option<&str> {
-        self.metadata.get(TOMBSTONE_KEY).filter(|_| self.operations.is_empty())?.as_text()
-    }
-
-    /// Whether `stored` is the tombstone of a different request, so that this one may take its id.
-    pub fn replaces(&self, stored: &Self) -> bool {
-        stored.tombstone().is_some_and(|digest| digest != self.digest())
-    }
-
-    /// The response to whoever repeats an erased request, if this is its tombstone.
-    pub fn erased_outcome(&self) -> Option<Outcome> {
-        self.tombstone()?;
-        let message = format!(
-            "the request '{}' has already finished, and its result was erased with a person's \
-             data; it was not executed again. Use a new id only for different work",
-            self.id
-        );
-        Some(Outcome::refused("request.erased", message, 0))
+        })
     }
 }

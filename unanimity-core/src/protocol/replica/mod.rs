@@ -174,6 +174,14 @@ impl Replica {
                 Answer::Deposed
             }
             Command::Append { id, epoch, at, record } => {
+                if self.rules >= Rules::TOMBSTONES
+                    && let Record::Begin { request, .. } = record
+                    && let Some(tombstone) = request.tombstone_id(*at)
+                    && let Some(tombstone) = self.ledger.coordination(&tombstone)
+                    && self.ledger.coordination(id).is_none()
+                {
+                    return Answer::Exists(tombstone);
+                }
                 let has_events = self.rules >= Rules::EVENTS;
                 let events = has_events.then_some(&mut self.events);
                 let answer = self.ledger.append(point, id, *epoch, (*at, record), events);

@@ -30,8 +30,10 @@ impl Rules {
     pub const REPEATED_WAITS: Self = Self(6);
     /// A process can give up its journal's work and keep its session.
     pub const RETIREMENT: Self = Self(7);
+    /// A tombstone rejects the begin of an erased request.
+    pub const TOMBSTONES: Self = Self(8);
     /// The latest version that this release supports.
-    pub const LATEST: Self = Self::RETIREMENT;
+    pub const LATEST: Self = Self::TOMBSTONES;
 
     /// The latest rules supported by both this release and a member that supports up to `number`.
     pub fn of_member(number: u32) -> Self {
