@@ -30,6 +30,7 @@ from ._coordination.transaction import Transaction
 from ._drafts.recording import is_recording
 from ._exceptions import InvalidRequest
 from ._facts.links import NO_LINKS, Relation
+from ._facts.marks import commit_private
 from ._facts.owner_upgrade import missing_owners
 from ._memory.arguments import (
     check_id,
@@ -545,9 +546,11 @@ class Memory(AsyncResource):
         log, time = log_of(self._stores), sortable_time(checked_time(before, "before"))
         await self.start()
         count, delete = await log.pruning(time)
-        async with self.service.transaction() as tx:
-            upgrade = await missing_owners(self._stores.rows.table, self._stores.subject_column)
-            self._stores.add(tx, [{"rows": [*upgrade, delete]}])
+        rows, column = self._stores.rows, self._stores.subject_column
+        upgrade = (
+            await missing_owners(rows.table, rows.owners, column) if rows.owners and column else []
+        )
+        await commit_private(self.service, self._stores.names["rows"], [*upgrade, delete])
         return count
 
     # ---- audits ---------------------------------------------------------------------------------

@@ -27,14 +27,12 @@ from .._coordination.internals import Internals
 from .._engine import changes_in
 from .._events.buses import InProcessEventBus, JournalEventBus
 from .._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
-from .._facts.marks import ERASING, ERASURE_KEY, NOTED_IDS, add_private, lock_of_subject
-from .._facts.owner_upgrade import missing_owners
+from .._facts.marks import ERASING, ERASURE_KEY, NOTED_IDS, commit_private, lock_of_subject
 from .._facts.provenance import document_of
 from .._locks.held import acquire_locks
 from .._runtime.bridge import in_thread
 from .._stores.outbox import delete_intent, read_intents
 from .._stores.staged_duties import StagedDuties
-from .._tables import Operation
 from .._types import LockType
 from .._views.model import Facts, Table, View
 from .._views.viewed import Printed
@@ -169,9 +167,7 @@ class Eraser:
         self._deleted = {store.name: 0 for store in stores}
         self._id_mentions = IdMentions(service.stores, stores, table, column, person)
         self._resolved: set[Location] = set()
-        self._journal = JournalErasure(
-            service, person, self._note, stores, table, self._id_mentions
-        )
+        self._journal = JournalErasure(service, person, self._note, stores, self._id_mentions)
         self._conversations = Conversations(service, table.name, person)
         self._facts = FactErasure(table, person)
         self._search = TableSearch(person, table, column, self._id_mentions)
@@ -188,7 +184,7 @@ class Eraser:
         locks = await self._lock_subject(receipt)
         try:
             receipt.left += await self._drafts.find_tables()
-            await self._execute(await missing_owners(self._table._table, self._column))
+            await self._facts.complete_owners(self._service, self._column)
             await self._delete_all()
             receipt.conversations, left = await self._conversations.erase()
             receipt.left += left
@@ -212,11 +208,6 @@ class Eraser:
                 await purge_files(name, store, self._person, deleted, self._deleted_ids, receipt)
             await overwrite_free_space(name, store, self._person, receipt)
         return receipt
-
-    async def _execute(self, operations: list[Operation]) -> None:
-        if operations:
-            async with self._service.transaction() as tx:
-                add_private(tx, ((self._table.name, it) for it in operations))
 
     async def _find_linked_rows(self) -> None:
         """Look at other tables first, because the deletion may clear or delete their links."""
@@ -343,7 +334,7 @@ class Eraser:
         """Find out what else the person's coordinations wrote, and then remove them."""
         journal, leftovers, note = self._journal, self._leftovers, self._note
         await journal.find(
-            self._conversations, self._drafts.ids, self._facts.runs, self._timeout_seconds
+            self._conversations, self._drafts.ids, self._facts, self._timeout_seconds
         )
         finished = [it for it in journal.traces if it.is_finished and ERASING not in it.metadata]
         uncovered = UncoveredChanges(self._stores, self._table, self._facts.logged)
@@ -367,8 +358,8 @@ class Eraser:
         receipt.left += await dispatchers.erase(journal.found, run_ids)
         receipt.locations += dispatchers.locations
         await journal.remove(receipt, open_at_erasure)
-        runs = self._facts.runs
-        await self._execute(self._facts.owners.delete(runs - {*await journal.runs_among(runs)}))
+        removed = self._facts.runs - {*await journal.runs_among(self._facts.runs)}
+        await commit_private(self._service, self._table.name, self._facts.owners.delete(removed))
         for name, store in self._service.stores.items():
             if isinstance(store, SqlStore):
                 await self._clean_outbox(name, store, receipt)

@@ -7,11 +7,14 @@ the person stays an owner of a fact that remains, until an erasure has deleted t
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import TYPE_CHECKING
 
 from .._base.batches import batches
 from .._base.times import sortable_time
 from .._facts.change_log import ChangeLog
 from .._facts.links import DOCUMENT, FACT, Links, LinkTable
+from .._facts.marks import commit_private
+from .._facts.owner_upgrade import missing_owners
 from .._facts.owners import RUN_PREFIX, OwnerTable, owner_of, owners_of, recorded
 from .._facts.provenance import (
     SourceKey,
@@ -24,6 +27,9 @@ from .._facts.provenance import (
 from .._tables import Operation
 from .keys import TableKeys
 from .person import Person
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
 
 __all__ = ["FactErasure"]
 
@@ -47,6 +53,13 @@ class FactErasure:
         """The facts whose changes are removed from the log and the journal."""
         self.runs: set[str] = set()
         """The runs that have written the person's facts, as the table of owners names them."""
+
+    async def complete_owners(self, service: ServiceCore, column: str) -> None:
+        """Record the owners that earlier releases have not. `column` has the subjects."""
+        store, table = self._keys.name, self._table
+        if await self._log.exists() or await self._links.exists():
+            self.owners = await OwnerTable.open(service, store, table)
+            await commit_private(service, store, await missing_owners(table, self.owners, column))
 
     async def plan(
         self, ids: Collection[str], mentioning: Collection[str]
@@ -79,6 +92,9 @@ class FactErasure:
             operations += [it for one in person.owners for it in self.owners.delete(owned, one)]
             for id in sorted(remaining):
                 operations += self.owners.add(id, {person.digest: None})
+        elif has_links:
+            # Nothing records whose a stale fact is.
+            self.shared |= {*await self._links.stale(None, None)} - self.stale - deleted
         if await self._log.exists():
             operations += await self._changes(deleted | remaining, {*mentioning}, {*pending})
             history = self._table.quoted(f"{self._table.bare_name}_history")

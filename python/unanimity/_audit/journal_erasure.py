@@ -20,7 +20,7 @@ from .._engine import ERASURE_NOTE_KEY, OPTIONS_KEY, RunHistory, is_short_number
 from .._exceptions import UnanimityError
 from .._facts.links import DOCUMENT, FACT
 from .._facts.marks import ERASING, NOTED_IDS, OWNERS
-from .._facts.owners import RUN_PREFIX, UPGRADED, OwnerTable
+from .._facts.owners import RUN_PREFIX
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
 from .draft_tables import DRAFT_NAMES, DRAFT_ORIGIN, DRAFT_PREFIX
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from .._engine import Change, Coordinator, Trace
     from .conversations import Conversations
     from .erasure import Erasure
+    from .fact_erasure import FactErasure
     from .id_mentions import IdMentions
 
 __all__ = ["ERASING_IDS", "JournalErasure"]
@@ -59,14 +60,12 @@ class JournalErasure:
         person: Person,
         note: Note,
         stores: list[StoreKeys],
-        table: TableKeys,
         ids: IdMentions,
     ) -> None:
-        """`table` says whose the ids in `stores` are."""
+        """`stores` have the person's ids."""
         self._service, self._person, self._note = service, person, note
         self._stores, self._ids = stores, ids
         self._streams = StreamErasure(service, person, note)
-        self._owners = OwnerTable(table._table)
         self._generations = EarlierGenerations(person)
         self.found: list[Trace] = []
         """Everything that the search has returned, including queues and schedules."""
@@ -133,20 +132,20 @@ class JournalErasure:
         self,
         conversations: Conversations,
         drafts: Collection[str],
-        runs: Collection[str],
+        facts: FactErasure,
         timeout_seconds: float,
     ) -> None:
-        """Find the coordinations and events with the person's data, including these `runs`."""
+        """Find the coordinations and events with the person's data, or their `facts`."""
         person, leftovers = self._person, self._note.leftovers
         names = set(self._names_of(self._note.journal_ids))
         drafted = {DRAFT_PREFIX + id for id in drafts}
         person.look_for_ids(self._note.deleted_ids, self._ids.fields)
         # Only earlier releases have journaled the values of links.
-        links = [FACT, DOCUMENT] * bool(await self._owners.owned_by([UPGRADED]))
+        links = [FACT, DOCUMENT] * await facts.owners.is_upgraded()
         self.found = await person.find(
             {*names, *drafted, *links, *person.owners} | conversations.deleted
         )
-        writers = (await self.runs_among(runs)).values()
+        writers = (await self.runs_among(facts.runs)).values()
         for parent in filter(None, (it.whole for it in writers)):
             leftovers.add(Location("run", "", parent))
         ids = {it for it in leftovers.of_kind("run") if person.is_confirmed("journal", it)}

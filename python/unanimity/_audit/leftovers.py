@@ -37,7 +37,7 @@ _NAMED_MAX = 10
 _FOUND = {
     "match": "the subject, or an id of the person's, occurs in {}. Delete the person's rows there",
     "unread": "{} could not be searched. Make sure that the store can read its tables",
-    "shared": "facts that have held the person's data, but lack their subject: {}. Forget them",
+    "shared": "facts that may hold the person's data, but lack their subject: {}. Forget them",
 }
 
 

@@ -144,8 +144,8 @@ class ChangeLog:
         self, ids: Collection[str] | None = None
     ) -> AsyncIterator[tuple[dict[str, Any], State, State]]:
         """Yield the rows of some facts, or of all, in order and with their two states."""
-        among = "" if ids is None else f"id IN ({marks(ids)}) AND"
-        select = f"SELECT * FROM {self._name} WHERE {among} position > ? ORDER BY position"
+        among = "change IS NOT NULL" + ("" if ids is None else f" AND id IN ({marks(ids)})")
+        select = f"SELECT * FROM {self._name} WHERE {among} AND position > ? ORDER BY position"
         select, after = f"{select} LIMIT {_ROWS_PER_PAGE}", 0
         while rows := await self._table.fetch(select, *(ids or ()), after):
             after = rows[-1]["position"]

@@ -163,7 +163,7 @@ class LinkTable:
         [row] = await self._table.fetch(select)
         return int(row["pairs"])
 
-    async def stale(self, subject: str | None, limit: int) -> list[str]:
+    async def stale(self, subject: str | None, limit: int | None) -> list[str]:
         """Return the first ids of stale facts."""
         return (await self._first(_STALE, [""], subject, limit)).get("", [])
 

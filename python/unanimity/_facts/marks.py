@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from hashlib import sha256
+from typing import TYPE_CHECKING
 
 from .._coordination.internals import TransactionInternals
 from .._coordination.transaction import Transaction
 from .._tables import Operation
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
 
 __all__ = [
     "ERASING",
@@ -17,6 +21,7 @@ __all__ = [
     "OWN_PREFIX",
     "PRIVATE",
     "add_private",
+    "commit_private",
     "lock_of_subject",
     "mark_of_replacements",
 ]
@@ -46,6 +51,13 @@ def add_private(transaction: Transaction, operations: Iterable[tuple[str, Operat
         start = ranges.pop()[0]
     ranges.append([start, len(tx.request.operations)])
     tx.request.metadata = {**tx.request.metadata, PRIVATE: ranges}
+
+
+async def commit_private(service: ServiceCore, store: str, operations: list[Operation]) -> None:
+    """Commit operations, if there are any, and keep their values out of the journal."""
+    if operations:
+        async with service.transaction() as tx:
+            add_private(tx, ((store, it) for it in operations))
 
 
 def lock_of_subject(store: str, subject: str) -> str:

@@ -10,17 +10,15 @@ from collections.abc import Iterable
 
 from .._tables import Operation, Table
 from .change_log import ChangeLog
-from .links import DOCUMENT, FACT, Links, LinkTable
+from .links import DOCUMENT, FACT, Links
 from .owners import OwnerTable, State, inherit, owners_of, recorded, with_owners
 from .provenance import document_of
 
 
-async def missing_owners(table: Table, column: str | None) -> list[Operation]:
+async def missing_owners(table: Table, owners: OwnerTable, column: str) -> list[Operation]:
     """Return the operations that record them. `column` has the subjects."""
-    log, owners = ChangeLog(table), OwnerTable(table)
-    is_needed = await log.exists() or await LinkTable(table).exists()
-    operations = await owners.create() if is_needed and not await owners.exists() else []
-    if column is None or not await log.exists() or not await log.lacks_owners():
+    log, operations = ChangeLog(table), await owners.take_from_log()
+    if not await log.exists() or not await log.lacks_owners():
         return operations
     select = f"SELECT {table.id_as_text} AS id, {table.quoted(column)} AS subject FROM {table.name}"
     current = {row["id"]: row for row in await table.fetch(select)}

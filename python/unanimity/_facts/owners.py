@@ -8,11 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from .._base.log import logger
+from .._exceptions import TransactionAborted
 from .._tables import Operation, Table
 from .links import LinkTable
-from .marks import OWN_PREFIX
+from .marks import OWN_PREFIX, commit_private
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
 
 Owners = dict[str, str | None]
 """None for an owner of the current text. A former owner has the time of their last version."""
@@ -20,8 +25,7 @@ State = Mapping[str, Any] | None
 
 RUN_PREFIX = f"{OWN_PREFIX}run/"
 """With an incarnation, a slash and an id, this stands for a run."""
-UPGRADED = f"{OWN_PREFIX}upgraded"
-"""Is its own owner if an earlier release may have journaled derived facts."""
+_UPGRADED = f"{OWN_PREFIX}upgraded"
 _LISTED = {"listed_as": f"{OWN_PREFIX}owners"}
 
 
@@ -60,46 +64,93 @@ def inherit(old: State, new: Mapping[str, Any], since: str | None, *, renews: bo
 
 
 class OwnerTable:
-    """The table with one row per owner of a fact or a run."""
+    """One row per owner of a fact or a run.
 
-    def __init__(self, table: Table) -> None:
+    If the role cannot create a table, these rows are in the log of changes. They belong to no
+    change there, and so are neither listed nor pruned.
+    """
+
+    def __init__(self, table: Table, *, is_in_log: bool = False) -> None:
         """Keep the owners of the rows in `table`."""
-        self._table = table
-        self.name = table.companion("owners")
+        self._table, self._is_in_log = table, is_in_log
+        self.name = table.companion("changes" if is_in_log else "owners")
         self._name = table.quoted(self.name)
+        self._owner, self._until = ("sources", "saved") if is_in_log else ("owner", "until")
+        self._rows = f"FROM {self._name} WHERE {'change IS NULL' if is_in_log else '1 = 1'}"
         merge = "json_object_agg" if table.is_postgres else "json_group_object"
         self.column = (
-            f"(SELECT CAST({merge}(owner, until) AS TEXT) FROM {self._name} AS own "
-            f"WHERE own.id = {table.id_as_text}) AS unanimity_owners"
+            f"(SELECT CAST({merge}({self._owner}, {self._until}) AS TEXT) {self._rows} "
+            f"AND id = {table.id_as_text}) AS unanimity_owners"
         )
         """An expression that reads a fact's owners in the same query as its row."""
 
+    @classmethod
+    async def open(
+        cls, service: ServiceCore, store: str, table: Table, *, cascades: bool = True
+    ) -> OwnerTable:
+        """Create the table if possible. If it `cascades`, a trigger covers other programs."""
+        own, text = cls(table), table.sorted_text
+        if await own.exists():
+            return own
+        columns = f"id {text}, owner {text}, until {text}, PRIMARY KEY (id, owner)"
+        create = f"CREATE TABLE {own._name} ({columns}){table.without_rowid}"
+        statements = [create, *table.cascade_to(own.name) * cascades]
+        operations = [{"type": "execute", "statement": one} for one in statements]
+        operations += own.add(_UPGRADED, {_UPGRADED: None}) * await own.is_upgraded()
+        try:
+            await commit_private(service, store, operations + await own.take_from_log())
+        except TransactionAborted as error:
+            if await own.exists():
+                return own
+            if error.code != "transaction.aborted.vote":
+                raise
+            if await (in_log := cls(table, is_in_log=True)).exists():
+                return in_log
+            message = "cannot create the table %s, so erase() will know only subjects: %s"
+            logger("unanimity.memory").warning(message, own.name, error)
+        return own
+
     async def exists(self) -> bool:
         """Whether the table has been created."""
-        return await self._table.has_column(self.name, "until")
+        return await self._table.has_column(self.name, self._until)
 
-    async def create(self, *, cascades: bool = True) -> list[Operation]:
-        """Return the operations that create the table, and a trigger for other programs."""
-        table, text = self._table, self._table.sorted_text
-        columns = f"id {text}, owner {text}, until {text}, PRIMARY KEY (id, owner)"
-        create = f"CREATE TABLE {self._name} ({columns}){table.without_rowid}"
-        statements = [create, *table.cascade_to(self.name) * cascades]
-        mark = self.add(UPGRADED, {UPGRADED: None}) * await LinkTable(table).exists()
-        return [*({"type": "execute", "statement": one} for one in statements), *mark]
+    async def is_upgraded(self) -> bool:
+        """Whether an earlier release may have journaled derived facts."""
+        if self._is_in_log or not await self.exists():
+            return await LinkTable(self._table).exists()
+        return bool(await self.owned_by([_UPGRADED]))
+
+    async def take_from_log(self) -> list[Operation]:
+        """Return the operations that move the owners that are in the log to their table."""
+        table, log = self._table, OwnerTable(self._table, is_in_log=True)
+        if self._is_in_log or not await log.exists():
+            return []
+        operations = []
+        for row in await table.fetch(f"SELECT id, sources, saved {log._rows}"):
+            id, owner, until = row.values()
+            operations += self.add(id, {owner: until}) + log.delete([id], owner)
+        return operations
 
     def add(self, id: str, owners: Owners) -> list[Operation]:
         """Return the operations that record owners."""
-        insert = f"INSERT INTO {self._name} VALUES (?, ?, ?) ON CONFLICT DO NOTHING"
+        values = "VALUES (?, ?, ?) ON CONFLICT DO NOTHING"
+        if self._is_in_log:
+            values = (
+                "(id, sources, saved, old_fact, new_fact) SELECT *, 'null', 'null' FROM "
+                "(SELECT CAST(? AS TEXT) AS fact, CAST(? AS TEXT) AS owner, CAST(? AS TEXT)) AS it "
+                f"WHERE NOT EXISTS (SELECT 1 {self._rows} AND id = fact AND sources = owner)"
+            )
+        insert = f"INSERT INTO {self._name} {values}"
         return [self._table.execute(insert, id, it, owners[it]) | _LISTED for it in sorted(owners)]
 
     def delete(self, ids: Iterable[str], owner: str | None = None) -> list[Operation]:
         """Return the operations that remove one owner of these ids, or all."""
-        delete = f"DELETE FROM {self._name} WHERE id IN (...)"
-        delete += "" if owner is None else f" AND owner = '{owner}'"
+        delete = f"DELETE {self._rows} AND id IN (...)"
+        delete += "" if owner is None else f" AND {self._owner} = '{owner}'"
         return [it | _LISTED for it in self._table.execute_among(delete, sorted(ids))]
 
     async def owned_by(self, owners: Iterable[str]) -> dict[str, str | None]:
         """Return the ids of these owners, with values as in `Owners`."""
-        select = f"SELECT id, until FROM {self._name} WHERE owner IN (...)"
+        select = f"SELECT id, {self._until} {self._rows} AND {self._owner} IN (...)"
         rows = await self._table.fetch_among(select, sorted(owners)) if await self.exists() else ()
-        return {row["id"]: row["until"] for row in rows}
+        return {row["id"]: row[self._until] for row in rows}

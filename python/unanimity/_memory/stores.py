@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from .._base.log import logger
 from .._coordination.internals import Internals
 from .._coordination.transaction import Transaction
 from .._exceptions import InvalidRequest, TransactionAborted
@@ -182,7 +181,11 @@ class MemoryStores:
         if self.links is None and await (links := LinkTable(self.rows.table)).exists():
             self.rows.links = links
         if self.subject_column is not None:
-            await self._create_owners()
+            is_ours = self._has_own_table or self.uses_old_state
+            owners = await OwnerTable.open(
+                self.service, self.names["rows"], self.rows.table, cascades=is_ours
+            )
+            self.rows.owners = owners if await owners.exists() else None
         for companion in (self.history, self.log, self.links):
             if companion is not None:
                 await self._create_table("rows", companion.name, companion.create())
@@ -190,19 +193,6 @@ class MemoryStores:
             await self.graph.create()
         await self.embeddings.refresh()
         self._is_ready = True
-
-    async def _create_owners(self) -> None:
-        owners, is_ours = OwnerTable(self.rows.table), self._has_own_table or self.uses_old_state
-        try:
-            await self._create_table("rows", owners.name, await owners.create(cascades=is_ours))
-        except TransactionAborted as error:
-            # A role that may not create tables can still read, and write facts with subjects.
-            if error.code != "transaction.aborted.vote":
-                raise
-            message = "cannot create the table %s, so erase() will know only subjects: %s"
-            logger("unanimity.memory").warning(message, owners.name, error)
-        else:
-            self.rows.owners = owners
 
     async def _create_table(self, part: str, name: str, operations: list[Operation]) -> None:
         table = Table(self.service.stores[self.names[part]], f"{name}.id")

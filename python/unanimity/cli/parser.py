@@ -546,7 +546,8 @@ def _add_erase(verbs: Verbs) -> None:
         metavar="SUBJECT",
         help=("the value that identifies the person in the first table (see --column)"),
     )
-    _add_keys(erase)
+    # With nargs="*", argparse would reject an option between the subject and the keys.
+    _add_keys(erase).required = False
     erase.add_argument(
         "--column",
         default="subject",
@@ -592,9 +593,9 @@ def _add_adopt(verbs: Verbs) -> None:
     )
 
 
-def _add_keys(verb: argparse.ArgumentParser) -> None:
+def _add_keys(verb: argparse.ArgumentParser) -> argparse.Action:
     about = "where a store keeps the ids: TABLE.COLUMN, or a key pattern with {} for the id"
-    verb.add_argument("keys", metavar="NAME=KEYS", nargs="+", help=about)
+    return verb.add_argument("keys", metavar="NAME=KEYS", nargs="+", help=about)
 
 
 def _add_stores(verb: argparse.ArgumentParser) -> None:

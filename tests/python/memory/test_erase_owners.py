@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sqlite3
 from contextlib import closing, suppress
 from datetime import datetime, timezone
@@ -23,6 +24,7 @@ from unanimity import (
 )
 from unanimity._audit import journal_erasure, table_search
 from unanimity._coordination.internals import Internals
+from unanimity.cli import main
 from unanimity.memory import Memory
 
 USER = UUID("0f8fad5b-d9cb-469f-a165-70867728950e")
@@ -193,3 +195,58 @@ async def test_a_repeated_transaction_does_not_restore_erased_facts(tmp_path):
         # The journal has this word in each placeholder of an omitted value.
         await memory.put("tea", "Green")
         assert (await memory.erase("bytes")).is_complete and await memory.changes("tea")
+
+
+@pytest.mark.parametrize(("history", "is_created"), [(True, False), (True, True), (False, False)])
+async def test_a_role_that_cannot_create_tables_gets_true_receipts(postgres, history, is_created):
+    role = database = postgres.create_database()
+    restricted = f"host=127.0.0.1 port={postgres.port} dbname={database} user={role}"
+
+    def memory_of(address):
+        return Memory(PostgresStore(address), journal="memory:", history=history, graph=True)
+
+    async with memory_of(postgres.dsn(database)) as memory:
+        for who in ("ann", "bob", "carl"):
+            await memory.put(who[0], f"secret of {who[0]}", subject=who)
+    postgres.query(
+        database,
+        "DROP TABLE unanimity_memory_owners; DROP FUNCTION unanimity_memory_owners_deleted CASCADE;"
+        f"REVOKE CREATE ON SCHEMA public FROM PUBLIC; CREATE ROLE {role} LOGIN; "
+        f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}",
+    )
+    async with memory_of(restricted) as memory:
+        await memory.put("menu", "secret of a and b", derived_from=["a", "b"])
+        assert (await memory.erase("carl")).is_complete
+        await memory.forget("a")
+        if history:
+            assert await memory.prune_changes(before=datetime.now(timezone.utc)) == 4
+            assert not await memory.changes()
+    async with memory_of(postgres.dsn(database) if is_created else restricted) as memory:
+        for _ in range(2):
+            assert (await memory.erase("ann")).locations == ["store/rows/menu"]
+        await memory.revise("menu", "Soup", derived_from=["b"])
+        assert (await memory.erase("ann")).is_complete
+        assert not history or [it.text for it in await memory.history("menu")] == ["Soup"]
+        assert (await memory.get("b")).text == "secret of b"
+
+
+async def test_the_command_needs_no_keys_only_for_a_journal_of_workflows(tmp_path, capsys):
+    def run(*words):
+        return asyncio.to_thread(main, [*words, "--journal", str(journal)])
+
+    journal = tmp_path / "j.db"
+    assert await run("erase", "ann") == 2
+    async with CoordinationService({}, journal=journal, workflows=[chat]) as service:
+        for who in ("ann", "bob"):
+            labelled = chat.options(labels={"subject": who})
+            await (await service.start_workflow(labelled, "Hi", id=f"chat-{who}")).result()
+    assert await run("erase", "ann") == 0
+    capsys.readouterr()
+    assert await run("list", "--json") == 0
+    assert [it["coordination_id"] for it in json.loads(capsys.readouterr().out)] == ["chat-bob"]
+    service = CoordinationService({"rows": SqliteStore(tmp_path / "rows.db")}, journal=journal)
+    async with service, service.transaction() as tx:
+        tx.on("rows").execute("CREATE TABLE facts (id TEXT PRIMARY KEY, subject)")
+    assert await run("erase", "bob") == 2
+    store = f"rows=sqlite:{tmp_path / 'rows.db'}"
+    assert await run("erase", "bob", "--store", store, "rows=facts.id") == 0
