@@ -29,9 +29,9 @@ from ._coordination.internals import Internals, TransactionInternals
 from ._coordination.transaction import Transaction
 from ._drafts.recording import is_recording
 from ._exceptions import InvalidRequest
+from ._facts.change_log import missing_owners
 from ._facts.links import NO_LINKS, Relation
 from ._facts.marks import commit_private
-from ._facts.owner_upgrade import missing_owners
 from ._memory.arguments import (
     check_id,
     check_subject,

@@ -30,15 +30,17 @@ use futures_util::future::try_join_all;
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::removal::{Removal, is_erasure_note, needs_clearing, with_parts};
-use crate::journal::{HistoryFilter, Journal, JournalError, Removable, StoredCoordination};
-use crate::model::ids::{CoordinationId, StoreName};
+use crate::journal::{Append, HistoryFilter, Journal, JournalError, Removable, StoredCoordination};
+use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::notes::WORKFLOWS_STORE;
+use crate::model::outcome::{Outcome, OutcomeKind, TransactionState};
+use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::participants::{EndedCoordination, ParticipantError};
 
 use super::clock::Clock;
-use super::core::Core;
+use super::core::{Core, Message};
 use super::error::EngineError;
 use super::{Coordinator, NamedStore};
 
@@ -103,6 +105,23 @@ impl MarkerCleanup {
 }
 
 impl Core {
+    /// Writes a tombstone or a note. It has no owner, so recovery finishes it after a crash.
+    async fn record_empty(&self, request: CoordinationRequest) -> Result<(), EngineError> {
+        let request = Arc::new(request);
+        let write = |record| {
+            let append = Append::forced(request.id.clone(), 1, self.clock.now(), record);
+            answer_of(move |reply| self.post(Message::Send(append, reply)))
+        };
+        write(Record::begin(Arc::clone(&request), InstanceId::nobody(), 1, Vec::new())).await?;
+        let found = answer_of(|reply| self.ports.journal.find(request.id.clone(), reply)).await?;
+        if found.is_some_and(|it| it.completed_at.is_none() && it.request.is_same_work(&request)) {
+            let outcome =
+                Outcome::for_all_operations(OutcomeKind::Committed, TransactionState::Committed, 0);
+            write(Record::End { outcome, stores: Vec::new(), steps: Vec::new() }).await?;
+        }
+        Ok(())
+    }
+
     /// Removes the markers of the coordinations whose end record is in the journal. If the query
     /// fails, the markers are harmless and stay until the stores are cleared.
     fn forget_if_ended(&self, markers: Vec<Markers>) {
@@ -188,6 +207,18 @@ impl Coordinator {
         let history = History::of(&self.core);
         self.after_records(move |core| {
             core.ports.runtime.spawn_boxed(async move { reply.send(history.remove(&ids).await) });
+        });
+    }
+
+    /// Durably records a request without operations as finished, unless its id is taken.
+    pub fn record_empty(
+        &self,
+        request: CoordinationRequest,
+        reply: Reply<Result<(), EngineError>>,
+    ) {
+        let core = Arc::clone(&self.core);
+        self.core.ports.runtime.spawn_boxed(async move {
+            reply.send(core.record_empty(request).await);
         });
     }
 

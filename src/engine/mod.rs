@@ -93,7 +93,6 @@ mod slot_deadlocks;
 mod standing;
 mod store_identities;
 mod table;
-mod tombstones;
 pub mod whole_reads;
 mod withdrawal;
 

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
-use crate::journal::search::{Search, Traced, TracedEvent, erase_snapshots};
 use crate::journal::{
     HistoryFilter, Journal, JournalError, JournalStatus, Removable, StoredCoordination,
 };
-use crate::model::ids::{CoordinationId, InstanceId, StreamId};
+use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{CoordinationResult, Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use crate::model::time::Timestamp;
@@ -449,59 +448,11 @@ impl Coordinator {
     pub fn journal_status(&self, reply: Reply<Result<JournalStatus, EngineError>>) {
         self.core.ports.journal.status(reply.from_answer(|status| Ok(status?)));
     }
-}
 
-type Traces<T> = Reply<Result<Vec<T>, EngineError>>;
-
-/// The searches of an erasure. They see the records that the engine has already produced.
-impl Coordinator {
-    /// See [`Search::find`].
-    pub fn find_traces(&self, search: Arc<Search>, names: Vec<String>, reply: Traces<Traced>) {
-        self.search(reply, move |journal| async move { search.find(&*journal, names).await });
-    }
-
-    /// See [`Search::find_continued`].
-    pub fn find_continued(&self, search: Arc<Search>, reply: Traces<Traced>) {
-        self.search(reply, move |journal| async move { search.find_continued(&*journal).await });
-    }
-
-    /// See [`erase_snapshots`].
-    pub fn erase_snapshots(&self, streams: Vec<StreamId>, reply: Traces<StreamId>) {
-        self.search(
-            reply,
-            move |journal| async move { erase_snapshots(&*journal, &streams).await },
-        );
-    }
-
-    /// See [`Search::read_with_parts`].
-    pub fn read_traces(
+    /// Runs a search of an erasure, which sees the records that the engine has already produced.
+    pub fn search<T: Send + 'static, Work>(
         &self,
-        search: Arc<Search>,
-        ids: Vec<CoordinationId>,
-        reply: Traces<Traced>,
-    ) {
-        self.search(
-            reply,
-            move |journal| async move { search.read_with_parts(&*journal, &ids).await },
-        );
-    }
-
-    /// See [`Search::find_events`].
-    pub fn find_events(
-        &self,
-        search: Arc<Search>,
-        streams: HashSet<String>,
-        reply: Traces<TracedEvent>,
-    ) {
-        self.search(
-            reply,
-            move |journal| async move { search.find_events(&*journal, &streams).await },
-        );
-    }
-
-    fn search<T: Send + 'static, Work>(
-        &self,
-        reply: Traces<T>,
+        reply: Reply<Result<Vec<T>, EngineError>>,
         start: impl FnOnce(Arc<dyn Journal>) -> Work + Send + 'static,
     ) where
         Work: Future<Output = Result<Vec<T>, JournalError>> + Send + 'static,

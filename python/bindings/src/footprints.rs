@@ -188,13 +188,15 @@ impl Search {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         service.get().engine.ask(service.py(), future, traces, |engine, reply| {
-            engine.find_traces(Arc::clone(&self.0), names, reply);
+            let search = Arc::clone(&self.0);
+            engine.search(reply, move |it| async move { search.find(&*it, names).await });
         })
     }
 
     fn find_continued(&self, service: &Bound<'_, Coordinator>, future: Py<PyAny>) -> PyResult<()> {
         service.get().engine.ask(service.py(), future, traces, |engine, reply| {
-            engine.find_continued(Arc::clone(&self.0), reply);
+            let search = Arc::clone(&self.0);
+            engine.search(reply, move |it| async move { search.find_continued(&*it).await });
         })
     }
 
@@ -204,9 +206,11 @@ impl Search {
         service: &Bound<'_, Coordinator>,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let ids = ids.iter().map(|id| checked_id(service.py(), id)).collect::<PyResult<_>>()?;
+        let ids =
+            ids.iter().map(|id| checked_id(service.py(), id)).collect::<PyResult<Vec<_>>>()?;
         service.get().engine.ask(service.py(), future, traces, |engine, reply| {
-            engine.read_traces(Arc::clone(&self.0), ids, reply);
+            let search = Arc::clone(&self.0);
+            engine.search(reply, move |it| async move { search.read_with_parts(&*it, &ids).await });
         })
     }
 
@@ -217,7 +221,8 @@ impl Search {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         service.get().engine.ask(service.py(), future, events, |engine, reply| {
-            engine.find_events(Arc::clone(&self.0), streams, reply);
+            let search = Arc::clone(&self.0);
+            engine.search(reply, move |it| async move { search.find_events(&*it, &streams).await });
         })
     }
 }
@@ -229,13 +234,13 @@ pub(crate) fn erase_snapshots(
     service: &Bound<'_, Coordinator>,
     future: Py<PyAny>,
 ) -> PyResult<()> {
-    let streams: Result<_, _> = streams.iter().map(|it| StreamId::new(it)).collect();
+    let streams: Result<Vec<_>, _> = streams.iter().map(|it| StreamId::new(it)).collect();
     let streams = streams.map_err(|error| PyValueError::new_err(error.to_string()))?;
     let make = |py: Python<'_>, changed: Vec<StreamId>| plain(py, changed.len());
-    service
-        .get()
-        .engine
-        .ask(service.py(), future, make, |it, reply| it.erase_snapshots(streams, reply))
+    service.get().engine.ask(service.py(), future, make, |engine, reply| {
+        engine
+            .search(reply, move |it| async move { search::erase_snapshots(&*it, &streams).await });
+    })
 }
 
 /// Records a finished transaction without operations.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from time import time
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol
 from uuid import uuid4
 from weakref import WeakSet
 
@@ -18,12 +18,12 @@ from .._base.forks import live_members
 from .._base.formatting import count_of
 from .._facts.owners import owner_of
 from .._tables import Operation, Table
-from ..stores import PostgresStore, SqliteStore, SqlStore
+from ..stores import SqlStore
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
     from .._engine import Change, Trace
-    from .person import Person
+    from .erasure import Erasure
+    from .person import Scope
 
 __all__ = [
     "CHECKPOINT_NOTE",
@@ -32,8 +32,8 @@ __all__ = [
     "THREAD_OWNERS",
     "Conversations",
     "erasure_mark",
-    "register_buffer",
-    "register_checkpointer",
+    "BUFFERS",
+    "CHECKPOINTERS",
 ]
 
 CHECKPOINT_NOTE = "unanimity_checkpoint"
@@ -72,18 +72,9 @@ class Owners(Protocol):
         """Return the conversations whose graphs are running."""
 
 
-_buffers: WeakSet[Buffer] = WeakSet()
-_checkpointers: WeakSet[Owners] = WeakSet()
-
-
-def register_buffer(buffer: Buffer) -> None:
-    """Include a buffer in erasures, for as long as it exists."""
-    _buffers.add(buffer)
-
-
-def register_checkpointer(owners: Owners) -> None:
-    """Include a checkpointer in erasures, for as long as it exists."""
-    _checkpointers.add(owners)
+# Erasures include the members of these sets, for as long as they exist.
+BUFFERS: WeakSet[Buffer] = WeakSet()
+CHECKPOINTERS: WeakSet[Owners] = WeakSet()
 
 
 async def erasure_mark(store: SqlStore, subject: str) -> str | None:
@@ -96,23 +87,18 @@ async def erasure_mark(store: SqlStore, subject: str) -> str | None:
 class Conversations:
     """The conversations in the store that maps ids to subjects, for the duration of one erasure."""
 
-    def __init__(self, service: ServiceCore, name: str, person: Person) -> None:
-        """Use the store called `name`."""
-        self._service, self._name, self._subject = service, name, person.text
-        self._person = person
-        self._store = cast("SqlStore", service.stores.get(name))
+    def __init__(self, scope: Scope) -> None:
+        """The conversations are in the store of the first table."""
+        self._service, self._name, self._person = scope.service, scope.table.name, scope.person
+        self._store = scope.table._table.store
         self._sql = Table(self._store, f"{ERASURES}.digest")
         self.deleted: set[str] = set()
         """The threads that this erasure or `delete_thread` has deleted."""
 
-    async def _has(self, table: str) -> bool:
-        is_supported = isinstance(self._store, (SqliteStore, PostgresStore))
-        return is_supported and await Table(self._store, f"{table}.id").exists()
-
     async def revoke_buffered_writes(self) -> None:
         """Prevent the writes that running nodes have buffered from being committed."""
-        if await self._has(ERASURES):
-            now, digest = int(time()), owner_of(self._subject)
+        if await self._sql.has_column(ERASURES, "mark"):
+            now, digest = int(time()), owner_of(self._person.text)
             insert = (
                 f"INSERT INTO {ERASURES} (digest, mark, erased_at) VALUES (?, ?, ?) ON CONFLICT "
                 "(digest) DO UPDATE SET mark = excluded.mark, erased_at = excluded.erased_at"
@@ -123,21 +109,21 @@ class Conversations:
                 ),
                 self._sql.execute(insert, digest, uuid4().hex, now),
             )
-        for buffer in live_members(_buffers):
+        for buffer in live_members(BUFFERS):
             if buffer.rows is self._store:
-                buffer.discard_subject(self._subject)
+                buffer.discard_subject(self._person.text)
 
-    async def erase(self) -> tuple[int, list[str]]:
-        """Delete the subject's conversations. Returns their count, and notes on what may remain."""
-        if not await self._has(_TABLES[0]):
-            return 0, []
-        owners = [one for one in live_members(_checkpointers) if one.rows is self._store]
+    async def erase(self, receipt: Erasure) -> None:
+        """Delete the subject's conversations, and report those that remain."""
+        if not await self._sql.has_column(_TABLES[0], "thread"):
+            return
+        owners = [one for one in live_members(CHECKPOINTERS) if one.rows is self._store]
         running = {thread for one in owners for thread in one.running()}
         select = " UNION ".join(f"SELECT DISTINCT thread FROM {table}" for table in _TABLES)
         stored = {row["thread"] for row in await self._store.fetch(select)}
         subjects = {thread: _owners_of(thread, owners) for thread in stored | running}
         tables = [*_TABLES]
-        if await self._has(THREAD_OWNERS):
+        if await self._sql.has_column(THREAD_OWNERS, "thread"):
             tables.append(THREAD_OWNERS)
             for row in await self._store.fetch(f"SELECT * FROM {THREAD_OWNERS}"):
                 subjects.setdefault(row["thread"], set()).add(row["owner"])
@@ -153,24 +139,24 @@ class Conversations:
                 ]
             )
         self.deleted = own | await self._deleted_before()
-        left = [
+        receipt.left += [
             f"the LangGraph conversation {self._person.masked(it)!r}, which also belongs to "
             "someone else; delete it with delete_thread(), and erase again"
             for it in sorted(shared)
         ]
         if unknown := sum(not found for found in subjects.values()):
-            left.append(
+            receipt.left.append(
                 f"{count_of(unknown, 'LangGraph conversation')} with no known subject in store "
                 f"'{self._name}'; delete this person's conversations with delete_thread() and "
                 "erase again, or run the erasure from a process that has a "
                 "LangGraphCheckpointer(memory, subject=...)"
             )
         if own & running:
-            left.append(
+            receipt.left.append(
                 f"{count_of(len(own & running), 'LangGraph conversation')} still running; more "
                 "checkpoints will be stored, so erase again afterwards"
             )
-        return len(own & stored), left
+        receipt.conversations = len(own & stored)
 
     async def _deleted_before(self) -> set[str]:
         """Return the deleted threads still in the journal. Their subject may be unknown."""

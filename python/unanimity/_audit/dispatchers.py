@@ -20,11 +20,11 @@ from .._base.workflow_names import is_dispatcher
 from .._coordination.internals import Internals
 from .._engine import COMPACT_TOPIC, QUEUE_WORKFLOW, queue_in
 from .leftovers import REVIEW, listed
-from .person import CERTAIN, Person
+from .person import CERTAIN, Scope
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
     from .._engine import Coordinator, Trace
+    from .erasure import Erasure
 
 __all__ = ["Dispatchers"]
 
@@ -35,16 +35,14 @@ _NAMED_MAX = 5
 class Dispatchers:
     """The queues and schedules of a journal, during one erasure."""
 
-    def __init__(self, service: ServiceCore, person: Person, timeout_seconds: float) -> None:
-        """Wait at most `timeout_seconds` for the owners."""
-        self._service, self._person = service, person
-        self._timeout_seconds = timeout_seconds
-        self.locations: list[str] = []
-        """The queues and schedules that `erase` has reported."""
+    def __init__(self, scope: Scope) -> None:
+        """Wait at most the erasure's patience for the owners."""
+        self._service, self._person = scope.service, scope.person
+        self._timeout_seconds = scope.patience
         self._with_reasons: set[str] = set()
 
-    async def erase(self, found: list[Trace], run_ids: Collection[str]) -> list[str]:
-        """Drop the records about the person and their finished runs. Returns what remains."""
+    async def erase(self, found: list[Trace], run_ids: Collection[str], receipt: Erasure) -> None:
+        """Drop the records about the person and their finished runs, and report what remains."""
         request_id = mint()
         traces = await self._person.find(run_ids) if run_ids else found
         traces = [it for it in traces if is_dispatcher(it.id)]
@@ -54,7 +52,7 @@ class Dispatchers:
             await Internals(self._service).notify(trace.id, COMPACT_TOPIC, request_id)
         ids = [it.id for it in traces if it.mention or it.has_id]
         if not ids:
-            return []
+            return
         deadline = monotonic() + (self._timeout_seconds if await self._may_have_owner() else 0)
         traces = await self._person.read(ids)
         # The request is dropped together with the obsolete records.
@@ -68,8 +66,8 @@ class Dispatchers:
             if it.mention == CERTAIN
             or ((it.mention or it.has_id) and not person.is_checked("journal", it.id))
         ]
-        self.locations = [person.location("journal", it.id) for it in traces]
-        return self._left(traces, request_id)
+        receipt.locations += [person.location("journal", it.id) for it in traces]
+        receipt.left += self._left(traces, request_id)
 
     async def _erase_reasons(self, id: str) -> None:
         """Erase the reasons for a queue's changes that name the person, or note them for review."""

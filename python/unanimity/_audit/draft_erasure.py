@@ -13,11 +13,10 @@ from .._tables import Operation
 from .draft_tables import OWNER, SUBJECT, DraftTables, Name, draft_tables_of, topic_of
 from .generations import by_origin
 from .keys import syntaxes_of
-from .person import CERTAIN, POSSIBLE, Person
+from .person import CERTAIN, POSSIBLE, Scope
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .id_mentions import IdMentions
+    from .person import IdMentions
 
 __all__ = ["DraftErasure"]
 
@@ -25,9 +24,10 @@ __all__ = ["DraftErasure"]
 class DraftErasure:
     """Voids a subject's drafts. The caller holds the erasure locks of `stores`."""
 
-    def __init__(self, service: ServiceCore, person: Person, first: str, ids: IdMentions) -> None:
-        """`first` is the store that maps ids to subjects."""
-        self._service, self._person, self._id_mentions = service, person, ids
+    def __init__(self, scope: Scope, ids: IdMentions) -> None:
+        """The store of the first table is preferred if several stores are the same database."""
+        service, first = scope.service, scope.table.name
+        self._service, self._person, self._id_mentions = service, scope.person, ids
         self._candidates = sorted(draft_tables_of(service.stores), key=lambda it: it.store != first)
         self._tables: list[DraftTables] = []
         self._stored: set[str] = set()

@@ -41,15 +41,12 @@ from .conversations import Conversations
 from .dispatchers import Dispatchers
 from .draft_erasure import DraftErasure
 from .fact_erasure import FactErasure
-from .free_space import overwrite_free_space
-from .id_mentions import IdMentions, singulars_of
+from .free_space import overwrite_free_space, purge_files
 from .journal_erasure import ERASING_IDS, JournalErasure
 from .keys import KeyValueKeys, NoRows, StoreKeys, TableKeys, keys_of, syntaxes_of
-from .leftovers import REVIEW, Leftovers, Location, listed
-from .note import Note
+from .leftovers import REVIEW, Leftovers, Location, Note, listed
 from .open_coordinations import OpenCoordinations
-from .person import CERTAIN, POSSIBLE, Person
-from .store_records import purge_files
+from .person import CERTAIN, POSSIBLE, IdMentions, Person, Scope, singulars_of
 from .table_search import TableSearch
 from .uncovered import UncoveredChanges
 
@@ -145,33 +142,22 @@ class Erasure(Printed):
 class Eraser:
     """One erasure run."""
 
-    def __init__(
-        self,
-        service: ServiceCore,
-        person: Person,
-        stores: list[StoreKeys],
-        table: TableKeys,
-        column: str,
-        patience: float,
-    ) -> None:
-        """`column` of `table` says whose the ids in `stores` are."""
-        self._service, self._person = service, person
-        self._stores, self._table, self._column = stores, table, column
-        self._open_coordinations = OpenCoordinations(
-            service, [store.name for store in stores], patience
-        )
-        self._timeout_seconds = patience
-        self._leftovers = Leftovers(service, person, stores, table, column)
-        self._note = Note(person, self._leftovers)
+    def __init__(self, scope: Scope) -> None:
+        """Prepare the parts of the erasure."""
+        self._scope, self._service, self._person = scope, scope.service, scope.person
+        self._stores, self._table, self._column = scope.stores, scope.table, scope.column
+        self._deleted = {store.name: 0 for store in scope.stores}
+        self._open_coordinations = OpenCoordinations(scope.service, self._deleted, scope.patience)
+        self._leftovers = Leftovers(scope)
+        self._note = Note(scope, self._leftovers)
         self._deleted_ids = self._note.deleted_ids
-        self._deleted = {store.name: 0 for store in stores}
-        self._id_mentions = IdMentions(service.stores, stores, table, column, person)
+        self._id_mentions = IdMentions(scope)
         self._resolved: set[Location] = set()
-        self._journal = JournalErasure(service, person, self._note, stores, self._id_mentions)
-        self._conversations = Conversations(service, table.name, person)
-        self._facts = FactErasure(table, person)
-        self._search = TableSearch(person, table, column, self._id_mentions)
-        self._drafts = DraftErasure(service, person, table.name, self._id_mentions)
+        self._journal = JournalErasure(scope, self._note, self._id_mentions)
+        self._conversations = Conversations(scope)
+        self._facts = FactErasure(scope)
+        self._search = TableSearch(scope, self._id_mentions)
+        self._drafts = DraftErasure(scope, self._id_mentions)
 
     async def run(self) -> Erasure:
         """Delete the data, verify the deletion, and clean up the journal and the files."""
@@ -184,10 +170,9 @@ class Eraser:
         locks = await self._lock_subject(receipt)
         try:
             receipt.left += await self._drafts.find_tables()
-            await self._facts.complete_owners(self._service, self._column)
+            await self._facts.complete_owners()
             await self._delete_all()
-            receipt.conversations, left = await self._conversations.erase()
-            receipt.left += left
+            await self._conversations.erase(receipt)
             now = datetime.now(timezone.utc)
             receipt.stores = [
                 StoreErasure(name, deleted, now) for name, deleted in self._deleted.items()
@@ -213,8 +198,7 @@ class Eraser:
         """Look at other tables first, because the deletion may clear or delete their links."""
         if traces := self._journal.with_statements:
             self._deleted_ids.update(await self._table.ids_of(self._column, self._person.spellings))
-            uncovered = UncoveredChanges(self._stores, self._table, ())
-            await uncovered.add_tables_to(self._leftovers, traces)
+            await UncoveredChanges(self._scope, ()).add_tables_to(self._leftovers, traces)
             await self._leftovers.find_rows()
 
     def _report_facts_and_drafts(self, receipt: Erasure) -> None:
@@ -242,7 +226,7 @@ class Eraser:
         locks = ExitStack()
         try:
             manager = await Internals(self._service).lock_manager()
-            held = await acquire_locks(manager, requests, self._timeout_seconds)
+            held = await acquire_locks(manager, requests, self._scope.patience)
             locks.callback(held.release_soon)
         except DeadlockDetected:
             # The writer that held one of the locks can proceed now.
@@ -250,7 +234,7 @@ class Eraser:
         except LockTimeout:
             receipt.left.append(
                 "data from writes that were still in progress after "
-                f"{self._timeout_seconds:g} seconds; "
+                f"{self._scope.patience:g} seconds; "
                 "run `unanimity stuck` to see what is blocking them, and erase again once they "
                 "finish"
             )
@@ -333,11 +317,9 @@ class Eraser:
     async def _clean_history(self, receipt: Erasure, open_at_erasure: set[str]) -> None:
         """Find out what else the person's coordinations wrote, and then remove them."""
         journal, leftovers, note = self._journal, self._leftovers, self._note
-        await journal.find(
-            self._conversations, self._drafts.ids, self._facts, self._timeout_seconds
-        )
+        await journal.find(self._conversations, self._drafts.ids, self._facts)
         finished = [it for it in journal.traces if it.is_finished and ERASING not in it.metadata]
-        uncovered = UncoveredChanges(self._stores, self._table, self._facts.logged)
+        uncovered = UncoveredChanges(self._scope, self._facts.logged)
         with _reading(self._table.name, "everything was deleted, but the journal was not cleaned"):
             await uncovered.add_to(leftovers, finished)
             await journal.review_leftovers()
@@ -352,11 +334,9 @@ class Eraser:
         await self._clean_traces(receipt)
         rewrites = await self._plan_rewrite()
         if journal.has_work:
-            await note.write(self._service, self._table, with_ids=True)
-        dispatchers = Dispatchers(self._service, self._person, self._timeout_seconds)
+            await note.write(with_ids=True)
         run_ids = [it.id for it in finished if it.is_run]
-        receipt.left += await dispatchers.erase(journal.found, run_ids)
-        receipt.locations += dispatchers.locations
+        await Dispatchers(self._scope).erase(journal.found, run_ids, receipt)
         await journal.remove(receipt, open_at_erasure)
         removed = self._facts.runs - {*await journal.runs_among(self._facts.runs)}
         await commit_private(self._service, self._table.name, self._facts.owners.delete(removed))
@@ -383,7 +363,7 @@ class Eraser:
         journal.report_uncertain(receipt)
         obsolete = [*note.stored]
         if needs_ids or leftovers.locations:
-            await note.write(self._service, self._table, with_ids=needs_ids)
+            await note.write(with_ids=needs_ids)
         await self._purge(obsolete, rewrites, receipt)
 
     async def _plan_rewrite(self) -> bool:
@@ -588,6 +568,6 @@ async def erase(
         )
     person = Person(service, subject, _fields_of(table, column), checked, confirmed)
     try:
-        return await Eraser(service, person, stores, table, column, patience).run()
+        return await Eraser(Scope(service, person, stores, table, column, patience)).run()
     finally:
         erasures.count += 1

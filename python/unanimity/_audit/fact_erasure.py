@@ -7,14 +7,12 @@ the person stays an owner of a fact that remains, until an erasure has deleted t
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 from .._base.batches import batches
 from .._base.times import sortable_time
-from .._facts.change_log import ChangeLog
+from .._facts.change_log import ChangeLog, missing_owners
 from .._facts.links import DOCUMENT, FACT, Links, LinkTable
 from .._facts.marks import commit_private
-from .._facts.owner_upgrade import missing_owners
 from .._facts.owners import RUN_PREFIX, OwnerTable, owner_of, owners_of, recorded
 from .._facts.provenance import (
     SourceKey,
@@ -25,11 +23,7 @@ from .._facts.provenance import (
     propagate,
 )
 from .._tables import Operation
-from .keys import TableKeys
-from .person import Person
-
-if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+from .person import Scope
 
 __all__ = ["FactErasure"]
 
@@ -39,9 +33,9 @@ _IDS_PER_BATCH = 500
 class FactErasure:
     """Plans the consequences of deleting a subject's facts. The caller holds the erasure lock."""
 
-    def __init__(self, keys: TableKeys, person: Person) -> None:
-        """`keys` maps ids to subjects."""
-        self._keys, self._table, self._person = keys, keys._table, person
+    def __init__(self, scope: Scope) -> None:
+        """The facts are the rows of the first table."""
+        self._scope, self._table, self._person = scope, scope.table._table, scope.person
         self._links, self._log = LinkTable(self._table), ChangeLog(self._table)
         self.owners = OwnerTable(self._table)
         self._subjects: dict[str, str | None] = {}
@@ -54,12 +48,13 @@ class FactErasure:
         self.runs: set[str] = set()
         """The runs that have written the person's facts, as the table of owners names them."""
 
-    async def complete_owners(self, service: ServiceCore, column: str) -> None:
-        """Record the owners that earlier releases have not. `column` has the subjects."""
-        store, table = self._keys.name, self._table
+    async def complete_owners(self) -> None:
+        """Record the owners that earlier releases have not."""
+        service, store, table = self._scope.service, self._scope.table.name, self._table
         if await self._log.exists() or await self._links.exists():
             self.owners = await OwnerTable.open(service, store, table)
-            await commit_private(service, store, await missing_owners(table, self.owners, column))
+            missing = await missing_owners(table, self.owners, self._scope.column)
+            await commit_private(service, store, missing)
 
     async def plan(
         self, ids: Collection[str], mentioning: Collection[str]
@@ -82,7 +77,7 @@ class FactErasure:
                 operations += self._links.write(id, self._subjects[id], links)
         deleted = {*ids, *derived}
         current = [id for id, until in owned.items() if until is None and id not in deleted]
-        remaining = set(await self._keys.present(current)) if current else set()
+        remaining = set(await self._scope.table.present(current)) if current else set()
         found = await self._links.read(sorted(remaining)) if has_links else {}
         self.stale |= {id for id, (_, links) in found.items() if links.is_stale}
         self.shared = remaining - self.stale

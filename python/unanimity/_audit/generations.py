@@ -1,7 +1,10 @@
-"""Finds what the deleted histories of runs that have continued as new have left behind.
+"""Finds the copies of a person's data that continued runs and reruns have made.
 
-Such a history may have been the only record that mentioned the person. Invariant: unless a label
-says whose the run is, its remains are reported, and removed only if the caller confirms each.
+The deleted history of a run that has continued as new may have been the only record that mentioned
+the person. A rerun and its link have copies of the original's results, but need not have the one
+that names the person. Invariants: unless a label says whose a continued run is, its remains are
+removed only if the caller confirms each; a run, its reruns and their links are erased together,
+because an original without its link could be rerun a second time.
 """
 
 from __future__ import annotations
@@ -10,7 +13,8 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of
-from .._base.workflow_names import WORKFLOW_KEY
+from .._base.workflow_names import ORIGINAL_KEY, WORKFLOW_KEY
+from .._engine import INCARNATION_KEY, RESULT_KEY
 from .draft_tables import DRAFT_ORIGIN, origin_of
 from .leftovers import REVIEW, listed
 
@@ -19,7 +23,11 @@ if TYPE_CHECKING:
     from .erasure import Erasure
     from .person import Person
 
-__all__ = ["EarlierGenerations", "by_origin"]
+__all__ = ["EarlierGenerations", "by_origin", "linked_to", "linked_to_parents"]
+
+
+# An id and an incarnation, because an id can be used again.
+_Run = tuple[str, int]
 
 
 def by_origin(traces: Iterable[Trace]) -> dict[str, str]:
@@ -69,3 +77,48 @@ class EarlierGenerations:
             )
             known = set(receipt.locations)
             receipt.locations += [it for it in locations if it not in known]
+
+
+def _top_runs(traces: Iterable[Trace]) -> set[_Run]:
+    """Return the runs that can have links. A child is rerun only with its parent."""
+    return {(it.id, it.metadata[WORKFLOW_KEY]) for it in traces if it.is_run and not it.whole}
+
+
+def _ends_of(link: Trace) -> set[_Run]:
+    """Return the original and the rerun of a link, or nothing for another coordination."""
+    marks = link.metadata
+    if ORIGINAL_KEY not in marks:
+        return set()
+    rerun = marks[RESULT_KEY]
+    return {(marks[ORIGINAL_KEY], marks[INCARNATION_KEY]), (rerun["id"], rerun["incarnation"])}
+
+
+async def _links_of(person: Person, runs: set[_Run]) -> list[Trace]:
+    found = await person.find(id for id, _ in runs) if runs else ()
+    return [it for it in found if _ends_of(it) & runs]
+
+
+async def _existing(person: Person, runs: set[_Run]) -> set[_Run]:
+    return runs & _top_runs(await person.read(id for id, _ in runs)) if runs else set()
+
+
+async def linked_to(person: Person, traces: Collection[Trace]) -> set[str]:
+    """Return the links of these coordinations, and the runs that they lead to at any distance."""
+    seen, ids = _top_runs(traces), set[str]()
+    links = [*filter(_ends_of, traces), *await _links_of(person, seen)]
+    while links:
+        ends = {run for link in links for run in _ends_of(link)} - seen
+        level, seen = await _existing(person, ends), seen | ends
+        ids.update((it.id for it in links), (id for id, _ in level))
+        links = await _links_of(person, level)
+    return ids
+
+
+async def linked_to_parents(person: Person, traces: Collection[Trace]) -> set[str]:
+    """Return the runs that may have copies of these children, whose parents are not among them."""
+    seen, level, parents = {it.id for it in traces}, list(traces), set[_Run]()
+    while ids := {it.whole for it in level if it.is_run and it.whole} - seen:
+        level, seen = [it for it in await person.read(ids) if it.id in ids], seen | ids
+        parents |= _top_runs(level)
+    ends = {run for link in await _links_of(person, parents) for run in _ends_of(link)}
+    return {id for id, _ in await _existing(person, ends - parents)}

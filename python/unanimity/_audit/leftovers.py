@@ -2,6 +2,10 @@
 
 Invariant: a location is dropped only if a read shows that the data is gone, or if the caller has
 checked it. A read that fails shows nothing.
+
+An erasure removes the records from which it has learned the person's ids and these locations, so it
+leaves a *note* in the journal for the next one. The note is durable before any such record is
+removed, and has only digests of the subject and of values.
 """
 
 from __future__ import annotations
@@ -10,24 +14,27 @@ import sqlite3
 import sys
 from collections import defaultdict
 from collections.abc import Collection, Iterable
+from functools import partial
 from inspect import isawaitable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .._base.batches import batches
 from .._base.formatting import count_of
+from .._base.ids import mint
 from .._base.log import logger
+from .._coordination.internals import Internals
+from .._engine import ERASURE_NOTE_KEY, record_empty
 from .._exceptions import StoreError
 from .._stores import own_method
 from ..stores import SqlStore
-from .keys import KeyValueKeys, StoreKeys, TableKeys
+from .keys import KeyValueKeys
 from .written_rows import Mark, Scan, WrittenRows
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .._engine import Change
-    from .person import Person
+    from .._engine import Change, Trace
+    from .person import Scope
 
-__all__ = ["REVIEW", "Leftovers", "Location", "listed"]
+__all__ = ["Leftovers", "Location", "Note", "REVIEW", "listed"]
 
 REVIEW = "Add the person's to confirmed=, and the others to checked=, and erase again"
 
@@ -39,6 +46,7 @@ _FOUND = {
     "unread": "{} could not be searched. Make sure that the store can read its tables",
     "shared": "facts that may hold the person's data, but lack their subject: {}. Forget them",
 }
+_FORMAT = 1
 
 
 class Location(NamedTuple):
@@ -58,18 +66,11 @@ class Location(NamedTuple):
 class Leftovers:
     """The locations of one person."""
 
-    def __init__(
-        self,
-        service: ServiceCore,
-        person: Person,
-        stores: list[StoreKeys],
-        table: TableKeys,
-        column: str,
-    ) -> None:
-        """`column` of `table` says whose the ids in `stores` are."""
-        self._service, self._person = service, person
-        self._keys = {store.name: store for store in stores}
-        self._table, self._column = table, column
+    def __init__(self, scope: Scope) -> None:
+        """Start without locations."""
+        self._service, self._person = scope.service, scope.person
+        self._keys = {store.name: store for store in scope.stores}
+        self._table, self._column = scope.table, scope.column
         self.ids: Collection[str] = ()
         """The person's ids."""
         self.locations: set[Location] = set()
@@ -241,3 +242,57 @@ def listed(names: Iterable[str]) -> str:
     names = list(names)
     more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
     return ", ".join(map(repr, names[:_NAMED_MAX])) + more
+
+
+class Note:
+    """What the erasures of one person know."""
+
+    def __init__(self, scope: Scope, leftovers: Leftovers) -> None:
+        """Start without ids."""
+        self._scope, self._person, self.leftovers = scope, scope.person, leftovers
+        self.deleted_ids: set[str] = set()
+        """The ids to delete from the stores."""
+        self.journal_ids: set[str] = set()
+        """The ids whose coordinations are removed from the journal."""
+        self.stored: list[str] = []
+        """The coordinations that have the notes about this person."""
+        leftovers.ids = self.deleted_ids
+
+    def read(self, trace: Trace) -> None:
+        """Add the note in a coordination, if it is about this person."""
+        note, name = trace.metadata[ERASURE_NOTE_KEY], self._person.with_subject
+        if note["subject"] != self._person.digest:
+            return
+        if note["format"] > _FORMAT:
+            raise StoreError(
+                f"the erasure {trace.id} has format {note['format']}, but this release reads only "
+                f"format {_FORMAT}; upgrade unanimity"
+            )
+        self.stored.append(trace.id)
+        self.deleted_ids.update(map(name, note["deleted_ids"]))
+        self.journal_ids.update(map(name, note["journal_ids"]))
+        for kind, store, own, table, links, marks in note["locations"]:
+            location = Location(kind, store, name(own), tuple(map(name, table)))
+            counts = {(column, digest): count for column, digest, count in marks}
+            self.leftovers.restore(location, set(map(name, links)), counts)
+
+    async def write(self, *, with_ids: bool) -> None:
+        """Store the note in a new coordination, which makes the others obsolete."""
+        stored, locations = self._person.without_subject, list[Any]()
+        for it in sorted(self.leftovers.locations):
+            links, marks = self.leftovers.seen_in(it)
+            names = [stored(it.name), [*map(stored, it.table)], [*map(stored, links)]]
+            counts = [[*mark, count] for mark, count in sorted(marks.items())]
+            locations.append([it.kind, it.store, *names, counts])
+        note = {
+            "format": _FORMAT,
+            "subject": self._person.digest,
+            "deleted_ids": list(map(stored, sorted(self.deleted_ids) * with_ids)),
+            "journal_ids": list(
+                map(stored, sorted(self.journal_ids - self.deleted_ids) * with_ids)
+            ),
+            "locations": locations,
+        }
+        record = (mint(), self._scope.table.name, {ERASURE_NOTE_KEY: note})
+        await Internals(self._scope.service).call_engine(partial(record_empty, *record))
+        self.stored.append(record[0])

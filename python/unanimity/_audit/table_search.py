@@ -21,10 +21,9 @@ from .._exceptions import UnanimityError
 from .._runtime.bridge import in_thread
 from .._tables import Table
 from ..stores import SqliteStore, SqlStore
-from .id_mentions import IdMentions
-from .keys import TableKeys, as_text
+from .keys import as_text
 from .leftovers import Location
-from .person import CERTAIN, POSSIBLE, Person
+from .person import CERTAIN, POSSIBLE, IdMentions, Scope
 
 __all__ = ["TableSearch", "progress"]
 
@@ -59,9 +58,10 @@ _IDENTITY = {
 class TableSearch:
     """The matches in tables, during one erasure."""
 
-    def __init__(self, person: Person, first: TableKeys, column: str, ids: IdMentions) -> None:
-        """`column` of the `first` table has the subjects."""
-        self._person, self._first, self._column, self._ids = person, first, column, ids
+    def __init__(self, scope: Scope, ids: IdMentions) -> None:
+        """Start without matches."""
+        person, first = scope.person, scope.table
+        self._person, self._first, self._column, self._ids = person, first, scope.column, ids
         self._forms = {form for it in person.spellings for form in (it, json.dumps(it)[1:-1])}
         self._bytes = [it.encode() for it in self._forms]
         self._bytes += [UUID(person.text).bytes] if len(person.spellings) > 1 else []

@@ -21,6 +21,7 @@ from .leftovers import Leftovers, Location
 
 if TYPE_CHECKING:
     from .._engine import Change, Trace
+    from .person import Scope
 
 __all__ = ["UncoveredChanges", "is_of_known_people"]
 
@@ -28,10 +29,10 @@ __all__ = ["UncoveredChanges", "is_of_known_people"]
 class UncoveredChanges:
     """Sorts the changes of the person's coordinations."""
 
-    def __init__(self, stores: list[StoreKeys], table: TableKeys, derived: Collection[str]) -> None:
-        """`table` says whose the ids in `stores` are. `derived` facts are reported separately."""
-        self._keys = {store.name: store for store in stores}
-        self._table, self._derived = table, derived
+    def __init__(self, scope: Scope, derived: Collection[str]) -> None:
+        """`derived` facts are reported separately."""
+        self._keys = {store.name: store for store in scope.stores}
+        self._table, self._derived = scope.table, derived
         self._is_own: dict[tuple[str, ...], bool] = {}
 
     async def add_to(self, leftovers: Leftovers, traces: list[Trace]) -> None:

@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 
 from langgraph.config import get_config
 
-from .._audit.conversations import erasure_mark, register_buffer
+from .._audit.conversations import BUFFERS, erasure_mark
 from .._base.contexts import asynccontextmanager, contextmanager
 from ._langgraph_attempts import TRACKER, Attempt, Outcome, checkpointer_in, is_stored_by_step
 
@@ -73,7 +73,7 @@ class WriteBuffer:
         self._by_thread: dict[str, dict[_Write, None]] = {}
         self._sequence = count()
         self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
-        register_buffer(self)
+        BUFFERS.add(self)
 
     @classmethod
     def of(cls, core: MemoryCore) -> WriteBuffer:

@@ -27,7 +27,7 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from .._audit.conversations import CHECKPOINT_NOTE, register_checkpointer
+from .._audit.conversations import CHECKPOINT_NOTE, CHECKPOINTERS
 from .._coordination.internals import TransactionInternals
 from .._exceptions import InvalidRequest, TransactionAborted
 from .._tables import Operation
@@ -124,7 +124,7 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
         """The memory. The checkpointer does not touch its other facts."""
         self._buffer = WriteBuffer.of(self._either.core)
         self._owners = _Owners(self._buffer.rows, subject)
-        register_checkpointer(self._owners)
+        CHECKPOINTERS.add(self._owners)
         self._rows = self._either.core.stores.names["rows"]
         self._tables = CheckpointTables(self.memory.service.stores[self._rows])
         self._ready: set[str] = set()
