@@ -39,9 +39,11 @@ from ._memory.arguments import (
     checked_limit,
     checked_links,
     checked_name,
+    embedded,
     plain_metadata,
+    require_result,
+    revised,
 )
-from ._memory.callbacks import embedded, require_result, revised
 from ._memory.core import MemoryCore
 from ._memory.documents import Chunk, Document, DocumentChanges, facts_of, sources_of
 from ._memory.drafted import MemoryDrafts

@@ -25,16 +25,6 @@ if TYPE_CHECKING:
     from .erasure import Erasure
     from .person import Scope
 
-__all__ = [
-    "CHECKPOINT_NOTE",
-    "CREATE_ERASURES",
-    "ERASURES",
-    "THREAD_OWNERS",
-    "Conversations",
-    "erasure_mark",
-    "BUFFERS",
-    "CHECKPOINTERS",
-]
 
 CHECKPOINT_NOTE = "unanimity_checkpoint"
 """The metadata key that marks a checkpointer's coordinations, which change only its tables and

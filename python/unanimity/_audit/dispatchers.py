@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from .._engine import Coordinator, Trace
     from .erasure import Erasure
 
-__all__ = ["Dispatchers"]
 
 _POLL_SECONDS = 0.05
 _NAMED_MAX = 5

@@ -18,8 +18,6 @@ from .person import CERTAIN, POSSIBLE, Scope
 if TYPE_CHECKING:
     from .person import IdMentions
 
-__all__ = ["DraftErasure"]
-
 
 class DraftErasure:
     """Voids a subject's drafts. The caller holds the erasure locks of `stores`."""

@@ -25,8 +25,6 @@ from .._facts.provenance import (
 from .._tables import Operation
 from .person import Scope
 
-__all__ = ["FactErasure"]
-
 _IDS_PER_BATCH = 500
 
 

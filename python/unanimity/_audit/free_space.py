@@ -20,7 +20,6 @@ from .person import Person
 if TYPE_CHECKING:
     from .erasure import Erasure
 
-__all__ = ["overwrite_free_space", "purge_files"]
 
 _SQLITE_SECONDS = 30
 _CHECKPOINTS_MAX = 10

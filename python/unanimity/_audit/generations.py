@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from .erasure import Erasure
     from .person import Person
 
-__all__ = ["EarlierGenerations", "by_origin", "linked_to", "linked_to_parents"]
-
 
 # An id and an incarnation, because an id can be used again.
 _Run = tuple[str, int]

@@ -3,9 +3,9 @@
 Invariants: a record that is certainly the person's is removed or reported; one that only may be is
 reported, and never removed without the caller's confirmation.
 
-The part of an erasure that covers event streams: their events, snapshots and ids. Invariant: an
-event is cleared only if its subject or its stream makes it the person's, or if the caller confirms
-it. Other matches are reported.
+It also covers event streams: their events, snapshots and ids. Invariant: an event is cleared only
+if its subject or its stream makes it the person's, or if the caller confirms it. Other matches are
+reported.
 """
 
 from __future__ import annotations
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from .fact_erasure import FactErasure
     from .person import IdMentions
 
-__all__ = ["ERASING_IDS", "JournalErasure", "StreamErasure"]
 
 ERASING_IDS = "unanimity_erasing_ids"
 """The metadata key of the ids that such a transaction keeps, but whose history must be removed."""

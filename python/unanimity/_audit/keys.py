@@ -437,8 +437,7 @@ def keys_of(
     _check_names(stores, keys, "stores")
     _check_names(keys, contents, "contents")
     # Imported here, because they import this module.
-    from .fact_keys import FactKeys
-    from .graph_keys import GraphKeys, LadybugKeys
+    from .graph_keys import FactKeys, GraphKeys, LadybugKeys
 
     def kind_of(store: Any, location: str) -> Callable[[str, Any, str, str | None], StoreKeys]:
         if isinstance(store, SqlStore):

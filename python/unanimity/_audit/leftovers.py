@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from .._engine import Change, Trace
     from .person import Scope
 
-__all__ = ["Leftovers", "Location", "Note", "REVIEW", "listed"]
 
 REVIEW = "Add the person's to confirmed=, and the others to checked=, and erase again"
 

@@ -2,9 +2,9 @@
 
 The rules of a search are in `unanimity-core/src/protocol/footprint`.
 
-Decides whether an operation is about one of the person's rows or keys. Invariant: a short number is
-certainly an id only where a statement on that table alone binds it to the id column. Anywhere else,
-it may be a quantity or the id of another row.
+`IdMentions` decides whether an operation is about one of the person's rows or keys. Invariant: a
+short number is certainly an id only where a statement on that table alone binds it to the id
+column. Anywhere else, it may be a quantity or the id of another row.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ from .keys import StoreKeys, TableKeys, syntaxes_of
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
 
-__all__ = ["CERTAIN", "IdMentions", "POSSIBLE", "Person", "Scope", "TracedEvent", "singulars_of"]
 
 # How surely a value refers to the person, as in `Mention`. No mention is 0.
 POSSIBLE, CERTAIN = 1, 2

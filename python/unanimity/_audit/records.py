@@ -12,7 +12,6 @@ from .._history.records import history_filter
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
 
-__all__ = ["records_of"]
 
 _RECORDS_PER_PAGE = 200
 

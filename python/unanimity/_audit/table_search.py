@@ -25,8 +25,6 @@ from .keys import as_text
 from .leftovers import Location
 from .person import CERTAIN, POSSIBLE, IdMentions, Scope
 
-__all__ = ["TableSearch", "progress"]
-
 progress: ContextVar[Callable[[str], None] | None] = ContextVar("unanimity_search", default=None)
 """Receives a line before each table is searched."""
 

@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from .._engine import Change, Trace
     from .person import Scope
 
-__all__ = ["UncoveredChanges", "is_of_known_people"]
-
 
 class UncoveredChanges:
     """Sorts the changes of the person's coordinations."""

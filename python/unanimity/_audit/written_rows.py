@@ -26,7 +26,6 @@ from .keys import as_text, is_number
 if TYPE_CHECKING:
     from .._engine import Change
 
-__all__ = ["Scan", "WrittenRows"]
 
 # SQLite limits the depth of an expression to 1,000.
 _TESTS_MAX = 500

@@ -17,8 +17,6 @@ from .._engine import make_private_folder
 from .._exceptions import ConfigError
 from .._runtime.system import sync_folder
 
-__all__ = ["MEMORY", "create_default", "default_directory", "is_memory", "was_default"]
-
 MEMORY = "memory:"
 _ROOT = "unanimity-raft"
 # This marker stays with the data if the directory is moved, or is later set as `data_dir`.

@@ -14,10 +14,8 @@ from .. import _engine
 from .._exceptions import ConfigError
 from . import ROOT, ConfigProblem, ConfigSetting
 from .keys import KEYS, PREFIX, Key, Kind
-from .nearest import nearest
 from .rules import Settings, rule_violations
-from .sources import Node, Origin, tree_of
-from .values import InvalidValue, masked, value_of
+from .values import InvalidValue, Node, Origin, masked, nearest, tree_of, value_of
 
 _VARIABLES = {key.variable: key for key in KEYS.values()}
 

@@ -4,17 +4,23 @@ The page's script remembers the name and adds the session key.
 
 Invariant: a form submits exactly the id that it was created for, whatever characters the id
 contains. Ids are therefore percent-encoded once before the form's own encoding.
+
+It also reads the topic and the value from the form that sends a message to a run. Invariant: a
+value is sent as it was written, or is rejected.
 """
 
 from __future__ import annotations
 
+import json
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from .._base.formatting import plain
+from .._base.formatting import is_blank, plain
 from .._control.operating import LIMITS, check_override
+from .._engine import CANCEL_TOPIC, RETRY_TOPIC
 from .._exceptions import InvalidRequest
 from .._history.records import CoordinationRecord
 from .._types import CoordinationType, TransactionState
@@ -28,6 +34,7 @@ WITHOUT_REASON = ("plan-rerun", "count-runs", "stop-job")
 SELECTED = "run:"
 """Precedes the id of a run in the name of its checkbox."""
 _STEPS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.EVENTUAL_CONSISTENCY)
+_BUTTONS = {CANCEL_TOPIC: "Cancel run", RETRY_TOPIC: "Retry run"}
 
 
 def action(
@@ -361,3 +368,47 @@ def _resolutions(record: CoordinationRecord) -> list[Markup]:
         action(commit, commits, "resolve", id=coordination_id, outcome="commit"),
         action(abort, aborts, "resolve", "risky", id=coordination_id, outcome="abort"),
     ]
+
+
+class FormError(Exception):
+    """A field is invalid. The message is one or more complete sentences."""
+
+
+def message_in(fields: Mapping[str, str]) -> tuple[str, Any]:
+    """Return the topic and the value. An empty value is None."""
+    topic, text = fields.get("topic", ""), fields.get("value", "")
+    if is_blank(topic):
+        raise FormError("The topic is empty.")
+    if topic in _BUTTONS:
+        raise FormError(f'The topic {topic} is reserved; use the button "{_BUTTONS[topic]}".')
+    if not text.strip():
+        return topic, None
+    try:
+        return topic, json.loads(
+            text, parse_float=_finite, parse_constant=_finite, object_pairs_hook=_object
+        )
+    except json.JSONDecodeError as error:
+        raise FormError(
+            f"The value is not valid JSON: {error.msg.removesuffix(' at')} at line {error.lineno}, "
+            f'column {error.colno}. A string needs double quotes, as in "yes".'
+        ) from None
+    except ValueError as error:
+        raise FormError(f"The value is not valid JSON: {error}.") from None
+    except RecursionError:
+        raise FormError("The value is nested too deeply.") from None
+
+
+def _finite(text: str) -> float:
+    number = float(text)
+    if not math.isfinite(number):
+        raise ValueError(f"{text} is not a finite number")
+    return number
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in found:
+            raise ValueError(f"the key {key!r} appears twice in one object")
+        found[key] = value
+    return found

@@ -25,8 +25,6 @@ from .._history.operators import signed
 from .._runtime.http_server import Request, Response
 from . import (
     coordinations,
-    download,
-    draft_actions,
     drafts,
     jobs,
     locks,
@@ -36,10 +34,9 @@ from . import (
     stores,
     workflows,
 )
-from .actions import WITHOUT_REASON, limits_in
+from .actions import WITHOUT_REASON, FormError, limits_in, message_in
 from .frame import Frame, asset, notice, page
 from .markup import Visit, here, tag, url_of, visit
-from .message_form import FormError, message_in
 from .open_work import OpenWorkView
 from .page_cache import PageCache
 from .refused import RecentRejections
@@ -347,9 +344,9 @@ _SIGNED_BY_SERVICE: dict[str, _Action] = {
     "/act/clear-override": partial(_queue, "clear_override"),
     "/act/pause": _pause,
     "/act/resume": _resume,
-    "/act/approve-draft": partial(draft_actions.decide, "approved"),
-    "/act/reject-draft": partial(draft_actions.decide, "rejected"),
-    "/act/revert-draft": draft_actions.revert,
+    "/act/approve-draft": partial(drafts.decide, "approved"),
+    "/act/reject-draft": partial(drafts.decide, "rejected"),
+    "/act/revert-draft": drafts.revert,
 }
 _PAGES: dict[str, Callable[[PageContext, Frame], Response]] = {
     "/": overview.overview,
@@ -363,8 +360,8 @@ _PAGES: dict[str, Callable[[PageContext, Frame], Response]] = {
     "/job": jobs.one,
     "/drafts": drafts.listing,
     "/draft": drafts.one,
-    "/history.csv": download.as_csv,
-    "/history.jsonl": download.as_json_lines,
+    "/history.csv": coordinations.as_csv,
+    "/history.jsonl": coordinations.as_json_lines,
     "/operators": operators.operators,
     "/waits": locks.waits,
     "/stores": stores.stores,

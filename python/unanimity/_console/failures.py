@@ -1,4 +1,4 @@
-"""Recent failures, grouped by the store that caused them. `run_overview` has those of runs.
+"""Recent failures, grouped by the store that caused them. `overview` has those of runs.
 
 Invariant: it reads a bounded number of coordinations, and a rate covers only the period read.
 """

@@ -1,25 +1,44 @@
-"""The locks page: the holders, the waiters and the wait-for graph."""
+"""The locks page: the holders, the waiters and the wait-for graph.
+
+It also covers lock holders that block others or have held a lock for a long time, with buttons to
+intervene. Only running services know the waiters, because a coordination enters the journal only
+after it has acquired its locks. Invariant: each waiter is attributed to the holder at the head of
+its wait chain, not to the waiters ahead of it.
+"""
 
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of, enum_value
 from .._exceptions import UnanimityError
+from .._history.records import CoordinationRecord
 from .._locks.views import WaitGraph
 from .._runtime.http_server import Response
-from .actions import actions, release
-from .frame import Frame, notice, page, section
-from .lock_waits import INTENTS
+from .actions import actions, for_record, release
+from .frame import Frame, case, notice, page, section
 from .markup import Markup, age, drawing, join, pill, table, tag, url_of
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from .._control.source import Service, Source
     from .._locks import LockInfo
     from .console import PageContext
+    from .refused import RecentRejections
 
 _ROWS = 200
 _DRAWN = 100
+# Shorter waits are normal.
+_WAIT_MIN = timedelta(seconds=2)
+# After this long, a holder that is not a coordination may have died.
+_HELD_MAX = timedelta(minutes=5)
+_SHOWN = 8
+_NAMES_MAX = 6
+INTENTS = ("intent_shared", "intent_exclusive")
 
 
 def waits(context: PageContext, frame: Frame) -> Response:
@@ -106,3 +125,127 @@ def _graph(graph: WaitGraph) -> Markup | None:
     else:
         drawn = drawing(graph.to_svg(), "wait-for graph")
     return tag("section", circles, drawn)
+
+
+@dataclass(frozen=True)
+class BlockingHolder:
+    """A lock holder, with the requests that are waiting for it or have timed out."""
+
+    holder: str
+    resources: list[str]
+    """The held resources that others want, or all held resources if there are no waiters."""
+    held_since: datetime | None
+    waiting: list[str]
+    timed_out: int
+
+    def case(self, source: Source) -> Markup:
+        """Render the holder, with a link to it and a button that ends the wait."""
+        row = source.describe(self.holder)
+        record = None if row is None else CoordinationRecord.from_engine(row)
+        is_open = record is not None and record.completed_at is None
+        link = url_of("/coordination", id=self.holder) if row else url_of("/waits", of=self.holder)
+        buttons = for_record(record) if is_open and record else [release(self.holder)]
+        counts = (len(self.waiting), "waiting"), (self.timed_out, "timed out")
+        return case(
+            f"holds {self.holder}",
+            tag("a", self.holder, href=link),
+            [tag("span", f"{count} {what}", class_="pill bad") for count, what in counts if count],
+            tag("p", f"Holding {', '.join(self.resources) or 'a lock'} for ", age(self.held_since)),
+            tag("p", "Waiting: ", listed(self.waiting), class_="note") if self.waiting else None,
+            actions(buttons),
+        )
+
+    @property
+    def is_blocking(self) -> bool:
+        """Whether any request is waiting or has timed out."""
+        return bool(self.waiting or self.timed_out)
+
+
+def describe_blocking(found: Sequence[BlockingHolder]) -> list[str]:
+    """Describe how many requests are waiting for locks and how many have timed out."""
+    waiting = sum(len(one.waiting) for one in found)
+    timed_out = sum(one.timed_out for one in found)
+    waiters = count_of(waiting, "request is", "requests are")
+    words = [f"{waiters} waiting for a lock"] if waiting else []
+    if timed_out:
+        words.append(f"{timed_out} timed out" + ("" if waiting else " waiting for a lock"))
+    return words
+
+
+def listed(names: list[str]) -> str:
+    """List the first few names, and count the rest."""
+    more = len(names) - _NAMES_MAX
+    return ", ".join(names[:_NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+def blocking_holders(
+    services: Iterable[Service], refused: RecentRejections
+) -> list[BlockingHolder]:
+    """Find the holders that block others or have held a lock for a long time.
+
+    Holders with the most waiters come first.
+    """
+    waits: dict[str, list[str]] = {}
+    locks: list[LockInfo] = []
+    for service in services:
+        with suppress(UnanimityError):
+            locks += service.locks()
+            waits.update(service.waits()["waits"])
+    waiting_since = {one.requester_id: one.since for one in locks if one.state == "waiting"}
+    now = datetime.now(timezone.utc)
+    queues: dict[str, list[str]] = {}
+    ends: dict[str, str | None] = {}
+    for waiter in waits:
+        if waiter in waiting_since and (holder := _root_holder(waiter, waits, ends)) is not None:
+            queues.setdefault(holder, []).append(waiter)
+    wanted = {one.resource_id for one in locks if one.state == "waiting"}
+    held: dict[str, list[LockInfo]] = {}
+    for one in locks:
+        if one.state != "waiting" and enum_value(one.lock_type) not in INTENTS:
+            held.setdefault(one.requester_id, []).append(one)
+    result = []
+    for holder in {**queues, **held}:
+        waiting, mine = sorted(queues.get(holder, ())), held.get(holder, [])
+        oldest = min((waiting_since[one] for one in waiting), default=now)
+        timed_out = {one.resource_id: refused.for_lock(one.resource_id, one.since) for one in mine}
+        count, since = sum(timed_out.values()), min((one.since for one in mine), default=None)
+        is_old = since is not None and now - since >= _HELD_MAX
+        if now - oldest >= _WAIT_MIN or count or is_old:
+            names = {name for name, count in timed_out.items() if count or name in wanted}
+            resources = sorted(names or timed_out)
+            result.append(BlockingHolder(holder, resources, since, waiting, count))
+    return sorted(result, key=lambda one: (-len(one.waiting), -one.timed_out, one.holder))
+
+
+def _root_holder(
+    waiter: str, waits: dict[str, list[str]], ends: dict[str, str | None]
+) -> str | None:
+    """Follow a wait chain to the holder that is not itself waiting; None if there is a deadlock.
+
+    `ends` caches earlier results, and is updated for every waiter along the path.
+    """
+    way, ahead = [waiter], [iter(waits[waiter])]
+    seen = {waiter}
+    while ahead:
+        one = next(ahead[-1], None)
+        if one is None:
+            ahead.pop()
+            way.pop()
+        elif one not in waits or ends.get(one) is not None:
+            end = ends.get(one, one)
+            ends.update(dict.fromkeys(way, end))
+            return end
+        elif one not in seen and one not in ends:
+            seen.add(one)
+            way.append(one)
+            ahead.append(iter(waits[one]))
+    ends.update(dict.fromkeys(seen))
+    return None
+
+
+def lock_section(found: list[BlockingHolder], source: Source) -> Markup | None:
+    """Render the holders that block others or have held a lock for a long time."""
+    if not found:
+        return None
+    to_all = tag("a", "All locks", href="/waits")
+    return section("Locks", [one.case(source) for one in found[:_SHOWN]], note=to_all)

@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING
 from .._base.formatting import command, journal_options
 from .._base.times import utc_time
 from .._base.workflow_names import call_in, workflows_in
-from .._control.causes import Cause, causes_of
-from .._control.stuck import AFTER_SECONDS, OpenWork, Stuck, find_open_work
+from .._control.stuck import AFTER_SECONDS, Cause, OpenWork, Stuck, causes_of, find_open_work
 from .._workflows.dispatchers import queue_of
 from .actions import (
     actions,

@@ -1,38 +1,44 @@
 """The summary pages: overview, stuck, speed.
 
 Invariant: a page reads a bounded number of coordinations, regardless of the journal's size.
+
+It also covers the overview's sections about workflows: open failures, counts by state, queues and
+activity. Invariant: each reads a bounded number of runs, and says so if there may be more.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of, duration
+from .._base.times import utc_time
 from .._base.workflow_names import INBOX_STORE, is_run_of_workflow
 from .._config import CoordinationConfig
+from .._history.census import RUN_STATES, Census
 from .._history.latency import Latency
 from .._history.records import CoordinationRecord, history_filter
 from .._observe.alert_rules import AlertRules, Reading
 from .._runtime.http_server import Response
-from .._views.model import Table
-from .._workflows.listing import summary_of
-from .actions import actions
-from .chart import chart
+from .._views.model import State, Table
+from .._workflows.listing import WorkflowSummary, run_filter, summary_of
+from .._workflows.repairs import cause_of, is_failure, latest_reruns
+from .actions import actions, rerun_cause
 from .failures import StoreFailures, failures_section, recent_failures
-from .frame import Frame, page, pager, section
-from .lock_waits import blocking_holders, describe_blocking, lock_section
-from .markup import Markup, link_to_run, pill, sentence, table, tag, time_ago, url_of
+from .frame import Frame, case, page, pager, section
+from .locks import blocking_holders, describe_blocking, lock_section
+from .markup import Markup, link_to_run, pill, sentence, shown, table, tag, time_ago, url_of
 from .open_work import link_to, resumed_stores, state_of
 from .refused import REFUSED
-from .run_overview import OpenFailures, activity, queues_section, workflows_section
+from .run_page import link_to_workflow
 from .words import in_words
 
 if TYPE_CHECKING:
     from .._control.stuck import Stuck
     from .console import PageContext
-    from .lock_waits import BlockingHolder
+    from .locks import BlockingHolder
     from .open_work import OpenWorkView
     from .refused import Rejection
 
@@ -43,6 +49,12 @@ _SAMPLE = 500
 # The overview refreshes constantly, so it reads a smaller sample.
 _OVERVIEW_SAMPLE = 200
 _NAMES_MAX = 3
+_FAILURES_MAX = 1_000
+_HOURS = 24
+_CAUSES_MAX = 8
+_QUEUES_MAX = 20
+_ALWAYS_SHOWN = ("queued", "running", "completed", "failed")
+_BARS = 60
 
 
 def coordination_table(
@@ -286,3 +298,145 @@ def speed(context: PageContext, frame: Frame) -> Response:
         ),
         section("Latency", lengths, note=tag("span", about, class_="note")),
     )
+
+
+class OpenFailures:
+    """The recent failed runs that have not been rerun. A child's failure is left to its parent."""
+
+    def __init__(self, context: PageContext) -> None:
+        """Read the latest failed runs, and their reruns."""
+        chosen = {**run_filter(None, "failed", None), "limit": _FAILURES_MAX}
+        rows = context.reader.list_runs(chosen) if context.census.totals()["failed"] else []
+        reruns = latest_reruns(context.reader.states, rows)
+        self._since = datetime.now(timezone.utc) - timedelta(hours=_HOURS)
+        self.is_partial = len(rows) == _FAILURES_MAX
+        """Whether there may be more. A run that began earlier may have failed just now."""
+        self._causes = defaultdict[str, list[WorkflowSummary]](list)
+        self.repaired = Counter[str]()
+        for row in rows:
+            if row["id"] in reruns:
+                self.repaired[row["workflow"]] += reruns[row["id"]].state == "completed"
+            elif (
+                is_failure(row)
+                and not row["parent"]
+                and utc_time(row["completed_at"]) >= self._since
+            ):
+                run = summary_of(row)
+                self._causes[cause_of(run)].append(run)
+
+    def _counted(self, count: int) -> str:
+        return f"{count:,}+ runs" if self.is_partial else count_of(count, "run")
+
+    def headline(self) -> list[str]:
+        """Return the part of the headline, if there are open failures."""
+        count = sum(map(len, self._causes.values()))
+        return [f"{self._counted(count)} failed"] if count else []
+
+    def headline_without_problems(self) -> str:
+        """Return the headline that claims no more than has been read."""
+        partial = f"No open failures among the latest {_FAILURES_MAX:,} failed runs"
+        return partial if self.is_partial else "Everything is running normally"
+
+    def section(self) -> Markup | None:
+        """Render the most frequent causes, each with the button that reruns its runs."""
+        causes = sorted(self._causes.items(), key=lambda it: -len(it[1]))
+        words = f"not rerun, in the last {_HOURS} hours"
+        words += f", among the latest {_FAILURES_MAX:,} failed runs" * self.is_partial
+        words += f"; {_CAUSES_MAX} of {len(causes)} causes" * (len(causes) > _CAUSES_MAX)
+        cases = [self._case(*it) for it in causes[:_CAUSES_MAX]]
+        note = tag("span", words, class_="note")
+        return section("Open failures", cases, note=note) if cases else None
+
+    def _case(self, cause: str, runs: list[WorkflowSummary]) -> Markup:
+        last = runs[0]
+        filters = {"workflow": last.workflow, "state": "failed", "cause": cause}
+        title = f"{self._counted(len(runs))} of {last.workflow}"
+        return case(
+            cause,
+            tag("a", title, href=url_of("/workflows", **filters)),
+            (
+                tag("span", "most recently ", link_to_run(last.id), class_="note"),
+                time_ago(last.started_at + (last.duration or timedelta())),
+            ),
+            tag("div", shown(last.message or "no error message"), class_="cause"),
+            actions([rerun_cause(filters, self._since)]),
+        )
+
+
+def workflows_section(census: Census, failures: OpenFailures) -> Markup | None:
+    """Render the counts by workflow and state, each with a link to its runs."""
+    totals = census.totals()
+    states = [it for it in RUN_STATES if it in _ALWAYS_SHOWN or totals[it]]
+
+    def cell(workflow: str, state: str) -> Markup:
+        more = "+" * ((workflow, state) in census.capped)
+        if (found := census.runs[workflow].get(state)) is None:
+            return tag("span", f"0{more}", class_="note")
+        repaired = failures.repaired[workflow] if state == "failed" else 0
+        link = tag(
+            "a",
+            f"{found.count:,}{more}",
+            href=url_of("/workflows", workflow=workflow, state=state),
+            class_="pill bad" if State(state).tone == "bad" and repaired < found.count else None,
+        )
+        words = f" ({repaired:,}{'+' * failures.is_partial} repaired)"
+        note = tag("span", words, class_="note") if repaired else None
+        return tag("span", link, note, class_="number")
+
+    rows = [[link_to_workflow(name), *(cell(name, it) for it in states)] for name in census.runs]
+    return section("Workflows", table(("workflow", *states), rows, "")) if rows else None
+
+
+def queues_section(context: PageContext) -> Markup | None:
+    """Render the queues with the largest backlogs."""
+    rows = []
+    for it in sorted(context.open_work.queues, key=lambda it: -it.waiting)[:_QUEUES_MAX]:
+        age = timedelta(seconds=context.census.waiting[it.name].oldest_seconds)
+        running = f"{it.running:,}" + (f" of {it.max_running:,}" if it.max_running else "")
+        state = State("paused" if it.is_paused else "active")
+        rows.append((it.name, state, f"{it.waiting:,}", age or "-", running))
+    content = table(("queue", "state", "waiting", "longest wait", "running"), rows, "")
+    link = tag("a", "All queues", href=url_of("/workflows", show="queues"))
+    return section("Queues", content, note=link) if rows else None
+
+
+def activity(context: PageContext) -> Markup | None:
+    """Render the ends of the latest runs, and their durations."""
+    chosen = {**run_filter(None, ("completed", "failed"), None), "limit": _SAMPLE}
+    rows = context.reader.list_runs(chosen) if context.census.runs else []
+    if not rows:
+        return None
+    times = sorted(timedelta(microseconds=it["completed_at"] - it["started_at"]) for it in rows)
+    median, slow = times[(len(times) - 1) // 2], times[-(-len(times) * 99 // 100) - 1]
+    words = f"the latest {len(rows)}: median {duration(median)}, 99% within {duration(slow)}"
+    ends = ((utc_time(it["completed_at"]), it["state"] == "failed") for it in rows)
+    return section("Finished runs", chart(ends), note=tag("span", words, class_="note"))
+
+
+def chart(finished: Iterable[tuple[datetime, bool]]) -> Markup:
+    """Draw ends, each with whether it was a failure. The axis ends now, so a standstill shows."""
+    ends = sorted(finished)
+    if len(ends) < 2:
+        return tag("p", "Too little has finished to draw a chart.", class_="empty")
+    first, last = ends[0][0], max(ends[-1][0], datetime.now(timezone.utc))
+    part = max((last - first) / _BARS, timedelta(microseconds=1))
+    counts = Counter((min((at - first) // part, _BARS - 1), is_bad) for at, is_bad in ends)
+    columns = [(counts[index, False], counts[index, True]) for index in range(_BARS)]
+    most, failed = max(map(sum, columns)), sum(bad for _, bad in columns)
+    bars = [
+        tag(
+            "span",
+            tag("i", style=f"height:{100 * bad / most:.1f}%", class_="bad") if bad else None,
+            tag("i", style=f"height:{100 * good / most:.1f}%") if good else None,
+            title=f"{good} completed, {bad} failed",
+        )
+        for good, bad in columns
+    ]
+    legend = (
+        tag("span", f"{len(ends) - failed} completed", class_="pill good"),
+        " ",
+        tag("span", f"{failed} failed", class_="pill bad") if failed else None,
+        f" with a peak of {most} per {duration(part)}",
+    )
+    axis = tag("p", time_ago(first), tag("span", legend), tag("span", "now"), class_="axis")
+    return tag("figure", tag("div", bars, class_="bars", aria_hidden="true"), axis)

@@ -44,7 +44,7 @@ from .markup import (
     time_ago,
     url_of,
 )
-from .run_audit import interventions_in_run
+from .operators import interventions_in_run
 from .run_steps import state_of, step_details, steps_section
 from .tracebacks import failure_card
 

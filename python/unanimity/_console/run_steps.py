@@ -15,8 +15,6 @@ from .frame import pager, section
 from .markup import Markup, facts, json_block, link_to_run, pill, shown, tag, url_of
 from .tracebacks import traceback_block
 
-__all__ = ["state_of", "step_details", "steps_section"]
-
 _PREVIEW_CHARACTERS = 120
 _LISTED_CHARACTERS = 1_500
 _WHOLE_CHARACTERS = 1_000_000

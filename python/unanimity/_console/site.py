@@ -31,6 +31,6 @@ class ConsoleSite:
 
     def node_pages(self, node: RaftConsensusService, loop: AbstractEventLoop) -> Pages:
         """Return the pages of a node that runs without a service."""
-        from .node import NodePage
+        from .stores import NodePage
 
         return NodePage(node, loop)

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
 from typing import TYPE_CHECKING, Any
 
 from .._base.workflow_names import INBOX_STORE, workflows_in
 from .._consensus.views import cluster_view
 from .._exceptions import UnanimityError
-from .._runtime.http_server import Response
+from .._runtime.http_server import Request, Response
 from .._views.model import Facts, Table
 from .actions import actions, pause, resume
-from .frame import Frame, notice, page, section
+from .frame import HEADERS, HTML, Frame, asset, document, notice, page, section
 from .markup import Markup, facts, pill, table, tag
 
 if TYPE_CHECKING:
+    from .._consensus.raft import RaftConsensusService
     from .._control.source import Service
     from .console import PageContext
 
@@ -22,6 +25,7 @@ _NO_SERVICE = (
     "No service run by this user on this machine is responding. Stores are shown only while a "
     "service is running."
 )
+_TIMEOUT_SECONDS = 10.0
 
 
 def stores(context: PageContext, frame: Frame) -> Response:
@@ -104,3 +108,28 @@ def cluster(status: dict[str, Any]) -> list[Markup]:
             members = table(part.columns, part.rows, "The cluster has no members.")
             parts.append(section("Members", members))
     return parts
+
+
+class NodePage:
+    """A node's only page, which shows its view of the cluster."""
+
+    def __init__(self, node: RaftConsensusService, loop: asyncio.AbstractEventLoop) -> None:
+        """Serve this node. Nothing is queried yet."""
+        self._node = node
+        self._loop = loop
+
+    def __call__(self, request: Request) -> Response:
+        """Respond to a request."""
+        found = asset(request.path)
+        if found is not None:
+            return found
+        if request.path != "/" or request.method not in ("GET", "HEAD"):
+            return Response(404, "a node serves only one page, at /\n")
+        result = asyncio.run_coroutine_threadsafe(self._node.status(), self._loop)
+        try:
+            parts: list[object] = list(cluster(dict(result.result(_TIMEOUT_SECONDS))))
+        except (UnanimityError, concurrent.futures.TimeoutError) as error:
+            parts = [notice(str(error) or "the node is not responding", is_bad=True)]
+        title = f"Node {self._node.node_id}"
+        body = tag("main", tag("h1", title), parts, id="main", data_live=True)
+        return Response(200, document(title, body), HTML, HEADERS)

@@ -9,8 +9,6 @@ import re
 
 from .markup import Markup, join, tag
 
-__all__ = ["failure_card", "traceback_block"]
-
 _FRAME = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+), in (?P<function>.*)')
 _LIBRARY = re.compile(r"[/\\](site-packages|dist-packages|lib[/\\]python[\d.]+|Lib)[/\\]|^<")
 _STANDARD_LIBRARY = re.compile(r"[/\\](lib[/\\]python[\d.]+|Lib)[/\\](?!(site|dist)-packages)|^<")

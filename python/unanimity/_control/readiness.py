@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from .. import _engine
     from .._audit.service import AuditedService
 
-__all__ = ["Readiness", "problems_in", "problems_of"]
 
 _logger = logger("unanimity.control")
 

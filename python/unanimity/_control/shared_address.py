@@ -15,8 +15,6 @@ from .. import _engine
 from .._base.forks import reset_in_child
 from .local_sockets import folder_for_database
 
-__all__ = ["AddressLock"]
-
 
 class AddressLock:
     """The right to listen on an address for one journal."""

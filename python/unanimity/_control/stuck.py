@@ -2,11 +2,14 @@
 
 It reads the open coordinations and parked steps from a journal, and the states of stores from
 running services. It changes nothing. Invariant: every row has a reason and a next step.
+
+It also groups stuck coordinations by cause, so that a common cause cannot hide a rare one.
+Invariant: every stuck coordination has exactly one cause.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta, timezone
@@ -14,7 +17,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import command, moment, quoted
+from .._base.formatting import command, count_of, moment, plain, quoted
 from .._base.times import utc_time
 from .._base.workflow_names import (
     NOBODY,
@@ -42,7 +45,6 @@ from .._workflows.listing import (
     run_filter,
     summary_of,
 )
-from .causes import grouped
 from .store_states import States, StoreState, one_per_store, states_of
 
 if TYPE_CHECKING:
@@ -56,6 +58,14 @@ OPEN_MAX = 10_000
 """The default read limit of these functions, as in version 0.1.0. Commands pass ALL instead."""
 # The states in which a coordination is expected to make progress.
 _ACTIVE_STATES = [state.value for state in TransactionState if state is not TransactionState.FAILED]
+# The singular and plural wording for each kind, most urgent kind first.
+_CONSEQUENCES = {
+    "waiting": ("is waiting", "are waiting"),
+    "in doubt": ("is in doubt", "are in doubt"),
+    "orphaned": ("is orphaned", "are orphaned"),
+    "operator": ("needs an operator", "need an operator"),
+    "parked": ("is parked", "are parked"),
+}
 
 
 @dataclass(frozen=True)
@@ -609,3 +619,63 @@ def future_of(record: CoordinationRecord) -> str:
             "it will be rolled back, unless its last resource or a cluster has already committed it"
         )
     return "it will resume where it stopped"
+
+
+@dataclass(frozen=True)
+class Cause:
+    """A cause shared by stuck coordinations. `why` and `next_step` come from the oldest one."""
+
+    kind: str
+    cause: str
+    store: str | None
+    count: int
+    since: datetime
+    why: str
+    next_step: str
+
+    def __str__(self) -> str:
+        return self.counted_as("coordination")
+
+    def counted_as(self, noun: str) -> str:
+        """Describe the cause and count its items. Parked items are always called steps."""
+        noun = "step" if self.kind == "parked" else noun
+        one, many = _CONSEQUENCES[self.kind]
+        consequence = f"{count_of(self.count, noun)} {one if self.count == 1 else many}"
+        return f"{plain(self.cause)}: {consequence}"
+
+
+def grouped(found: Sequence[Stuck]) -> list[list[Stuck]]:
+    """Group by cause, ordered by the most urgent kind and then by the most common cause."""
+    groups: dict[tuple[str, str], list[Stuck]] = {}
+    for one in found:
+        groups.setdefault((one.kind, one.cause), []).append(one)
+    order = list(_CONSEQUENCES)
+    return sorted(groups.values(), key=lambda group: (order.index(group[0].kind), -len(group)))
+
+
+def causes_of(groups: Sequence[Sequence[Stuck]]) -> list[Cause]:
+    """Return one `Cause` for each group."""
+    found = []
+    for group in groups:
+        oldest = min(group, key=lambda one: one.since)
+        found.append(
+            Cause(
+                kind=oldest.kind,
+                cause=oldest.cause,
+                store=oldest.store,
+                count=len(group),
+                since=oldest.since,
+                why=oldest.why,
+                next_step=oldest.next_for_all if len(group) > 1 else oldest.next_step,
+            )
+        )
+    return found
+
+
+def sample_of(groups: Sequence[Sequence[Stuck]], most: int) -> list[Stuck]:
+    """Choose at most `most` items, spread across all causes."""
+    positions = [
+        (position, at) for at, group in enumerate(groups) for position in range(len(group))
+    ]
+    chosen = sorted(sorted(positions)[:most], key=lambda it: (it[1], it[0]))
+    return [groups[at][position] for position, at in chosen]

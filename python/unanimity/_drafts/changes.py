@@ -10,16 +10,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from .._base.formatting import count_of
-from .._views.literals import literal, name_literal
+from .._exceptions import DraftOutdated, RevertConflict
+from .._views.diff import WordDiffer, literal, name_literal
 from .._views.model import Diff, DiffEntry, DiffLine, Passage, Section
-from .._views.word_diff import WordDiffer
-
-__all__ = ["KeyChange", "diff_of", "entries_of"]
 
 _MISSING: Any = object()
 _EMPTY = ("", "None", "{}", "[]")
 _CONTEXT_FIELDS = 3
 _CONTEXT_CHARACTERS = 150
+_KEYS_SHOWN = 5
 
 
 @dataclass(frozen=True)
@@ -134,3 +133,29 @@ def _folded(passages: Sequence[Passage]) -> list[Passage]:
         else:
             folded.append((kind, text))
     return folded
+
+
+def outdated(id: str, keys: Sequence[tuple[str, str]]) -> DraftOutdated:
+    """Return the error for a draft that was not applied."""
+    error = DraftOutdated(
+        f"the draft {id} was not applied, {_reason(keys)}",
+        hint="collect the changes again in a new draft",
+    )
+    error.keys = list(keys)
+    return error
+
+
+def revert_conflict(what: str, keys: Sequence[tuple[str, str]]) -> RevertConflict:
+    """Return the error for a draft or a change that was not reverted."""
+    error = RevertConflict(
+        f"{what} was not reverted, {_reason(keys)}",
+        hint="unless it is already reverted, revert the later changes first",
+    )
+    error.keys = list(keys)
+    return error
+
+
+def _reason(keys: Sequence[tuple[str, str]]) -> str:
+    named = ", ".join(f"{key!r} in '{store}'" for store, key in keys[:_KEYS_SHOWN])
+    more = f" and {len(keys) - _KEYS_SHOWN} more" if len(keys) > _KEYS_SHOWN else ""
+    return f"because it conflicts with later changes to {named}{more}"

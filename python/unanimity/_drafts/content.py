@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
     from .._coordination.transaction import Transaction
 
-__all__ = ["Content", "DraftLayer", "Keys", "digest_of"]
 
 Keys = list[tuple[str, str]]
 

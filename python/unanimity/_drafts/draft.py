@@ -15,7 +15,7 @@ from .._values.capture import Arguments
 from .._workflows.definitions import StepFunction, WorkflowFunction
 from .._workflows.run import run_here
 from .._workflows.transactions import TransactionFunction, taking_transaction
-from .conflicts import outdated
+from .changes import outdated
 from .proposal import Proposal, outdated_keys
 from .recording import DraftTransaction, is_recording
 from .stored import Row, StoredDraft, not_possible, state_of
@@ -23,7 +23,6 @@ from .stored import Row, StoredDraft, not_possible, state_of
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
 
-__all__ = ["ServiceDraft", "check_applied", "checked_function", "checked_timeout"]
 
 _TIMEOUT_MAX = timedelta(days=36_500).total_seconds()
 

@@ -36,7 +36,6 @@ from .stored import OPEN_STATES, Row, StoredDraft
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
 
-__all__ = ["Draft", "DraftDecision"]
 
 _Result = TypeVar("_Result")
 _OPTIONS = step_options(None, (InvalidRequest,), None, author="draft")

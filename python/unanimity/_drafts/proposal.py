@@ -12,16 +12,13 @@ from .._base.times import sortable_time
 from .._exceptions import InvalidRequest, RevertConflict
 from .._views.model import DraftState, Facts, View
 from .._views.viewed import Printed
-from .changes import KeyChange, diff_of
-from .conflicts import outdated, revert_conflict
+from .changes import KeyChange, diff_of, outdated, revert_conflict
 from .content import Keys
 from .recording import DraftTransaction
 from .stored import STATES, Row, StoredDraft, not_possible, state_of, tables_of
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
-
-__all__ = ["Proposal", "find_drafts", "outdated_keys", "time_in"]
 
 
 def time_in(row: Row, column: str) -> datetime | None:

@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
     from .._coordination.transaction import Transaction
 
-__all__ = ["OPEN_STATES", "STATES", "Row", "StoredDraft", "not_possible", "state_of", "tables_of"]
 
 _Result = TypeVar("_Result")
 Row = dict[str, Any]

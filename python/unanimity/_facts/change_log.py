@@ -3,8 +3,8 @@
 Invariants: a row is stored atomically with its change; a change that lacks a row with an effect is
 marked as erased; the rows of one fact are in the order of its changes.
 
-Fills in the owners that earlier releases did not record, by replaying the log of changes.
-Invariant: this runs before changes are pruned or erased, and only adds owners.
+`missing_owners` fills in the owners that earlier releases did not record, by replaying the log of
+changes. Invariant: this runs before changes are pruned or erased, and only adds owners.
 """
 
 from __future__ import annotations
@@ -19,8 +19,6 @@ from .._tables import Operation, Table, marks
 from .links import DOCUMENT, FACT, Links
 from .owners import OwnerTable, State, inherit, owners_of, recorded, with_owners
 from .provenance import document_of
-
-__all__ = ["ChangeLog", "FORMAT", "missing_owners"]
 
 FORMAT = 1
 # Queries that do not need the large columns at the end do not read them.

@@ -20,8 +20,6 @@ from .._stores.staged_duties import in_thread
 from .._tables import Operation
 from .links import Links, LinkTable
 
-__all__ = ["LOCATION", "FactGraph", "GraphStore", "index_key", "is_graph_store"]
-
 LOCATION = "MemoryFact.id"
 GraphStore = FalkorStore | LadybugStore
 

@@ -14,8 +14,6 @@ from typing import Any, NamedTuple
 from .._base.batches import batches
 from .._tables import Operation, Table
 
-__all__ = ["DOCUMENT", "FACT", "NO_LINKS", "LinkTable", "Links", "Relation", "Source"]
-
 FACT, DOCUMENT = "fact", "document"
 _ENTITY, _RELATION, _STALE = "entity", "relation", "stale"
 # Marks an entity that the fact names only as an end of a relation.

@@ -13,18 +13,6 @@ from .._tables import Operation
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
 
-__all__ = [
-    "ERASING",
-    "ERASURE_KEY",
-    "NOTED_IDS",
-    "OWNERS",
-    "OWN_PREFIX",
-    "PRIVATE",
-    "add_private",
-    "commit_private",
-    "lock_of_subject",
-    "mark_of_replacements",
-]
 
 NOTED_IDS = "unanimity_ids"
 """The metadata key under which `Memory` records the ids that it changed, each with its subject."""

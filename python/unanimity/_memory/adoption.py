@@ -20,14 +20,13 @@ from .._base.batches import batches
 from .._exceptions import InvalidRequest
 from .._views.model import Facts, Table, View
 from .._views.viewed import Printed
-from .graph_comparison import GraphComparer
+from .comparison import GraphComparer
 from .unindexed import unindexed_among
 from .vectors import VectorDatabase, VectorTable
 
 if TYPE_CHECKING:
     from .core import MemoryCore
 
-__all__ = ["Adoption", "adopt"]
 
 _READ_BATCH = 200
 _MOVE_BATCH = 50

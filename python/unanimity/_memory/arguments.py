@@ -9,6 +9,7 @@ import json
 import sys
 from collections.abc import Callable, Iterable, Mapping, MutableSequence, Set
 from copy import deepcopy
+from inspect import isawaitable
 from math import isfinite
 from operator import index
 from typing import Any
@@ -17,6 +18,8 @@ from uuid import UUID
 from .._engine import values_to_json
 from .._exceptions import InvalidRequest
 from .._facts.links import Relation
+from .._runtime.bridge import in_thread
+from .._stores import is_async
 from .._views.data import as_plain
 from .edits import LinkArguments
 
@@ -247,3 +250,24 @@ def _check_texts(what: str, value: Any) -> None:
     elif isinstance(value, list):
         for position, inner in enumerate(value):
             _check_texts(f"{what}[{position}]", inner)
+
+
+async def revised(value: Any, old: Any) -> Any:
+    """Return the new value: the argument itself, or its result if it is a function."""
+    if not callable(value):
+        return value
+    result = value(old)
+    return await result if isawaitable(result) else result
+
+
+def require_result(result: Any, what: str) -> Any:
+    """Reject None, as returned by a function that mutates its argument, such as `dict.update`."""
+    if result is None:
+        raise InvalidRequest(f"the {what} function returned None; it must return the new {what}")
+    return result
+
+
+async def embedded(embed: Callable[[str], Any], text: str | None) -> Any:
+    """Call the model for one embedding. A sync function runs in a thread."""
+    result = await (embed(text or "") if is_async(embed) else in_thread(embed, text or ""))
+    return require_result(result, "embedding")

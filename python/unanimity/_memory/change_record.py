@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from .._coordination.transaction import Transaction
     from .stores import MemoryStores
 
-__all__ = ["ChangeRecord", "read_overwritten"]
 
 Saved = dict[str, Any]
 """Parts besides the state: "embedding" and its stamp, "since", "versions", "columns"."""

@@ -9,8 +9,6 @@ from .editor import Editor
 from .search import Search
 from .stores import MemoryStores
 
-__all__ = ["MemoryCore"]
-
 
 @dataclass(frozen=True, eq=False)
 class MemoryCore:

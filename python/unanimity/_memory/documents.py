@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from .joined import JoinedTransaction
     from .stores import MemoryStores
 
-__all__ = ["Chunk", "Document", "DocumentChanges", "facts_of", "sources_of"]
 
 Chunk = str | tuple[str, Mapping[str, Any]]
 """A string, or a string paired with that chunk's metadata."""

@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from .._coordination.transaction import Transaction
     from .stores import MemoryStores
 
-__all__ = ["DraftedChanges", "MemoryDrafts", "part_of"]
-
 
 def part_of(stores: MemoryStores, tx: Transaction) -> JoinedTransaction:
     """Return the memory's part of a caller's transaction, which may be that of a draft."""

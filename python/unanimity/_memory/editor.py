@@ -21,8 +21,7 @@ from .._facts.links import FACT
 from .._facts.marks import NOTED_IDS, OWNERS
 from .._facts.owners import recorded
 from .._facts.provenance import document_of
-from .arguments import check_id, check_subject, check_text, plain_metadata
-from .callbacks import embedded
+from .arguments import check_id, check_subject, check_text, embedded, plain_metadata
 from .change_record import ChangeRecord
 from .drafted import part_of
 from .edits import DELETE, Edit, LinkArguments, State, check_subject_kept, subjects_of
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
     from .joined import JoinedTransaction
     from .stores import MemoryStores
 
-__all__ = ["Editor", "Make", "missing"]
 
 Make = Callable[[Any], Awaitable[Edit | None]]
 """Returns the edit for a fact's current state, or None to leave it unchanged."""

@@ -19,8 +19,6 @@ from .._stores import is_async
 from .._stores.refusals import pause_after
 from .arguments import captured_embedding
 
-__all__ = ["Embed", "Embedder"]
-
 
 class EmbeddingModel(Protocol):
     """A model that embeds queries differently from documents, like LangChain's embeddings."""

@@ -12,15 +12,12 @@ from typing import Any
 from .._base.log import logger
 from .._exceptions import InvalidRequest
 from .._stores.refusals import pause_after
-from .arguments import captured_embedding, check_embedding
-from .callbacks import require_result
+from .arguments import captured_embedding, check_embedding, require_result
 from .edits import NO_EMBEDDING, State, StoredEmbedding
 from .embedder import Embedder
 from .models import Model
 from .unindexed import is_unindexed
 from .vectors import VectorDatabase, Vectors
-
-__all__ = ["Embeddings", "embedding_in"]
 
 _logger = logger("unanimity.memory")
 # Common models accept 8,192 tokens: about 30,000 bytes of English, or 8,000 bytes in the worst

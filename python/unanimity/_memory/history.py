@@ -17,8 +17,6 @@ from .._base.times import sortable_time
 from .._exceptions import InvalidRequest
 from .._tables import Operation, Table
 
-__all__ = ["FactVersion", "History", "checked_since", "checked_time"]
-
 # The `since` of a version that predates the history.
 _UNKNOWN = ""
 

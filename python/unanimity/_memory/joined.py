@@ -26,8 +26,6 @@ from .edits import Edit, State, links_of, subjects_of
 if TYPE_CHECKING:
     from .stores import MemoryStores
 
-__all__ = ["JoinedTransaction"]
-
 
 class JoinedTransaction:
     """One memory's locks, reads and changes in one transaction."""

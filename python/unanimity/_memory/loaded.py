@@ -15,8 +15,6 @@ from .._base.batches import batches
 from .._runtime.bridge import in_thread
 from .._tables import Operation, Table
 
-__all__ = ["LoadedVectors", "cosines_of"]
-
 _BYTES_MAX = 512 << 20
 _CHANGES_KEPT = 10_000
 _IDS_PER_QUERY = 1000

@@ -14,8 +14,6 @@ from .._service import CoordinationService
 from .._types import LockType
 from .rows import Rows
 
-__all__ = ["FactLocks"]
-
 
 class FactLocks:
     """Names the locks, all of which are in the rows store."""

@@ -23,8 +23,6 @@ from ..staged import StagedStore
 from ..stores import PostgresStore
 from .vectors import VectorDatabase, Vectors
 
-__all__ = ["Model"]
-
 _logger = logger("unanimity.memory")
 
 Create = Callable[[Callable[[], Awaitable[bool]], list[Operation]], Awaitable[None]]

@@ -24,8 +24,6 @@ from .._types import LockType
 from .edits import Edit, State, links_of, version_of
 from .joined import JoinedTransaction
 
-__all__ = ["Plan", "apply_edits"]
-
 
 async def apply_edits(
     joined: JoinedTransaction,

@@ -13,8 +13,6 @@ from .._base.batches import batches
 from .._base.log import logger
 from .vectors import LIMIT_GROWTH, RESULTS_MAX, Hit, VectorDatabase, Vectors
 
-__all__ = ["FUSED_RANKS", "FUSED_SCORE_MAX", "Nearest", "Rank", "by_similarity", "fused"]
-
 _logger = logger("unanimity.memory")
 
 # The constant k of reciprocal rank fusion. With this value, the top few ranks score nearly the

@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from .._drafts.changes import KeyChange, diff_of
-from .._drafts.conflicts import revert_conflict
+from .._drafts.changes import KeyChange, diff_of, revert_conflict
 from .._engine import values_from_json
 from .._exceptions import InvalidRequest, StoreError
 from .._facts.change_log import FORMAT, ChangeLog
@@ -21,8 +20,6 @@ from .transitions import Transition, apply_transitions, inverse
 if TYPE_CHECKING:
     from .joined import JoinedTransaction
     from .stores import MemoryStores
-
-__all__ = ["MemoryChange", "list_changes", "log_of", "revert"]
 
 
 @dataclass(frozen=True)

@@ -1,10 +1,15 @@
-"""The rows of facts, in the memory's own table or in a user's table."""
+"""The rows of facts, in the memory's own table or in a user's table.
+
+It also covers facts that expire at a time stored in their metadata. Invariant: an expired fact is
+never returned, even if it has not been deleted yet.
+"""
 
 from __future__ import annotations
 
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from datetime import datetime, timezone
 from decimal import Decimal
 from typing import Any
 
@@ -13,8 +18,6 @@ from .._facts.links import Links, LinkTable
 from .._facts.owners import OwnerTable
 from .._tables import Operation, Table
 from ..stores import MySqlStore, SqlStore
-from .expiry import Expiry
-from .further_columns import FurtherColumns
 from .matching import ORDERS, comparisons_in, has_values, is_scalar, is_unchanged
 
 _Condition = tuple[str, list[Any]]
@@ -32,6 +35,12 @@ _FLOAT_TOLERANCE = 1e-14
 _INTEGER_MAX = 1 << 53
 # The maximum number of "$in" values that are pushed down into SQL.
 _VALUES_MAX = 100
+# Both queries omit generated columns.
+_SQLITE_COLUMNS = "SELECT name, '' AS type FROM pragma_table_info(?)"
+_POSTGRES_COLUMNS = (
+    "SELECT attname::text AS name, format_type(atttypid, atttypmod) AS type FROM pg_attribute "
+    "WHERE attrelid = to_regclass(?) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''"
+)
 
 
 class Rows:
@@ -303,3 +312,79 @@ def _fact(names: list[str], values: list[Any]) -> dict[str, Any]:
     # In a user's table, the metadata may be NULL.
     fact["metadata"] = json.loads(fact["metadata"] or "{}")
     return {**fact, _STORED: values}
+
+
+class Expiry:
+    """Interprets the metadata key that holds the expiry time."""
+
+    def __init__(self, name: str) -> None:
+        """Use the metadata key `name`, such as "expires_at"."""
+        if not isinstance(name, str) or not name:
+            raise InvalidRequest(
+                f'expiry must be the name of a metadata key, such as "expires_at", got {name!r}'
+            )
+        self.name = name
+
+    def check(self, metadata: Mapping[str, Any]) -> None:
+        """Reject an expiry value that is not a valid time."""
+        given = metadata.get(self.name)
+        if given is not None and self._time_of(given) is None:
+            raise InvalidRequest(
+                f"metadata[{self.name!r}] must be a timezone-aware datetime, such as "
+                f"datetime.now(timezone.utc) + timedelta(days=7), got {given!r}"
+            )
+
+    def is_over(self, metadata: Any) -> bool:
+        """Whether a fact with this metadata has expired."""
+        end = self._time_of(metadata.get(self.name)) if isinstance(metadata, Mapping) else None
+        return end is not None and end <= datetime.now(timezone.utc)
+
+    @staticmethod
+    def _time_of(value: Any) -> datetime | None:
+        """Parse the time, or return None if another program wrote an invalid value."""
+        try:
+            time = datetime.fromisoformat(value.replace("Z", "+00:00"))
+        except (AttributeError, ValueError):
+            return None
+        return time if time.utcoffset() is not None else None
+
+
+class FurtherColumns:
+    """Reads and writes the values. PostgreSQL converts them to text, which every type supports."""
+
+    def __init__(self, table: Table, used: Collection[str]) -> None:
+        """`used` are the quoted names of the other columns."""
+        self._table, self._used = table, {name.lower() for name in used}
+
+    async def _types(self) -> dict[str, str]:
+        table = self._table
+        rows = await (
+            table.fetch(_POSTGRES_COLUMNS, table.name)
+            if table.is_postgres
+            else table.fetch(_SQLITE_COLUMNS, table.bare_name)
+        )
+        return {
+            row["name"]: row["type"]
+            for row in rows
+            if table.quoted(row["name"]).lower() not in self._used
+        }
+
+    async def read(self, ids: Sequence[str]) -> dict[str, dict[str, Any]]:
+        """Read the values of these rows, by id and column."""
+        table, names = self._table, list(await self._types()) if ids else []
+        if not names:
+            return {}
+        cast = "::text" if table.is_postgres else ""
+        columns = ", ".join(f"{table.quoted(name)}{cast}" for name in names)
+        select = f"SELECT {table.id}, {columns} FROM {table.name} WHERE {table.id} IN (...)"
+        rows = (row.values() for row in await table.fetch_among(select, ids))
+        return {str(id): dict(zip(names, values, strict=True)) for id, *values in rows}
+
+    async def for_insert(self, values: Mapping[str, Any]) -> list[tuple[str, str, Any]]:
+        """Return the quoted name, placeholder and value of each column that still exists."""
+        types = await self._types() if values else {}
+        return [
+            (self._table.quoted(name), f"?::text::{kind}" if kind else "?", values[name])
+            for name, kind in types.items()
+            if name in values
+        ]

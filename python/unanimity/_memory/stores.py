@@ -23,11 +23,10 @@ from .._tables import Operation, Table
 from ..stores import PostgresStore, SqlStore
 from .embedder import Embed, Embedder
 from .embeddings import Embeddings
-from .expiry import Expiry
 from .history import History
 from .locks import FactLocks
 from .models import Model
-from .rows import COLUMNS, Rows
+from .rows import COLUMNS, Expiry, Rows
 from .vectors import (
     PostgresVectors,
     ScannedVectors,
@@ -39,8 +38,6 @@ from .vectors import (
 )
 from .whole import ConsistentFactReader
 from .writer import FactWriter
-
-__all__ = ["PAUSE_SECONDS", "TRIES_MAX", "Facts", "MemoryStores", "check_stores"]
 
 Facts = dict[str, dict[str, Any]]
 """Facts by id, as `Rows` reads them."""

@@ -13,8 +13,6 @@ from functools import cache
 from itertools import pairwise
 from typing import NamedTuple
 
-__all__ = ["Terms", "terms_of_query", "terms_of_text"]
-
 # Thai, Lao, Myanmar, Khmer, kana, Han and Hangul. Korean has spaces, but attaches its particles.
 _UNSPACED = (
     "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3005-\u3007\u3041-\u30ff\u3400-\u9fff"

@@ -16,8 +16,6 @@ from .embeddings import Embeddings, embedding_in
 from .joined import JoinedTransaction
 from .plan import Plan
 
-__all__ = ["Transition", "apply_transitions", "inverse"]
-
 
 @dataclass(frozen=True)
 class Transition:

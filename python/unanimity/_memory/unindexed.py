@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from .rows import Rows
 
-__all__ = ["ITEM_KEY", "is_unindexed", "unindexed_among"]
 
 ITEM_KEY = "langgraph_item"
 """The metadata key that describes a LangGraph item; the other keys are its value."""

@@ -14,8 +14,6 @@ from collections.abc import Mapping
 
 from .._tables import Operation, Table
 
-__all__ = ["PostgresWordTables", "SqliteWordTables", "WordTables"]
-
 Entries = list[tuple[int, int, Mapping[int, int]]]
 """The number of each entry, the length of its text, and the count of each term."""
 

@@ -25,8 +25,6 @@ from .stores import MemoryStores
 from .tokens import Terms, terms_of_text
 from .word_tables import Entries, PostgresWordTables, SqliteWordTables
 
-__all__ = ["INDEXES_WORDS", "Words"]
-
 _logger = logger("unanimity.memory")
 
 # The usual parameters of BM25.

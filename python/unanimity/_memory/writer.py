@@ -20,7 +20,6 @@ from .rows import COLUMNS
 if TYPE_CHECKING:
     from .stores import MemoryStores
 
-__all__ = ["FactWriter", "Operations"]
 
 Operations = dict[str, list[Operation]]
 """The operations of a change, keyed by the part of the memory, such as "rows" or "vectors"."""

@@ -19,8 +19,6 @@ from .._values.credentials import (
 )
 from .._values.tags import Tagged
 
-__all__ = ["masked"]
-
 # The rest of a longer string is searched only for known secrets.
 _SEARCHED_MAX = 100_000
 _NUMBERS = frozenset((int, float, bool, type(None)))

@@ -145,7 +145,7 @@ DiffLine = tuple[str, str, Sequence[Passage]]
 
 
 class DiffEntry(TypedDict):
-    """The change to one key, or one operation. Its names and values are `literals`."""
+    """The change to one key, or one operation. Its names and values are literals."""
 
     kind: str
     store: str

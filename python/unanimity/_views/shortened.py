@@ -11,8 +11,6 @@ from typing import Any
 
 from .._base.formatting import begin_of
 
-__all__ = ["shortened"]
-
 _CHARACTERS_MAX = 200
 _ITEMS_MAX = 20
 

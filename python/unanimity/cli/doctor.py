@@ -19,8 +19,7 @@ from typing import TYPE_CHECKING, Any
 from .._base.formatting import command, count_of
 from .._base.journal_address import is_postgres_journal
 from .._config.node import durability_warnings
-from .._control.causes import causes_of
-from .._control.stuck import AFTER_SECONDS, find_open_work
+from .._control.stuck import AFTER_SECONDS, causes_of, find_open_work
 from .._exceptions import UnanimityError
 from .._history.records import ALL, CoordinationRecord, history_filter
 from .._views.text import text_table

@@ -6,15 +6,17 @@ from argparse import Namespace
 from functools import partial
 
 from .._base.formatting import plain
-from .._control.causes import Cause, causes_of, sample_of
 from .._control.stuck import (
     AFTER_SECONDS,
     OPEN_MAX,
+    Cause,
     OpenWork,
     Stuck,
+    causes_of,
     find_open_work,
     future_of,
     open_coordinations,
+    sample_of,
 )
 from .._history.records import ALL
 from .._views.text import terminal_columns, text_table

@@ -12,8 +12,6 @@ from kombu.entity import Exchange
 
 from .._exceptions import InvalidUse
 
-__all__ = ["Overlay", "name_of", "publish", "render"]
-
 _serialize: Any = serialization.dumps
 
 

@@ -16,8 +16,6 @@ from .._runtime.bridge import in_thread
 from ..memory import Memory
 from ..sync._memory import Memory as BlockingMemory
 
-__all__ = ["EitherMemory"]
-
 _Answer = TypeVar("_Answer")
 
 

@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from .._coordination.transaction import Transaction
     from .._memory.core import MemoryCore
 
-__all__ = ["PreparedItem", "WriteBuffer", "Writer"]
-
 
 @dataclass(frozen=True)
 class PreparedItem:

@@ -29,8 +29,6 @@ from ._langgraph_attempts import (
     own_metadata,
 )
 
-__all__ = ["check_langgraph", "is_transcript"]
-
 # What the check must observe, and how the error describes its absence.
 _EXPECTED = {
     "run": "the config that loads a checkpoint does not show that a run is starting",

@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from .. import sync
     from ..memory import Memory
 
-__all__ = ["LangGraphCheckpointer"]
 
 # An alias, because the checkpointer's `list` method shadows the builtin.
 Operations: TypeAlias = list[Operation]

@@ -15,8 +15,6 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from .._exceptions import InvalidRequest
 from ._langgraph_tables import CheckpointTables
 
-__all__ = ["INHERITED", "ChannelHistories"]
-
 INHERITED = "__unanimity_history__"
 """The channel name of a row that holds a copied history. Its version is the checkpoint id."""
 _FORMAT = 1

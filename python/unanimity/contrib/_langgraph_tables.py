@@ -11,8 +11,6 @@ from .._facts.owners import owner_of
 from .._tables import Operation, Table, marks
 from ..stores import SqlStore
 
-__all__ = ["TABLES", "CheckpointTables"]
-
 _CHECKPOINTS, _VALUES, _WRITES = (
     "memory_checkpoints",
     "memory_checkpoint_values",

@@ -10,8 +10,6 @@ from typing import Any
 
 from .._base.extras import SUPPORTED
 
-__all__ = ["LateClass"]
-
 
 class LateClass:
     """A proxy for a class. It supports calls, subclassing and attribute access."""

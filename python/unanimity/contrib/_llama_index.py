@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from .. import sync
     from ..memory import Memory
 
-__all__ = ["LlamaIndexStore"]
 
 _Facts = dict[str, dict[str, Any]]
 _NodeParts = tuple[str, str, Any, dict[str, Any]]

@@ -41,8 +41,6 @@ from .._workflows.run import run_here
 from .._workflows.variables import CURRENT_TASK, withholding
 from ._pydantic_ai_steps import MessageWaiter, NotRetryable, StepBackend, finds_tool_functions
 
-__all__ = ["UnanimityDurability"]
-
 # The members of an annotated union.
 _MODEL_EVENTS = get_args(get_args(ModelResponseStreamEvent)[0])
 # Half of what a stream accepts, which leaves room for the journal's encoding.

@@ -24,8 +24,6 @@ from pydantic import BaseModel
 from .._base.log import logger
 from .._exceptions import InvalidUse
 
-__all__ = ["checked_result", "digests_of", "fields_of", "with_changes"]
-
 _LOG = logger("unanimity.workflows")
 
 # These keys are stored data. Earlier releases ignore the first in the result of a tool.

@@ -24,8 +24,6 @@ from .._base.ids import mint
 from .._workflows.closure_fingerprints import digest_of, scalars_in
 from ._pydantic_ai_deps import fields_of
 
-__all__ = ["fingerprint_of_operation"]
-
 # The fields of the framework's own classes that hold times, generated ids and usage.
 _VOLATILE = frozenset(
     (

@@ -42,8 +42,6 @@ from .._workflows.variables import CURRENT_TASK, IS_DYNAMIC_TOOL
 from ._pydantic_ai_deps import checked_result, digests_of, with_changes
 from ._pydantic_ai_fingerprints import fingerprint_of_operation
 
-__all__ = ["MessageWaiter", "NotRetryable", "StepBackend", "finds_tool_functions", "message_for"]
-
 _NAME_MAX = 64
 _RETRY_AFTER_SECONDS_MAX = 3600
 _TOPIC_PREFIX = "answer-"

@@ -11,7 +11,7 @@ from config_files import ROOT, problems_of, read
 from test_config import DESIGN
 from unanimity import ConfigError, CoordinationConfig
 from unanimity._config.keys import KEYS
-from unanimity._config.nearest import nearest
+from unanimity._config.values import nearest
 
 # The text below the root key, and the error that it causes.
 MISTAKES = [

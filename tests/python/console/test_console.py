@@ -31,7 +31,7 @@ from unanimity import (
     Saga,
 )
 from unanimity._console.frame import PAGES
-from unanimity._console.lock_waits import _root_holder
+from unanimity._console.locks import _root_holder
 from unanimity._runtime.http_server import Response
 
 Ask = Callable[..., Response]

@@ -13,7 +13,7 @@ from console_client import Outline, console
 from console_service import running_service
 from unanimity import CoordinationService, InvalidRequest, durable
 from unanimity._console import console as pages
-from unanimity._console import run_overview
+from unanimity._console import overview as run_overview
 from waiting import eventually
 
 HOSTILE = "<img src=x onerror=alert(1)> & 100%"

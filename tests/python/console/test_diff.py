@@ -19,8 +19,7 @@ from hostile_views import TEXTS
 from unanimity import SqliteStore
 from unanimity._drafts.changes import KeyChange, entries_of
 from unanimity._runtime.http_server import Response
-from unanimity._views.diff import diff_html, diff_text
-from unanimity._views.word_diff import WordDiffer
+from unanimity._views.diff import WordDiffer, diff_html, diff_text
 from unanimity.memory import Memory, MemoryChange
 
 

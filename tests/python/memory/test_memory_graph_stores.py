@@ -15,7 +15,7 @@ import pytest
 from graph_stores import ENGINES, graph_store, run_directly, stored_graph
 from suite import seed
 from unanimity import CoordinationService, DraftOutdated, FileStore, SqliteStore
-from unanimity._audit import fact_keys
+from unanimity._audit import graph_keys
 from unanimity._client_stores.ladybug import LadybugStore
 from unanimity._facts.links import LinkTable
 from unanimity._memory.adoption import adopt
@@ -72,8 +72,8 @@ async def fill(memory: Memory) -> None:
 def test_compare_finds_and_repairs_each_kind_of_damage(
     store: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fact_keys, "_FACTS_PER_PAGE", 1)
-    monkeypatch.setattr(fact_keys, "_NODES_PER_SCAN", 4)
+    monkeypatch.setattr(graph_keys, "_FACTS_PER_PAGE", 1)
+    monkeypatch.setattr(graph_keys, "_NODES_PER_SCAN", 4)
     damage = DAMAGE | (FALKOR_DAMAGE if store.store_name == "falkor" else {})
 
     async def work() -> None:

@@ -14,7 +14,6 @@ import pytest
 from memory_parts import all_parts, postgres_parts, sqlite_parts
 from postgres_cluster import PostgresCluster
 from unanimity import FileStore, InvalidRequest, SqliteStore, TransactionAborted
-from unanimity._memory import expiry
 from unanimity.memory import Memory
 
 pytest.importorskip("numpy")
@@ -192,7 +191,7 @@ def test_facts_expire(
         def now(cls, tz: Any = None) -> datetime:
             return now
 
-    monkeypatch.setattr(expiry, "datetime", Clock)
+    monkeypatch.setattr("unanimity._memory.rows.datetime", Clock)
 
     async def main() -> None:
         nonlocal now
