@@ -12,7 +12,7 @@ from functools import wraps
 from http.client import HTTPConnection, HTTPException
 from inspect import signature
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
 from .. import _engine
 from .._exceptions import ServiceClosed, UnanimityError
@@ -94,6 +94,13 @@ class ServiceClient:
         if status != 200:
             raise ServiceClosed(f"the service could not handle the request: {answer.strip()}")
         return _engine.values_from_json(answer)["answer"]
+
+    def _call_or(self, default: _Answer, method: str, /, **arguments: Any) -> _Answer:
+        """Return the default if the service does not respond quickly, or lacks the method."""
+        try:
+            return cast("_Answer", self._call(method, _QUICK_RESPONSE_SECONDS, **arguments))
+        except UnanimityError:
+            return default
 
     # ---- the JournalReader interface --------------------------------------------------------
 
@@ -179,11 +186,7 @@ class ServiceClient:
 
     def describe_live(self, id: str) -> dict[str, Any] | None:
         """Return a coordination's live state, or None if its process is slow or has exited."""
-        try:
-            row: dict[str, Any] | None = self._call("describe", _QUICK_RESPONSE_SECONDS, id=id)
-        except UnanimityError:
-            return None
-        return row
+        return self._call_or(None, "describe", id=id)
 
     def stalls(self) -> list[Any]:
         """List the work that cannot proceed in the service's process."""
@@ -209,28 +212,15 @@ class ServiceClient:
 
     def refusals(self) -> dict[str, list[dict[str, Any]]]:
         """Return the requests that the service rejected recently; none for an older service."""
-        try:
-            report: dict[str, list[dict[str, Any]]] = self._call(
-                "refusals", _QUICK_RESPONSE_SECONDS
-            )
-        except UnanimityError:
-            return {"causes": [], "latest": []}
-        return report
+        return self._call_or({"causes": [], "latest": []}, "refusals")
 
     def alerts(self) -> dict[str, str]:
         """Return the message of each firing alert, by title; none for an older service."""
-        try:
-            return dict(self._call("alerts", _QUICK_RESPONSE_SECONDS))
-        except UnanimityError:
-            return {}
+        return self._call_or({}, "alerts")
 
     def interventions(self) -> list[dict[str, Any]]:
         """List recent pauses, resumes and lock releases; none for an older service."""
-        try:
-            found: list[dict[str, Any]] = self._call("interventions", _QUICK_RESPONSE_SECONDS)
-        except UnanimityError:
-            return []
-        return found
+        return self._call_or([], "interventions")
 
 
 def running_services(

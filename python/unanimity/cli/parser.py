@@ -64,9 +64,7 @@ def _add_command(verbs: Verbs, name: str, about: str, example: str) -> argparse.
         epilog=f"example:\n  unanimity {name}{' ' * bool(example)}{example}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    verb.add_argument(
-        "--json", action="store_true", help=("print the output as a single JSON document")
-    )
+    _add_flag(verb, "--json", "print the output as a single JSON document")
     return verb
 
 
@@ -108,17 +106,9 @@ def _add_inspection(verbs: Verbs) -> None:
     _add_filter(listing)
     _add_limit(listing, 100)
     kinds = listing.add_mutually_exclusive_group()
-    kinds.add_argument(
-        "--runs",
-        action="store_true",
-        help=("list only workflow runs, with the current activity of each"),
-    )
-    kinds.add_argument(
-        "--queues", action="store_true", help="list workflow queues, with their loads and limits"
-    )
-    kinds.add_argument(
-        "--schedules", action="store_true", help="list workflow schedules, with their next times"
-    )
+    _add_flag(kinds, "--runs", "list only workflow runs, with the current activity of each")
+    _add_flag(kinds, "--queues", "list workflow queues, with their loads and limits")
+    _add_flag(kinds, "--schedules", "list workflow schedules, with their next times")
     listing.add_argument("--workflow", metavar="NAME", help="with --runs: list only this workflow")
     _add_label(listing, "with --runs: list ")
     _add_short(listing)
@@ -134,9 +124,7 @@ def _add_inspection(verbs: Verbs) -> None:
     )
     _add_after(stuck)
     _add_limit(stuck, 100)
-    stuck.add_argument(
-        "--summary", action="store_true", help="print only the number of coordinations per cause"
-    )
+    _add_flag(stuck, "--summary", "print only the number of coordinations per cause")
     _add_top(verbs)
     console = _add_journal_command(
         verbs,
@@ -151,11 +139,13 @@ def _add_inspection(verbs: Verbs) -> None:
         metavar="PORT",
         help=("the port to listen on (default: any free port)"),
     )
-    console.add_argument(
-        "--read-only", action="store_true", help="disable all actions that make changes"
-    )
+    _add_flag(console, "--read-only", "disable all actions that make changes")
     _add_doctor(verbs)
     _add_events(verbs)
+
+
+def _add_flag(verb: argparse._ActionsContainer, name: str, about: str) -> None:
+    verb.add_argument(name, action="store_true", help=about)
 
 
 def _add_limit(verb: argparse.ArgumentParser, default: int, what: str = "rows") -> None:
@@ -169,10 +159,10 @@ def _add_label(verb: argparse._ActionsContainer, prefix: str = "") -> None:
 
 
 def _add_short(verb: argparse.ArgumentParser) -> None:
-    verb.add_argument(
+    _add_flag(
+        verb,
         "--short",
-        action="store_true",
-        help="in JSON, truncate long strings, arrays and lists, and show their full length",
+        "in JSON, truncate long strings, arrays and lists, and show their full length",
     )
 
 
@@ -210,7 +200,7 @@ def _add_top(verbs: Verbs) -> None:
         "--interval 1",
     )
     _add_after(top)
-    top.add_argument("--once", action="store_true", help="print once and exit")
+    _add_flag(top, "--once", "print once and exit")
     top.add_argument(
         "--interval",
         type=interval,
@@ -230,12 +220,10 @@ def _add_doctor(verbs: Verbs) -> None:
         "--journal unanimity.db --store shop=sqlite:shop.db",
     )
     _add_stores(doctor)
-    doctor.add_argument(
+    _add_flag(
+        doctor,
         "--before-upgrade",
-        action="store_true",
-        help=(
-            "check the prerequisites for upgrading from an older version, without changing anything"
-        ),
+        "check the prerequisites for upgrading from an older version, without changing anything",
     )
 
 
@@ -254,7 +242,7 @@ def _add_events(verbs: Verbs) -> None:
         help="start at this global position (with --stream: at this version) instead of at the end",
     )
     _add_limit(verb, 20, "events")
-    verb.add_argument("--follow", action="store_true", help="keep running and print new events")
+    _add_flag(verb, "--follow", "keep running and print new events")
 
 
 def _add_locks(verbs: Verbs) -> None:
@@ -268,7 +256,7 @@ def _add_locks(verbs: Verbs) -> None:
         "--postgres postgresql://localhost/locks --svg waits.svg",
     )
     _add_manager(deadlocks)
-    deadlocks.add_argument("--dot", action="store_true", help="print the graph in Graphviz format")
+    _add_flag(deadlocks, "--dot", "print the graph in Graphviz format")
     deadlocks.add_argument("--svg", metavar="FILE", help="write the graph to this file as SVG")
 
 
@@ -373,13 +361,11 @@ def _add_workflows(verbs: Verbs) -> None:
         "shop.main:service",
     )
     _add_service(check)
-    check.add_argument(
+    _add_flag(
+        check,
         "--ignore-others",
-        action="store_true",
-        help=(
-            "ignore runs and schedules of workflows that this service does not define (use when "
-            "another service runs them)"
-        ),
+        "ignore runs and schedules of workflows that this service does not define (use when "
+        "another service runs them)",
     )
 
 
@@ -458,7 +444,7 @@ def _add_run_filter(verb: argparse.ArgumentParser) -> None:
 
 
 def _add_dry_run(verb: argparse.ArgumentParser, about: str) -> None:
-    verb.add_argument("--dry-run", action="store_true", help=about)
+    _add_flag(verb, "--dry-run", about)
 
 
 def _add_service(verb: argparse.ArgumentParser) -> None:
@@ -524,10 +510,10 @@ def _add_compare(verbs: Verbs) -> None:
         help="also compare the contents of this column (use 'value' for a key-value store); can "
         "be repeated",
     )
-    compare.add_argument(
+    _add_flag(
+        compare,
         "--repair",
-        action="store_true",
-        help="change the other stores to match --truth; by default, only show what would be done",
+        "change the other stores to match --truth; by default, only show what would be done",
     )
     _add_limit(compare, 100)
 
@@ -586,11 +572,7 @@ def _add_adopt(verbs: Verbs) -> None:
         metavar="FIELD",
         help="the vector payload field that holds the row id, such as metadata.note_id",
     )
-    adopt.add_argument(
-        "--apply",
-        action="store_true",
-        help=("make the changes; by default, only show what would be done"),
-    )
+    _add_flag(adopt, "--apply", "make the changes; by default, only show what would be done")
 
 
 def _add_keys(verb: argparse.ArgumentParser) -> argparse.Action:
@@ -646,10 +628,10 @@ def _add_maintenance(verbs: Verbs) -> None:
         metavar="NAME=postgres:WHERE",
         help="also upgrade the tables of this PostgreSQL store; can be repeated",
     )
-    migrate.add_argument(
+    _add_flag(
+        migrate,
         "--print-sql",
-        action="store_true",
-        help="print the SQL that creates or upgrades the PostgreSQL tables, without running it",
+        "print the SQL that creates or upgrades the PostgreSQL tables, without running it",
     )
     migrate.add_argument(
         "--tables",
@@ -658,10 +640,10 @@ def _add_maintenance(verbs: Verbs) -> None:
         help="the tables for --print-sql: those of the journal, locks and events, or "
         "those of the stores",
     )
-    migrate.add_argument(
+    _add_flag(
+        migrate,
         "--operations-view",
-        action="store_true",
-        help="make a journal file faster for random ids; outer joins on its operations get slower",
+        "make a journal file faster for random ids; outer joins on its operations get slower",
     )
     migrate.add_argument(
         "--wait",
@@ -694,11 +676,7 @@ def _add_maintenance(verbs: Verbs) -> None:
         metavar="N",
         help="number of coordinations to remove per database transaction (default: %(default)s)",
     )
-    gc.add_argument(
-        "--shrink",
-        action="store_true",
-        help="rewrite the file afterwards to release its unused space",
-    )
+    _add_flag(gc, "--shrink", "rewrite the file afterwards to release its unused space")
     export = _add_journal_command(
         verbs,
         "export",
@@ -746,24 +724,16 @@ def _add_move(verbs: Verbs) -> None:
         metavar="FILE",
         help="instead of NEW, move the journal to the cluster or database in this configuration",
     )
-    move.add_argument(
+    _add_flag(
+        move,
         "--leave-bus",
-        action="store_true",
-        help=(
-            "when moving to a cluster, which cannot store an event bus, leave the journal's bus "
-            "in its file"
-        ),
+        "when moving to a cluster, which cannot store an event bus, leave the journal's bus "
+        "in its file",
     )
-    move.add_argument(
-        "--copy-only",
-        action="store_true",
-        help="copy only finished coordinations, and leave the old journal in use",
+    _add_flag(
+        move, "--copy-only", "copy only finished coordinations, and leave the old journal in use"
     )
-    move.add_argument(
-        "--cancel",
-        action="store_true",
-        help="cancel an unfinished move and keep using the old journal",
-    )
+    _add_flag(move, "--cancel", "cancel an unfinished move and keep using the old journal")
     move.set_defaults(journal=None)
 
 
@@ -775,7 +745,7 @@ def _add_config(verbs: Verbs) -> None:
     verb = _add_command(verbs, "config", about, "check unanimity.yaml")
     verb.add_argument("what", choices=("check", "show"))
     verb.add_argument("file", metavar="FILE", help="the YAML file")
-    verb.add_argument("--origin", action="store_true", help="show where each value comes from")
+    _add_flag(verb, "--origin", "show where each value comes from")
 
 
 def _add_raft(verbs: Verbs) -> None:
@@ -808,11 +778,7 @@ def _add_raft(verbs: Verbs) -> None:
         verb.add_argument(
             f"--tls-{name}", metavar="FILE", help=(f"the TLS {name} file, in PEM format")
         )
-    verb.add_argument(
-        "--insecure",
-        action="store_true",
-        help="connect to other machines without a secret and without TLS",
-    )
+    _add_flag(verb, "--insecure", "connect to other machines without a secret and without TLS")
     verb.add_argument(
         "--timeout",
         type=float,
@@ -820,13 +786,11 @@ def _add_raft(verbs: Verbs) -> None:
         metavar="SECONDS",
         help="how long to wait for the cluster (default: %(default)g)",
     )
-    verb.add_argument(
+    _add_flag(
+        verb,
         "--accept-loss",
-        action="store_true",
-        help=(
-            "recover: make the node in --config the only member; by default, only show what "
-            "would be lost"
-        ),
+        "recover: make the node in --config the only member; by default, only show what "
+        "would be lost",
     )
     verb.set_defaults(journal="")
 
@@ -863,10 +827,10 @@ def _add_worker(verbs: Verbs) -> None:
         default="info",
         help="the lowest level to log, unless the application configures logging (default: info)",
     )
-    verb.add_argument(
+    _add_flag(
+        verb,
         "--reload",
-        action="store_true",
-        help="restart when a Python file under the current directory changes (for development)",
+        "restart when a Python file under the current directory changes (for development)",
     )
 
 
