@@ -3,7 +3,7 @@
 
 use sha2::{Digest, Sha256};
 
-use super::ids::{CoordinationId, StoreName};
+use super::ids::{CoordinationId, StoreName, hex};
 use super::notes::WORKFLOW_KEY;
 use super::operation::Operation;
 use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, TIMEOUT_MAX};
@@ -32,8 +32,8 @@ pub fn schedule_id(name: &str) -> CoordinationId {
 }
 
 fn hashed(kind: &str, name: &str) -> CoordinationId {
-    let digest = Sha256::digest(name)[..16].iter().fold(0, |all, it| all << 8 | u128::from(*it));
-    CoordinationId::new(&format!("{kind}/{digest:032x}")).expect("the id is short")
+    let digest = hex(&Sha256::digest(name)[..16]);
+    CoordinationId::new(&format!("{kind}/{digest}")).expect("the id is short")
 }
 
 /// [`QUEUE`] or [`SCHEDULE`], if this is the id of a dispatcher.

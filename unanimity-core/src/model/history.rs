@@ -10,6 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ids::{CoordinationId, InstanceId, StoreName};
+use super::named_enum;
 use super::queue::{QueueEntry, RunOptions, Stage, Ticket, TicketNumber};
 use super::run::Message;
 use super::schedule::{ScheduleCommand, ScheduleState};
@@ -84,32 +85,18 @@ pub enum Definition {
     },
 }
 
-/// The kinds of calls.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum CallKind {
-    /// A function that may run more than once.
-    #[default]
-    Step,
-    /// A separate coordination that commits at most once.
-    Transaction,
-    /// Another run.
-    Child,
-}
-
-impl CallKind {
-    /// The public name.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Step => "step",
-            Self::Transaction => "transaction",
-            Self::Child => "child",
-        }
-    }
-
-    /// Parses a public name.
-    pub fn parse(name: &str) -> Option<Self> {
-        [Self::Step, Self::Transaction, Self::Child].into_iter().find(|it| it.as_str() == name)
+named_enum! {
+    /// The kinds of calls.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum CallKind {
+        /// A function that may run more than once.
+        #[default]
+        Step = "step",
+        /// A separate coordination that commits at most once.
+        Transaction = "transaction",
+        /// Another run.
+        Child = "child",
     }
 }
 

@@ -4,7 +4,7 @@
 //! [`StoreName`] is 1 to 128 characters long and contains no NUL.
 
 use std::borrow::Borrow;
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -113,6 +113,15 @@ id_type! {
     /// The id of a journal. Stores tag their prepared transactions with it, so that two services
     /// with different journals can share a database without resolving each other's transactions.
     ClusterId, ID_CHARACTERS_MAX
+}
+
+/// The lowercase hexadecimal digits of a digest.
+pub fn hex(bytes: &[u8]) -> String {
+    let mut digits = String::with_capacity(2 * bytes.len());
+    for byte in bytes {
+        let _ = write!(digits, "{byte:02x}");
+    }
+    digits
 }
 
 #[cfg(test)]

@@ -4,14 +4,14 @@
 //! [`RequesterId`] is 1 to 128 characters long. A resource's fencing token increases with every
 //! grant.
 
-use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::ids::{ClusterId, CoordinationId, IdError, id_type};
+use super::ids::{ClusterId, CoordinationId, id_type};
+use super::named_enum;
 use super::time::Timestamp;
 
 /// The maximum length of a resource name, in characters.
@@ -21,43 +21,26 @@ pub const RESOURCE_CHARACTERS_MAX: usize = 256;
 pub(crate) const ZERO_LEASE: &str =
     "a lease must be longer than zero; use None for a lock that never expires";
 
-/// The mode of a lock.
-///
-/// The compatibility matrix is from Gray, Lorie, Putzolu and Traiger, "Granularity of Locks and
-/// Degrees of Consistency in a Shared Data Base" (1976). To get SIX, hold both S and IX.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum LockMode {
-    /// Intent to take shared locks on parts of the resource.
-    IntentShared,
-    /// Intent to take exclusive locks on parts of the resource.
-    IntentExclusive,
-    /// A read lock.
-    Shared,
-    /// A write lock.
-    Exclusive,
+named_enum! {
+    /// The mode of a lock.
+    ///
+    /// The compatibility matrix is from Gray, Lorie, Putzolu and Traiger, "Granularity of Locks and
+    /// Degrees of Consistency in a Shared Data Base" (1976). To get SIX, hold both S and IX.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum LockMode {
+        /// Intent to take shared locks on parts of the resource.
+        IntentShared = "intent_shared",
+        /// Intent to take exclusive locks on parts of the resource.
+        IntentExclusive = "intent_exclusive",
+        /// A read lock.
+        Shared = "shared",
+        /// A write lock.
+        Exclusive = "exclusive",
+    }
 }
 
 impl LockMode {
-    /// All modes, from weakest to strongest.
-    pub const ALL: [Self; 4] =
-        [Self::IntentShared, Self::IntentExclusive, Self::Shared, Self::Exclusive];
-
-    /// The name used in tables, ids and the public API.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::IntentShared => "intent_shared",
-            Self::IntentExclusive => "intent_exclusive",
-            Self::Shared => "shared",
-            Self::Exclusive => "exclusive",
-        }
-    }
-
-    /// Parses a mode name.
-    pub fn parse(word: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|mode| mode.as_str() == word)
-    }
-
     /// Whether this is an intent lock. Those are compatible with each other.
     pub fn is_intent(self) -> bool {
         matches!(self, Self::IntentShared | Self::IntentExclusive)

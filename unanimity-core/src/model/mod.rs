@@ -30,3 +30,38 @@ pub mod trace;
 pub mod traceback;
 pub mod value;
 pub mod words;
+
+/// Defines an enum whose variants have the names that users and tables see.
+macro_rules! named_enum {
+    ($(#[$about:meta])+ pub enum $type:ident {
+        $($(#[$what:meta])+ $variant:ident = $name:literal,)+
+    }) => {
+        $(#[$about])+
+        pub enum $type {
+            $($(#[$what])+ $variant,)+
+        }
+
+        impl $type {
+            /// All variants, in the order of their declaration.
+            pub const ALL: [Self; [$($name),+].len()] = [$(Self::$variant),+];
+
+            /// The name of the variant.
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)+
+                }
+            }
+
+            /// The inverse of [`Self::as_str`].
+            pub fn parse(name: &str) -> Option<Self> {
+                Self::ALL.into_iter().find(|it| it.as_str() == name)
+            }
+        }
+    };
+}
+pub(crate) use named_enum;
+
+/// Lets serde omit a field that has its default value.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -168,10 +168,7 @@ impl CoordinationRequest {
 
     /// The locks that the caller acquired for reads, as `(store, key, is_shared)`.
     pub fn read_locks(&self) -> impl Iterator<Item = (StoreName, &str, bool)> {
-        let given = match self.metadata.get(READ_LOCKS_KEY) {
-            Some(Value::List(given)) => given.as_slice(),
-            _ => &[],
-        };
+        let given = self.metadata.get(READ_LOCKS_KEY).and_then(Value::as_list).unwrap_or_default();
         given.iter().filter_map(|lock| {
             let Value::List(parts) = lock else { return None };
             let [store, key, Value::Bool(is_shared)] = parts.as_slice() else { return None };

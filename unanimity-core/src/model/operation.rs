@@ -4,8 +4,7 @@
 //! `body` is a map, and `id`, `store` and `kind` match the corresponding keys in it.
 
 use std::borrow::Cow;
-
-use serde::{Deserialize, Serialize};
+use std::fmt::Display;
 
 use super::ids::{CoordinationId, IdError, StoreName};
 use super::notes::{RENDERED_KEY, WORKFLOWS_STORE};
@@ -28,49 +27,10 @@ pub struct Operation {
     pub body: Value,
 }
 
-/// An invalid operation. The message is displayed after the operation's index.
+/// Why a request is invalid. For one operation, the text continues `operations[N] `.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OperationError {
-    /// The operation is not a map.
-    #[error("must be a dict with the keys 'store' and 'type', got {kind}")]
-    NotAMap {
-        /// The actual type.
-        kind: &'static str,
-    },
-    /// A required key is missing.
-    #[error("has no '{key}'; every operation requires 'store' and 'type'")]
-    Missing {
-        /// The key.
-        key: &'static str,
-    },
-    /// An event sourcing operation has no stream.
-    #[error("has no 'stream'; every event_sourcing operation must name the stream to append to")]
-    NoStream,
-    /// A key has a value of the wrong type.
-    #[error("has '{key}' of type {kind}; expected {expected}")]
-    WrongType {
-        /// The key.
-        key: &'static str,
-        /// The actual type.
-        kind: &'static str,
-        /// The expected type.
-        expected: &'static str,
-    },
-    /// The operation was read from a journal that omits large values.
-    #[error(
-        "contains {{\"$omitted\": ...}}, a placeholder for a large value that the journal did \
-         not store; pass the original value"
-    )]
-    Omitted,
-    /// A key has an invalid value.
-    #[error("has an invalid '{key}': {reason}")]
-    BadValue {
-        /// The key.
-        key: &'static str,
-        /// Why the value is invalid.
-        reason: String,
-    },
-}
+#[error("{0}")]
+pub struct Invalid(pub(crate) String);
 
 impl Operation {
     /// A copy that contains only the store, the type and the id.
@@ -118,7 +78,7 @@ impl Operation {
         coordination: &CoordinationId,
         index: usize,
         body: Value,
-    ) -> Result<Self, OperationError> {
+    ) -> Result<Self, Invalid> {
         Self::parse_with_stores(&[], coordination, index, body)
     }
 
@@ -128,18 +88,21 @@ impl Operation {
         coordination: &CoordinationId,
         index: usize,
         body: Value,
-    ) -> Result<Self, OperationError> {
+    ) -> Result<Self, Invalid> {
         if !matches!(body, Value::Map(_)) {
-            return Err(OperationError::NotAMap { kind: body.kind() });
+            return Err(Invalid(format!(
+                "must be a dict with the keys 'store' and 'type', got {}",
+                body.kind()
+            )));
         }
         let store = required_text(&body, "store")?;
         let store = match stores.iter().find(|known| known.as_str() == store) {
             Some(known) => known.clone(),
-            None => StoreName::new(store).map_err(|error| bad_value("store", &error))?,
+            None => StoreName::new(store).map_err(|error| bad_value("store", error))?,
         };
         let kind = required_text(&body, "type")?.to_owned();
         if kind.is_empty() {
-            return Err(bad_value("type", &IdError::Empty));
+            return Err(bad_value("type", IdError::Empty));
         }
         let id = match body.get("operation_id") {
             None | Some(Value::Null) => generated_id(coordination, index),
@@ -168,33 +131,37 @@ fn generated_id(coordination: &CoordinationId, index: usize) -> String {
     [coordination.as_str(), ":", itoa::Buffer::new().format(index)].concat()
 }
 
-fn checked_id(id: &str) -> Result<String, OperationError> {
-    CoordinationId::new(id).map_err(|error| bad_value("operation_id", &error))?;
+fn checked_id(id: &str) -> Result<String, Invalid> {
+    CoordinationId::new(id).map_err(|error| bad_value("operation_id", error))?;
     Ok(id.to_owned())
 }
 
-fn bad_value(key: &'static str, error: &IdError) -> OperationError {
-    OperationError::BadValue { key, reason: error.to_string() }
+pub(super) fn bad_value(key: &str, reason: impl Display) -> Invalid {
+    Invalid(format!("has an invalid '{key}': {reason}"))
 }
 
-fn required_text<'a>(body: &'a Value, key: &'static str) -> Result<&'a str, OperationError> {
+pub(crate) fn wrong_type(key: &str, value: &Value, expected: &str) -> Invalid {
+    Invalid(format!("has '{key}' of type {}; expected {expected}", value.kind()))
+}
+
+fn required_text<'a>(body: &'a Value, key: &'static str) -> Result<&'a str, Invalid> {
     match body.get(key) {
-        None => Err(OperationError::Missing { key }),
-        Some(Value::Text(text)) => Ok(text),
-        Some(other) => {
-            Err(OperationError::WrongType { key, kind: other.kind(), expected: "a str" })
+        None => {
+            Err(Invalid(format!("has no '{key}'; every operation requires 'store' and 'type'")))
         }
+        Some(Value::Text(text)) => Ok(text),
+        Some(other) => Err(wrong_type(key, other, "a str")),
     }
 }
 
 /// Validates the optional keys that the engine reads.
-fn check_optional(body: &Value) -> Result<(), OperationError> {
+fn check_optional(body: &Value) -> Result<(), Invalid> {
     match body.get("access") {
         None | Some(Value::Null) => {}
         Some(Value::Text(access)) if access == "read" || access == "write" => {}
         Some(other) => {
             let reason = format!("it must be \"read\" or \"write\", got {}", other.to_json());
-            return Err(OperationError::BadValue { key: "access", reason });
+            return Err(bad_value("access", reason));
         }
     }
     for key in ["max_retries", "timeout_seconds"] {
@@ -205,22 +172,11 @@ fn check_optional(body: &Value) -> Result<(), OperationError> {
                 if number.is_finite() && *number >= 0.0 && key == "timeout_seconds" => {}
             Some(Value::Int(_) | Value::Float(_)) => {
                 let reason =
-                    "it must be finite and non-negative, and a retry count must be an integer"
-                        .to_owned();
-                return Err(OperationError::BadValue { key, reason });
+                    "it must be finite and non-negative, and a retry count must be an integer";
+                return Err(bad_value(key, reason));
             }
-            Some(other) => {
-                let expected = "a non-negative number";
-                return Err(OperationError::WrongType { key, kind: other.kind(), expected });
-            }
+            Some(other) => return Err(wrong_type(key, other, "a non-negative number")),
         }
     }
     Ok(())
-}
-
-/// An operation as stored in the journal: its id and its body.
-#[derive(Serialize, Deserialize)]
-pub(super) struct StoredOperation {
-    pub(super) id: String,
-    pub(super) body: Value,
 }

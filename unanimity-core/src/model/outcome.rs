@@ -8,60 +8,30 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ids::{CoordinationId, StoreName};
+use super::named_enum;
 use super::time::Timestamp;
 
-/// The public state of a coordination, as stored in the journal's `state` column.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum TransactionState {
-    /// Accepted, but no store has been called yet.
-    Initiated,
-    /// The stores are preparing.
-    Preparing,
-    /// All stores have voted, but the decision is not known yet.
-    Prepared,
-    /// The decision is commit, and it is being delivered.
-    Committing,
-    /// Every store has committed.
-    Committed,
-    /// The decision is abort, and it is being delivered.
-    Aborting,
-    /// Every store has rolled back.
-    Aborted,
-    /// A store contradicted the decision, or the request was rejected.
-    Failed,
-}
-
-impl TransactionState {
-    /// All states, in the order of the public enum.
-    pub const ALL: [Self; 8] = [
-        Self::Initiated,
-        Self::Preparing,
-        Self::Prepared,
-        Self::Committing,
-        Self::Committed,
-        Self::Aborting,
-        Self::Aborted,
-        Self::Failed,
-    ];
-
-    /// The public name.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Initiated => "initiated",
-            Self::Preparing => "preparing",
-            Self::Prepared => "prepared",
-            Self::Committing => "committing",
-            Self::Committed => "committed",
-            Self::Aborting => "aborting",
-            Self::Aborted => "aborted",
-            Self::Failed => "failed",
-        }
-    }
-
-    /// Parses a public name.
-    pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|state| state.as_str() == name)
+named_enum! {
+    /// The public state of a coordination, as stored in the journal's `state` column.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum TransactionState {
+        /// Accepted, but no store has been called yet.
+        Initiated = "initiated",
+        /// The stores are preparing.
+        Preparing = "preparing",
+        /// All stores have voted, but the decision is not known yet.
+        Prepared = "prepared",
+        /// The decision is commit, and it is being delivered.
+        Committing = "committing",
+        /// Every store has committed.
+        Committed = "committed",
+        /// The decision is abort, and it is being delivered.
+        Aborting = "aborting",
+        /// Every store has rolled back.
+        Aborted = "aborted",
+        /// A store contradicted the decision, or the request was rejected.
+        Failed = "failed",
     }
 }
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::history::Entry;
 use super::ids::{InstanceId, StoreName};
+use super::is_default;
 use super::outcome::{Decision, Outcome, Receipt, StoreSummary};
 use super::request::CoordinationRequest;
 use super::run::{Kept, Message, RunStatus};
@@ -128,7 +129,7 @@ pub enum Record {
         /// Whether this was the last attempt.
         is_final: bool,
         /// Whether the failure was transient, in which case the attempt is not counted.
-        #[serde(default, skip_serializing_if = "is_false")]
+        #[serde(default, skip_serializing_if = "is_default")]
         is_passing: bool,
         /// The traceback, unless it is omitted because the step keeps failing.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -183,11 +184,6 @@ pub enum Record {
         /// Commit if the function has returned, otherwise abort.
         outcome: Decision,
     },
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_false(flag: &bool) -> bool {
-    !*flag
 }
 
 impl Record {

@@ -4,100 +4,62 @@
 //! unique, and the timeout is at least one microsecond.
 
 use std::collections::HashSet;
+use std::fmt::Display;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::ids::{CoordinationId, IdError, StoreName};
+use super::ids::{CoordinationId, StoreName};
+use super::named_enum;
 use super::notes::{LAST_RESOURCE_KEY, RUN_KEY, WORKFLOW_KEY, is_internal_key};
-use super::operation::{Operation, OperationError};
+use super::operation::{Invalid, Operation};
 use super::size::shortened;
 use super::stream::EventDraft;
 use super::trace::is_equal_ignoring_keys;
 use super::value::{Text, Value};
 
-/// The protocol of a coordination.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum CoordinationType {
-    /// Atomic commit, using prepare and commit phases.
-    TwoPhaseCommit,
-    /// Steps and compensations, driven by a central coordinator.
-    SagaOrchestration,
-    /// Steps and compensations, driven by events.
-    SagaChoreography,
-    /// Events are appended with version checks and then projected.
-    EventSourcing,
-    /// Operations are accepted durably and delivered later.
-    EventualConsistency,
+named_enum! {
+    /// The protocol of a coordination.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum CoordinationType {
+        /// Atomic commit, using prepare and commit phases.
+        TwoPhaseCommit = "two_phase_commit",
+        /// Steps and compensations, driven by a central coordinator.
+        SagaOrchestration = "saga_orchestration",
+        /// Steps and compensations, driven by events.
+        SagaChoreography = "saga_choreography",
+        /// Events are appended with version checks and then projected.
+        EventSourcing = "event_sourcing",
+        /// Operations are accepted durably and delivered later.
+        EventualConsistency = "eventual_consistency",
+    }
 }
 
 impl CoordinationType {
-    /// All types, in the order of the public enum.
-    pub const ALL: [Self; 5] = [
-        Self::TwoPhaseCommit,
-        Self::SagaOrchestration,
-        Self::SagaChoreography,
-        Self::EventSourcing,
-        Self::EventualConsistency,
-    ];
-
     /// Whether this type has steps that can be compensated.
     pub fn is_saga(self) -> bool {
         matches!(self, Self::SagaOrchestration | Self::SagaChoreography)
     }
 
-    /// The public name, as stored in the journal's columns.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::TwoPhaseCommit => "two_phase_commit",
-            Self::SagaOrchestration => "saga_orchestration",
-            Self::SagaChoreography => "saga_choreography",
-            Self::EventSourcing => "event_sourcing",
-            Self::EventualConsistency => "eventual_consistency",
-        }
-    }
-
-    /// Parses a public name.
-    pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.as_str() == name)
-    }
-
     /// Whether stores execute each operation separately and remember it until the engine tells them
     /// to forget the coordination.
     pub fn has_steps(self) -> bool {
-        match self {
-            Self::SagaOrchestration | Self::SagaChoreography | Self::EventualConsistency => true,
-            Self::TwoPhaseCommit | Self::EventSourcing => false,
-        }
+        self.is_saga() || self == Self::EventualConsistency
     }
 }
 
-/// Determines what is locked and how long the caller waits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ConsistencyLevel {
-    /// Locks the affected resources and waits for every effect.
-    Strong,
-    /// Takes no locks and waits for every effect.
-    Session,
-    /// Takes no locks and returns once the outcome is durable and guaranteed to be delivered.
-    Eventual,
-}
-
-impl ConsistencyLevel {
-    /// The public name.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Strong => "strong",
-            Self::Session => "session",
-            Self::Eventual => "eventual",
-        }
-    }
-
-    /// Parses a public name.
-    pub fn parse(name: &str) -> Option<Self> {
-        [Self::Strong, Self::Session, Self::Eventual].into_iter().find(|l| l.as_str() == name)
+named_enum! {
+    /// Determines what is locked and how long the caller waits.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum ConsistencyLevel {
+        /// Locks the affected resources and waits for every effect.
+        Strong = "strong",
+        /// Takes no locks and waits for every effect.
+        Session = "session",
+        /// Takes no locks and returns once the outcome is durable and guaranteed to be delivered.
+        Eventual = "eventual",
     }
 }
 
@@ -154,120 +116,44 @@ pub struct RequestParts {
     pub metadata: Value,
 }
 
-/// An invalid request. The message says what is wrong and how to fix it.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RequestError {
-    /// The id is invalid.
-    #[error("invalid coordination_id: {0}")]
-    Id(IdError),
-    /// The coordination type is unknown.
-    #[error("coordination_type must be a member of CoordinationType, got {given:?}")]
-    UnknownType {
-        /// The supplied value.
-        given: String,
-    },
-    /// The consistency level is unknown.
-    #[error("consistency_level must be \"strong\", \"session\" or \"eventual\", got {given:?}")]
-    UnknownConsistency {
-        /// The supplied value.
-        given: String,
-    },
-    /// The timeout is not a positive, finite number.
-    #[error("timeout_seconds must be a finite number greater than 0, got {given}")]
-    Timeout {
-        /// The supplied value.
-        given: String,
-    },
-    /// There are no stores.
-    #[error("participating_stores is empty; specify at least one store")]
-    NoStores,
-    /// A store name is invalid.
-    #[error("participating_stores[{index}] is invalid: {reason}")]
-    StoreName {
-        /// The index.
-        index: usize,
-        /// Why the name is invalid.
-        reason: IdError,
-    },
-    /// A store is listed twice.
-    #[error("participating_stores contains '{store}' twice; list each store only once")]
-    StoreTwice {
-        /// The store.
-        store: StoreName,
-    },
-    /// An operation is malformed.
-    #[error("operations[{index}] {reason}")]
-    Operation {
-        /// The index.
-        index: usize,
-        /// Why the operation is invalid.
-        reason: OperationError,
-    },
-    /// An operation targets a store that is not participating.
-    #[error(
-        "operations[{index}] targets store '{store}', which is not in participating_stores; \
-         add the store to that list or correct the operation's 'store'"
-    )]
-    NotParticipating {
-        /// The index.
-        index: usize,
-        /// The store.
-        store: StoreName,
-    },
-    /// Two operations have the same id.
-    #[error(
-        "operations[{index}] has a duplicate operation_id '{id}'; operation ids must be unique"
-    )]
-    OperationTwice {
-        /// The index.
-        index: usize,
-        /// The id.
-        id: String,
-    },
-    /// The metadata contains a key that is reserved for the engine.
-    #[error("metadata key '{key}' is reserved by unanimity; use another key")]
-    ReservedKey {
-        /// The key.
-        key: &'static str,
-    },
-    /// The metadata is not a map.
-    #[error("metadata must be a dict, got {kind}")]
-    Metadata {
-        /// The actual type.
-        kind: &'static str,
-    },
-}
-
 impl CoordinationRequest {
     /// Validates everything that does not depend on the service's stores.
-    pub fn check(mut parts: RequestParts) -> Result<Self, RequestError> {
+    pub fn check(mut parts: RequestParts) -> Result<Self, Invalid> {
         Self::take(&mut parts)
     }
 
     /// Like [`Self::check`], but leaves the names in `parts` for the caller's error report.
-    pub fn take(parts: &mut RequestParts) -> Result<Self, RequestError> {
-        let id = CoordinationId::new(&parts.id).map_err(RequestError::Id)?;
+    pub fn take(parts: &mut RequestParts) -> Result<Self, Invalid> {
+        let id = CoordinationId::new(&parts.id)
+            .map_err(|error| Invalid(format!("invalid coordination_id: {error}")))?;
         let kind = CoordinationType::parse(&parts.kind).ok_or_else(|| {
-            RequestError::UnknownType { given: shortened(parts.kind.to_string()) }
+            let given = shortened(parts.kind.to_string());
+            Invalid(format!(
+                "coordination_type must be a member of CoordinationType, got {given:?}"
+            ))
         })?;
         let consistency = ConsistencyLevel::parse(&parts.consistency).ok_or_else(|| {
-            RequestError::UnknownConsistency { given: shortened(parts.consistency.to_string()) }
+            let given = shortened(parts.consistency.to_string());
+            Invalid(format!(
+                "consistency_level must be \"strong\", \"session\" or \"eventual\", got {given:?}"
+            ))
         })?;
         let timeout = check_timeout(parts.timeout_seconds)?;
         let stores = check_stores(&parts.stores)?;
         let operations = check_operations(&id, &stores, std::mem::take(&mut parts.operations))?;
         if kind == CoordinationType::EventSourcing {
             for (index, operation) in operations.iter().enumerate() {
-                EventDraft::of(operation)
-                    .map_err(|reason| RequestError::Operation { index, reason })?;
+                EventDraft::of(operation).map_err(|reason| in_operation(index, reason))?;
             }
         }
         if !matches!(parts.metadata, Value::Map(_)) {
-            return Err(RequestError::Metadata { kind: parts.metadata.kind() });
+            return Err(Invalid(format!("metadata must be a dict, got {}", parts.metadata.kind())));
         }
         for key in [HOP_KEY, LAST_RESOURCE_KEY] {
             if parts.metadata.get(key).is_some() {
-                return Err(RequestError::ReservedKey { key });
+                return Err(Invalid(format!(
+                    "metadata key '{key}' is reserved by unanimity; use another key"
+                )));
             }
         }
         let (metadata, root) = (std::mem::take(&mut parts.metadata), None);
@@ -344,25 +230,30 @@ impl CoordinationRequest {
     }
 }
 
-fn check_timeout(seconds: f64) -> Result<Duration, RequestError> {
+fn check_timeout(seconds: f64) -> Result<Duration, Invalid> {
     let capped = if seconds.is_finite() { seconds.min(TIMEOUT_MAX.as_secs_f64()) } else { 0.0 };
     let timeout = Duration::try_from_secs_f64(capped).unwrap_or_default();
     if timeout.as_micros() == 0 {
-        return Err(RequestError::Timeout { given: seconds.to_string() });
+        return Err(Invalid(format!(
+            "timeout_seconds must be a finite number greater than 0, got {seconds}"
+        )));
     }
     Ok(timeout)
 }
 
-fn check_stores(names: &[Text]) -> Result<Vec<StoreName>, RequestError> {
+fn check_stores(names: &[Text]) -> Result<Vec<StoreName>, Invalid> {
     if names.is_empty() {
-        return Err(RequestError::NoStores);
+        return Err(Invalid("participating_stores is empty; specify at least one store".into()));
     }
     let mut stores: Vec<StoreName> = Vec::with_capacity(names.len());
     for (index, name) in names.iter().enumerate() {
-        let store =
-            StoreName::new(name).map_err(|reason| RequestError::StoreName { index, reason })?;
+        let store = StoreName::new(name).map_err(|reason| {
+            Invalid(format!("participating_stores[{index}] is invalid: {reason}"))
+        })?;
         if stores.contains(&store) {
-            return Err(RequestError::StoreTwice { store });
+            return Err(Invalid(format!(
+                "participating_stores contains '{store}' twice; list each store only once"
+            )));
         }
         stores.push(store);
     }
@@ -373,18 +264,22 @@ fn check_operations(
     id: &CoordinationId,
     stores: &[StoreName],
     bodies: Vec<Value>,
-) -> Result<Vec<Operation>, RequestError> {
+) -> Result<Vec<Operation>, Invalid> {
     let mut operations = Vec::with_capacity(bodies.len());
     for (index, body) in bodies.into_iter().enumerate() {
-        let checked = Operation::parse_with_stores(stores, id, index, body);
-        let is_whole = |it: Operation| {
-            if it.body.has_omitted() { Err(OperationError::Omitted) } else { Ok(it) }
-        };
-        let operation = checked
-            .and_then(is_whole)
-            .map_err(|reason| RequestError::Operation { index, reason })?;
+        let operation = Operation::parse_with_stores(stores, id, index, body)
+            .map_err(|reason| in_operation(index, reason))?;
+        if operation.body.has_omitted() {
+            let problem = "contains {\"$omitted\": ...}, a placeholder for a large value that the \
+                           journal did not store; pass the original value";
+            return Err(in_operation(index, problem));
+        }
         if !stores.contains(&operation.store) {
-            return Err(RequestError::NotParticipating { index, store: operation.store });
+            return Err(Invalid(format!(
+                "operations[{index}] targets store '{}', which is not in participating_stores; \
+                 add the store to that list or correct the operation's 'store'",
+                operation.store
+            )));
         }
         operations.push(operation);
     }
@@ -393,11 +288,19 @@ fn check_operations(
         let mut seen = HashSet::new();
         for (index, operation) in operations.iter().enumerate() {
             if !seen.insert(operation.id.as_str()) {
-                return Err(RequestError::OperationTwice { index, id: operation.id.clone() });
+                return Err(Invalid(format!(
+                    "operations[{index}] has a duplicate operation_id '{}'; operation ids must be \
+                     unique",
+                    operation.id
+                )));
             }
         }
     }
     Ok(operations)
+}
+
+pub(crate) fn in_operation(index: usize, problem: impl Display) -> Invalid {
+    Invalid(format!("operations[{index}] {problem}"))
 }
 
 #[cfg(test)]

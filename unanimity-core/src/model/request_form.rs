@@ -2,57 +2,47 @@
 //!
 //! Invariant: a request survives a serialization round trip unchanged.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::ids::{CoordinationId, StoreName};
-use super::operation::{Operation, StoredOperation};
+use super::operation::Operation;
 use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, root_of};
 use super::value::Value;
 
 #[derive(Serialize, Deserialize)]
-struct StoredRequest {
-    id: CoordinationId,
-    kind: CoordinationType,
-    stores: Vec<StoreName>,
-    operations: Vec<StoredOperation>,
-    timeout_us: u64,
-    consistency: ConsistencyLevel,
-    metadata: Value,
+struct StoredOperation<'a> {
+    id: Cow<'a, str>,
+    body: Cow<'a, Value>,
 }
 
-#[derive(Serialize)]
-struct BorrowedOperation<'a> {
-    id: &'a str,
-    body: &'a Value,
-}
-
-#[derive(Serialize)]
-struct BorrowedRequest<'a> {
-    id: &'a CoordinationId,
+#[derive(Serialize, Deserialize)]
+struct StoredRequest<'a> {
+    id: Cow<'a, CoordinationId>,
     kind: CoordinationType,
-    stores: &'a [StoreName],
-    operations: Vec<BorrowedOperation<'a>>,
+    stores: Cow<'a, [StoreName]>,
+    operations: Vec<StoredOperation<'a>>,
     timeout_us: u64,
     consistency: ConsistencyLevel,
-    metadata: &'a Value,
+    metadata: Cow<'a, Value>,
 }
 
 impl Serialize for CoordinationRequest {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        BorrowedRequest {
-            id: &self.id,
+        let operations = self
+            .operations
+            .iter()
+            .map(|it| StoredOperation { id: Cow::Borrowed(&it.id), body: Cow::Borrowed(&it.body) });
+        StoredRequest {
+            id: Cow::Borrowed(&self.id),
             kind: self.kind,
-            stores: &self.stores,
-            operations: self
-                .operations
-                .iter()
-                .map(|operation| BorrowedOperation { id: &operation.id, body: &operation.body })
-                .collect(),
+            stores: Cow::Borrowed(&self.stores),
+            operations: operations.collect(),
             timeout_us: u64::try_from(self.timeout.as_micros()).unwrap_or(u64::MAX),
             consistency: self.consistency,
-            metadata: &self.metadata,
+            metadata: Cow::Borrowed(&self.metadata),
         }
         .serialize(serializer)
     }
@@ -63,19 +53,20 @@ impl<'de> Deserialize<'de> for CoordinationRequest {
         let stored = StoredRequest::deserialize(deserializer)?;
         let mut operations = Vec::with_capacity(stored.operations.len());
         for (index, StoredOperation { id, body }) in stored.operations.into_iter().enumerate() {
+            let (id, body) = (id.into_owned(), body.into_owned());
             let operation = Operation::parse_with_stores(&stored.stores, &stored.id, index, body)
                 .map_err(serde::de::Error::custom)?;
             operations.push(Operation { id, ..operation });
         }
         Ok(Self {
-            id: stored.id,
+            id: stored.id.into_owned(),
             kind: stored.kind,
-            stores: stored.stores,
+            stores: stored.stores.into_owned(),
             operations,
             timeout: Duration::from_micros(stored.timeout_us),
             consistency: stored.consistency,
             root: root_of(&stored.metadata),
-            metadata: stored.metadata,
+            metadata: stored.metadata.into_owned(),
         })
     }
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::history::{Completion, Key, StoreIdentities, Target};
 use super::ids::CoordinationId;
+use super::is_default;
 use super::notes::RERUN_KEY;
 use super::request::CoordinationRequest;
 use super::run::Message;
@@ -29,10 +30,6 @@ pub(crate) const CANCEL: &str = "unanimity.cancel";
 
 /// The names of steps, or topics.
 pub type Names = BTreeSet<Text>;
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
 
 /// What a rerun does with a call of the original.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

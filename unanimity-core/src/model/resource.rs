@@ -4,12 +4,11 @@
 //! store map to different resources, even if they are too long for a name or contain NUL. A key
 //! that is already valid is not copied.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 
-use super::ids::{CoordinationId, StoreName};
+use super::ids::{CoordinationId, StoreName, hex};
 use super::lock::{RESOURCE_CHARACTERS_MAX, RequesterId, ResourceId};
 
 /// How many characters of a long key are kept readable.
@@ -33,20 +32,14 @@ impl ResourceId {
     /// The resource for a key. If the key does not fit in a name, the name consists of a prefix of
     /// the key and the SHA-256 of the entire key.
     pub fn of_key(store: &StoreName, key: &str) -> Self {
-        let mut name = String::with_capacity(store.as_str().len() + 1 + key.len());
-        name.push_str(store.as_str());
-        name.push('/');
-        name.push_str(key);
+        let name = [store.as_str(), "/", key].concat();
         Self::new(&name).unwrap_or_else(|_| Self::from_checked(shortened(store, key).into()))
     }
 }
 
 fn shortened(store: &StoreName, key: &str) -> String {
     let shown: String = key.chars().filter(|c| *c != '\0').take(PREFIX_CHARACTERS).collect();
-    let mut name = format!("{store}/{shown}~sha256:");
-    for byte in Sha256::digest(key.as_bytes()) {
-        let _ = write!(name, "{byte:02x}");
-    }
+    let name = format!("{store}/{shown}~sha256:{}", hex(&Sha256::digest(key.as_bytes())));
     debug_assert!(name.chars().count() <= RESOURCE_CHARACTERS_MAX, "{name}");
     name
 }

@@ -4,19 +4,19 @@
 //! Invariants: a run's messages are numbered from zero without gaps, and so are the batches of its
 //! history. Only the oldest of them are ever dropped ([`Kept`]). A sealed run accepts no messages.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::history::{CallNumber, Completion, Entry, StoreIdentities};
-use super::ids::{CoordinationId, ID_CHARACTERS_MAX, InstanceId};
+use super::ids::{CoordinationId, ID_CHARACTERS_MAX, InstanceId, hex};
 use super::outcome::Decision;
 use super::queue::{Declaration, Notice, QueueLoad, Report, TicketNumber};
 use super::schedule::ScheduleCommand;
 use super::time::Timestamp;
 use super::value::{Text, Value};
+use super::{is_default, named_enum};
 
 /// The message id of every cancellation, so that a function is cancelled only once.
 pub const CANCEL_ID: &str = "unanimity.cancel";
@@ -26,67 +26,32 @@ pub const CLEANUP_PATCH: &str = "unanimity.cleanup";
 /// The number of parked calls that a status lists, so that a record has a bounded size.
 pub const PARKED_LISTED: usize = 5;
 
-/// What a run is doing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum RunState {
-    /// A call is in progress.
-    #[default]
-    Running,
-    /// The function is waiting for a timer, a message or a child workflow.
-    Waiting,
-    /// Like `Waiting`, but the run is suspended and has no owner.
-    Asleep,
-    /// A call has failed and is waiting for its next attempt.
-    Retrying,
-    /// The run needs an operator, or other code.
-    Parked,
-    /// The run has failed or was aborted, and its calls are being compensated.
-    Undoing,
-    /// The function has returned.
-    Completed,
-    /// The run has finished without a result.
-    Failed,
-    /// The run has not begun. It is waiting for a slot, or for its start time.
-    Queued,
-    /// The run was debounced, and a later run does its work.
-    Joined,
-}
-
-impl RunState {
-    /// All states.
-    pub const ALL: [Self; 10] = [
-        Self::Running,
-        Self::Waiting,
-        Self::Asleep,
-        Self::Retrying,
-        Self::Parked,
-        Self::Undoing,
-        Self::Completed,
-        Self::Failed,
-        Self::Queued,
-        Self::Joined,
-    ];
-
-    /// The public name, as stored in the journal's index of runs.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Waiting => "waiting",
-            Self::Asleep => "asleep",
-            Self::Retrying => "retrying",
-            Self::Parked => "parked",
-            Self::Undoing => "undoing",
-            Self::Completed => "completed",
-            Self::Failed => "failed",
-            Self::Queued => "queued",
-            Self::Joined => "joined",
-        }
-    }
-
-    /// Parses a public name.
-    pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|state| state.as_str() == name)
+named_enum! {
+    /// What a run is doing.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum RunState {
+        /// A call is in progress.
+        #[default]
+        Running = "running",
+        /// The function is waiting for a timer, a message or a child workflow.
+        Waiting = "waiting",
+        /// Like `Waiting`, but the run is suspended and has no owner.
+        Asleep = "asleep",
+        /// A call has failed and is waiting for its next attempt.
+        Retrying = "retrying",
+        /// The run needs an operator, or other code.
+        Parked = "parked",
+        /// The run has failed or was aborted, and its calls are being compensated.
+        Undoing = "undoing",
+        /// The function has returned.
+        Completed = "completed",
+        /// The run has finished without a result.
+        Failed = "failed",
+        /// The run has not begun. It is waiting for a slot, or for its start time.
+        Queued = "queued",
+        /// The run was debounced, and a later run does its work.
+        Joined = "joined",
     }
 }
 
@@ -136,10 +101,6 @@ pub enum Fullness {
     Large,
     /// The run is parked.
     Full,
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 /// The cause of a run's message.
@@ -207,7 +168,7 @@ pub struct RunStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub joined: Option<CoordinationId>,
     /// The records that are still needed.
-    #[serde(skip_serializing_if = "Kept::is_all")]
+    #[serde(skip_serializing_if = "is_default")]
     pub kept: Kept,
     /// For the dispatcher of a queue: its load.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -381,11 +342,8 @@ pub fn call_id(run: &CoordinationId, call: CallNumber) -> CoordinationId {
     const SUFFIX_MAX: usize = 8;
     let mut text = format!("{run}//{call}");
     if text.chars().count() + SUFFIX_MAX > ID_CHARACTERS_MAX {
-        text = run.as_str().chars().take(64).chain(['~']).collect();
-        for byte in &Sha256::digest(run.as_str())[..12] {
-            let _ = write!(text, "{byte:02x}");
-        }
-        let _ = write!(text, "//{call}");
+        let start: String = run.as_str().chars().take(64).collect();
+        text = format!("{start}~{}//{call}", hex(&Sha256::digest(run.as_str())[..12]));
     }
     CoordinationId::new(&text).expect("the id is short, and made of a valid id and digits")
 }

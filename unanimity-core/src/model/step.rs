@@ -10,24 +10,17 @@ use serde::{Deserialize, Serialize};
 use super::time::Timestamp;
 use super::traceback::{StepTraceback, Traceback};
 use super::value::Value;
+use super::{is_default, named_enum};
 
-/// The work that a participant does for one operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Work {
-    /// Execute the operation.
-    Execute,
-    /// Compensate the operation. It may be unknown whether it was ever executed.
-    Compensate,
-}
-
-impl Work {
-    /// The name used in records, failpoints and messages.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Execute => "execute",
-            Self::Compensate => "compensate",
-        }
+named_enum! {
+    /// The work that a participant does for one operation.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Work {
+        /// Execute the operation.
+        Execute = "execute",
+        /// Compensate the operation. It may be unknown whether it was ever executed.
+        Compensate = "compensate",
     }
 }
 
@@ -165,39 +158,26 @@ impl fmt::Debug for StepResults {
     }
 }
 
-/// The state of an operation in a saga or an eventual coordination.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum StepState {
-    /// Not started.
-    #[default]
-    Pending,
-    /// Running, or waiting for a retry.
-    Executing,
-    /// Done.
-    Completed,
-    /// Failed permanently, with no effect.
-    Failed,
-    /// The compensation is running, or waiting for a retry.
-    Compensating,
-    /// Compensated.
-    Compensated,
-    /// Out of attempts, and waiting for an operator.
-    Parked,
-}
-
-impl StepState {
-    /// The public name, as stored in the journal's columns.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Pending => "pending",
-            Self::Executing => "executing",
-            Self::Completed => "completed",
-            Self::Failed => "failed",
-            Self::Compensating => "compensating",
-            Self::Compensated => "compensated",
-            Self::Parked => "parked",
-        }
+named_enum! {
+    /// The state of an operation in a saga or an eventual coordination.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum StepState {
+        /// Not started.
+        #[default]
+        Pending = "pending",
+        /// Running, or waiting for a retry.
+        Executing = "executing",
+        /// Done.
+        Completed = "completed",
+        /// Failed permanently, with no effect.
+        Failed = "failed",
+        /// The compensation is running, or waiting for a retry.
+        Compensating = "compensating",
+        /// Compensated.
+        Compensated = "compensated",
+        /// Out of attempts, and waiting for an operator.
+        Parked = "parked",
     }
 }
 
@@ -211,7 +191,7 @@ pub struct StepSummary {
     /// The number of attempts.
     pub attempts: u32,
     /// The number of compensation attempts.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub compensation_attempts: u32,
     /// The step's result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -239,9 +219,4 @@ pub struct StepSummary {
     /// The first and the latest traceback of the step, and those of its compensation.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tracebacks: Vec<StepTraceback>,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_zero(number: &u32) -> bool {
-    *number == 0
 }

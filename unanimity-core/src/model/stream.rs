@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::ids::{CoordinationId, InstanceId, StoreName, StreamId};
-use super::operation::{Operation, OperationError};
+use super::operation::{Invalid, Operation, bad_value, wrong_type};
 use super::time::Timestamp;
 use super::value::Value;
 
@@ -110,16 +110,20 @@ pub struct EventDraft<'a> {
 
 impl<'a> EventDraft<'a> {
     /// Parses the event from an operation's keys.
-    pub fn of(operation: &'a Operation) -> Result<Self, OperationError> {
+    pub fn of(operation: &'a Operation) -> Result<Self, Invalid> {
         let body = &operation.body;
         let stream = match body.get("stream") {
-            None | Some(Value::Null) => return Err(OperationError::NoStream),
+            None | Some(Value::Null) => {
+                let problem = "has no 'stream'; every event_sourcing operation must name the \
+                               stream to append to";
+                return Err(Invalid(problem.to_owned()));
+            }
             Some(Value::Text(text)) => text,
             Some(other) => return Err(wrong_type("stream", other, "a str")),
         };
-        StreamId::new(stream).map_err(|error| bad_value("stream", error.to_string()))?;
+        StreamId::new(stream).map_err(|error| bad_value("stream", error))?;
         super::ids::check(&operation.kind, super::ids::ID_CHARACTERS_MAX)
-            .map_err(|error| bad_value("type", error.to_string()))?;
+            .map_err(|error| bad_value("type", error))?;
         for key in ["data", "metadata"] {
             match body.get(key) {
                 None | Some(Value::Null | Value::Map(_)) => {}
@@ -148,30 +152,19 @@ impl<'a> EventDraft<'a> {
     }
 }
 
-fn expected_version(body: &Value) -> Result<Option<u64>, OperationError> {
+fn expected_version(body: &Value) -> Result<Option<u64>, Invalid> {
     const KEY: &str = "expected_version";
     match body.get(KEY) {
         None | Some(Value::Null) => Ok(None),
-        Some(Value::Int(number)) => match u64::try_from(*number) {
-            Ok(version) => Ok(Some(version)),
-            Err(_) => {
-                let reason = format!(
-                    "it must not be negative, got {number}; use 0 for a stream that must not \
+        Some(Value::Int(number)) => u64::try_from(*number).map(Some).map_err(|_| {
+            let reason = format!(
+                "it must not be negative, got {number}; use 0 for a stream that must not \
                      exist yet"
-                );
-                Err(bad_value(KEY, reason))
-            }
-        },
+            );
+            bad_value(KEY, reason)
+        }),
         Some(other) => Err(wrong_type(KEY, other, "an int (omit it to accept any version)")),
     }
-}
-
-fn wrong_type(key: &'static str, value: &Value, expected: &'static str) -> OperationError {
-    OperationError::WrongType { key, kind: value.kind(), expected }
-}
-
-fn bad_value(key: &'static str, reason: String) -> OperationError {
-    OperationError::BadValue { key, reason }
 }
 
 #[cfg(test)]

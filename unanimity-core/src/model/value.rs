@@ -16,7 +16,6 @@ mod array;
 pub mod detached;
 mod json_form;
 mod jsonb;
-mod moment;
 mod omitted;
 mod plain_json;
 mod typed;

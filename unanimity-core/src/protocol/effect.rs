@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::model::event::CoordinationEvent;
+use crate::model::named_enum;
 use crate::model::outcome::{Decision, Outcome};
 use crate::model::record::{Durability, Record};
 use crate::model::step::{StepResults, Work};
@@ -112,24 +113,15 @@ pub enum Effect {
     Close,
 }
 
-/// A method of a store in two-phase commit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TwoPhaseCall {
-    /// Prepare to commit.
-    Prepare,
-    /// Commit.
-    Commit,
-    /// Roll back.
-    Abort,
-}
-
-impl TwoPhaseCall {
-    /// The name used in failpoints and messages.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Prepare => "prepare",
-            Self::Commit => "commit",
-            Self::Abort => "abort",
-        }
+named_enum! {
+    /// A method of a store in two-phase commit.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum TwoPhaseCall {
+        /// Prepare to commit.
+        Prepare = "prepare",
+        /// Commit.
+        Commit = "commit",
+        /// Roll back.
+        Abort = "abort",
     }
 }

@@ -216,24 +216,9 @@ pub struct View {
 /// An impossible input, which indicates a bug in the machine or its driver.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
-    /// There is no such participant.
-    #[error("there is no participant {participant}")]
-    NoSuchParticipant {
-        /// The invalid index.
-        participant: usize,
-    },
-    /// There is no such step.
-    #[error("there is no step {step}")]
-    NoSuchStep {
-        /// The invalid index.
-        step: usize,
-    },
-    /// The coordination has no such queue.
-    #[error("there is no key queue {turn}")]
-    NoSuchTurn {
-        /// The invalid index.
-        turn: usize,
-    },
+    /// The input has the index of a participant, step or key queue that does not exist.
+    #[error("there is no {0} {1}")]
+    NoSuch(&'static str, usize),
     /// The current state does not allow this input.
     #[error("{input} is impossible in state {state}")]
     Impossible {

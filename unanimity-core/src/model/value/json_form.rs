@@ -14,7 +14,6 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
-use serde::ser::{SerializeMap, SerializeSeq};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
@@ -105,21 +104,13 @@ impl Serialize for Nested<'_> {
                 special(serializer, &Tagged(JSON_TAG, Nested { value: &json, depth: None }))
             }
             Value::List(values) => {
-                let mut sequence = serializer.serialize_seq(Some(values.len()))?;
-                for value in values {
-                    sequence.serialize_element(&self.inner(value, 1))?;
-                }
-                sequence.end()
+                serializer.collect_seq(values.iter().map(|value| self.inner(value, 1)))
             }
             Value::Map(entries) if is_special(entries) => {
                 special(serializer, &Tagged(MAP_KEY, self.inner(&entries[0].1, 2)))
             }
             Value::Map(entries) => {
-                let mut map = serializer.serialize_map(Some(entries.len()))?;
-                for (key, value) in entries {
-                    map.serialize_entry(key, &self.inner(value, 1))?;
-                }
-                map.end()
+                serializer.collect_map(entries.iter().map(|(key, it)| (key, self.inner(it, 1))))
             }
             Value::Typed(typed) => {
                 special(serializer, &Tagged(&typed.tag, self.inner(&typed.value, 2)))
@@ -129,18 +120,14 @@ impl Serialize for Nested<'_> {
 }
 
 fn special<S: Serializer>(serializer: S, content: &impl Serialize) -> Result<S::Ok, S::Error> {
-    let mut map = serializer.serialize_map(Some(1))?;
-    map.serialize_entry(BYTES_KEY, content)?;
-    map.end()
+    serializer.collect_map([(BYTES_KEY, content)])
 }
 
 struct Tagged<'a>(&'a str, Nested<'a>);
 
 impl Serialize for Tagged<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(1))?;
-        map.serialize_entry(self.0, &self.1)?;
-        map.end()
+        serializer.collect_map([(self.0, self.1)])
     }
 }
 

@@ -9,11 +9,10 @@
 //! A two-phase commit needs no values after a crash, because it is aborted or delivered by id. A
 //! repeated request is compared by digest.
 
-use std::fmt::Write as _;
-
 use sha2::{Digest, Sha256};
 
 use super::{Entry, Typed, Value};
+use crate::model::ids::hex;
 
 const OMITTED_KEY: &str = "$omitted";
 const DIGEST_KEY: &str = "sha256";
@@ -47,12 +46,7 @@ impl Value {
             Self::Bytes(bytes) => hasher.update(bytes),
             other => other.feed(&mut hasher),
         }
-        let mut digest = String::with_capacity(64);
-        for byte in hasher.finalize() {
-            // Writing to a `String` cannot fail.
-            let _ = write!(digest, "{byte:02x}");
-        }
-        digest
+        hex(&hasher.finalize())
     }
 
     /// The placeholder that replaces this value when it is omitted.

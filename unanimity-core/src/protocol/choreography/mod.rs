@@ -26,7 +26,7 @@ mod machine_test;
 mod route;
 mod rules;
 
-pub use route::{Route, RouteError};
+pub use route::Route;
 pub use rules::{Rule, State, TRANSITIONS, Transition};
 
 use std::time::Duration;

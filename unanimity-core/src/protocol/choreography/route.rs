@@ -9,8 +9,8 @@
 //! Invariant: every operation appears on the route exactly once, after the operation whose event
 //! triggers it.
 
-use crate::model::operation::Operation;
-use crate::model::request::CoordinationRequest;
+use crate::model::operation::{Invalid, Operation, wrong_type};
+use crate::model::request::{CoordinationRequest, in_operation};
 use crate::model::value::Value;
 
 /// The order of the operations, by index.
@@ -20,67 +20,15 @@ pub struct Route {
     emits: Vec<String>,
 }
 
-/// An error in a request's trigger events.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RouteError {
-    /// There are no operations.
-    #[error("a choreographed saga requires at least one operation")]
-    NoOperations,
-    /// A key has a value of the wrong type.
-    #[error("operations[{index}] has '{key}' of type {kind}; expected an event name as a str")]
-    WrongType {
-        /// The index of the operation.
-        index: usize,
-        /// `on` or `emits`.
-        key: &'static str,
-        /// The actual type.
-        kind: &'static str,
-    },
-    /// An operation has no compensation, although a later one may fail.
-    #[error(
-        "operation '{operation}' cannot be undone if a later one fails: set 'compensation' to \
-         an operation, to True if its store can undo it, or to None if there is nothing to undo"
-    )]
-    NoCompensation {
-        /// The operation.
-        operation: String,
-    },
-    /// Two operations emit the same event.
-    #[error(
-        "operations '{first}' and '{second}' both emit '{event}'; each must emit a different event"
-    )]
-    EmittedTwice {
-        /// The first operation.
-        first: String,
-        /// The second operation.
-        second: String,
-        /// The event.
-        event: String,
-    },
-    /// An operation is never triggered.
-    #[error(
-        "operation '{operation}' waits for '{event}', which no preceding operation emits; \
-         known events: {known}"
-    )]
-    NeverTriggered {
-        /// The operation.
-        operation: String,
-        /// The event that it waits for.
-        event: String,
-        /// All emitted events.
-        known: String,
-    },
-}
-
 fn event_of(
     operation: &Operation,
     index: usize,
     key: &'static str,
-) -> Result<Option<String>, RouteError> {
+) -> Result<Option<String>, Invalid> {
     match operation.body.get(key) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::Text(event)) if !event.is_empty() => Ok(Some(event.to_string())),
-        Some(other) => Err(RouteError::WrongType { index, key, kind: other.kind() }),
+        Some(other) => Err(in_operation(index, wrong_type(key, other, "an event name as a str"))),
     }
 }
 
@@ -90,10 +38,10 @@ impl Route {
     pub fn check(
         request: &CoordinationRequest,
         can_compensate: impl Fn(&Operation) -> bool,
-    ) -> Result<Self, RouteError> {
+    ) -> Result<Self, Invalid> {
         let operations = &request.operations;
         if operations.is_empty() {
-            return Err(RouteError::NoOperations);
+            return Err(Invalid("a choreographed saga requires at least one operation".into()));
         }
         let emits = emitted(operations)?;
         let mut triggers: Vec<Option<String>> = Vec::with_capacity(operations.len());
@@ -104,33 +52,25 @@ impl Route {
         }
         let route = Self { order: order(&triggers, &emits), emits };
         if let Some(index) = (0..operations.len()).find(|index| !route.order.contains(index)) {
-            return Err(RouteError::NeverTriggered {
-                operation: operations[index].id.clone(),
-                event: triggers[index].clone().unwrap_or_default(),
-                known: route.emits.join(", "),
-            });
+            return Err(Invalid(format!(
+                "operation '{}' waits for '{}', which no preceding operation emits; \
+                 known events: {}",
+                operations[index].id,
+                triggers[index].as_deref().unwrap_or_default(),
+                route.emits.join(", ")
+            )));
         }
-        route.check_compensations(operations, can_compensate)?;
-        Ok(route)
-    }
-
-    /// Checks that every operation can be compensated. This includes the last one, because its
-    /// effect may be unknown.
-    fn check_compensations(
-        &self,
-        operations: &[Operation],
-        can_compensate: impl Fn(&Operation) -> bool,
-    ) -> Result<(), RouteError> {
-        let is_given = |operation: &Operation| operation.body.get("compensation").is_some();
-        let cannot = |index: &&usize| {
-            !is_given(&operations[**index]) && !can_compensate(&operations[**index])
-        };
-        match self.order.iter().find(cannot) {
-            None => Ok(()),
-            Some(index) => {
-                Err(RouteError::NoCompensation { operation: operations[*index].id.clone() })
+        for operation in route.order.iter().map(|index| &operations[*index]) {
+            if operation.body.get("compensation").is_none() && !can_compensate(operation) {
+                return Err(Invalid(format!(
+                    "operation '{}' cannot be undone if a later one fails: set 'compensation' to \
+                     an operation, to True if its store can undo it, or to None if there is \
+                     nothing to undo",
+                    operation.id
+                )));
             }
         }
+        Ok(route)
     }
 
     /// The number of operations.
@@ -149,17 +89,16 @@ impl Route {
     }
 }
 
-fn emitted(operations: &[Operation]) -> Result<Vec<String>, RouteError> {
+fn emitted(operations: &[Operation]) -> Result<Vec<String>, Invalid> {
     let mut emits: Vec<String> = Vec::with_capacity(operations.len());
     for (index, operation) in operations.iter().enumerate() {
         let event = event_of(operation, index, "emits")?
             .unwrap_or_else(|| format!("{}.completed", operation.id));
         if let Some(first) = emits.iter().position(|known| *known == event) {
-            return Err(RouteError::EmittedTwice {
-                first: operations[first].id.clone(),
-                second: operation.id.clone(),
-                event,
-            });
+            return Err(Invalid(format!(
+                "operations '{}' and '{}' both emit '{event}'; each must emit a different event",
+                operations[first].id, operation.id
+            )));
         }
         emits.push(event);
     }
@@ -210,7 +149,7 @@ mod tests {
         CoordinationRequest::check(parts).unwrap()
     }
 
-    fn order_of(operations: &[(&str, &[(&str, &str)])]) -> Result<Vec<usize>, RouteError> {
+    fn order_of(operations: &[(&str, &[(&str, &str)])]) -> Result<Vec<usize>, Invalid> {
         Route::check(&request(operations), |_| false).map(|route| route.order)
     }
 
@@ -228,7 +167,7 @@ mod tests {
             ("order", &[("on", "mail.completed"), ("emits", "ORDERED")]),
         ];
         // A cycle through all of them: nothing begins.
-        assert!(matches!(order_of(operations), Err(RouteError::NeverTriggered { .. })));
+        assert!(order_of(operations).unwrap_err().0.contains("no preceding operation emits"));
         let operations: &[(&str, &[(&str, &str)])] = &[
             ("order", &[("emits", "ORDERED")]),
             ("mail", &[("on", "PAID")]),

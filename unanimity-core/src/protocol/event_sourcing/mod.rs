@@ -210,7 +210,7 @@ impl Machine for EventSourcing {
         if let Input::Projected { participant } | Input::ProjectionParked { participant } = input
             && participant >= self.projected_at.len()
         {
-            return Err(ProtocolError::NoSuchParticipant { participant });
+            return Err(ProtocolError::NoSuch("participant", participant));
         }
         self.lifecycle.check(&input)?;
         let is_over = self.lifecycle.state == State::Ended;

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::model::ids::StoreName;
-use crate::model::operation::Operation;
+use crate::model::operation::{Invalid, Operation};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Durability, Record};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest};
@@ -78,29 +78,20 @@ pub struct Plan {
     pub backoff: Backoff,
 }
 
-/// An operation has a saga-only key, which suggests that the caller expects saga semantics.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "operation '{operation}' has '{key}', which eventual consistency does not support: \
-     operations are delivered independently, in order per key; remove '{key}', or use \
-     CoordinationType.SAGA_ORCHESTRATION"
-)]
-pub struct CheckError {
-    /// The operation's id.
-    pub operation: String,
-    /// The key.
-    pub key: &'static str,
-}
-
 /// Validates a request's operations and returns them as steps.
-pub fn check(request: &CoordinationRequest) -> Result<Vec<Step>, CheckError> {
+pub fn check(request: &CoordinationRequest) -> Result<Vec<Step>, Invalid> {
     let step = |operation: &Operation| {
         for key in ["depends_on", "pivot", "compensation"] {
             // In a compensating hop of a choreographed saga, the operation contains the
             // compensation.
             let is_given = !matches!(operation.body.get(key), None | Some(Value::Null));
             if is_given && request.root.is_none() {
-                return Err(CheckError { operation: operation.id.clone(), key });
+                return Err(Invalid(format!(
+                    "operation '{}' has '{key}', which eventual consistency does not support: \
+                     operations are delivered independently, in order per key; remove '{key}', or \
+                     use CoordinationType.SAGA_ORCHESTRATION",
+                    operation.id
+                )));
             }
         }
         Ok(Step {
@@ -232,10 +223,10 @@ impl Eventual {
             Input::StepAnswered { step, .. } | Input::Redriven { step, .. }
                 if *step >= self.progress.len() =>
             {
-                return Err(ProtocolError::NoSuchStep { step: *step });
+                return Err(ProtocolError::NoSuch("step", *step));
             }
             Input::TurnCame { turn } if *turn >= self.queues.len() => {
-                return Err(ProtocolError::NoSuchTurn { turn: *turn });
+                return Err(ProtocolError::NoSuch("key queue", *turn));
             }
             _ => {}
         }

@@ -7,7 +7,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::operation::Operation;
+use crate::model::operation::{self, Invalid, Operation};
 use crate::model::request::CoordinationRequest;
 use crate::model::value::Value;
 
@@ -21,27 +21,9 @@ const MAX_RETRIES: u32 = 3;
 /// An invalid saga. The message names the operation and says how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CheckError {
-    /// A key has a value of the wrong type.
-    #[error("operation '{operation}' has '{key}' of type {kind}; expected {expected}")]
-    WrongType {
-        /// The operation's id.
-        operation: String,
-        /// The key.
-        key: &'static str,
-        /// The actual type.
-        kind: &'static str,
-        /// The expected type.
-        expected: &'static str,
-    },
-    /// A compensation has no type.
-    #[error(
-        "operation '{operation}' has a 'compensation' whose 'type' is missing or not a str; \
-         use {{\"type\": ..., ...}}, or None if there is nothing to undo"
-    )]
-    CompensationWithoutType {
-        /// The operation's id.
-        operation: String,
-    },
+    /// The operation with this id has an invalid field.
+    #[error("operation '{0}' {1}")]
+    Field(String, Invalid),
     /// An operation depends on one that is not in the request.
     #[error(
         "operation '{operation}' depends on '{missing}', which is not an operation in this \
@@ -154,13 +136,8 @@ pub(in crate::protocol) fn timeout(operation: &Operation) -> Option<Duration> {
     (!seconds.is_zero()).then_some(seconds)
 }
 
-fn wrong_type(
-    operation: &Operation,
-    key: &'static str,
-    value: &Value,
-    expected: &'static str,
-) -> CheckError {
-    CheckError::WrongType { operation: operation.id.clone(), key, kind: value.kind(), expected }
+fn wrong_type(operation: &Operation, key: &str, value: &Value, expected: &str) -> CheckError {
+    CheckError::Field(operation.id.clone(), operation::wrong_type(key, value, expected))
 }
 
 fn dependencies(
@@ -212,8 +189,9 @@ fn undo(
         Some(map @ Value::Map(_)) => match map.get("type") {
             Some(Value::Text(kind)) if !kind.is_empty() => Ok(Undo::Compensate),
             _ => {
-                let operation = operation.id.clone();
-                Err(CheckError::CompensationWithoutType { operation })
+                let problem = "has a 'compensation' whose 'type' is missing or not a str; \
+                               use {\"type\": ..., ...}, or None if there is nothing to undo";
+                Err(CheckError::Field(operation.id.clone(), Invalid(problem.to_owned())))
             }
         },
         // `True` means that the store's own `compensate_operation` undoes the operation.

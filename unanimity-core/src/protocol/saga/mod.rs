@@ -743,7 +743,7 @@ impl Machine for Saga {
         if let Input::StepAnswered { step, .. } | Input::Redriven { step, .. } = &input
             && *step >= self.steps.progress.len()
         {
-            return Err(ProtocolError::NoSuchStep { step: *step });
+            return Err(ProtocolError::NoSuch("step", *step));
         }
         self.lifecycle.check(&input)?;
         let mut effects = match input {

@@ -972,7 +972,7 @@ impl Machine for TwoPhase {
         if let Input::Voted { participant, .. } | Input::Acknowledged { participant, .. } = &input
             && *participant >= self.participants.len()
         {
-            return Err(ProtocolError::NoSuchParticipant { participant: *participant });
+            return Err(ProtocolError::NoSuch("participant", *participant));
         }
         self.lifecycle.check(&input)?;
         let effects = match input {

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use unanimity_core::model::ids::InstanceId;
+use unanimity_core::model::operation::Invalid;
 use unanimity_core::model::record::{Durability, Reason, Record};
 use unanimity_core::model::request::{CoordinationRequest, RequestParts};
 use unanimity_core::model::step::{StepAnswer, TransientCause, Work};
@@ -294,7 +295,7 @@ impl StepsRunner {
         })
     }
 
-    fn eventual_plan(&self) -> Result<eventual::Plan, eventual::CheckError> {
+    fn eventual_plan(&self) -> Result<eventual::Plan, Invalid> {
         Ok(eventual::Plan {
             steps: eventual::check(&self.request())?,
             step_timeout: Duration::from_secs(10),

@@ -11,6 +11,7 @@ use super::super::values::digest;
 use super::super::{Effects, Workflow};
 use super::branches::{lineage, task_of};
 use crate::model::history::{Author, CallKind, CallNumber, Event, Origin, Scheduled};
+use crate::model::ids::hex;
 use crate::model::rerun::{Cue, EarlierCall, Fate, ForeignCall, Inheritance, Names, START};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
@@ -66,8 +67,7 @@ pub fn digest_of(arguments: &Value) -> Text {
             other => other.clone(),
         }
     }
-    let bytes = digest(&sorted(arguments));
-    format!("{:032x}", bytes[..16].iter().fold(0, |all, it| all << 8 | u128::from(*it))).into()
+    hex(&digest(&sorted(arguments))[..16]).into()
 }
 
 impl EarlierCall {
