@@ -4,13 +4,14 @@
 //! [`RequesterId`] is 1 to 128 characters long. A resource's fencing token increases with every
 //! grant.
 
+use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::ids::{ClusterId, CoordinationId, id_type};
+use super::ids::{ClusterId, CoordinationId, IdError, id_type};
 use super::named_enum;
 use super::time::Timestamp;
 

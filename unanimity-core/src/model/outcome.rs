@@ -189,11 +189,13 @@ impl Outcome {
 
     /// The outcome of a request that was rejected before it started.
     pub fn refused(code: &str, message: String, operations: usize) -> Self {
-        Self {
-            code: Some(code.to_owned()),
-            message: Some(message),
-            ..Self::for_all_operations(OutcomeKind::Refused, TransactionState::Failed, operations)
-        }
+        Self::for_all_operations(OutcomeKind::Refused, TransactionState::Failed, operations)
+            .because(code, message)
+    }
+
+    /// Adds the code and the message that explain it.
+    pub fn because(self, code: &str, message: String) -> Self {
+        Self { code: Some(code.to_owned()), message: Some(message), ..self }
     }
 
     /// Whether the coordination committed and no store contradicted the decision.

@@ -158,8 +158,7 @@ fn expected_version(body: &Value) -> Result<Option<u64>, Invalid> {
         None | Some(Value::Null) => Ok(None),
         Some(Value::Int(number)) => u64::try_from(*number).map(Some).map_err(|_| {
             let reason = format!(
-                "it must not be negative, got {number}; use 0 for a stream that must not \
-                     exist yet"
+                "it must not be negative, got {number}; use 0 for a stream that must not exist yet"
             );
             bad_value(KEY, reason)
         }),

@@ -43,7 +43,8 @@ impl Claim {
 /// The earlier claims that block the one at `index`, in order. Empty if that claim is granted. The
 /// claim waits at least until the last blocker is removed.
 pub fn blockers_of(claims: &[Claim], index: usize) -> Vec<usize> {
-    let blocking = granted_claims(claims, earlier_own_claims(claims, index));
+    let own = (0..index).filter(|earlier| claims[*earlier].requester == claims[index].requester);
+    let blocking = granted_claims(claims, own);
     blockers(claims, index, &blocking).collect()
 }
 
@@ -56,13 +57,7 @@ pub fn first_blockers_of(claims: &[Claim], index: usize, own: &[usize], most: us
 
 /// Whether the claim at `index` is granted.
 pub fn is_granted(claims: &[Claim], index: usize) -> bool {
-    let blocking = granted_claims(claims, earlier_own_claims(claims, index));
-    blockers(claims, index, &blocking).next().is_none()
-}
-
-/// The earlier claims of the same requester.
-fn earlier_own_claims(claims: &[Claim], index: usize) -> impl Iterator<Item = usize> {
-    (0..index).filter(move |earlier| claims[*earlier].requester == claims[index].requester)
+    blockers_of(claims, index).is_empty()
 }
 
 fn blockers<'a>(

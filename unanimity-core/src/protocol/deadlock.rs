@@ -74,20 +74,11 @@ impl WaitGraph {
         for (index, claim) in claims.iter().enumerate() {
             self.add_priority(claim);
             let blockers = blockers_of(claims, index);
-            self.add_wait(resource, &claim.requester, blockers.into_iter().map(|at| &claims[at]));
-        }
-    }
-
-    fn add_wait<'a>(
-        &mut self,
-        resource: &ResourceId,
-        waiter: &RequesterId,
-        blockers: impl Iterator<Item = &'a Claim>,
-    ) {
-        let blockers: BTreeSet<_> = blockers.map(|claim| claim.requester.clone()).collect();
-        if !blockers.is_empty() {
-            let waits = self.waits.entry(waiter.clone()).or_default();
-            waits.entry(resource.clone()).or_default().extend(blockers);
+            if !blockers.is_empty() {
+                let waits = self.waits.entry(claim.requester.clone()).or_default();
+                let names = blockers.into_iter().map(|at| claims[at].requester.clone());
+                waits.entry(resource.clone()).or_default().extend(names);
+            }
         }
     }
 
@@ -101,28 +92,6 @@ impl WaitGraph {
             .or_insert(Priority { working_since, is_protected });
         priority.working_since = priority.working_since.min(working_since);
         priority.is_protected |= is_protected;
-    }
-
-    /// Maps each waiting requester to the requesters that it waits for.
-    pub fn edges(&self) -> BTreeMap<RequesterId, Vec<RequesterId>> {
-        let flat = |waits: &BTreeMap<ResourceId, BTreeSet<RequesterId>>| {
-            let targets: BTreeSet<_> = waits.values().flatten().cloned().collect();
-            targets.into_iter().collect()
-        };
-        self.waits.iter().map(|(waiter, waits)| (waiter.clone(), flat(waits))).collect()
-    }
-
-    /// Finds a cycle through this requester. Prefers cycles with a victim, then shorter ones.
-    pub fn cycle_through(&self, requester: &RequesterId) -> Option<Cycle> {
-        let cycle = self.shortest_through(requester)?;
-        if cycle.has_victim {
-            return Some(cycle);
-        }
-        // All members of the shortest cycle are protected, but a longer cycle may have a victim.
-        let others =
-            self.unprotected().into_iter().filter_map(|other| self.shortest_through(other));
-        let is_through = |cycle: &Cycle| cycle.has_victim && cycle.members.contains(requester);
-        Some(others.into_iter().find(is_through).unwrap_or(cycle))
     }
 
     /// Finds all cycles. Each victim's wait is removed before the search continues.
@@ -178,10 +147,6 @@ impl WaitGraph {
         if let Some(waits) = self.waits.get_mut(requester) {
             waits.remove(resource);
         }
-    }
-
-    fn shortest_through(&self, requester: &RequesterId) -> Option<Cycle> {
-        self.shortest_among(requester, |_| true)
     }
 
     fn shortest_among(

@@ -42,21 +42,27 @@ fn resolved(waits: &str, ages: &str) -> Vec<String> {
     graph(waits, ages).resolve().iter().map(shown).collect()
 }
 
+impl WaitGraph {
+    /// Maps each waiting requester to the requesters that it waits for.
+    pub(in crate::protocol) fn edges(&self) -> BTreeMap<RequesterId, Vec<RequesterId>> {
+        let flat = |waits: &BTreeMap<ResourceId, BTreeSet<RequesterId>>| {
+            let targets: BTreeSet<_> = waits.values().flatten().cloned().collect();
+            targets.into_iter().collect()
+        };
+        self.waits.iter().map(|(waiter, waits)| (waiter.clone(), flat(waits))).collect()
+    }
+}
+
 #[test]
 fn without_a_cycle_there_is_no_victim() {
     let graph = graph("a<b<c b<d", "a b c d");
-    assert!(graph.cycle_through(&name("c")).is_none());
-    assert!(graph.cycle_through(&name("nobody")).is_none());
     assert!(graph.resolve().is_empty());
 }
 
 #[test]
-fn the_youngest_is_the_victim_whoever_completed_the_cycle() {
+fn the_youngest_is_the_victim() {
     let graph = graph("a<b b<c c<a", "a c b");
-    for closer in ["a", "b", "c"] {
-        let cycle = graph.cycle_through(&name(closer)).expect("a circle");
-        assert_eq!(shown(&cycle), "b>a>c at r0: b");
-    }
+    assert_eq!(shown(&graph.clone().resolve()[0]), "b>a>c at r0: b");
     let deadlock = graph.resolve().remove(0).deadlock(Timestamp(5)).expect("a victim");
     assert_eq!((deadlock.victim.as_str(), deadlock.detected_at), ("b", Timestamp(5)));
 }
@@ -77,7 +83,6 @@ fn a_protected_requester_is_never_the_victim() {
 #[test]
 fn a_longer_cycle_with_an_unprotected_member_is_preferred() {
     let graph = graph("a<b b<a b<c c<a", "a! b! c");
-    assert_eq!(shown(&graph.cycle_through(&name("a")).expect("a circle")), "c>b>a at r2: c");
     let cycles: Vec<String> = graph.resolve().iter().map(shown).collect();
     assert_eq!(cycles, ["c>b>a at r2: c", "a>b at r1: nobody"]);
 }

@@ -7,6 +7,7 @@
 //! longer than its deadline, and leaves no record if it finishes before acquiring them. A resumed
 //! coordination waits indefinitely. Locks are released after the end record.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -126,8 +127,18 @@ impl<R: MachineRule> Lifecycle<R> {
     }
 
     pub(super) fn ignored(&mut self) -> Vec<Effect> {
-        self.apply(R::IGNORED);
+        self.only(R::IGNORED)
+    }
+
+    /// Applies a rule that has no effects.
+    pub(super) fn only(&mut self, rule: R) -> Vec<Effect> {
+        self.apply(rule);
         Vec::new()
+    }
+
+    /// The code and the message of an abort.
+    pub(super) fn abort_reason(&self) -> Reason {
+        self.reason.clone().unwrap_or_else(|| Reason::new("transaction.aborted", "aborted"))
     }
 
     pub(super) fn impossible(&self, input: &'static str) -> ProtocolError {
@@ -240,11 +251,9 @@ impl<R: MachineRule> Lifecycle<R> {
     /// Finishes a coordination that has no record.
     pub(super) fn end_unrecorded(&mut self, reason: Reason) -> Vec<Effect> {
         let operations = self.request().operations.len();
-        let outcome = Outcome {
-            kind: OutcomeKind::Aborted,
-            state: TransactionState::Aborted,
-            ..Outcome::refused(&reason.code, reason.message.clone(), operations)
-        };
+        let (kind, state) = (OutcomeKind::Aborted, TransactionState::Aborted);
+        let outcome = Outcome::for_all_operations(kind, state, operations)
+            .because(&reason.code, reason.message.clone());
         self.reason = Some(reason);
         self.respond_by = None;
         self.is_unrecorded = true;
@@ -339,13 +348,11 @@ impl<R: LockingRule> Lifecycle<R> {
     }
 
     pub(super) fn lock_timed_out(&mut self, until: Timestamp) -> Vec<Effect> {
-        let locks = self.assignment.locks.iter();
-        let names: Vec<String> = locks.map(|lock| format!("'{}'", lock.resource)).collect();
+        let names = quoted(self.assignment.locks.iter().map(|lock| &lock.resource));
         let message = format!(
-            "timed out after {:?}: the lock manager did not respond to the request for {}; no \
+            "timed out after {:?}: the lock manager did not respond to the request for {names}; no \
              store was called",
             until.since(self.began_at),
-            names.join(", ")
         );
         let reason = Reason::new("transaction.aborted.lock_timeout", message);
         self.stop_locking(R::LOCK_TIMED_OUT, reason)
@@ -399,4 +406,9 @@ pub(super) fn proposal_not_accepted() -> Reason {
 pub(super) fn consensus_reason() -> Reason {
     let message = "the consensus service has recorded a decision to abort";
     Reason::new("transaction.aborted.consensus", message)
+}
+
+/// Lists names for a message.
+pub(super) fn quoted(names: impl IntoIterator<Item = impl Display>) -> String {
+    names.into_iter().map(|name| format!("'{name}'")).collect::<Vec<_>>().join(", ")
 }

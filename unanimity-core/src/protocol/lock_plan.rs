@@ -10,8 +10,8 @@
 
 use std::cmp::Reverse;
 
+use crate::model::ids::StoreName;
 use crate::model::lock::{LockMode, ResourceId};
-use crate::model::operation::Operation;
 use crate::model::request::{ConsistencyLevel, CoordinationRequest};
 
 /// One lock that a coordination needs.
@@ -31,37 +31,24 @@ pub fn locks_of(request: &CoordinationRequest) -> Vec<PlannedLock> {
         return Vec::new();
     }
     let mut planned = Vec::with_capacity(2 * request.operations.len());
-    for operation in &request.operations {
-        let participant = request.stores.iter().position(|store| *store == operation.store);
-        let participant =
-            participant.expect("a validated request has operations only for its own stores");
-        let (intent, mode) = if is_read(operation) {
-            (LockMode::IntentShared, LockMode::Shared)
-        } else {
-            (LockMode::IntentExclusive, LockMode::Exclusive)
-        };
-        let store = &request.stores[participant];
-        planned.push(PlannedLock { resource: store.into(), mode: intent, participant });
-        if let Some(key) = operation.resource() {
-            planned.push(PlannedLock {
-                resource: ResourceId::of_key(store, key),
-                mode,
-                participant,
-            });
-        }
-    }
-    for (store, key, is_shared) in request.read_locks() {
+    let mut add = |store: &StoreName, key: Option<&str>, is_shared: bool| {
         let (intent, mode) = if is_shared {
             (LockMode::IntentShared, LockMode::Shared)
         } else {
             (LockMode::IntentExclusive, LockMode::Exclusive)
         };
         // A store that was only read is never called and receives no token.
-        let participant = request.stores.iter().position(|other| *other == store);
-        let participant = participant.unwrap_or(usize::MAX);
-        let resource = ResourceId::of_key(&store, key);
-        planned.push(PlannedLock { resource: (&store).into(), mode: intent, participant });
-        planned.push(PlannedLock { resource, mode, participant });
+        let participant = request.stores.iter().position(|it| it == store).unwrap_or(usize::MAX);
+        planned.push(PlannedLock { resource: store.into(), mode: intent, participant });
+        let resource = key.map(|key| ResourceId::of_key(store, key));
+        planned.extend(resource.map(|resource| PlannedLock { resource, mode, participant }));
+    };
+    for operation in &request.operations {
+        let access = operation.body.get("access").and_then(|it| it.as_text());
+        add(&operation.store, operation.resource(), access == Some("read"));
+    }
+    for (store, key, is_shared) in request.read_locks() {
+        add(&store, Some(key), is_shared);
     }
     // Sort the strongest lock of each kind first, so that deduplication keeps it.
     planned.sort_by(|a, b| (&a.resource, Reverse(a.mode)).cmp(&(&b.resource, Reverse(b.mode))));
@@ -69,10 +56,6 @@ pub fn locks_of(request: &CoordinationRequest) -> Vec<PlannedLock> {
         later.resource == kept.resource && later.mode.is_intent() == kept.mode.is_intent()
     });
     planned
-}
-
-fn is_read(operation: &Operation) -> bool {
-    operation.body.get("access").and_then(|access| access.as_text()) == Some("read")
 }
 
 #[cfg(test)]

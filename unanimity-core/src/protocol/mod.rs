@@ -80,13 +80,14 @@ pub use effect::{Effect, TwoPhaseCall};
 pub use input::{DecisionStatus, Input, RouteEnd};
 pub use lifecycle::{Assignment, Header};
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
 use crate::model::ids::StoreName;
 use crate::model::outcome::{Decision, Outcome, Receipt, StoreSummary, TransactionState};
 use crate::model::request::CoordinationRequest;
-use crate::model::step::{StepState, StepSummary};
+use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
 
 use self::lock_plan::PlannedLock;
@@ -157,11 +158,8 @@ pub trait Machine: fmt::Debug + Send {
     }
 
     /// The parked step with this operation id.
-    fn parked_step(&self, operation_id: &str) -> Option<usize> {
-        let is_it = |step: &StepSummary| {
-            step.state == StepState::Parked && step.operation_id == operation_id
-        };
-        if self.is_parked() { self.view().steps.iter().position(is_it) } else { None }
+    fn parked_step(&self, _operation_id: &str) -> Option<usize> {
+        None
     }
 
     /// Whether no call is in flight: the machine is waiting for a timer or an operator, or has
@@ -241,5 +239,14 @@ impl ProtocolError {
     /// The error for an operator's decision that contradicts the existing one.
     fn contradicts(standing: Decision, asked: Decision) -> Self {
         Self::Contradicts { standing: standing.as_str(), asked: asked.as_str() }
+    }
+}
+
+/// Adds an item to an index, or removes it.
+fn include<T: Ord>(set: &mut BTreeSet<T>, item: T, is_included: bool) {
+    if is_included {
+        set.insert(item);
+    } else {
+        set.remove(&item);
     }
 }

@@ -11,7 +11,7 @@
 //! are kept in sets.
 
 use std::collections::BTreeSet;
-use std::ops::{Index, IndexMut};
+use std::ops::{Deref, Index, IndexMut};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ use crate::model::time::Timestamp;
 use crate::model::traceback::{StepTraceback, Traceback};
 use crate::model::value::Value;
 
-use super::Effect;
 use super::retry::Backoff;
+use super::{Effect, include};
 
 /// The phase of an operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -198,15 +198,8 @@ pub(super) struct StepProgress {
     pub(super) result: Option<Arc<Value>>,
     /// The last failure, or an operator's reason.
     pub(super) note: Option<String>,
-    attempts: u32,
-    compensation_attempts: u32,
-    started_at: Option<Timestamp>,
-    completed_at: Option<Timestamp>,
-    compensation_started_at: Option<Timestamp>,
-    compensated_at: Option<Timestamp>,
-    /// The reasons that operators gave for each redrive.
-    redrives: Vec<String>,
-    tracebacks: Vec<StepTraceback>,
+    /// Its attempts, times, redrives and tracebacks. [`Self::summary`] adds the rest.
+    log: StepSummary,
 }
 
 impl StepProgress {
@@ -216,7 +209,7 @@ impl StepProgress {
         self.failures = 0;
         if let Some(reason) = reason {
             self.note = Some(reason.clone());
-            self.redrives.push(reason.clone());
+            self.log.redrives.push(reason.clone());
         }
     }
 
@@ -242,24 +235,24 @@ impl StepProgress {
         self.phase = StepPhase::InFlight(work);
         match work {
             Work::Execute => {
-                self.attempts = attempt;
-                self.started_at.get_or_insert(now);
+                self.log.attempts = attempt;
+                self.log.started_at.get_or_insert(now);
             }
             Work::Compensate => {
                 if attempt == 1 {
                     // The step's failures do not count against its compensation.
                     self.failures = 0;
                 }
-                self.compensation_attempts = attempt;
-                self.compensation_started_at.get_or_insert(now);
+                self.log.compensation_attempts = attempt;
+                self.log.compensation_started_at.get_or_insert(now);
             }
         }
     }
 
     pub(super) fn attempts_of(&self, work: Work) -> u32 {
         match work {
-            Work::Execute => self.attempts,
-            Work::Compensate => self.compensation_attempts,
+            Work::Execute => self.log.attempts,
+            Work::Compensate => self.log.compensation_attempts,
         }
     }
 
@@ -276,11 +269,11 @@ impl StepProgress {
             Work::Execute => {
                 self.phase = StepPhase::Done;
                 self.result = Some(result);
-                self.completed_at = Some(now);
+                self.log.completed_at = Some(now);
             }
             Work::Compensate => {
                 self.phase = StepPhase::Compensated;
-                self.compensated_at = Some(now);
+                self.log.compensated_at = Some(now);
             }
         }
     }
@@ -308,7 +301,8 @@ impl StepProgress {
     fn keep_traceback(&mut self, work: Work, traceback: Option<&Traceback>) {
         if let Some(text) = traceback {
             let attempt = self.attempts_of(work).max(1);
-            StepTraceback { work, attempt, text: text.to_string() }.add_to(&mut self.tracebacks);
+            StepTraceback { work, attempt, text: text.to_string() }
+                .add_to(&mut self.log.tracebacks);
         }
     }
 
@@ -321,9 +315,18 @@ impl StepProgress {
         if is_kept { failure } else { failure.with(None) }
     }
 
-    /// Whether to alert an operator that no process supports the operation. Returns true only once.
-    pub(super) fn needs_unsupported_alert(&mut self, failure: &Failure) -> bool {
-        failure.is_unsupported() && !std::mem::replace(&mut self.is_held, true)
+    /// Schedules the next attempt. The first time that no process supports it, returns an alert.
+    pub(super) fn retry_later(
+        &mut self,
+        now: Timestamp,
+        (request, step): (&CoordinationRequest, usize),
+        (work, failure): (Work, &Failure),
+        backoff: &Backoff,
+    ) -> Option<Effect> {
+        let is_news = failure.is_unsupported() && !std::mem::replace(&mut self.is_held, true);
+        self.phase = StepPhase::RetryAt(work, now + self.pause(backoff));
+        is_news
+            .then(|| Effect::Alert { message: unsupported_alert(request, step, &failure.message) })
     }
 
     /// Whether the step is waiting for a process that supports its operation.
@@ -348,7 +351,7 @@ impl StepProgress {
     /// Marks the step as permanently failed.
     pub(super) fn give_up(&mut self, now: Timestamp) {
         self.phase = StepPhase::Failed;
-        self.completed_at = Some(now);
+        self.log.completed_at = Some(now);
     }
 
     /// Handles an in-flight attempt whose response was lost with its process.
@@ -399,17 +402,9 @@ impl StepProgress {
         StepSummary {
             operation_id: operation_id.to_owned(),
             state: self.state(),
-            attempts: self.attempts,
-            compensation_attempts: self.compensation_attempts,
             result: self.result.as_deref().cloned(),
             note: self.note.clone(),
-            started_at: self.started_at,
-            completed_at: self.completed_at,
-            compensation_started_at: self.compensation_started_at,
-            compensated_at: self.compensated_at,
-            parked_at: None,
-            redrives: self.redrives.clone(),
-            tracebacks: self.tracebacks.clone(),
+            ..self.log.clone()
         }
     }
 
@@ -424,8 +419,7 @@ impl StepProgress {
         if self.is_parked() {
             effects.push(redriven(step, None));
         }
-        let ending = AttemptEnd::of(true, is_final);
-        effects.push(failed(step, work, &Failure::recorded(&message, false), ending));
+        effects.push(failed(step, work, &Failure::recorded(&message, false), true, is_final));
         self.note = Some(message);
     }
 
@@ -474,26 +468,10 @@ impl Progress {
         Self { steps, sorted: vec![StepPhase::Waiting; count], ..Self::default() }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.steps.len()
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.steps.is_empty()
-    }
-
-    pub(super) fn iter(&self) -> std::slice::Iter<'_, StepProgress> {
-        self.steps.iter()
-    }
-
     /// Mutable access to all steps. Takes time linear in the number of steps.
     pub(super) fn iter_mut(&mut self) -> std::slice::IterMut<'_, StepProgress> {
         self.changed = (0..self.steps.len()).collect();
         self.steps.iter_mut()
-    }
-
-    fn get_mut(&mut self, step: usize) -> Option<&mut StepProgress> {
-        (step < self.steps.len()).then(|| &mut self[step])
     }
 
     /// Applies the record of a step during recovery, as far as all machines agree. Returns the
@@ -507,7 +485,8 @@ impl Progress {
         else {
             return None;
         };
-        let progress = self.get_mut(*step as usize)?;
+        let progress = self.steps.get_mut(*step as usize)?;
+        self.changed.push(*step as usize);
         match record {
             Record::StepStarted { work, attempt, .. } => {
                 // The previous attempt has no recorded response, so its effect is unknown.
@@ -546,18 +525,11 @@ impl Progress {
     }
 
     fn count(&mut self, step: usize, phase: StepPhase, is_added: bool) {
-        fn change<T: Ord>(set: &mut BTreeSet<T>, item: T, is_added: bool) {
-            if is_added {
-                set.insert(item);
-            } else {
-                set.remove(&item);
-            }
-        }
         let count = |count: &mut usize| if is_added { *count += 1 } else { *count -= 1 };
         match phase {
-            StepPhase::InFlight(_) => change(&mut self.in_flight, step, is_added),
-            StepPhase::RetryAt(_, at) => change(&mut self.retries, (at, step), is_added),
-            StepPhase::Parked(_) => change(&mut self.parked, step, is_added),
+            StepPhase::InFlight(_) => include(&mut self.in_flight, step, is_added),
+            StepPhase::RetryAt(_, at) => include(&mut self.retries, (at, step), is_added),
+            StepPhase::Parked(_) => include(&mut self.parked, step, is_added),
             StepPhase::Done => count(&mut self.done),
             StepPhase::Failed => count(&mut self.failed),
             StepPhase::Waiting | StepPhase::Compensated => {}
@@ -614,6 +586,14 @@ impl Progress {
     }
 }
 
+impl Deref for Progress {
+    type Target = [StepProgress];
+
+    fn deref(&self) -> &Self::Target {
+        &self.steps
+    }
+}
+
 impl Index<usize> for Progress {
     type Output = StepProgress;
 
@@ -628,15 +608,6 @@ impl IndexMut<usize> for Progress {
             self.changed.push(step);
         }
         &mut self.steps[step]
-    }
-}
-
-impl<'a> IntoIterator for &'a mut Progress {
-    type Item = &'a mut StepProgress;
-    type IntoIter = std::slice::IterMut<'a, StepProgress>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.iter_mut()
     }
 }
 
@@ -669,11 +640,7 @@ pub(super) fn tries(count: u32) -> String {
 }
 
 /// The alert text for an operation that no process supports.
-pub(super) fn unsupported_operation_alert(
-    request: &CoordinationRequest,
-    step: usize,
-    trouble: &str,
-) -> String {
+fn unsupported_alert(request: &CoordinationRequest, step: usize, trouble: &str) -> String {
     let operation = &request.operations[step];
     format!(
         "coordination '{}' is waiting for a process that supports operation '{}' (type '{}' of \
@@ -706,37 +673,22 @@ pub(super) fn done(step: usize, work: Work, result: Arc<Value>) -> Effect {
 }
 
 /// The record of a failed attempt.
-pub(super) fn failed(step: usize, work: Work, failure: &Failure, ending: AttemptEnd) -> Effect {
+pub(super) fn failed(
+    step: usize,
+    work: Work,
+    failure: &Failure,
+    is_counted: bool,
+    is_final: bool,
+) -> Effect {
     lazy(Record::StepFailed {
         step: number(step),
         work,
         message: failure.message.clone(),
         is_unknown: failure.is_unknown(),
-        is_final: ending == AttemptEnd::Final,
-        is_passing: ending == AttemptEnd::RetryUncounted,
+        is_final,
+        is_passing: !is_counted && !is_final,
         traceback: failure.traceback.clone(),
     })
-}
-
-/// What happens after a failed attempt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AttemptEnd {
-    /// Retry, if any attempts remain.
-    Retry,
-    /// Retry without counting the attempt, because the cause is transient.
-    RetryUncounted,
-    /// Do not retry.
-    Final,
-}
-
-impl AttemptEnd {
-    pub(super) fn of(counts_attempt: bool, is_final: bool) -> Self {
-        match (counts_attempt, is_final) {
-            (_, true) => Self::Final,
-            (true, false) => Self::Retry,
-            (false, false) => Self::RetryUncounted,
-        }
-    }
 }
 
 /// The record of a step that has run out of attempts.

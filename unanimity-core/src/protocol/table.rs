@@ -120,8 +120,28 @@ pub(in crate::protocol) trait LockingRule: MachineRule {
 }
 
 /// Implements the traits above for the table in the same module.
+/// Also gives the machine in the parent module the methods that all of them share.
 macro_rules! machine_rules {
-    () => {
+    ($machine:ident) => {
+        impl super::$machine {
+            /// The current state.
+            pub fn state(&self) -> State {
+                self.lifecycle.state
+            }
+
+            /// The rules that have been applied so far.
+            pub fn rules_applied(&self) -> impl Iterator<Item = Rule> {
+                Rule::of_bits(self.lifecycle.applied)
+            }
+
+            /// Responds to the caller with the current outcome, unless it has its response.
+            pub(super) fn answer(&mut self, effects: &mut Vec<$crate::protocol::Effect>) {
+                if self.lifecycle.respond_by.take().is_some() {
+                    effects.push($crate::protocol::Effect::Answer(self.outcome()));
+                }
+            }
+        }
+
         impl $crate::protocol::table::MachineRule for Rule {
             type State = State;
             const NEW: State = State::New;
@@ -144,8 +164,8 @@ macro_rules! machine_rules {
             }
         }
     };
-    (with locks) => {
-        $crate::protocol::table::machine_rules!();
+    ($machine:ident with locks) => {
+        $crate::protocol::table::machine_rules!($machine);
 
         impl $crate::protocol::table::LockingRule for Rule {
             const LOCKING: State = State::Locking;

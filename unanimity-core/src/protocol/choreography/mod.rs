@@ -77,16 +77,6 @@ impl Choreography {
         machine
     }
 
-    /// The state in the transition table.
-    pub fn state(&self) -> State {
-        self.lifecycle.state
-    }
-
-    /// The rules applied so far, for coverage tracking.
-    pub fn rules_applied(&self) -> impl Iterator<Item = Rule> {
-        Rule::of_bits(self.lifecycle.applied)
-    }
-
     fn send_slip(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         let wait = self.backoff.delay(self.attempts);
         self.attempts += 1;
@@ -118,14 +108,11 @@ impl Choreography {
         if self.lifecycle.state != State::Routing {
             return self.lifecycle.ignored();
         }
-        let decision = match end.undone {
-            None => Decision::Commit,
-            Some(_) => Decision::Abort,
+        let (decision, rule) = match end.undone {
+            None => (Decision::Commit, Rule::RouteCompleted),
+            Some(_) => (Decision::Abort, Rule::RouteUndone),
         };
-        self.lifecycle.apply(match decision {
-            Decision::Commit => Rule::RouteCompleted,
-            Decision::Abort => Rule::RouteUndone,
-        });
+        self.lifecycle.apply(rule);
         self.steps = end.steps;
         let mut effects =
             vec![self.lifecycle.decide(decision, end.undone, Vec::new(), Durability::Lazy)];
@@ -136,8 +123,7 @@ impl Choreography {
     fn time_reached(&mut self, now: Timestamp) -> Vec<Effect> {
         let mut effects = Vec::new();
         if self.lifecycle.state != State::Routing {
-            self.lifecycle.apply(Rule::Ignored);
-            return effects;
+            return self.lifecycle.ignored();
         }
         if now >= self.send_again_at {
             self.lifecycle.apply(Rule::SendAgain);
@@ -152,12 +138,6 @@ impl Choreography {
         }
         effects
     }
-
-    fn answer(&mut self, effects: &mut Vec<Effect>) {
-        if self.lifecycle.respond_by.take().is_some() {
-            effects.push(Effect::Answer(self.outcome()));
-        }
-    }
 }
 
 impl Machine for Choreography {
@@ -168,10 +148,7 @@ impl Machine for Choreography {
             Input::Resumed => self.resume(now),
             Input::RouteEnded(end) => self.route_ended(now, end),
             Input::TimeReached => self.time_reached(now),
-            Input::AbortRequested { .. } => {
-                self.lifecycle.apply(Rule::AbortTooLate);
-                Vec::new()
-            }
+            Input::AbortRequested { .. } => self.lifecycle.only(Rule::AbortTooLate),
             Input::LockLost { .. } | Input::Overruled(_) => self.lifecycle.ignored(),
             _ => return Err(self.lifecycle.impossible(input.name())),
         })
@@ -229,11 +206,7 @@ impl Choreography {
             _ => {
                 let message =
                     "the saga is still in progress; call wait_for() to wait for it to finish";
-                Outcome {
-                    code: Some("transaction.under_way".to_owned()),
-                    message: Some(message.to_owned()),
-                    ..all(OutcomeKind::Unknown)
-                }
+                all(OutcomeKind::Unknown).because("transaction.under_way", message.to_owned())
             }
         }
     }

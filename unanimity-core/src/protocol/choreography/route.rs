@@ -60,6 +60,7 @@ impl Route {
                 route.emits.join(", ")
             )));
         }
+        // The last operation needs a compensation too, because its effect may be unknown.
         for operation in route.order.iter().map(|index| &operations[*index]) {
             if operation.body.get("compensation").is_none() && !can_compensate(operation) {
                 return Err(Invalid(format!(

@@ -17,7 +17,7 @@ states! {
     }
 }
 
-machine_rules!();
+machine_rules!(Choreography);
 
 transitions! {
     Begin: [New] "Started", "" => Routing,

@@ -34,10 +34,10 @@ use std::fmt::Write as _;
 use crate::model::ids::{StoreName, StreamId};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, StoreSummary, TransactionState};
 use crate::model::record::{Durability, Reason, Record};
-use crate::model::request::{ConsistencyLevel, CoordinationRequest};
+use crate::model::request::ConsistencyLevel;
 use crate::model::time::Timestamp;
 
-use super::lifecycle::{self, Assignment, Header, Lifecycle};
+use super::lifecycle::{self, Assignment, Header, Lifecycle, quoted};
 use super::{Effect, Input, Machine, ProtocolError, View};
 
 /// The state machine for event sourcing.
@@ -67,21 +67,6 @@ impl EventSourcing {
         machine
     }
 
-    /// The state in the transition table.
-    pub fn state(&self) -> State {
-        self.lifecycle.state
-    }
-
-    /// The rules applied so far, for coverage tracking.
-    pub fn rules_applied(&self) -> impl Iterator<Item = Rule> {
-        Rule::of_bits(self.lifecycle.applied)
-    }
-
-    fn nothing(&mut self, rule: Rule) -> Vec<Effect> {
-        self.lifecycle.apply(rule);
-        Vec::new()
-    }
-
     fn begin(&mut self, now: Timestamp) -> Vec<Effect> {
         self.lifecycle.apply(Rule::Begin);
         let mut effects = self.lifecycle.begin(now, Vec::new(), Durability::Forced);
@@ -100,7 +85,7 @@ impl EventSourcing {
     fn projected(&mut self, now: Timestamp, participant: usize) -> Vec<Effect> {
         self.projected_at[participant].get_or_insert(now);
         if self.projected_at.iter().any(Option::is_none) {
-            let mut effects = self.nothing(Rule::Projected);
+            let mut effects = self.lifecycle.only(Rule::Projected);
             self.respond_if_parked(&mut effects);
             return effects;
         }
@@ -110,7 +95,7 @@ impl EventSourcing {
 
     fn projection_parked(&mut self, participant: usize) -> Vec<Effect> {
         self.is_parked[participant] = true;
-        let mut effects = self.nothing(Rule::ProjectionParked);
+        let mut effects = self.lifecycle.only(Rule::ProjectionParked);
         self.respond_if_parked(&mut effects);
         effects
     }
@@ -133,7 +118,9 @@ impl EventSourcing {
             return Err(ProtocolError::contradicts(Decision::Commit, decision));
         }
         self.lifecycle.apply(Rule::ResolvedCommit);
-        self.lifecycle.reason = Some(resolved_reason(&self.behind(), stated_reason));
+        let behind = quoted(self.behind());
+        let message = format!("an operator ended the wait for {behind}: {stated_reason}");
+        self.lifecycle.reason = Some(Reason::new(lifecycle::RESOLVED, message));
         // The operator receives a confirmation, so the record must survive a crash.
         Ok(self.end(now, Durability::Forced))
     }
@@ -148,17 +135,11 @@ impl EventSourcing {
         if self.lifecycle.state != State::Projecting
             || self.lifecycle.respond_by.is_none_or(|at| now < at)
         {
-            return self.nothing(Rule::Ignored);
+            return self.lifecycle.ignored();
         }
-        let mut effects = self.nothing(Rule::AnswerDue);
+        let mut effects = self.lifecycle.only(Rule::AnswerDue);
         self.answer(&mut effects);
         effects
-    }
-
-    fn answer(&mut self, effects: &mut Vec<Effect>) {
-        if self.lifecycle.respond_by.take().is_some() {
-            effects.push(Effect::Answer(self.outcome()));
-        }
     }
 
     /// The stores that have not applied the events and whose projection is parked.
@@ -200,8 +181,37 @@ impl EventSourcing {
 
     fn outcome(&self) -> Outcome {
         let (state, request) = (self.public_state(), self.lifecycle.request());
-        let missing = (self.behind(), self.parked());
-        outcome(state, self.lifecycle.reason.as_ref(), &missing, request)
+        let (reason, parked) = (self.lifecycle.reason.as_ref(), self.parked());
+        let message = reason.map(|reason| reason.message.clone());
+        let build_outcome = |kind, code: Option<&str>, message| Outcome {
+            code: code.map(str::to_owned),
+            message,
+            ..Outcome::for_all_operations(kind, state, request.operations.len())
+        };
+        match state {
+            TransactionState::Committed => build_outcome(OutcomeKind::Committed, None, message),
+            TransactionState::Aborted => {
+                let code = reason.map_or("transaction.aborted", |reason| &reason.code);
+                build_outcome(OutcomeKind::Aborted, Some(code), message)
+            }
+            TransactionState::Committing => {
+                let mut message = format!(
+                    "the events were appended, but these stores have not applied them yet: {}; \
+                     delivery continues until they have applied them",
+                    quoted(self.behind())
+                );
+                if !parked.is_empty() {
+                    let _ = write!(
+                        message,
+                        "; the projections for these stores are parked until \
+                         they are redriven: {}",
+                        quoted(parked)
+                    );
+                }
+                build_outcome(OutcomeKind::Committed, Some("transaction.committing"), Some(message))
+            }
+            _ => build_outcome(OutcomeKind::Unknown, None, None),
+        }
     }
 }
 
@@ -220,12 +230,12 @@ impl Machine for EventSourcing {
                 self.lifecycle.apply(Rule::Resume);
                 vec![Effect::AwaitProjections]
             }
-            Input::AbortRequested { .. } => self.nothing(Rule::AbortTooLate),
+            Input::AbortRequested { .. } => self.lifecycle.only(Rule::AbortTooLate),
             Input::TimeReached => self.time_reached(now),
             Input::Projected { .. } | Input::ProjectionParked { .. } | Input::Resolved { .. }
                 if is_over =>
             {
-                self.nothing(Rule::Ignored)
+                self.lifecycle.ignored()
             }
             Input::ProjectionParked { participant } => self.projection_parked(participant),
             Input::Projected { participant } => self.projected(now, participant),
@@ -233,7 +243,7 @@ impl Machine for EventSourcing {
             Input::VersionRefused { stream, expected, actual } if !is_over => {
                 self.version_refused(version_reason(&stream, expected, actual))
             }
-            Input::LockLost { .. } | Input::Overruled(_) => self.nothing(Rule::Ignored),
+            Input::LockLost { .. } | Input::Overruled(_) => self.lifecycle.ignored(),
             _ => return Err(self.lifecycle.impossible(input.name())),
         })
     }
@@ -275,52 +285,4 @@ fn version_reason(stream: &StreamId, expected: u64, actual: u64) -> Reason {
     };
     let message = format!("{found}; nothing was appended: read the stream again and retry");
     Reason::new("transaction.aborted.version", message)
-}
-
-/// The reason recorded when an operator ends the wait for stores.
-fn resolved_reason(behind: &[&StoreName], stated_reason: &str) -> Reason {
-    let message = format!("an operator ended the wait for {}: {stated_reason}", names(behind));
-    Reason::new("transaction.resolved", message)
-}
-
-fn names(stores: &[&StoreName]) -> String {
-    stores.iter().map(|store| format!("'{store}'")).collect::<Vec<_>>().join(", ")
-}
-
-/// The outcome for this state.
-fn outcome(
-    state: TransactionState,
-    reason: Option<&Reason>,
-    (behind, parked): &(Vec<&StoreName>, Vec<&StoreName>),
-    request: &CoordinationRequest,
-) -> Outcome {
-    let message = reason.map(|reason| reason.message.clone());
-    let build_outcome = |kind, code: Option<&str>, message| Outcome {
-        code: code.map(str::to_owned),
-        message,
-        ..Outcome::for_all_operations(kind, state, request.operations.len())
-    };
-    match state {
-        TransactionState::Committed => build_outcome(OutcomeKind::Committed, None, message),
-        TransactionState::Aborted => {
-            let code = reason.map_or("transaction.aborted", |reason| &reason.code);
-            build_outcome(OutcomeKind::Aborted, Some(code), message)
-        }
-        TransactionState::Committing => {
-            let mut message = format!(
-                "the events were appended, but these stores have not applied them yet: {}; \
-                 delivery continues until they have applied them",
-                names(behind)
-            );
-            if !parked.is_empty() {
-                let _ = write!(
-                    message,
-                    "; the projections for these stores are parked until they are redriven: {}",
-                    names(parked)
-                );
-            }
-            build_outcome(OutcomeKind::Committed, Some("transaction.committing"), Some(message))
-        }
-        _ => build_outcome(OutcomeKind::Unknown, None, None),
-    }
 }

@@ -17,7 +17,7 @@ states! {
     }
 }
 
-machine_rules!();
+machine_rules!(EventSourcing);
 
 transitions! {
     Begin: [New] "Started", "" => Projecting,

@@ -48,9 +48,7 @@ use crate::model::value::Value;
 use super::key_order::OrderingKey;
 use super::lifecycle::{self, Assignment, Header, Lifecycle};
 use super::retry::Backoff;
-use super::steps::{
-    AttemptEnd, Failure, Progress, Retries, StepPhase, StepProgress, listed, number, tries,
-};
+use super::steps::{Failure, Progress, Retries, StepPhase, StepProgress, listed, number, tries};
 use super::{Effect, Input, Machine, ProtocolError, View};
 use super::{saga, steps};
 
@@ -183,16 +181,6 @@ impl Eventual {
         queue.steps.get(queue.settled).copied()
     }
 
-    /// The state in the transition table.
-    pub fn state(&self) -> State {
-        self.lifecycle.state
-    }
-
-    /// The rules applied so far, for coverage tracking.
-    pub fn rules_applied(&self) -> impl Iterator<Item = Rule> {
-        Rule::of_bits(self.lifecycle.applied)
-    }
-
     /// Whether the caller receives a response as soon as the request is accepted.
     fn responds_on_accept(&self) -> bool {
         self.lifecycle.request().consistency == ConsistencyLevel::Eventual
@@ -213,6 +201,7 @@ impl Eventual {
         }
         if is_answer_due {
             self.lifecycle.apply(Rule::AnswerDue);
+            self.progress.sort();
             self.answer(&mut effects);
         }
         effects
@@ -409,8 +398,7 @@ impl Eventual {
         let counts_attempt = failure.counts_attempt(counted);
         if self.progress[step].failed(work, &failure, counts_attempt) {
             // Never final, because only an operator can abandon an operation.
-            let ending = AttemptEnd::of(counts_attempt, false);
-            effects.push(steps::failed(step, work, &failure, ending));
+            effects.push(steps::failed(step, work, &failure, counts_attempt, false));
         }
         let is_parked = failure.is_final() || self.progress[step].failures > retries.max;
         // During a store outage, all operations wait and keep their order.
@@ -420,16 +408,9 @@ impl Eventual {
             self.park(now, step, failure.message, effects);
         } else {
             self.lifecycle.apply(Rule::AttemptFailed);
-            let progress = &mut self.progress[step];
-            if progress.needs_unsupported_alert(&failure) {
-                let message = steps::unsupported_operation_alert(
-                    self.lifecycle.request(),
-                    step,
-                    &failure.message,
-                );
-                effects.push(Effect::Alert { message });
-            }
-            progress.phase = StepPhase::RetryAt(work, now + progress.pause(&self.plan.backoff));
+            let (progress, request) = (&mut self.progress[step], self.lifecycle.request());
+            let backoff = &self.plan.backoff;
+            effects.extend(progress.retry_later(now, (request, step), (work, &failure), backoff));
         }
         if lets_others_pass && let Some(turn) = self.turn_of(step) {
             self.leave_early(turn, effects);
@@ -578,7 +559,7 @@ impl Eventual {
         for (at, record) in records {
             machine.fold(*at, record);
         }
-        for progress in &mut machine.progress {
+        for progress in machine.progress.iter_mut() {
             progress.response_lost();
             // The back-off is considered over by the time the queue reaches this step.
             if progress.retry_at().is_some() {
@@ -625,10 +606,6 @@ impl Eventual {
 
 /// The kind, code and message of an outcome.
 type Report = (OutcomeKind, Option<String>, Option<String>);
-
-fn is_abandoned(progress: &StepProgress) -> bool {
-    progress.phase == StepPhase::Failed
-}
 
 impl Eventual {
     fn alert(&self, step: usize) -> String {
@@ -709,20 +686,12 @@ impl Eventual {
     /// The final outcome. If an operator abandoned some operations, it is neither committed nor
     /// aborted, because callers know that all were accepted and others may have been applied.
     fn ended_report(&self) -> Report {
-        let given_up = self.names(is_abandoned);
+        let given_up = self.names(|progress| progress.phase == StepPhase::Failed);
         if given_up.is_empty() {
             return (OutcomeKind::Committed, None, None);
         }
         let message = format!("not done: {given_up}");
         (OutcomeKind::Heuristic, Some("transaction.resolved".to_owned()), Some(message))
-    }
-
-    /// Sends the current outcome to the caller, at most once.
-    fn answer(&mut self, effects: &mut Vec<Effect>) {
-        if self.lifecycle.respond_by.take().is_some() {
-            self.progress.sort();
-            effects.push(Effect::Answer(self.outcome()));
-        }
     }
 }
 
@@ -738,10 +707,7 @@ impl Machine for Eventual {
             }
             Input::Redriven { step, reason } => self.redriven(now, step, reason),
             Input::Resolved { decision, reason } => self.resolved(now, decision, &reason)?,
-            Input::AbortRequested { .. } => {
-                self.lifecycle.apply(Rule::AbortTooLate);
-                Vec::new()
-            }
+            Input::AbortRequested { .. } => self.lifecycle.only(Rule::AbortTooLate),
             Input::TimeReached => self.time_reached(now),
             _ => return Err(self.lifecycle.impossible(input.name())),
         };

@@ -19,7 +19,7 @@ states! {
     }
 }
 
-machine_rules!();
+machine_rules!(Eventual);
 
 transitions! {
     Accept: [New] "Started", "" => Delivering,

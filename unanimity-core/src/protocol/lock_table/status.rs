@@ -4,7 +4,6 @@
 //! and waiters by queue position.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 
 use super::queue::Queue;
 use super::registry::Slot;
@@ -12,6 +11,7 @@ use super::{LockTable, NAMED_MAX};
 use crate::model::lock::{LockId, LockInfo, LockMode, RequesterId, ResourceId};
 use crate::protocol::claim::Claim;
 use crate::protocol::deadlock::blockers_per_waiter;
+use crate::protocol::lifecycle::quoted;
 
 impl LockTable {
     /// The holders and then the waiters of a resource, in order. Covers all resources if `resource`
@@ -118,11 +118,7 @@ impl LockTable {
                 break;
             }
         }
-        let mut names = String::new();
-        for (position, slot) in slots.iter().take(NAMED_MAX).enumerate() {
-            let comma = if position == 0 { "" } else { ", " };
-            let _ = write!(names, "{comma}'{}'", self.requesters[*slot].name);
-        }
+        let mut names = quoted(slots.iter().take(NAMED_MAX).map(|it| &self.requesters[*it].name));
         if slots.len() > NAMED_MAX {
             names.push_str(" and others");
         }

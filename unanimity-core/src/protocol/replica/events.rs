@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::Replica;
 use super::archive::{Archive, Changes};
 use super::command::Answer;
 use crate::model::ids::{InstanceId, StoreName, StreamId};
@@ -229,19 +230,6 @@ impl Events {
         events
     }
 
-    /// A stream's events, starting at version `from`.
-    pub(super) fn of_stream(&self, stream: &StreamId, from: u64, limit: usize) -> Vec<StreamEvent> {
-        let positions = self.by_stream.get(stream).into_iter().flatten();
-        let mut recent = positions.filter_map(|position| self.recent_at(*position)).peekable();
-        let has_old = recent.peek().is_none_or(|event| from < event.version);
-        let archive = self.archive().filter(|_| has_old);
-        let old = archive.map(|archive| archive.events_of(stream, from, self.archived, limit));
-        let mut events = self.updated(old.unwrap_or_default());
-        let recent = recent.filter(|event| event.version >= from).take(limit - events.len());
-        events.extend(recent.map(|event| StreamEvent::clone(event)));
-        events
-    }
-
     /// Erases the data and metadata of events and removes their streams' snapshots, as of log entry
     /// `index`. Returns the number of events that had data.
     pub(super) fn remove_data(&mut self, index: u64, positions: &[u64]) -> u64 {
@@ -330,11 +318,6 @@ impl Events {
         }
     }
 
-    /// All projections, sorted by store name.
-    pub(super) fn projections(&self) -> impl Iterator<Item = &Projection> {
-        self.projections.values()
-    }
-
     /// Makes a process the owner of a projection, unless another live process owns it.
     pub(super) fn claim(
         &mut self,
@@ -402,4 +385,25 @@ fn erase_data(event: &mut StreamEvent) -> bool {
     let had_data = has_data(event);
     (event.data, event.metadata) = (Value::Map(Vec::new()), Value::Map(Vec::new()));
     had_data
+}
+
+impl Replica {
+    /// All projections, sorted by store name.
+    pub fn projections(&self) -> impl Iterator<Item = &Projection> {
+        self.events.projections.values()
+    }
+
+    /// A stream's events starting at version `from`, in order.
+    pub fn events_of(&self, stream: &StreamId, from: u64, limit: usize) -> Vec<StreamEvent> {
+        let events = &self.events;
+        let positions = events.by_stream.get(stream).into_iter().flatten();
+        let mut recent = positions.filter_map(|position| events.recent_at(*position)).peekable();
+        let has_old = recent.peek().is_none_or(|event| from < event.version);
+        let archive = events.archive().filter(|_| has_old);
+        let old = archive.map(|archive| archive.events_of(stream, from, events.archived, limit));
+        let mut events = events.updated(old.unwrap_or_default());
+        let recent = recent.filter(|event| event.version >= from).take(limit - events.len());
+        events.extend(recent.map(|event| StreamEvent::clone(event)));
+        events
+    }
 }

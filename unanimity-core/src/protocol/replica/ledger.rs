@@ -23,10 +23,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::Position;
 use super::archive::{Archive, Changes, Ended, RunKey};
 use super::command::{Answer, Coordination, StandingDecision};
 use super::events::Events;
+use super::{Position, Replica};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Record;
@@ -77,10 +77,6 @@ impl Ledger {
         self.archive = Some(archive);
     }
 
-    pub(super) fn archive_failure(&self) -> Option<&str> {
-        self.archive.as_ref()?.failure()
-    }
-
     /// The archive, unless this id has been removed since the last checkpoint.
     fn archive_of(&self, id: &CoordinationId) -> Option<&Arc<dyn Archive>> {
         self.archive.as_ref().filter(|_| !self.removed.contains_key(id))
@@ -101,28 +97,9 @@ impl Ledger {
         self.last_order
     }
 
-    /// The coordinations in memory.
-    pub(super) fn recent(&self) -> impl Iterator<Item = &Arc<Coordination>> {
-        self.coordinations.values()
-    }
-
     /// Whether the archived state of this coordination is out of date.
     pub(super) fn is_newer(&self, id: &CoordinationId) -> bool {
         self.coordinations.contains_key(id) || self.removed.contains_key(id)
-    }
-
-    /// Counts, by state, the coordinations that exist only in the archive.
-    pub(super) fn count_archived(&self) -> Vec<(TransactionState, u64)> {
-        let Some(archive) = &self.archive else { return Vec::new() };
-        let mut counts = archive.count_states();
-        let removed = self.removed.keys().filter(|id| !self.coordinations.contains_key(*id));
-        for id in self.coordinations.keys().chain(removed) {
-            let state = archive.coordination(id).and_then(|old| old.inactive_state());
-            if let Some((_, count)) = counts.iter_mut().find(|(known, _)| Some(*known) == state) {
-                *count = count.saturating_sub(1);
-            }
-        }
-        counts
     }
 
     /// Visits coordinations that started no later than `until`, newest first, while `visit` returns
@@ -158,32 +135,8 @@ impl Ledger {
         }
     }
 
-    /// Visits coordinations that started after the one with this sequence number.
-    pub(super) fn visit_since(&self, order: u64, visit: &mut dyn FnMut(&Coordination)) {
-        for recent in self.coordinations.values().filter(|it| it.order > order) {
-            visit(recent);
-        }
-        if let Some(archive) = &self.archive {
-            archive.visit_since(order, &mut |old| {
-                if !self.is_newer(&old.request.id) {
-                    visit(&old);
-                }
-            });
-        }
-    }
-
     pub(super) fn open(&self) -> impl Iterator<Item = &Arc<Coordination>> {
         self.open.iter().filter_map(|(_, id)| self.coordinations.get(id))
-    }
-
-    /// The open coordinations that started after this sequence number, newest first.
-    pub(super) fn open_since(&self, order: u64) -> impl Iterator<Item = &Arc<Coordination>> {
-        let later = self.open.iter().rev().take_while(move |(begun, _)| *begun > order);
-        later.filter_map(|(_, id)| self.coordinations.get(id))
-    }
-
-    pub(super) fn mark_restored(&mut self, restore: i64) {
-        self.coordinations.values_mut().for_each(|it| it.mark_restored(restore));
     }
 
     pub(super) fn decide(
@@ -593,4 +546,57 @@ fn is_decision(record: &Record) -> bool {
 /// the original.
 fn has_record(coordination: &Coordination, at: Timestamp, record: &Record) -> bool {
     coordination.records.iter().rev().any(|(then, other)| *then == at && other == record)
+}
+
+impl Replica {
+    /// Counts, by state, the coordinations that are not in memory.
+    pub fn count_archived(&self) -> Vec<(TransactionState, u64)> {
+        let ledger = &self.ledger;
+        let Some(archive) = &ledger.archive else { return Vec::new() };
+        let mut counts = archive.count_states();
+        let removed = ledger.removed.keys().filter(|id| !ledger.coordinations.contains_key(*id));
+        for id in ledger.coordinations.keys().chain(removed) {
+            let state = archive.coordination(id).and_then(|old| old.inactive_state());
+            if let Some((_, count)) = counts.iter_mut().find(|(known, _)| Some(*known) == state) {
+                *count = count.saturating_sub(1);
+            }
+        }
+        counts
+    }
+
+    /// Visits coordinations that started after the one with this sequence number.
+    pub fn visit_since(&self, order: u64, visit: &mut dyn FnMut(&Coordination)) {
+        let ledger = &self.ledger;
+        for recent in ledger.coordinations.values().filter(|it| it.order > order) {
+            visit(recent);
+        }
+        if let Some(archive) = &ledger.archive {
+            archive.visit_since(order, &mut |old| {
+                if !ledger.is_newer(&old.request.id) {
+                    visit(&old);
+                }
+            });
+        }
+    }
+
+    /// The open coordinations that started after this sequence number, newest first.
+    pub fn open_since(&self, order: u64) -> impl Iterator<Item = &Arc<Coordination>> {
+        let later = self.ledger.open.iter().rev().take_while(move |(begun, _)| *begun > order);
+        later.filter_map(|(_, id)| self.ledger.coordinations.get(id))
+    }
+
+    /// Prepares the open sagas and runs of a state that was restored from a backup.
+    pub fn mark_restored(&mut self, restore: i64) {
+        self.ledger.coordinations.values_mut().for_each(|it| it.mark_restored(restore));
+    }
+
+    /// The error of a failed archive read. From then on, the results of queries may be incomplete.
+    pub fn archive_failure(&self) -> Option<&str> {
+        self.ledger.archive.as_ref()?.failure()
+    }
+
+    /// The coordinations in memory: all open ones that are not suspended, and some others.
+    pub fn recent_coordinations(&self) -> impl Iterator<Item = &Arc<Coordination>> {
+        self.ledger.coordinations.values()
+    }
 }

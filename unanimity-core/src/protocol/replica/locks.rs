@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::Replica;
 use super::command::{Answer, Effect};
 use super::rules::Rules;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
@@ -114,10 +115,6 @@ enum Progress {
 }
 
 impl Locks {
-    pub(super) fn table(&self) -> &LockTable {
-        &self.table
-    }
-
     /// Prepares the table for the log entry at this index.
     pub(super) fn begin(&mut self, index: u64, rules: Rules, mut step: Step<'_>) {
         self.table.groups_repeats = rules >= Rules::REPEATED_WAITS;
@@ -246,12 +243,6 @@ impl Locks {
     fn left_behind_where(&self, is_selected: impl Fn(&HeldLock) -> bool) -> Vec<LockId> {
         let is_selected = |id: &&LockId| self.held.get(*id).is_some_and(&is_selected);
         self.left.iter().filter(is_selected).cloned().collect()
-    }
-
-    /// The locks that expired sessions left behind for a journal's coordinations.
-    pub(super) fn left_behind_for(&self, journal: &ClusterId) -> Vec<(RequesterId, LockId)> {
-        let left = self.left_behind_where(|held| held.journal.as_ref() == Some(journal));
-        left.into_iter().map(|id| (self.held[&id].requester.clone(), id)).collect()
     }
 
     fn release_grants(&mut self, request: &LockRequest, step: &mut Step<'_>) {
@@ -445,39 +436,11 @@ impl Locks {
         }
     }
 
-    /// The locks granted to a wait that are still held.
-    pub(super) fn grants_of(&self, instance: &InstanceId, wait: WaitId) -> Vec<Grant> {
-        let own = |(id, held): &(&LockId, &HeldLock)| {
-            held.instance == *instance && held.wait == wait && !self.left.contains(*id)
-        };
-        let mut grants: Vec<Grant> =
-            self.held.iter().filter(own).map(|(_, held)| held.grant.clone()).collect();
-        grants.sort_by_key(|grant| grant.fencing_token);
-        grants
-    }
-
     pub(super) fn is_waiting(&self, instance: &InstanceId, wait: WaitId) -> bool {
         if self.table_waits.len() == self.requests.len() {
             return self.table_waits.contains_key(&(instance.clone(), wait));
         }
         self.requests.values().any(|request| request.instance == *instance && request.wait == wait)
-    }
-
-    pub(super) fn requester_of(&self, lock_id: &LockId) -> Option<&RequesterId> {
-        self.held.get(lock_id).map(|held| &held.requester)
-    }
-
-    pub(super) fn journal_of(&self, lock_id: &LockId) -> Option<&ClusterId> {
-        self.held.get(lock_id)?.journal.as_ref()
-    }
-
-    pub(super) fn has_superseded(&self, lock_id: &LockId) -> bool {
-        self.held.get(lock_id).is_some_and(|held| held.has_superseded)
-    }
-
-    pub(super) fn holder_of(&self, lock_id: &LockId) -> Option<&InstanceId> {
-        let held = self.held.get(lock_id).filter(|_| !self.left.contains(lock_id));
-        held.map(|held| &held.instance)
     }
 }
 
@@ -509,4 +472,49 @@ fn granted_to(table_wait: WaitId, effects: &[lock_table::Effect]) -> Option<Lock
         }
         _ => None,
     })
+}
+
+impl Replica {
+    /// The process that holds a lock.
+    pub fn holder_of(&self, lock_id: &LockId) -> Option<&InstanceId> {
+        let held = self.locks.held.get(lock_id).filter(|_| !self.locks.left.contains(lock_id));
+        held.map(|held| &held.instance)
+    }
+
+    /// The requester that holds a lock.
+    pub fn requester_of(&self, lock_id: &LockId) -> Option<&RequesterId> {
+        self.locks.held.get(lock_id).map(|held| &held.requester)
+    }
+
+    /// The journal of the coordination that holds a lock, if the lock outlives its session.
+    pub fn journal_of(&self, lock_id: &LockId) -> Option<&ClusterId> {
+        self.locks.held.get(lock_id)?.journal.as_ref()
+    }
+
+    /// Whether a lock was granted in place of one that an expired session left behind.
+    pub fn has_superseded(&self, lock_id: &LockId) -> bool {
+        self.locks.held.get(lock_id).is_some_and(|held| held.has_superseded)
+    }
+
+    /// The locks granted to a request that are still held. Used when the response was lost.
+    pub fn grants_of(&self, instance: &InstanceId, wait: WaitId) -> Vec<Grant> {
+        let own = |(id, held): &(&LockId, &HeldLock)| {
+            held.instance == *instance && held.wait == wait && !self.locks.left.contains(*id)
+        };
+        let mut grants: Vec<Grant> =
+            self.locks.held.iter().filter(own).map(|(_, held)| held.grant.clone()).collect();
+        grants.sort_by_key(|grant| grant.fencing_token);
+        grants
+    }
+
+    /// The locks that expired sessions left behind for a journal's coordinations.
+    pub fn left_locks(&self, journal: &ClusterId) -> Vec<(RequesterId, LockId)> {
+        let left = self.locks.left_behind_where(|held| held.journal.as_ref() == Some(journal));
+        left.into_iter().map(|id| (self.locks.held[&id].requester.clone(), id)).collect()
+    }
+
+    /// Read-only access to the lock table.
+    pub fn lock_table(&self) -> &LockTable {
+        &self.locks.table
+    }
 }

@@ -53,13 +53,11 @@ use self::events::{Events, StoredEvents};
 use self::ledger::{Ledger, LogPoint, StoredLedger};
 use self::locks::{LockRequest, Locks, Step};
 use self::sessions::Sessions;
-use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
-use crate::model::lock::{Grant, LockId, RequesterId, WaitId};
-use crate::model::outcome::TransactionState;
+use crate::model::ids::{CoordinationId, InstanceId, StreamId};
+use crate::model::lock::WaitId;
 use crate::model::record::Record;
-use crate::model::stream::{Projection, Snapshot, StreamEvent};
+use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
-use crate::protocol::lock_table::LockTable;
 
 /// The maximum amount by which one entry advances cluster time.
 pub const STEP_MAX: Duration = Duration::from_secs(1);
@@ -296,10 +294,33 @@ impl Replica {
                 grant.map_or(Answer::No, |grant| Answer::Granted(vec![grant]))
             }
             Command::Renew { lock_id, lease } => yes_or_no(self.locks.renew(lock_id, *lease, step)),
-            acquire => match request(instance, self.now, acquire) {
-                Some(request) => self.locks.acquire(request, step),
-                None => Answer::Done,
-            },
+            Command::Acquire {
+                wait,
+                requester,
+                wanted,
+                timeout,
+                lease,
+                working_since,
+                is_protected,
+                coordination,
+                journal,
+            } => {
+                let request = LockRequest {
+                    instance: instance.clone(),
+                    wait: *wait,
+                    requester: requester.clone(),
+                    wanted: wanted.clone(),
+                    until: timeout.map(|timeout| self.now + timeout),
+                    lease: *lease,
+                    working_since: working_since.unwrap_or(self.now),
+                    is_protected: *is_protected,
+                    coordination: coordination.clone(),
+                    journal: journal.clone(),
+                    grants: Vec::new(),
+                };
+                self.locks.acquire(request, step)
+            }
+            _ => Answer::Done,
         }
     }
 
@@ -325,7 +346,7 @@ impl Replica {
 
     /// When the next entry is needed in order to expire something. The entry may be empty.
     pub fn deadline(&self) -> Option<Timestamp> {
-        let ends = [self.sessions.deadline(), self.locks.table().deadline()];
+        let ends = [self.sessions.deadline(), self.lock_table().deadline()];
         ends.into_iter().flatten().min()
     }
 
@@ -374,44 +395,9 @@ impl Replica {
         self.ledger.visit_latest(key, until, visit);
     }
 
-    /// Visits coordinations that started after the one with this sequence number.
-    pub fn visit_since(&self, order: u64, visit: &mut dyn FnMut(&Coordination)) {
-        self.ledger.visit_since(order, visit);
-    }
-
-    /// The coordinations in memory: all open ones that are not suspended, and some others.
-    pub fn recent_coordinations(&self) -> impl Iterator<Item = &Arc<Coordination>> {
-        self.ledger.recent()
-    }
-
-    /// Counts, by state, the coordinations that are not in memory.
-    pub fn count_archived(&self) -> Vec<(TransactionState, u64)> {
-        self.ledger.count_archived()
-    }
-
-    /// The first store of each open coordination, and of each run that is woken or ready.
-    pub fn unattended(&self) -> Vec<StoreName> {
-        self.ledger.unattended()
-    }
-
-    /// The number of queues and schedules.
-    pub fn count_dispatchers(&self) -> u64 {
-        self.ledger.count_dispatchers()
-    }
-
-    /// Prepares the open sagas and runs of a state that was restored from a backup.
-    pub fn mark_restored(&mut self, restore: i64) {
-        self.ledger.mark_restored(restore);
-    }
-
     /// The open coordinations that are not suspended, in start order.
     pub fn open_coordinations(&self) -> impl Iterator<Item = &Arc<Coordination>> {
         self.ledger.open()
-    }
-
-    /// The open coordinations that started after this sequence number, newest first.
-    pub fn open_since(&self, order: u64) -> impl Iterator<Item = &Arc<Coordination>> {
-        self.ledger.open_since(order)
     }
 
     /// The version of the rules in effect.
@@ -427,11 +413,6 @@ impl Replica {
     /// The events of all streams after a position, in order.
     pub fn events_after(&self, position: u64, limit: usize) -> Vec<StreamEvent> {
         self.events.after(position, limit)
-    }
-
-    /// A stream's events starting at version `from`, in order.
-    pub fn events_of(&self, stream: &StreamId, from: u64, limit: usize) -> Vec<StreamEvent> {
-        self.events.of_stream(stream, from, limit)
     }
 
     /// The version of a stream's last event, or 0.
@@ -451,49 +432,9 @@ impl Replica {
         streams
     }
 
-    /// All projections, sorted by store name.
-    pub fn projections(&self) -> impl Iterator<Item = &Projection> {
-        self.events.projections()
-    }
-
     /// The processes that have a session.
     pub fn instances(&self) -> impl Iterator<Item = &InstanceId> {
         self.sessions.alive()
-    }
-
-    /// Read-only access to the lock table.
-    pub fn lock_table(&self) -> &LockTable {
-        self.locks.table()
-    }
-
-    /// The process that holds a lock.
-    pub fn holder_of(&self, lock_id: &LockId) -> Option<&InstanceId> {
-        self.locks.holder_of(lock_id)
-    }
-
-    /// The requester that holds a lock.
-    pub fn requester_of(&self, lock_id: &LockId) -> Option<&RequesterId> {
-        self.locks.requester_of(lock_id)
-    }
-
-    /// The journal of the coordination that holds a lock, if the lock outlives its session.
-    pub fn journal_of(&self, lock_id: &LockId) -> Option<&ClusterId> {
-        self.locks.journal_of(lock_id)
-    }
-
-    /// Whether a lock was granted in place of one that an expired session left behind.
-    pub fn has_superseded(&self, lock_id: &LockId) -> bool {
-        self.locks.has_superseded(lock_id)
-    }
-
-    /// The locks that expired sessions left behind for a journal's coordinations.
-    pub fn left_locks(&self, journal: &ClusterId) -> Vec<(RequesterId, LockId)> {
-        self.locks.left_behind_for(journal)
-    }
-
-    /// The locks granted to a request that are still held. Used when the response was lost.
-    pub fn grants_of(&self, instance: &InstanceId, wait: WaitId) -> Vec<Grant> {
-        self.locks.grants_of(instance, wait)
     }
 
     /// Whether a process's request is still waiting.
@@ -504,11 +445,6 @@ impl Replica {
     /// Whether the cluster's rules require an archive that this replica does not have yet.
     pub fn needs_archive(&self) -> bool {
         self.rules >= Rules::EVENTS && !self.has_archive
-    }
-
-    /// The error of a failed archive read. From then on, the results of queries may be incomplete.
-    pub fn archive_failure(&self) -> Option<&str> {
-        self.ledger.archive_failure()
     }
 
     /// Whether this replica has an archive.
@@ -613,36 +549,6 @@ impl Replica {
             has_archive: false,
         })
     }
-}
-
-fn request(instance: &InstanceId, now: Timestamp, command: &Command) -> Option<LockRequest> {
-    let Command::Acquire {
-        wait,
-        requester,
-        wanted,
-        timeout,
-        lease,
-        working_since,
-        is_protected,
-        coordination,
-        journal,
-    } = command
-    else {
-        return None;
-    };
-    Some(LockRequest {
-        instance: instance.clone(),
-        wait: *wait,
-        requester: requester.clone(),
-        wanted: wanted.clone(),
-        until: timeout.map(|timeout| now + timeout),
-        lease: *lease,
-        working_since: working_since.unwrap_or(now),
-        is_protected: *is_protected,
-        coordination: coordination.clone(),
-        journal: journal.clone(),
-        grants: Vec::new(),
-    })
 }
 
 fn yes_or_no(is_so: bool) -> Answer {

@@ -3,7 +3,7 @@
 #![allow(clippy::wildcard_imports, reason = "test code")]
 
 use super::*;
-use crate::model::ids::StoreName;
+use crate::model::ids::{ClusterId, StoreName};
 use crate::model::lock::{LockMode, RequesterId, ResourceId};
 use crate::model::notes::{LABELS_KEY, WORKFLOW_KEY};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
@@ -11,6 +11,7 @@ use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, RequestParts};
 use crate::model::run::{Message, MessageBody};
 use crate::model::sleep::wake_key;
+use crate::model::stream::Projection;
 use crate::model::value::Value;
 
 pub(super) const LEASE: Duration = Duration::from_secs(5);

@@ -2,7 +2,7 @@
 
 use super::test_kit::*;
 use super::*;
-use crate::model::ids::StoreName;
+use crate::model::ids::{ClusterId, StoreName};
 use crate::model::lock::{LockError, LockMode, RequesterId, ResourceId};
 use crate::model::outcome::Decision;
 use crate::model::record::Record;

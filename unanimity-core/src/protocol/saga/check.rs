@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::model::operation::{self, Invalid, Operation};
 use crate::model::request::CoordinationRequest;
 use crate::model::value::Value;
+use crate::protocol::lifecycle::quoted;
 
 use crate::protocol::steps::Retries;
 
@@ -158,11 +159,10 @@ fn dependencies(
             return Err(wrong_type(operation, "depends_on", value, expected));
         };
         let Some(at) = position_of(id) else {
-            let known = operations.iter().map(|other| format!("'{}'", other.id));
             return Err(CheckError::UnknownDependency {
                 operation: operation.id.clone(),
                 missing: id.to_owned(),
-                known: known.collect::<Vec<_>>().join(", "),
+                known: quoted(operations.iter().map(|other| &other.id)),
             });
         };
         if seen.insert(at) {

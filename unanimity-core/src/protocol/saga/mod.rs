@@ -229,16 +229,6 @@ impl Saga {
         }
     }
 
-    /// The state in the transition table.
-    pub fn state(&self) -> State {
-        self.lifecycle.state
-    }
-
-    /// The rules applied so far, for coverage tracking.
-    pub fn rules_applied(&self) -> impl Iterator<Item = Rule> {
-        Rule::of_bits(self.lifecycle.applied)
-    }
-
     /// Takes every action that the current state allows. The handling of every input ends here.
     fn proceed(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         match self.lifecycle.state {
@@ -451,7 +441,7 @@ impl Saga {
 
     /// Failed steps are retried after a commit, but not after an abort.
     fn set_direction(&mut self, now: Timestamp, decision: Decision) {
-        for progress in &mut self.steps.progress {
+        for progress in self.steps.progress.iter_mut() {
             progress.failures = 0;
         }
         self.keep_direction(now, decision);
@@ -523,10 +513,7 @@ impl Saga {
         match self.lifecycle.state {
             State::Locking if !self.lifecycle.is_resumed => self.lifecycle.cancel_locking(reason),
             State::Locking | State::Executing if is_undecided => self.request_abort(now, reason),
-            _ => {
-                self.lifecycle.apply(Rule::AbortTooLate);
-                Vec::new()
-            }
+            _ => self.lifecycle.only(Rule::AbortTooLate),
         }
     }
 
@@ -770,17 +757,7 @@ impl Machine for Saga {
             }
             Input::Resolved { decision, reason } => self.resolved(now, decision, &reason)?,
             Input::TimeReached => self.time_reached(now),
-            Input::Voted { .. }
-            | Input::Acknowledged { .. }
-            | Input::TurnCame { .. }
-            | Input::Run(_)
-            | Input::ProposalRefused { .. }
-            | Input::VersionRefused { .. }
-            | Input::Projected { .. }
-            | Input::ProjectionParked { .. }
-            | Input::RouteEnded(_) => {
-                return Err(self.lifecycle.impossible(input.name()));
-            }
+            _ => return Err(self.lifecycle.impossible(input.name())),
         };
         self.steps.progress.sort();
         steps::force_uncovered_records(&mut effects);

@@ -11,7 +11,7 @@ use crate::model::step::Work;
 
 use crate::protocol::steps::{StepPhase, StepProgress, listed, number, tries};
 
-use super::{Effect, Saga, State};
+use super::{Saga, State};
 
 /// The kind, code and message of an outcome.
 type Report = (OutcomeKind, Option<String>, Option<String>);
@@ -133,10 +133,7 @@ impl Saga {
     }
 
     fn abort_report(&self) -> Report {
-        let mut message = match &self.lifecycle.reason {
-            Some(reason) => reason.message.clone(),
-            None => "aborted".to_owned(),
-        };
+        let Reason { code, mut message } = self.lifecycle.abort_reason();
         let open =
             self.names(|step, progress| progress.is_in_flight() || self.needs_compensation(step));
         // A step may still be in effect, and a caller that saw a plain abort might repeat the
@@ -148,9 +145,7 @@ impl Saga {
             );
             return (OutcomeKind::Aborted, Some("transaction.aborting".to_owned()), Some(message));
         }
-        let code =
-            self.lifecycle.reason.as_ref().map_or("transaction.aborted", |reason| &reason.code);
-        (OutcomeKind::Aborted, Some(code.to_owned()), Some(message))
+        (OutcomeKind::Aborted, Some(code), Some(message))
     }
 
     fn in_doubt_report(&self) -> Report {
@@ -197,13 +192,6 @@ impl Saga {
                 (count(&done), count(&failed))
             }
             _ => (count(&done), 0),
-        }
-    }
-
-    /// Sends the current outcome to the caller, at most once.
-    pub(super) fn answer(&mut self, effects: &mut Vec<Effect>) {
-        if self.lifecycle.respond_by.take().is_some() {
-            effects.push(Effect::Answer(self.outcome()));
         }
     }
 }

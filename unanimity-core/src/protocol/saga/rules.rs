@@ -32,7 +32,7 @@ states! {
     }
 }
 
-machine_rules!(with locks);
+machine_rules!(Saga with locks);
 
 transitions! {
     Lock: [New] "Started", "locks are needed" => Locking,

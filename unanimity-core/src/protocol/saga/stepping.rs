@@ -17,7 +17,7 @@ use crate::model::value::Value;
 
 use crate::protocol::lifecycle;
 use crate::protocol::steps;
-use crate::protocol::steps::{AttemptEnd, Failure, Retries, StepPhase};
+use crate::protocol::steps::{Failure, Retries, StepPhase};
 
 use super::{Effect, Machine, ProtocolError, Rule, Saga, State, Undo};
 
@@ -58,10 +58,7 @@ impl Saga {
             }
         }
         effects.extend(steps::started(work, &tries));
-        for step in steps {
-            let execute = self.execute(now, *step, work);
-            effects.push(execute);
-        }
+        effects.extend(steps.iter().map(|step| self.execute(now, *step, work)));
     }
 
     fn execute(&self, now: Timestamp, step: usize, work: Work) -> Effect {
@@ -123,21 +120,19 @@ impl Saga {
         answer: StepAnswer,
         effects: &mut Vec<Effect>,
     ) {
-        match (work, Failure::from_answer(answer)) {
-            (_, Ok(result)) => {
+        match Failure::from_answer(answer) {
+            Ok(result) => {
                 let is_step = work == Work::Execute;
                 self.lifecycle.apply(if is_step { Rule::StepDone } else { Rule::StepCompensated });
                 self.done(now, step, work, Arc::new(result), effects);
             }
-            (Work::Execute, Err(failure)) => {
+            Err(failure) => {
                 let failure = failure.for_new(self.is_new());
                 let failure = self.steps.progress[step].note_traceback(work, failure);
-                self.attempt_failed(now, step, failure, effects);
-            }
-            (Work::Compensate, Err(failure)) => {
-                let failure = failure.for_new(self.is_new());
-                let failure = self.steps.progress[step].note_traceback(work, failure);
-                self.compensation_failed(now, step, failure, effects);
+                match work {
+                    Work::Execute => self.attempt_failed(now, step, failure, effects),
+                    Work::Compensate => self.compensation_failed(now, step, failure, effects),
+                }
             }
         }
     }
@@ -183,14 +178,11 @@ impl Saga {
             _ => is_committed && !failure.is_final(),
         };
         if needs_record || !is_retried {
-            let ending = AttemptEnd::of(counts_attempt, !is_retried);
-            effects.push(steps::failed(step, work, &failure, ending));
+            effects.push(steps::failed(step, work, &failure, counts_attempt, !is_retried));
         }
         if is_retried {
             self.lifecycle.apply(Rule::AttemptFailed);
-            self.alert_if_held(step, &failure, effects);
-            let progress = &mut self.steps.progress[step];
-            progress.phase = StepPhase::RetryAt(work, now + progress.pause(&self.plan.backoff));
+            effects.extend(self.retry_later(now, step, (work, &failure)));
         } else if is_committed {
             self.lifecycle.apply(Rule::StepParked);
             self.park(now, step, work, failure.message, effects);
@@ -348,17 +340,14 @@ impl Saga {
             self.lifecycle.respond_by = self.lifecycle.respond_by.map(|at| at.min(now));
         }
         if needs_record || is_final {
-            let ending = AttemptEnd::of(counts_attempt, is_final);
-            effects.push(steps::failed(step, work, &failure, ending));
+            effects.push(steps::failed(step, work, &failure, counts_attempt, is_final));
         }
         if is_final {
             self.lifecycle.apply(Rule::CompensationParked);
             self.park(now, step, work, failure.message, effects);
         } else {
             self.lifecycle.apply(Rule::CompensationFailed);
-            self.alert_if_held(step, &failure, effects);
-            let progress = &mut self.steps.progress[step];
-            progress.phase = StepPhase::RetryAt(work, now + progress.pause(&self.plan.backoff));
+            effects.extend(self.retry_later(now, step, (work, &failure)));
         }
     }
 }
@@ -370,16 +359,14 @@ impl Saga {
         !self.is_rebuilt && request.root.is_none()
     }
 
-    /// Alerts an operator, once, if no process supports a step's operation.
-    fn alert_if_held(&mut self, step: usize, failure: &Failure, effects: &mut Vec<Effect>) {
-        if self.steps.progress[step].needs_unsupported_alert(failure) {
-            let message = steps::unsupported_operation_alert(
-                self.lifecycle.request(),
-                step,
-                &failure.message,
-            );
-            effects.push(Effect::Alert { message });
-        }
+    fn retry_later(
+        &mut self,
+        now: Timestamp,
+        step: usize,
+        how: (Work, &Failure),
+    ) -> Option<Effect> {
+        let request = self.lifecycle.request();
+        self.steps.progress[step].retry_later(now, (request, step), how, &self.plan.backoff)
     }
 
     /// Parks a step that has run out of attempts. The caller has already applied the rule.

@@ -136,16 +136,6 @@ impl TwoPhase {
         }
     }
 
-    /// The state in the transition table.
-    pub fn state(&self) -> State {
-        self.lifecycle.state
-    }
-
-    /// The rules applied so far, for coverage tracking.
-    pub fn rules_applied(&self) -> impl Iterator<Item = Rule> {
-        Rule::of_bits(self.lifecycle.applied)
-    }
-
     fn time_reached(&mut self, now: Timestamp) -> Vec<Effect> {
         let mut effects = Vec::new();
         let applied = std::mem::take(&mut self.lifecycle.applied);
@@ -304,11 +294,7 @@ impl TwoPhase {
         } else if self.last.is_some() {
             self.lifecycle.apply(Rule::AllVotedCommitPropose);
             self.propose_commit(now, &mut effects);
-        } else if self
-            .participants
-            .iter()
-            .all(|participant| participant.has_voted(VoteKind::ReadOnly))
-        {
+        } else if self.participants.iter().all(ParticipantState::is_read_only) {
             self.lifecycle.apply(Rule::AllReadOnly);
             self.lifecycle.decision = Some(Decision::Commit);
             let has_result = self.lifecycle.request().has_own_result();
@@ -416,17 +402,9 @@ impl TwoPhase {
         durability: Durability,
         effects: &mut Vec<Effect>,
     ) {
-        let read_only = self.read_only();
+        let read_only = self.read_only_stores();
         effects.push(self.lifecycle.decide(decision, reason, read_only, durability));
         self.deliver(now, decision, effects);
-    }
-
-    fn read_only(&self) -> Vec<StoreName> {
-        let read_only = self
-            .participants
-            .iter()
-            .filter(|participant| participant.has_voted(VoteKind::ReadOnly));
-        read_only.map(|participant| participant.store.clone()).collect()
     }
 
     fn abort_requested(&mut self, now: Timestamp, reason: String) -> Vec<Effect> {
@@ -434,8 +412,7 @@ impl TwoPhase {
             return self.lifecycle.cancel_locking(lifecycle::requested_reason(&reason));
         }
         if self.lifecycle.state != State::Preparing {
-            self.lifecycle.apply(Rule::AbortTooLate);
-            return Vec::new();
+            return self.lifecycle.only(Rule::AbortTooLate);
         }
         let reason = lifecycle::requested_reason(&reason);
         self.decide_abort(now, reason, (Rule::AbortRequested, Rule::AbortRequestedPropose))
@@ -458,8 +435,7 @@ impl TwoPhase {
         let mut effects = Vec::new();
         let last = self.last.filter(|last| self.participants[*last].is_preparing());
         let (State::Proposing, Some(last)) = (self.lifecycle.state, last) else {
-            self.lifecycle.apply(Rule::Ignored);
-            return effects;
+            return self.lifecycle.ignored();
         };
         self.lifecycle.apply(Rule::LastRefused);
         let vote_kind = self.participants[last].voted(now, vote);
@@ -676,21 +652,16 @@ impl TwoPhase {
                 self.call_delivery(now, participant, decision, &mut effects);
                 return effects;
             }
-            _ => {
-                self.lifecycle.apply(Rule::Ignored);
-                return effects;
-            }
+            _ => return self.lifecycle.ignored(),
         };
         // A store that voted against has prepared nothing, so any response is acceptable and there
         // is no need to wait if it is unreachable. A contradictory response refers to an earlier
         // coordination with this id.
         let has_contradicted = decision == Decision::Abort
             && self.participants[participant].prepare == Prepare::Voted(VoteKind::Abort);
+        let is_void = decision == Decision::Abort && answer == Acknowledgement::NeverPrepared;
+        let answer = if has_contradicted || is_void { Acknowledgement::Done } else { answer };
         match answer {
-            _ if has_contradicted => {
-                self.participants[participant].acknowledged(now);
-                self.settle(now, Rule::Acknowledged, &mut effects);
-            }
             Acknowledgement::Done => {
                 self.participants[participant].acknowledged(now);
                 self.settle(now, Rule::Acknowledged, &mut effects);
@@ -702,10 +673,6 @@ impl TwoPhase {
             Acknowledgement::StoreBug { message } => {
                 self.participants[participant].has_store_bug = true;
                 self.retry_delivery(now, participant, message);
-            }
-            Acknowledgement::NeverPrepared if decision == Decision::Abort => {
-                self.participants[participant].acknowledged(now);
-                self.settle(now, Rule::Acknowledged, &mut effects);
             }
             Acknowledgement::NeverPrepared => {
                 let message = format!(
@@ -858,37 +825,24 @@ impl TwoPhase {
                 if *decision == Decision::Commit {
                     self.presume_all_voted_commit();
                 }
-                for store in read_only {
-                    self.change_participant(store, |participant| {
+                for participant in &mut self.participants {
+                    if read_only.contains(&participant.store) {
                         participant.prepare = Prepare::Voted(VoteKind::ReadOnly);
                         participant.delivery = Delivery::Done;
-                    });
-                }
-                for (store, receipt) in receipts {
-                    self.change_participant(store, |participant| {
+                    }
+                    if let Some((_, receipt)) = receipts.iter().find(|it| it.0 == participant.store)
+                    {
                         participant.receipt = Some(receipt.clone());
-                    });
+                    }
                 }
             }
             Record::Heuristic { store, message, .. } => {
-                self.change_participant(store, |participant| {
+                for participant in self.participants.iter_mut().filter(|it| it.store == *store) {
                     participant.refused(message.clone());
-                });
+                }
             }
             // Step records belong to other machines.
             _ => {}
-        }
-    }
-
-    fn change_participant(
-        &mut self,
-        store: &StoreName,
-        change: impl FnOnce(&mut ParticipantState),
-    ) {
-        if let Some(participant) =
-            self.participants.iter_mut().find(|participant| participant.store == *store)
-        {
-            change(participant);
         }
     }
 
@@ -945,12 +899,8 @@ impl TwoPhase {
 
     /// Applies the proposal's evidence to stores whose votes this machine did not receive.
     fn presume_read_only(&mut self, stores: &[StoreName]) {
-        for participant in self
-            .participants
-            .iter_mut()
-            .filter(|participant| participant.has_voted(VoteKind::Unknown))
-        {
-            if stores.contains(&participant.store) {
+        for participant in &mut self.participants {
+            if participant.has_voted(VoteKind::Unknown) && stores.contains(&participant.store) {
                 participant.prepare = Prepare::Voted(VoteKind::ReadOnly);
             }
         }
@@ -1000,16 +950,7 @@ impl Machine for TwoPhase {
             Input::AbortRequested { reason, .. } => self.abort_requested(now, reason),
             Input::Resolved { decision, reason } => self.resolved(now, decision, &reason)?,
             Input::TimeReached => self.time_reached(now),
-            Input::StepAnswered { .. }
-            | Input::TurnCame { .. }
-            | Input::Run(_)
-            | Input::Redriven { .. }
-            | Input::VersionRefused { .. }
-            | Input::Projected { .. }
-            | Input::ProjectionParked { .. }
-            | Input::RouteEnded(_) => {
-                return Err(self.lifecycle.impossible(input.name()));
-            }
+            _ => return Err(self.lifecycle.impossible(input.name())),
         };
         debug_assert!(
             self.lifecycle.decision.is_some() || !self.has_delivered(),
@@ -1086,7 +1027,8 @@ impl Machine for TwoPhase {
     }
 
     fn read_only_stores(&self) -> Vec<StoreName> {
-        self.read_only()
+        let read_only = self.participants.iter().filter(|it| it.is_read_only());
+        read_only.map(|it| it.store.clone()).collect()
     }
 
     fn stores_with_markers(&self) -> Option<Vec<StoreName>> {

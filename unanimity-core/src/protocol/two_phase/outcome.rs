@@ -15,9 +15,7 @@ use super::participant::{AbortCause, Delivery, ParticipantState, VoteKind};
 use super::{Effect, State, TwoPhase};
 
 fn names<'a>(participants: impl Iterator<Item = &'a ParticipantState>) -> String {
-    let names: Vec<String> =
-        participants.map(|participant| format!("'{}'", participant.store)).collect();
-    names.join(", ")
+    lifecycle::quoted(participants.map(|participant| &participant.store))
 }
 
 /// The outcome when an operator resolves a coordination against its decision. Other stores have
@@ -30,11 +28,8 @@ pub fn contradicted_outcome(standing: Decision, decision: Decision, reason: &str
         standing.as_str(),
         decision.as_str(),
     );
-    Outcome {
-        code: Some(lifecycle::RESOLVED.to_owned()),
-        message: Some(message),
-        ..Outcome::for_all_operations(OutcomeKind::Heuristic, TransactionState::Failed, 0)
-    }
+    Outcome::for_all_operations(OutcomeKind::Heuristic, TransactionState::Failed, 0)
+        .because(lifecycle::RESOLVED, message)
 }
 
 impl TwoPhase {
@@ -130,15 +125,14 @@ impl TwoPhase {
         let delivering = matches!(self.lifecycle.state, State::Committing | State::Aborting)
             || self.lifecycle.state == State::Locking && self.lifecycle.decision.is_some();
         let refused = self.participants.iter().any(|participant| participant.has_contradicted);
-        if self.lifecycle.state == State::Heuristic || delivering && refused {
-            return self.heuristic_outcome();
-        }
-        let state = self.public_state();
+        let state =
+            if delivering && refused { TransactionState::Failed } else { self.public_state() };
         let (kind, code, message) = match state {
             TransactionState::Committing => self.committing_report(),
             TransactionState::Committed => (OutcomeKind::Committed, None, self.resolved_message()),
             TransactionState::Aborting | TransactionState::Aborted => self.abort_report(delivering),
             TransactionState::Prepared => self.in_doubt_report(),
+            TransactionState::Failed => self.heuristic_report(),
             _ => (OutcomeKind::Unknown, None, None),
         };
         let (operations_completed, operations_failed) = self.operation_counts(kind);
@@ -165,19 +159,14 @@ impl TwoPhase {
     }
 
     fn abort_report(&self, delivering: bool) -> (OutcomeKind, Option<String>, Option<String>) {
-        let mut message = match &self.lifecycle.reason {
-            Some(reason) => reason.message.clone(),
-            None => "aborted".to_owned(),
-        };
+        let Reason { code, mut message } = self.lifecycle.abort_reason();
         if delivering {
             let silent =
                 names(self.participants.iter().filter(|participant| !participant.is_settled()));
             let _ =
                 write!(message, "; rollback continues until these stores acknowledge it: {silent}");
         }
-        let code =
-            self.lifecycle.reason.as_ref().map_or("transaction.aborted", |reason| &reason.code);
-        (OutcomeKind::Aborted, Some(code.to_owned()), Some(message))
+        (OutcomeKind::Aborted, Some(code), Some(message))
     }
 
     fn in_doubt_report(&self) -> (OutcomeKind, Option<String>, Option<String>) {
@@ -191,15 +180,12 @@ impl TwoPhase {
         (OutcomeKind::Unknown, Some("transaction.in_doubt".to_owned()), Some(message))
     }
 
-    fn heuristic_outcome(&self) -> Outcome {
+    fn heuristic_report(&self) -> (OutcomeKind, Option<String>, Option<String>) {
         let expected = self.lifecycle.decision.map_or("nothing", Decision::as_str);
-        let mut message = format!(
-            "Commit phase failed - manual intervention required: {expected} was decided, but"
-        );
-        if self.lifecycle.decision == Some(Decision::Abort) {
-            message =
-                "Abort phase failed - manual intervention required: ABORT was decided, but".into();
-        }
+        let is_abort = self.lifecycle.decision == Some(Decision::Abort);
+        let phase = if is_abort { "Abort phase" } else { "Commit phase" };
+        let mut message =
+            format!("{phase} failed - manual intervention required: {expected} was decided, but");
         let refused = |participant: &&ParticipantState| participant.has_contradicted;
         for participant in self.participants.iter().filter(refused) {
             let note = participant.note.as_deref().unwrap_or("no reason given");
@@ -211,16 +197,7 @@ impl TwoPhase {
             );
         }
         message.push_str(" repair it, then resolve the coordination");
-        let (operations_completed, operations_failed) =
-            self.operation_counts(OutcomeKind::Heuristic);
-        Outcome {
-            kind: OutcomeKind::Heuristic,
-            state: TransactionState::Failed,
-            code: Some("transaction.heuristic".to_owned()),
-            message: Some(message),
-            operations_completed,
-            operations_failed,
-        }
+        (OutcomeKind::Heuristic, Some("transaction.heuristic".to_owned()), Some(message))
     }
 
     pub(super) fn resolved_against_outcome(
@@ -255,13 +232,6 @@ impl TwoPhase {
                 count(&|participant| participant.has_contradicted),
             ),
             OutcomeKind::Unknown | OutcomeKind::Refused => (0, 0),
-        }
-    }
-
-    /// Sends the current outcome to the caller, at most once.
-    pub(super) fn answer(&mut self, effects: &mut Vec<Effect>) {
-        if self.lifecycle.respond_by.take().is_some() {
-            effects.push(Effect::Answer(self.outcome()));
         }
     }
 

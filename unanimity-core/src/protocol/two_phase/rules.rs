@@ -30,7 +30,7 @@ states! {
     }
 }
 
-machine_rules!(with locks);
+machine_rules!(TwoPhase with locks);
 
 transitions! {
     BeginLast: [New] "Started", "no locks are needed, and the last resource is the only store" => Proposing,

@@ -123,7 +123,8 @@ impl Attempts {
                 self.counted_outages += u32::from(*is_outage);
                 self.delays += u32::from(*failure == Failure::Error);
                 if let Failure::Bug { instance, code } = failure {
-                    push_limited(&mut self.bugs, (instance.clone(), code.clone()), BUGS_KEPT);
+                    self.bugs.push((instance.clone(), code.clone()));
+                    self.bugs.drain(..self.bugs.len().saturating_sub(BUGS_KEPT));
                 }
             }
             Entry::Deferred { .. } => *self = Self::default(),
@@ -240,11 +241,4 @@ pub(super) fn requested_delay(least: Duration, seed: u64) -> Duration {
 /// would otherwise add an entry every few seconds.
 pub(super) fn is_outage_recorded(outages: u32) -> bool {
     outages < 10 || outages.is_multiple_of(100)
-}
-
-fn push_limited<T>(items: &mut Vec<T>, item: T, most: usize) {
-    if items.len() >= most {
-        items.remove(0);
-    }
-    items.push(item);
 }

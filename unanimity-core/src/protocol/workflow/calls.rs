@@ -14,7 +14,6 @@ use crate::model::history::{
     CallKind, CallNumber, Cause, Completion, Entry, Origin, Scheduled, Stored, Target,
 };
 use crate::model::queue::{Holder, Stage};
-use crate::model::run::call_id;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::Effect;
@@ -322,11 +321,7 @@ impl Workflow {
         let original = self.history.calls.get(&scheduled.undoes.unwrap_or(call))?;
         let mut task = Task {
             call,
-            id: scheduled
-                .target
-                .id
-                .clone()
-                .unwrap_or_else(|| call_id(&self.assignment.request.id, call)),
+            id: recorded.id_in(&self.assignment.request.id),
             purpose,
             attempt: open.attempt,
             path: scheduled.path.clone(),

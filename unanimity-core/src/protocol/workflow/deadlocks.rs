@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 
 use super::dispatch::{Limit, Occupancy, Roster};
 use super::history::{Call, History};
-use crate::model::history::{CallKind, CallNumber, FUNCTION};
+use crate::model::history::{CallNumber, FUNCTION};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::model::queue::{Holder, Stage, Ticket, TicketId};
-use crate::model::run::{MessageBody, RunLog, RunState, RunSummary, call_id};
+use crate::model::run::{MessageBody, RunLog, RunState, RunSummary};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 
@@ -104,9 +104,7 @@ pub struct Outline {
 }
 
 struct Run {
-    created_at: Timestamp,
-    parent: Option<CoordinationId>,
-    summary: RunSummary,
+    outline: Outline,
     history: Option<History>,
 }
 
@@ -132,19 +130,13 @@ impl Examination {
 
     /// Adds the outline of a run, or `None` unless it is open.
     pub fn add_summary(&mut self, id: CoordinationId, run: Option<Outline>) {
-        let run = run.map(|Outline { created_at, parent, summary }| Run {
-            created_at,
-            parent,
-            summary,
-            history: None,
-        });
-        self.runs.insert(id, run);
+        self.runs.insert(id, run.map(|outline| Run { outline, history: None }));
     }
 
     /// Adds the records of a run.
     pub fn add_log(&mut self, id: &CoordinationId, log: RunLog) {
         if let Some(Some(run)) = self.runs.get_mut(id) {
-            (run.history, run.summary) = (Some(History::of(&log)), log.summary);
+            (run.history, run.outline.summary) = (Some(History::of(&log)), log.summary);
         }
     }
 
@@ -192,7 +184,7 @@ impl Examination {
     /// A run and its ancestors, as far as they have been read.
     fn lineage<'a>(&'a self, id: &'a CoordinationId) -> impl Iterator<Item = &'a CoordinationId> {
         // With reused ids, a run can seem to be its own ancestor.
-        successors(Some(id), |id| self.run(id)?.parent.as_ref()).take(self.runs.len() + 1)
+        successors(Some(id), |id| self.run(id)?.outline.parent.as_ref()).take(self.runs.len() + 1)
     }
 
     fn waits_of(&self, node: &Node, is_strict: bool) -> Waits {
@@ -244,13 +236,13 @@ impl Examination {
         id: &'a CoordinationId,
         run: &'a Run,
     ) -> impl Iterator<Item = (&'a Call, CoordinationId, CallNumber)> {
-        let calls = run.open_calls().filter(|_| run.summary.status.is_blocked);
+        let calls = run.open_calls().filter(|_| run.outline.summary.status.is_blocked);
         calls.filter_map(|(number, call)| {
-            let Some(child) = child_of(id, number, call) else {
+            let Some(child) = call.child_in(id) else {
                 let is_in_doubt = call.scheduled.target.is_pivot && call.attempts.count > 0;
                 return (!is_in_doubt).then(|| (call, id.clone(), number));
             };
-            let is_queued = self.run(&child)?.summary.status.state == RunState::Queued;
+            let is_queued = self.run(&child)?.outline.summary.status.state == RunState::Queued;
             is_queued.then_some((call, child, FUNCTION))
         })
     }
@@ -260,10 +252,11 @@ impl Examination {
         let candidates = runs().filter(|(id, run)| self.queued_calls(id, run).next().is_some());
         // After its pivot, a run could neither compensate nor repeat a call that has failed. The
         // failure of a descendant would reach it too.
-        let is_past_pivot =
-            |id: &CoordinationId| self.run(id).is_some_and(|it| it.summary.status.is_past_pivot);
+        let is_past_pivot = |id: &CoordinationId| {
+            self.run(id).is_some_and(|it| it.outline.summary.status.is_past_pivot)
+        };
         let candidates = candidates.filter(|(id, _)| !self.lineage(id).any(is_past_pivot));
-        let (victim, run) = candidates.max_by_key(|(id, run)| (run.created_at, *id))?;
+        let (victim, run) = candidates.max_by_key(|(id, run)| (run.outline.created_at, *id))?;
         let names: Vec<_> = stall.queues.iter().map(|name| format!("'{name}'")).collect();
         let stop = |(queued, to, call): (&Call, CoordinationId, CallNumber)| {
             let reason = format!(
@@ -277,7 +270,9 @@ impl Examination {
             (to, MessageBody::Resolve { call, decision, reason, is_deadlock: true })
         };
         let remedy = self.queued_calls(victim, run).map(stop).collect();
-        let versions = runs().map(|(_, it)| (it.summary.batches, it.summary.messages)).collect();
+        let versions = runs()
+            .map(|(_, it)| (it.outline.summary.batches, it.outline.summary.messages))
+            .collect();
         let victim = victim.clone();
         Some(SlotDeadlock { stall, versions, victim, remedy })
     }
@@ -295,12 +290,6 @@ fn stall_of(cycle: &BTreeSet<&Node>) -> Stall {
     stall
 }
 
-fn child_of(run: &CoordinationId, number: CallNumber, call: &Call) -> Option<CoordinationId> {
-    let target = &call.scheduled.target;
-    let id = || target.id.clone().unwrap_or_else(|| call_id(run, number));
-    (target.kind == CallKind::Child).then(id)
-}
-
 impl Run {
     fn open_calls(&self) -> impl Iterator<Item = (CallNumber, &Call)> {
         let calls = self.history.iter().flat_map(|history| &history.calls);
@@ -308,7 +297,7 @@ impl Run {
     }
 
     fn waits(&self, id: &CoordinationId, is_strict: bool) -> Waits {
-        let RunSummary { status, messages, is_sealed, wake_at, .. } = &self.summary;
+        let RunSummary { status, messages, is_sealed, wake_at, .. } = &self.outline.summary;
         let waiting = |queue: &Text, number| Node::Ticket(queue.clone(), (id.clone(), number));
         let is_blocked = status.is_blocked
             || (!is_strict && status.state == RunState::Waiting && !status.calls.is_empty());
@@ -338,8 +327,8 @@ impl Run {
         {
             return Waits::One(vec![own]);
         }
-        let of_call = |(number, call)| {
-            child_of(id, number, call).map(Node::Run).or_else(|| requested(Holder::Call(number)))
+        let of_call = |(number, call): (CallNumber, &Call)| {
+            call.child_in(id).map(Node::Run).or_else(|| requested(Holder::Call(number)))
         };
         let calls: Vec<_> = self.open_calls().filter_map(of_call).collect();
         if !is_blocked || calls.is_empty() || history.undelivered().next().is_some() {

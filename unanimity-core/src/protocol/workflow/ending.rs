@@ -317,9 +317,6 @@ pub(super) fn outcome_of(completion: &Completion) -> Outcome {
         Completion::Raised { message, .. } => ("transaction.aborted.step", message),
         Completion::Stopped { message, .. } => ("transaction.aborted.requested", message),
     };
-    Outcome {
-        code: Some(code.to_owned()),
-        message: Some(shortened(message.clone())),
-        ..Outcome::for_all_operations(OutcomeKind::Aborted, TransactionState::Aborted, 1)
-    }
+    Outcome::for_all_operations(OutcomeKind::Aborted, TransactionState::Aborted, 1)
+        .because(code, shortened(message.clone()))
 }

@@ -19,7 +19,7 @@ use crate::model::history::{
 use crate::model::ids::CoordinationId;
 use crate::model::queue::RunOptions;
 use crate::model::rerun::STOP_MARK;
-use crate::model::run::{Message, MessageBody, RunLog};
+use crate::model::run::{Message, MessageBody, RunLog, call_id};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 
@@ -41,6 +41,17 @@ pub struct Call {
 }
 
 impl Call {
+    /// The id of the transaction or child with which this run makes the call.
+    pub(super) fn id_in(&self, run: &CoordinationId) -> CoordinationId {
+        self.scheduled.target.id.clone().unwrap_or_else(|| call_id(run, self.scheduled.call))
+    }
+
+    /// The id of the child that it starts.
+    pub(super) fn child_in(&self, run: &CoordinationId) -> Option<CoordinationId> {
+        (self.scheduled.target.kind == CallKind::Child && !self.is_reused())
+            .then(|| self.id_in(run))
+    }
+
     /// Whether the call has returned a value.
     pub fn has_succeeded(&self) -> bool {
         matches!(self.completed, Some((_, Completion::Returned(_))))

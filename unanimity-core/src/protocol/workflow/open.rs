@@ -10,6 +10,7 @@ use super::boundary::Purpose;
 use crate::model::history::CallNumber;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::protocol::include;
 
 /// What is happening to an open call in this machine.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -170,35 +171,29 @@ impl OpenCalls {
     }
 
     pub(super) fn insert(&mut self, number: CallNumber, call: OpenCall) {
-        for group in GROUPS.into_iter().filter(|group| call.is_in(*group)) {
-            self.groups[group as usize].insert(number);
-        }
-        match call.activity {
-            Activity::Delayed(at) => drop(self.delays.insert((at, number))),
-            Activity::Paused(at) | Activity::Held { retry_at: Some(at), .. } => {
-                self.pauses.insert((at, number));
-            }
-            _ => {}
-        }
-        self.changed.insert(number);
+        self.index(number, &call, true);
         self.calls.insert(number, call);
     }
 
     pub(super) fn remove(&mut self, number: CallNumber) -> Option<OpenCall> {
         let call = self.calls.remove(&number)?;
+        self.index(number, &call, false);
+        self.blocked.remove(&number);
+        Some(call)
+    }
+
+    fn index(&mut self, number: CallNumber, call: &OpenCall, is_added: bool) {
         for group in GROUPS.into_iter().filter(|group| call.is_in(*group)) {
-            self.groups[group as usize].remove(&number);
+            include(&mut self.groups[group as usize], number, is_added);
         }
         match call.activity {
-            Activity::Delayed(at) => drop(self.delays.remove(&(at, number))),
+            Activity::Delayed(at) => include(&mut self.delays, (at, number), is_added),
             Activity::Paused(at) | Activity::Held { retry_at: Some(at), .. } => {
-                self.pauses.remove(&(at, number));
+                include(&mut self.pauses, (at, number), is_added);
             }
             _ => {}
         }
-        self.changed.remove(&number);
-        self.blocked.remove(&number);
-        Some(call)
+        include(&mut self.changed, number, is_added);
     }
 
     /// Changes a call, if it is open.

@@ -53,7 +53,7 @@ impl Replica {
     /// Counts workflow runs.
     pub fn count_runs(&self, query: &CensusQuery) -> Vec<RunCount> {
         let (ledger, mut recent) = (&self.ledger, BTreeMap::new());
-        for run in ledger.recent() {
+        for run in ledger.coordinations.values() {
             let state = run.run_state().filter(|it| query.states.contains(it));
             let (Some(state), Some((at, _))) = (state, run.records.first()) else { continue };
             let (workflow, owner) = (run.request.stores[0].as_str(), run.owner.as_str());
@@ -71,7 +71,7 @@ impl Replica {
     /// The load of each queue.
     pub fn queue_loads(&self) -> Vec<(CoordinationId, QueueLoad)> {
         let ledger = &self.ledger;
-        let recent = ledger.recent().filter_map(|it| {
+        let recent = ledger.coordinations.values().filter_map(|it| {
             let load = it.run_status()?.load.as_deref()?;
             Some((it.request.id.clone(), load.clone()))
         });

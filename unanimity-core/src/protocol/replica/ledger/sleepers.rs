@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use super::super::Replica;
 use super::super::archive::{Owners, Sleeper};
 use super::super::command::Coordination;
 use super::Ledger;
@@ -20,30 +21,6 @@ impl Ledger {
     pub(super) fn due(&self, stores: &[StoreName], at: Timestamp) -> Vec<CoordinationId> {
         let of_store = |store| self.sleepers(&due_keys(store, at), WOKEN_MAX);
         stores.iter().flat_map(of_store).map(|(_, id)| id).collect()
-    }
-
-    pub(in super::super) fn unattended(&self) -> Vec<StoreName> {
-        let mut stores: BTreeSet<_> =
-            self.open().filter_map(|it| it.request.stores.first().cloned()).collect();
-        // Visit the first key of each workflow, which has its earliest time.
-        let mut range = ASLEEP.map(str::to_owned);
-        while let Some((key, _)) = self.sleepers(&range, 1).pop()
-            && let Some(store) = store_in_key(&key)
-        {
-            range[0] = format!("{}\u{1}", wake_key(&store, None).max(key.clone()));
-            if key <= wake_key(&store, Some(READY)) {
-                stores.insert(store);
-            }
-        }
-        stores.into_iter().collect()
-    }
-
-    pub(in super::super) fn count_dispatchers(&self) -> u64 {
-        let asleep = dispatcher::stores().map(|store| {
-            let [first, _] = due_keys(&store, Timestamp::default());
-            self.sleepers(&[first, wake_key(&store, None)], usize::MAX).len()
-        });
-        (asleep.sum::<usize>() + self.open().filter(|it| it.request.is_dispatcher()).count()) as u64
     }
 
     /// The first `limit` runs in this owner range.
@@ -78,4 +55,33 @@ pub(super) fn drop_history(run: &mut Coordination) {
         );
         place.next() == last_start || !is_over
     });
+}
+
+impl Replica {
+    /// The first store of each open coordination, and of each run that is woken or ready.
+    pub fn unattended(&self) -> Vec<StoreName> {
+        let mut stores: BTreeSet<_> =
+            self.ledger.open().filter_map(|it| it.request.stores.first().cloned()).collect();
+        // Visit the first key of each workflow, which has its earliest time.
+        let mut range = ASLEEP.map(str::to_owned);
+        while let Some((key, _)) = self.ledger.sleepers(&range, 1).pop()
+            && let Some(store) = store_in_key(&key)
+        {
+            range[0] = format!("{}\u{1}", wake_key(&store, None).max(key.clone()));
+            if key <= wake_key(&store, Some(READY)) {
+                stores.insert(store);
+            }
+        }
+        stores.into_iter().collect()
+    }
+
+    /// The number of queues and schedules.
+    pub fn count_dispatchers(&self) -> u64 {
+        let asleep = dispatcher::stores().map(|store| {
+            let [first, _] = due_keys(&store, Timestamp::default());
+            self.ledger.sleepers(&[first, wake_key(&store, None)], usize::MAX).len()
+        });
+        (asleep.sum::<usize>() + self.ledger.open().filter(|it| it.request.is_dispatcher()).count())
+            as u64
+    }
 }

@@ -11,6 +11,7 @@ use crate::model::ids::CoordinationId;
 use crate::model::queue::{Member, QueueEntry, Stage, TicketId, TicketNumber};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
+use crate::protocol::include;
 
 type Rank = (Reverse<(bool, i32)>, Timestamp, u64, TicketId);
 
@@ -80,14 +81,6 @@ fn delay_end(member: &Member) -> Option<Timestamp> {
     let longest = succession.debounce_max.unwrap_or(i64::MAX);
     let latest = member.first_at.unwrap_or(at).0.saturating_add(longest);
     Some(Timestamp(at.0.saturating_add(succession.debounce?).min(latest)))
-}
-
-fn include<T: Ord>(set: &mut BTreeSet<T>, item: T, is_included: bool) {
-    if is_included {
-        set.insert(item);
-    } else {
-        set.remove(&item);
-    }
 }
 
 impl Lanes {

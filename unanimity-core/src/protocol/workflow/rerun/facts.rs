@@ -1,17 +1,17 @@
 //! Reads what a finished run has done. Invariant: no effect of it or its originals is forgotten.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::successors;
 use std::sync::Arc;
 
 use super::super::history::{Call, History};
-use super::branches::{Earliest, lineage, task_of};
 use super::matching::digest_of;
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key};
 use crate::model::ids::CoordinationId;
 use crate::model::older_texts;
 use crate::model::request::CoordinationRequest;
 use crate::model::rerun::{CANCEL, Cue, ENDING_KEY, EarlierCall, Fate, Inheritance, SEND, Seed};
-use crate::model::run::{MessageBody, RunLog, call_id};
+use crate::model::run::{MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
@@ -31,13 +31,7 @@ pub struct Original<'a> {
 
 /// The ids of the children that a run has started.
 pub fn children_of(run: &CoordinationId, log: &RunLog) -> Vec<CoordinationId> {
-    History::of(log).calls.values().filter_map(|call| child_id(run, call)).collect()
-}
-
-fn child_id(run: &CoordinationId, call: &Call) -> Option<CoordinationId> {
-    let (number, target) = (call.scheduled.call, &call.scheduled.target);
-    (target.kind == CallKind::Child && !call.is_reused())
-        .then(|| target.id.clone().unwrap_or_else(|| call_id(run, number)))
+    History::of(log).calls.values().filter_map(|call| call.child_in(run)).collect()
 }
 
 /// The paths that the error of a run lists as its "calls" or its "cleanup".
@@ -128,7 +122,7 @@ fn calls_of(
                 let Some(call) = call.filter(|it| replaced.is_some() || !it.is_reused()) else {
                     continue;
                 };
-                let child = child_id(run, call).and_then(|id| children.remove(&id));
+                let child = call.child_in(run).and_then(|id| children.remove(&id));
                 let call = earlier_call(run, history, call, replaced, child).ok_or_else(|| {
                     format!(
                         "retention or an erasure has removed records of its call of {}(); start a \
@@ -268,5 +262,46 @@ fn mark_stale(calls: &mut [EarlierCall], numbers: &[CallNumber], history: &Histo
         for call in &mut calls[sources[0]..end] {
             call.is_stale |= undone.precedes(call, &all);
         }
+    }
+}
+
+/// The task that has made the call at this path.
+pub(super) fn task_of(path: &str) -> &str {
+    path.rsplit_once('/').map_or(path, |(task, _)| task)
+}
+
+/// The task of a path, and the tasks that have created it. The last is empty, for the run.
+pub(super) fn lineage(path: &str) -> impl Iterator<Item = &str> {
+    successors(Some(task_of(path)), |task| {
+        (!task.is_empty()).then(|| task.rsplit_once('.').map_or("", |(parent, _)| parent))
+    })
+}
+
+/// For each task: when the first of some calls in it, or in its subtasks, was made, and ended.
+///
+/// A call follows every call that had ended before it was made. The exception is a parallel branch:
+/// a task that had already made a call follows nothing that ended outside of it afterwards.
+pub(super) struct Earliest(BTreeMap<String, (usize, usize)>);
+
+impl Earliest {
+    pub(super) fn of<'a>(calls: impl IntoIterator<Item = &'a EarlierCall>) -> Self {
+        let mut earliest = BTreeMap::new();
+        for call in calls {
+            for task in lineage(&call.path) {
+                let known = earliest.entry(task.to_owned()).or_insert((call.made, call.ended));
+                *known = (call.made.min(known.0), call.ended.min(known.1));
+            }
+        }
+        Self(earliest)
+    }
+
+    /// Whether a call followed one of these. `all` covers all calls of the run.
+    pub(super) fn precedes(&self, call: &EarlierCall, all: &Self) -> bool {
+        let mut moment = call.made;
+        lineage(&call.path).any(|task| {
+            let has_ended = self.0.get(task).is_some_and(|it| it.1 < moment);
+            moment = all.0.get(task).map_or(moment, |it| it.0);
+            has_ended
+        })
     }
 }

@@ -9,7 +9,7 @@ use super::super::boundary::NewCall;
 use super::super::function::PendingJob;
 use super::super::values::digest;
 use super::super::{Effects, Workflow};
-use super::branches::{lineage, task_of};
+use super::facts::{lineage, task_of};
 use crate::model::history::{Author, CallKind, CallNumber, Event, Origin, Scheduled};
 use crate::model::ids::hex;
 use crate::model::rerun::{Cue, EarlierCall, Fate, ForeignCall, Inheritance, Names, START};

@@ -11,7 +11,6 @@
 //! Invariants: a reused call is an ordinary entry of the rerun's history, so a replay does not
 //! depend on the inheritance. It is never compensated. A call of the original is used at most once.
 
-mod branches;
 mod facts;
 mod matching;
 mod plan;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::branches::{Earliest, lineage, task_of};
+use super::facts::{Earliest, lineage, task_of};
 use super::script::topic_of;
 use super::stops::{advice, listed};
 use crate::model::history::{Author, CallKind, Completion};
