@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import random
+from collections import Counter
 from urllib.parse import urlsplit
 
 import pytest
@@ -114,6 +115,48 @@ async def test_a_status_names_few_topics(on_journal):  # noqa: F811
         assert (await run.describe()).waits_for.endswith("and 4 more")
         await asyncio.gather(*(run.send(f"vote {it}", it) for it in range(14)))
         assert await run.result(30) == list(range(14))
+
+
+@durable.workflow
+async def sort_mail():
+    while True:
+        await durable.receive(await durable.receive("next"))
+
+
+async def deliver(run, topic, value=None):
+    async def is_delivered():
+        return all(it.is_delivered for it in (await run.describe()).messages)
+
+    await run.send(topic, value)
+    await until(is_delivered)
+
+
+async def test_records_do_not_repeat_buffered_topics(tmp_path):
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[sort_mail]) as service:
+        run = await service.start_workflow(sort_mail)
+        for number in range(10, 60):
+            await deliver(run, f"topic {number}.")
+    stored = b"".join(it.read_bytes() for it in tmp_path.iterdir() if it.is_file())
+    assert 0 < stored.count(b"topic 20.") <= 3 * stored.count(b"topic 59.")
+
+
+async def test_an_abort_reports_all_buffered_topics(on_journal):  # noqa: F811
+    rng, unread = random.Random(seed()), Counter()
+    # The number of topics crosses the limit of a status in both directions.
+    for topics in (13, 9, 14, 12):
+        async with on_journal(workflows=[sort_mail]) as service:
+            run = await service.start_workflow(sort_mail, id="run")
+            while len(unread) < topics:
+                await deliver(run, topic := f"topic {rng.randrange(25)}")
+                unread[topic] += 1
+            while len(unread) > topics:
+                await deliver(run, "next", topic := rng.choice(list(unread)))
+                unread -= Counter([topic])
+    async with on_journal(workflows=[]) as service:
+        await service.abort_coordination("run", "nobody sorts the rest")
+        with pytest.raises(durable.WorkflowCancelled):
+            await service.get_workflow("run").result(30)
+        assert (await service.get_workflow("run").describe()).unread == unread
 
 
 @pytest.mark.parametrize("waits_early", [False, True])

@@ -464,6 +464,9 @@ pub enum Entry {
     Handled {
         /// The number of messages.
         messages: usize,
+        /// The new counts of buffered messages, for the topics whose counts have changed.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        buffered: Vec<(Text, u64)>,
     },
     /// A message from an earlier release or generation. It precedes those in the inbox.
     Imported(Arc<Message>),
@@ -558,6 +561,7 @@ impl Entry {
                 }
                 _ => 4 * WITHOUT_VALUES,
             },
+            Self::Handled { buffered, .. } => buffered.iter().map(|it| 6 * it.0.len() + 32).sum(),
             Self::Ticket(_) => 4 * WITHOUT_VALUES,
             Self::Started { options, stores, .. } => {
                 4 * WITHOUT_VALUES * (usize::from(options.is_some()) + stores.len())

@@ -154,10 +154,13 @@ pub struct RunStatus {
     /// The number of further such calls, which are only in the history.
     #[serde(skip_serializing_if = "is_default")]
     pub more_parked: usize,
-    /// Each topic with the number of messages that the function has been given, but has not yet
-    /// received. They are unread if the run is aborted.
+    /// The first few topics with the number of messages that the function has been given, but has
+    /// not yet received. They are unread if the run is aborted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub buffered: Vec<(Text, u64)>,
+    /// The number of such messages on further topics. If there are any, the history has all counts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub more_buffered: u64,
     /// For a finished run: each topic with the number of messages that were never received.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unread: Vec<(Text, u64)>,

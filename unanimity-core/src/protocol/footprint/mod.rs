@@ -356,6 +356,7 @@ impl<'a> Footprint<'a> {
             crashes: _,
             more_topics: _,
             more_parked: _,
+            more_buffered: _,
         } = status;
         self.texts.extend(message.as_deref());
         self.texts.extend(topics.iter().map(|topic| &**topic));
@@ -456,7 +457,7 @@ impl<'a> Footprint<'a> {
             | Entry::Parked { call: _, at: _ }
             | Entry::ChildStarted { call: _ }
             | Entry::Patched { name: _ }
-            | Entry::Handled { messages: _ }
+            | Entry::Handled { messages: _, buffered: _ }
             | Entry::Ticket(_)
             | Entry::TicketMoved { ticket: _, stage: _, is_reported: _ }
             | Entry::Deferred { call: _ }

@@ -132,8 +132,8 @@ impl Workflow {
         };
         let joined = self.history.joined.clone().filter(|_| is_success);
         let unread = if joined.is_some() { Vec::new() } else { self.unread() };
-        let (buffered, kept) = (self.buffered.clone(), self.status.kept);
-        let status = RunStatus { state, buffered, unread, joined, kept, ..RunStatus::default() };
+        let kept = self.status.kept;
+        let status = RunStatus { state, unread, joined, kept, ..RunStatus::default() };
         self.write_batches(status, Durability::Lazy, &mut effects.early);
         (self.writes.due, self.slots.retry_at) = (None, None);
         self.apply(Lifecycle::Seal);

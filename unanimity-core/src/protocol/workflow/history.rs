@@ -97,6 +97,8 @@ pub struct History {
     pub(super) delivered_messages: BTreeSet<Text>,
     /// The number of inbox messages whose commands have been handled.
     pub(super) handled: usize,
+    /// The counts of buffered messages when a status last had too many topics.
+    pub(super) buffered: BTreeMap<Text, u64>,
     /// Why the run was aborted.
     pub abort_reason: Option<String>,
     abort_cause: Option<Cause>,
@@ -270,7 +272,11 @@ impl History {
             }
             Entry::Delivered { event, at } => self.deliver(event, *at),
             Entry::Patched { name } => drop(self.patches.insert(name.clone())),
-            Entry::Handled { messages } => self.handled = *messages,
+            Entry::Handled { messages, buffered } => {
+                self.handled = *messages;
+                self.buffered.extend(buffered.iter().cloned());
+                self.buffered.retain(|_, count| *count > 0);
+            }
             Entry::Imported(message) => {
                 self.imported.push(Arc::clone(message));
                 self.note_first(message);

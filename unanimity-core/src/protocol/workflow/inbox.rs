@@ -168,13 +168,27 @@ impl Workflow {
         }
     }
 
+    /// Records how the counts of buffered messages differ from those in the history.
+    pub(super) fn note_buffered(&mut self) {
+        let mut recorded = self.history.buffered.clone();
+        let mut buffered = self.buffered.clone();
+        buffered.retain(|(topic, count)| recorded.remove(topic) != Some(*count));
+        buffered.extend(recorded.into_keys().map(|topic| (topic, 0)));
+        if !buffered.is_empty() {
+            self.note(Entry::Handled { messages: self.history.handled, buffered });
+        }
+    }
+
     fn take_history(&mut self, log: RunLog) {
         let history = History::of(&log);
         if self.phase != Phase::Loading {
             return Arc::make_mut(&mut self.history).values.restore(history.values);
         }
         (self.writes.batches, self.status) = (log.summary.batches, log.summary.status);
-        self.buffered.clone_from(&self.status.buffered);
+        self.buffered = match self.status.more_buffered {
+            0 => self.status.buffered.clone(),
+            _ => history.buffered.clone().into_iter().collect(),
+        };
         self.reads.abort_reason = log.abort_reason;
         let epoch = self.epoch();
         self.suspicion.load(&self.status, epoch);
@@ -221,7 +235,7 @@ impl Workflow {
             self.reads.scanned += 1;
         }
         if has_effect {
-            self.note(Entry::Handled { messages: self.reads.scanned });
+            self.note(Entry::Handled { messages: self.reads.scanned, buffered: Vec::new() });
         }
     }
 

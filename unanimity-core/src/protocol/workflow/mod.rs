@@ -590,6 +590,9 @@ impl Workflow {
             out.extend(self.begin(Durability::Forced));
         }
         let status = RunStatus { epoch: self.settled_epoch(), ..self.completed_status(status) };
+        if status.more_buffered > 0 {
+            self.note_buffered();
+        }
         let kept = std::mem::replace(&mut self.status, Arc::new(status)).kept;
         let entries = std::mem::take(&mut self.writes.entries);
         batches::write(entries, &mut self.writes.batches, (kept, &self.status), durability, out);

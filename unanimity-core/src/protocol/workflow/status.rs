@@ -20,7 +20,7 @@ pub const NEEDS_CODE: &str = "waits for other code: ";
 pub(super) const RETRY_HINT: &str = "call run.retry() or send the message 'unanimity.retry'";
 /// The number of open calls that a status names.
 const CALLS_NAMED: usize = 5;
-/// The number of awaited topics that a status names.
+/// The number of awaited topics, and of buffered ones, that a status names.
 const TOPICS_NAMED: usize = 10;
 /// The number of parked calls that raise alerts. Others follow when these have been handled.
 const PARKED_ALERTS: usize = 1_000;
@@ -115,7 +115,6 @@ impl Workflow {
             is_stuck: is_function_parked && self.history.may_be_past_pivot(),
             parked,
             more_parked,
-            buffered: self.buffered.clone(),
             queue,
             kept,
             ..RunStatus::default()
@@ -126,6 +125,8 @@ impl Workflow {
     pub(super) fn completed_status(&self, status: RunStatus) -> RunStatus {
         RunStatus {
             is_past_pivot: self.history.is_past_pivot,
+            buffered: self.buffered.iter().take(TOPICS_NAMED).cloned().collect(),
+            more_buffered: self.buffered.iter().skip(TOPICS_NAMED).map(|(_, count)| count).sum(),
             fullness: self.fullness(),
             epoch: self.status.epoch,
             crashes: self.counted_crashes(),

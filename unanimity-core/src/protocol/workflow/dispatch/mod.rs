@@ -167,7 +167,7 @@ pub struct Dispatcher {
 /// The number of a log's messages whose effects are in its history.
 fn handled_in(log: &RunLog) -> usize {
     let handled = |entry: &Entry| match entry {
-        Entry::Handled { messages } => Some(*messages),
+        Entry::Handled { messages, .. } => Some(*messages),
         _ => None,
     };
     entries_of(log).rev().find_map(handled).unwrap_or(0)
@@ -347,7 +347,7 @@ impl Dispatcher {
         self.idle_until.take_if(|_| !entries.is_empty());
         let kept = self.status.kept;
         let messages = usize::try_from(received - kept.first_message).unwrap_or(usize::MAX);
-        entries.push(Entry::Handled { messages });
+        entries.push(Entry::Handled { messages, buffered: Vec::new() });
         (self.entries, self.handled) = (self.entries + entries.len(), received);
         self.record(entries, kept, out);
         let is_long = self.entries > self.rules().entries_max();
