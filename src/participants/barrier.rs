@@ -85,14 +85,22 @@ impl BarrierState {
         let mut after = self.clone();
         match work {
             Work::Execute => after.executed = Some(Executed::Done(result)),
-            Work::Compensate => after.compensated = Some(result),
+            Work::Compensate => {
+                after.executed.get_or_insert(Executed::Never);
+                after.compensated = Some(result);
+            }
         }
         after
     }
 
-    /// Returns the state after an empty compensation.
-    pub(super) fn never_executed() -> Self {
-        Self { executed: Some(Executed::Never), compensated: Some(Value::Null) }
+    /// Returns the operation that a step performs, or `None` if it only writes its rows. An error
+    /// is the response of a step that must not write anything.
+    pub(super) fn plan(&self, call: &ExecuteCall) -> Result<Option<Operation>, StepAnswer> {
+        match self.action(call.work) {
+            StepAction::Answer(answer) => Err(answer),
+            StepAction::RecordEmpty => Ok(None),
+            StepAction::Perform => self.operation(call).map_err(|what| invalid(call, &what)),
+        }
     }
 
     /// Returns the rows and their results. A row without a result means that the work never ran.
@@ -105,10 +113,16 @@ impl BarrierState {
         executed.into_iter().chain(compensated)
     }
 
-    /// Returns the rows that are not in `before`.
-    pub(super) fn new_rows(&self, before: &Self) -> impl Iterator<Item = (Work, Option<&Value>)> {
-        let is_new = |work| !before.rows().any(|(there, _)| there == work);
-        self.rows().filter(move |(work, _)| is_new(*work))
+    /// Returns the rows that a step with this result adds, in their stored form.
+    pub(super) fn new_rows(
+        &self,
+        call: &ExecuteCall,
+        result: &Value,
+    ) -> Result<Vec<(Work, Option<String>)>, StepAnswer> {
+        let json = encode(result).map_err(|it| failed(format!("{}: {it}", describe_work(call))))?;
+        let is_empty = call.work == Work::Compensate && self.executed.is_none();
+        let never = is_empty.then_some((Work::Execute, None));
+        Ok(never.into_iter().chain([(call.work, Some(json))]).collect())
     }
 
     /// Adds a row from its stored form. A result that cannot be parsed is treated as null, so that
@@ -128,7 +142,7 @@ impl BarrierState {
 
     /// Returns the operation to perform, with its references resolved, or `None` if there is
     /// nothing to undo. Errors do not include the operation's name.
-    pub(super) fn operation(&self, call: &ExecuteCall) -> Result<Option<Operation>, String> {
+    fn operation(&self, call: &ExecuteCall) -> Result<Option<Operation>, String> {
         let operation = call.operation();
         let mut results: Vec<(&str, &Value)> = if result_reference::has_any(&operation.body) {
             call.results().collect()
@@ -189,6 +203,11 @@ pub(super) fn failed(message: impl Into<String>) -> StepAnswer {
     StepAnswer::Failed { message: message.into(), retryable: false }
 }
 
+/// Like [`failed`], for a reason that follows the name of the work.
+pub(super) fn invalid(call: &ExecuteCall, what: &str) -> StepAnswer {
+    failed(format!("{} {what}", describe_work(call)))
+}
+
 /// The response for a retryable failure: the work had no effect this time.
 pub(super) fn retryable_failure(message: impl Into<String>) -> StepAnswer {
     StepAnswer::Failed { message: message.into(), retryable: true }
@@ -219,7 +238,7 @@ pub(super) fn unknown(message: impl Into<String>) -> StepAnswer {
 }
 
 /// Encodes a result for its row. Fails if the result is too large.
-pub(super) fn encode(result: &Value) -> Result<String, String> {
+fn encode(result: &Value) -> Result<String, String> {
     let json = result.to_json();
     if json.len() > RESULT_BYTES_MAX {
         return Err(format!(

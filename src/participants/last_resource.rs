@@ -21,7 +21,7 @@
 
 use std::time::Duration;
 
-use super::{ParticipantError, PrepareCall};
+use super::{PrepareCall, StoreReply};
 use crate::base::reply::{LOST, Lost, Reply};
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::operation::Operation;
@@ -112,7 +112,7 @@ pub trait LastResource: Send + Sync {
 
     /// Reloads the server settings that [`LastResource::usage`] depends on, if a restart can change
     /// them.
-    fn refresh_usage(&self, reply: Reply<Result<(), ParticipantError>>) {
+    fn refresh_usage(&self, reply: StoreReply<()>) {
         reply.send(Ok(()));
     }
 

@@ -10,21 +10,22 @@
 //! critical section. A step neither reads nor writes a key that a prepared transaction holds.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use foldhash::fast::RandomState;
 
-use super::barrier::{self, BarrierState, StepAction};
+use super::barrier::{self, BarrierState};
 use super::key_value::{
     self, Action, Expected, KeyOperation, describe_failed_check, read_operation, read_operations,
 };
 use super::{
     Abilities, DeliveryCall, EndedCoordination, ExecuteCall, KeyPage, Participant,
-    ParticipantError, PrepareCall, committed_before_abort,
+    ParticipantError, PrepareCall, StoreReply, committed_before_abort,
 };
 use crate::base::failpoint;
 use crate::base::reply::Reply;
+use crate::base::sync::lock;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::lock::{Fence, ResourceId};
 use crate::model::operation::Operation;
@@ -62,10 +63,6 @@ struct Barrier {
 }
 
 impl Barrier {
-    fn state(&self, key: &StepKey) -> BarrierState {
-        self.rows.get(key).cloned().unwrap_or_default()
-    }
-
     fn record(&mut self, key: StepKey, state: BarrierState) {
         if let Some(known) = self.rows.get_mut(&key) {
             *known = state;
@@ -74,7 +71,15 @@ impl Barrier {
         let key = Arc::new(key);
         self.rows.insert(Arc::clone(&key), state);
         self.order.push_back((key, Instant::now()));
-        self.purge();
+        for _ in 0..barrier::PURGE_BATCH {
+            let is_over = |(_, since): &(_, Instant)| since.elapsed() > barrier::RETENTION;
+            if self.order.len() <= OPERATIONS_MAX && !self.order.front().is_some_and(is_over) {
+                return;
+            }
+            if let Some((oldest, _)) = self.order.pop_front() {
+                self.rows.remove(&oldest);
+            }
+        }
     }
 
     /// Removes the rows of these operations.
@@ -86,18 +91,6 @@ impl Barrier {
         if self.rows.len() < before {
             let rows = &self.rows;
             self.order.retain(|(key, _)| rows.contains_key(key));
-        }
-    }
-
-    fn purge(&mut self) {
-        for _ in 0..barrier::PURGE_BATCH {
-            let is_over = |(_, since): &(_, Instant)| since.elapsed() > barrier::RETENTION;
-            if self.order.len() <= OPERATIONS_MAX && !self.order.front().is_some_and(is_over) {
-                return;
-            }
-            if let Some((oldest, _)) = self.order.pop_front() {
-                self.rows.remove(&oldest);
-            }
         }
     }
 }
@@ -152,7 +145,7 @@ impl MemoryStore {
     /// Runs `act` under the mutex. Poisoning is ignored, because failing every later request would
     /// be worse than the partial change that a panic can leave.
     fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-        act(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut lock(&self.state))
     }
 }
 
@@ -300,18 +293,14 @@ impl State {
             return if is_committed { Acknowledgement::Done } else { unknown };
         };
         self.end(&prepared, true);
-        self.remember(id.clone());
-        Acknowledgement::Done
-    }
-
-    fn remember(&mut self, id: CoordinationId) {
         self.committed.insert(id.clone());
-        self.committed_order.push_back(id);
+        self.committed_order.push_back(id.clone());
         while self.committed_order.len() > COMMITTED_MAX {
             if let Some(oldest) = self.committed_order.pop_front() {
                 self.committed.remove(&oldest);
             }
         }
+        Acknowledgement::Done
     }
 
     fn abort(&mut self, id: &CoordinationId) -> Acknowledgement {
@@ -337,11 +326,9 @@ impl State {
             self.committed_order.pop_front();
         }
     }
-}
 
-impl State {
     /// Runs a step, unless it has already run.
-    fn step(&mut self, call: &ExecuteCall) -> StepAnswer {
+    fn step(&mut self, call: &ExecuteCall) -> Result<StepAnswer, StepAnswer> {
         let operation = call.operation();
         let key = StepKey {
             cluster: self.cluster.clone(),
@@ -349,22 +336,10 @@ impl State {
             coordination: call.id().clone(),
             operation: operation.id.clone(),
         };
-        let state = self.barrier.state(&key);
-        match state.action(call.work) {
-            StepAction::Answer(answer) => answer,
-            StepAction::RecordEmpty => {
-                self.barrier.record(key, BarrierState::never_executed());
-                barrier::done(&Value::Null)
-            }
-            StepAction::Perform => match self.perform(call, &state) {
-                Ok(result) => {
-                    let answer = barrier::done(&result);
-                    self.barrier.record(key, state.with(call.work, result));
-                    answer
-                }
-                Err(answer) => answer,
-            },
-        }
+        let state = self.barrier.rows.get(&key).cloned().unwrap_or_default();
+        let result = state.plan(call)?.map_or(Ok(Value::Null), |it| self.perform(call, &it))?;
+        self.barrier.record(key, state.with(call.work, result.clone()));
+        Ok(StepAnswer::Done { result })
     }
 
     /// Removes the barrier rows of finished coordinations.
@@ -381,13 +356,8 @@ impl State {
         self.barrier.clear(keys);
     }
 
-    fn perform(&mut self, call: &ExecuteCall, state: &BarrierState) -> Result<Value, StepAnswer> {
-        let refuse =
-            |what: String| barrier::failed(format!("{} {what}", barrier::describe_work(call)));
-        let Some(operation) = state.operation(call).map_err(refuse)? else {
-            return Ok(Value::Null);
-        };
-        let operation = read_operation(&operation).map_err(refuse)?;
+    fn perform(&mut self, call: &ExecuteCall, operation: &Operation) -> Result<Value, StepAnswer> {
+        let operation = read_operation(operation).map_err(|what| barrier::invalid(call, &what))?;
         let slot = self.slots.get(operation.key);
         if let Some(holder) = slot.and_then(|slot| slot.holder.as_ref()) {
             let what = format_args!("the prepared transaction '{holder}' holds it");
@@ -462,14 +432,14 @@ impl Participant for MemoryStore {
         let store = call.operation().store.as_str();
         let answer = self.with(|state| {
             failpoint::hit("store_step", store);
-            let answer = state.step(&call);
+            let answer = state.step(&call).unwrap_or_else(|answer| answer);
             failpoint::hit("store_step_committed", store);
             answer
         });
         reply.send(answer);
     }
 
-    fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
+    fn list_prepared(&self, reply: StoreReply<Vec<CoordinationId>>) {
         let ids = self.with(|state| {
             let ours = |prepared: &Prepared| prepared.cluster == state.cluster;
             let prepared = state.prepared.iter();
@@ -478,18 +448,13 @@ impl Participant for MemoryStore {
         reply.send(Ok(ids));
     }
 
-    fn get(&self, key: String, reply: Reply<Result<Option<Value>, ParticipantError>>) {
+    fn get(&self, key: String, reply: StoreReply<Option<Value>>) {
         let value = self.with(|state| state.slots.get(&key).and_then(|slot| slot.value.clone()));
         reply.send(Ok(value));
     }
 
     /// Returns the keys in order, starting after `after`.
-    fn keys(
-        &self,
-        prefix: String,
-        after: Option<String>,
-        reply: Reply<Result<KeyPage, ParticipantError>>,
-    ) {
+    fn keys(&self, prefix: String, after: Option<String>, reply: StoreReply<KeyPage>) {
         reply.send(Ok(self.with(|state| state.keys(&prefix, after.as_deref()))));
     }
 
@@ -497,7 +462,7 @@ impl Participant for MemoryStore {
         self.with(|state| state.forget(&ids));
     }
 
-    fn clear(&self, ended: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
+    fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {
         let ids: Vec<_> = ended.iter().map(|one| one.id.clone()).collect();
         self.with(|state| {
             state.forget(&ids);

@@ -83,7 +83,6 @@ mod memory_test;
 #[path = "../../tests/engine/support/pool.rs"]
 mod pool;
 #[cfg(test)]
-use crate::base::port;
 #[cfg(test)]
 #[path = "../../tests/engine/support/redis.rs"]
 mod redis_server_test;
@@ -115,7 +114,7 @@ use crate::base::reply::{LOST, Lost, Reply};
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::lock::Fence;
 use crate::model::operation::Operation;
-use crate::model::outcome::{Acknowledgement, Receipt, Vote};
+use crate::model::outcome::{Acknowledgement, Decision, Receipt, Vote};
 use crate::model::request::{CoordinationRequest, CoordinationType, HOP_KEY};
 use crate::model::step::{StepAnswer, StepResults, Work};
 use crate::model::stream::StreamEvent;
@@ -124,6 +123,9 @@ use crate::model::value::Value;
 
 /// The error that a file-based store returns for calls made before it is attached.
 const NOT_OPEN: &str = "the store is not open; it is opened when a service that uses it starts";
+
+/// The same for a store with a server.
+const NOT_ATTACHED: &str = "the store is not open; start a service that uses it";
 
 /// Data that a caller passes to its stores, such as the operations of a Python store and their
 /// context. It is opaque to the engine.
@@ -308,6 +310,19 @@ fn committed_before_abort(id: &CoordinationId) -> Acknowledgement {
     Acknowledgement::Failed { message }
 }
 
+/// The acknowledgement of a decision whose transaction has had the opposite `outcome`.
+fn already(outcome: &str) -> Acknowledgement {
+    Acknowledgement::Failed { message: format!("it was already {outcome} in this store") }
+}
+
+/// The failpoints before and after the delivery of a decision.
+fn failpoints_of(decision: Decision) -> (&'static str, &'static str) {
+    match decision {
+        Decision::Commit => ("store_commit", "store_committed"),
+        Decision::Abort => ("store_abort", "store_aborted"),
+    }
+}
+
 /// A finished coordination that the journal is about to delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndedCoordination {
@@ -365,6 +380,9 @@ impl ParticipantError {
     }
 }
 
+/// The reply to a call that is not part of a protocol.
+pub type StoreReply<T> = Reply<Result<T, ParticipantError>>;
+
 impl<T> Lost for Result<T, ParticipantError> {
     fn lost() -> Self {
         Err(ParticipantError::new(LOST))
@@ -385,15 +403,10 @@ pub struct Rows {
 /// A consistent view of a store's committed rows at one point in time, held until it is dropped.
 pub trait RowSnapshot: Send + Sync {
     /// Takes the snapshot now. May be called repeatedly.
-    fn take(&self, reply: Reply<Result<(), ParticipantError>>);
+    fn take(&self, reply: StoreReply<()>);
 
     /// Runs a read-only statement against the snapshot.
-    fn fetch(
-        &self,
-        statement: String,
-        parameters: Vec<Value>,
-        reply: Reply<Result<Rows, ParticipantError>>,
-    );
+    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>);
 }
 
 /// One page of the committed keys of a key-value store.
@@ -483,7 +496,7 @@ pub trait Participant: Send + Sync {
     }
 
     /// Lists the prepared transactions.
-    fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>);
+    fn list_prepared(&self, reply: StoreReply<Vec<CoordinationId>>);
 
     /// Deletes the markers of coordinations that have finished in all stores. There is no response,
     /// and a crash may lose the call, because a leftover marker is harmless.
@@ -491,38 +504,28 @@ pub trait Participant: Send + Sync {
 
     /// Deletes everything that the store has recorded about these coordinations, then responds. The
     /// journal deletes them next, after which their ids may be reused.
-    fn clear(&self, ended: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
+    fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {
         self.forget(ended.into_iter().map(|one| one.id).collect());
         reply.send(Ok(()));
     }
 
     /// Removes the keys and ids of finished transactions from the store's own log, if it has one.
-    fn purge(&self, reply: Reply<Result<(), ParticipantError>>) {
+    fn purge(&self, reply: StoreReply<()>) {
         reply.send(Ok(()));
     }
 
     /// Reads the committed value of a key.
-    fn get(&self, _key: String, reply: Reply<Result<Option<Value>, ParticipantError>>) {
+    fn get(&self, _key: String, reply: StoreReply<Option<Value>>) {
         reply.send(Err(ParticipantError::new("this store does not support reading by key")));
     }
 
     /// Lists committed keys with this prefix, starting at a cursor.
-    fn keys(
-        &self,
-        _prefix: String,
-        _cursor: Option<String>,
-        reply: Reply<Result<KeyPage, ParticipantError>>,
-    ) {
+    fn keys(&self, _prefix: String, _cursor: Option<String>, reply: StoreReply<KeyPage>) {
         reply.send(Err(ParticipantError::new("this store does not support listing keys")));
     }
 
     /// Reads committed rows with a read-only statement.
-    fn fetch(
-        &self,
-        _statement: String,
-        _parameters: Vec<Value>,
-        reply: Reply<Result<Rows, ParticipantError>>,
-    ) {
+    fn fetch(&self, _statement: String, _parameters: Vec<Value>, reply: StoreReply<Rows>) {
         reply.send(Err(ParticipantError::new("this store does not support SQL statements")));
     }
 

@@ -68,7 +68,7 @@ impl SynchronousCommit {
 }
 
 /// Why a connection could not be opened, or a statement failed.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ServerError {
     /// Whether the error occurred while connecting.
     pub is_connecting: bool,
@@ -96,13 +96,7 @@ impl ServerError {
 
     /// An error that occurred while connecting.
     pub(super) fn of_connecting(message: String) -> Self {
-        Self {
-            is_connecting: true,
-            is_refusal: false,
-            is_explained: false,
-            code: String::new(),
-            message,
-        }
+        Self { is_connecting: true, message, ..Self::default() }
     }
 
     /// A connection error whose message says what to do.
@@ -116,8 +110,7 @@ impl ServerError {
     }
 
     fn no_response() -> Self {
-        let message = "the server is not responding".to_owned();
-        Self { is_connecting: false, ..Self::of_connecting(message) }
+        Self { message: "the server is not responding".to_owned(), ..Self::default() }
     }
 
     /// Marks the error as a connection failure, and says so in the message.
@@ -273,6 +266,11 @@ async fn within<T>(
         Ok(answer) => answer.map_err(|error| ServerError::new(&error)),
         Err(_) => Err(ServerError::no_response()),
     }
+}
+
+/// Polls a connection's driver until the connection closes. The caller spawns this as a task.
+pub async fn drive(driver: ConnectionDriver) {
+    drive_and_notify(driver, drop).await;
 }
 
 async fn drive_and_notify(

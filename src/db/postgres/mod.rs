@@ -20,7 +20,7 @@ mod version;
 
 pub use self::address::{for_libpq, is_address};
 pub use self::confirm::{confirm_visible_sql, test_write_sql};
-pub use self::connection::{Connection, ConnectionOptions, ServerError, SynchronousCommit};
+pub use self::connection::{Connection, ConnectionOptions, ServerError, SynchronousCommit, drive};
 pub use self::own_session::check_own_session;
-pub use self::server::{Canceller, ConnectionDriver, DsnError, Server, describe, drive};
+pub use self::server::{Canceller, ConnectionDriver, DsnError, Server, describe, rows_of};
 pub use self::session::{NEW_SESSION_ID, Scope, Session};

@@ -414,12 +414,17 @@ pub(super) async fn while_driving<T>(
 /// Runs a query, and returns the values of its first row, if it has one.
 pub(super) async fn query_row(client: &Client, sql: &str) -> Result<Vec<String>, ServerError> {
     let rows = client.simple_query(sql).await.map_err(|error| ServerError::new(&error))?;
-    let row = rows.iter().find_map(|message| match message {
-        SimpleQueryMessage::Row(row) => Some(row),
-        _ => None,
-    });
+    let row = rows_of(&rows).next();
     let value = |row: &SimpleQueryRow, index| row.get(index).unwrap_or_default().to_owned();
     Ok(row.map_or_else(Vec::new, |row| (0..row.len()).map(|index| value(row, index)).collect()))
+}
+
+/// Returns the rows in the response to a simple query.
+pub fn rows_of(all: &[SimpleQueryMessage]) -> impl DoubleEndedIterator<Item = &SimpleQueryRow> {
+    all.iter().filter_map(|message| match message {
+        SimpleQueryMessage::Row(row) => Some(row),
+        _ => None,
+    })
 }
 
 /// Returns false if another server would be preferable, or an error if this one is unacceptable.
@@ -447,13 +452,6 @@ pub(super) fn is_refusal(error: &tokio_postgres::Error) -> bool {
         return error.to_string().contains("invalid configuration");
     };
     code.starts_with("28") || code == "3D000" || code == "42501"
-}
-
-/// Polls a connection's driver until the connection closes. The caller spawns this as a task.
-pub async fn drive(driver: ConnectionDriver) {
-    if let Err(error) = driver.await {
-        tracing::debug!(error = %describe(&error), "a PostgreSQL connection was closed");
-    }
 }
 
 /// Formats an error: the server's message with its SQLSTATE, or the driver's message with its

@@ -158,7 +158,7 @@ impl CachedLog {
                     return Err(io::Error::new(ErrorKind::InvalidData, message));
                 }
             }
-            self.length += length_of(&bytes[..=end]);
+            self.length += end as u64 + 1;
             bytes = rest;
         }
         Ok(())
@@ -193,7 +193,7 @@ impl CachedLog {
             let _ = file.set_len(self.length);
         }
         written?;
-        self.length += length_of(line.as_bytes());
+        self.length += line.len() as u64;
         Ok(())
     }
 
@@ -211,15 +211,11 @@ impl CachedLog {
         file.sync_all()?;
         fs::rename(&unfinished, &path)?;
         self.file = Some(file);
-        self.length = length_of(text.as_bytes());
+        self.length = text.len() as u64;
         self.entries = self.resources.len();
         // A crash before this sync restores the old file, which has the same tokens.
         self.make_name_durable(folder)
     }
-}
-
-fn length_of(bytes: &[u8]) -> u64 {
-    u64::try_from(bytes.len()).unwrap_or(u64::MAX)
 }
 
 fn encode(raised: &RaisedTokens) -> String {

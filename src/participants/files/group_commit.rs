@@ -34,7 +34,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use super::disk::sync_folder;
-use super::entry::{Entry, Manifest, TransactionName};
+use super::entry::{Entry, Manifest};
 use super::fence::FenceLog;
 use super::ledger::TransactionState;
 use super::log::Log;
@@ -53,7 +53,7 @@ use crate::model::step::StepAnswer;
 use crate::participants::key_value::read_operations;
 use crate::participants::worker::Workers;
 use crate::participants::{
-    ExecuteCall, ParticipantError, PrepareCall, barrier, committed_before_abort,
+    ExecuteCall, ParticipantError, PrepareCall, StoreReply, barrier, committed_before_abort,
 };
 
 /// If a sync takes longer than this, a second thread is woken to run syncs concurrently. Tests
@@ -69,9 +69,9 @@ pub(super) enum Request {
     Commit { id: CoordinationId, reply: Reply<Acknowledgement> },
     Abort { id: CoordinationId, reply: Reply<Acknowledgement> },
     Step { call: ExecuteCall, reply: Reply<StepAnswer> },
-    List { reply: Reply<Result<Vec<CoordinationId>, ParticipantError>> },
+    List { reply: StoreReply<Vec<CoordinationId>> },
     Forget { ids: Vec<CoordinationId> },
-    Purge { reply: Reply<Result<(), ParticipantError>> },
+    Purge { reply: StoreReply<()> },
 }
 
 /// The store's state while it is attached to a service.
@@ -338,13 +338,10 @@ impl GroupCommitter {
             Request::Forget { ids } => {
                 failpoint::hit("store_forget", self.area.store_name());
                 // No sync is needed, because a stale marker is harmless.
-                log.write_for(self.names_of(&ids), |names| Entry::Forgotten { names });
+                let names = ids.iter().map(|id| self.area.name_of(id)).collect();
+                log.write_for(names, |names| Entry::Forgotten { names });
             }
         }
-    }
-
-    fn names_of(&self, ids: &[CoordinationId]) -> Vec<TransactionName> {
-        ids.iter().map(|id| self.area.name_of(id)).collect()
     }
 
     pub(super) fn state(&self, log: &Log, id: &CoordinationId) -> io::Result<TransactionState> {
@@ -510,7 +507,10 @@ impl GroupCommitter {
             Decisions::Appended => self.sync_log_and(log, &touched),
             Decisions::Synced => sync_folders(&touched),
         };
-        self.close_later(moved);
+        // A close can block on the device.
+        for file in moved.replaced {
+            self.workers.run_unordered(move || drop(file));
+        }
         if let Err(error) = synced {
             return decided.iter().map(|_| self.unknown(&error)).collect();
         }
@@ -534,13 +534,6 @@ impl GroupCommitter {
             },
         };
         decided.iter().zip(placed).map(answer).collect()
-    }
-
-    /// Closes replaced files on the worker threads, because a close can block on the device.
-    fn close_later(&self, moved: MovedFiles) {
-        for file in moved.replaced {
-            self.workers.run_unordered(move || drop(file));
-        }
     }
 
     fn unknown(&self, error: &io::Error) -> Acknowledgement {

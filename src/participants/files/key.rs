@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::fs::{self, Metadata};
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
@@ -90,7 +90,9 @@ pub(super) fn find(root: &Path, key: &str) -> Result<KeyTarget, String> {
     let mut components = key.split('/').peekable();
     while let Some(component) = components.next() {
         path.push(component);
-        let Some(metadata) = metadata_of(&path)? else {
+        let explain = |error: io::Error| format!("cannot access {}: {error}", path.display());
+        let found = system::unless_missing(fs::symlink_metadata(&path));
+        let Some(metadata) = found.map_err(explain)? else {
             return Ok(KeyTarget::Absent(root.join(key)));
         };
         let shown = path.display();
@@ -101,7 +103,6 @@ pub(super) fn find(root: &Path, key: &str) -> Result<KeyTarget, String> {
             return Err(format!("{shown} is not a folder, so it cannot contain other keys"));
         }
         if components.peek().is_none() && metadata.is_dir() {
-            let explain = |error| format!("cannot access {shown}: {error}");
             return if contains_no_files(&path).map_err(explain)? {
                 Ok(KeyTarget::Absent(path))
             } else {
@@ -200,11 +201,6 @@ fn contains_no_files(folder: &Path) -> io::Result<bool> {
         }
     }
     Ok(true)
-}
-
-fn metadata_of(path: &Path) -> Result<Option<Metadata>, String> {
-    system::unless_missing(fs::symlink_metadata(path))
-        .map_err(|error| format!("cannot access {}: {error}", path.display()))
 }
 
 /// Checks that a rename from the metadata folder to this path can be expected to succeed.

@@ -47,13 +47,13 @@ use self::group_commit::{GroupCommitter, Request};
 use self::log::Log;
 use self::staging::StagingArea;
 use self::step_rows::Barrier;
-use super::barrier;
 use super::key_value;
 use super::worker::Workers;
 use super::{
     Abilities, DeliveryCall, EndedCoordination, ExecuteCall, NOT_OPEN, Participant,
     ParticipantError, PrepareCall,
 };
+use super::{StoreReply, barrier};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
@@ -70,7 +70,6 @@ const WORKERS: usize = 16;
 /// A store backed by a folder of files.
 pub struct FileStore {
     root: PathBuf,
-    name: String,
     committer: Mutex<Option<Arc<GroupCommitter>>>,
     workers: Arc<Workers>,
     commit_thread: Arc<Workers>,
@@ -81,16 +80,11 @@ impl FileStore {
     /// Creates a store for this folder without accessing the disk. The folder is created when the
     /// store is attached.
     pub fn new(root: impl Into<PathBuf>, name: impl Into<String>) -> Self {
-        let (root, name) = (root.into(), name.into());
+        let (root, name): (PathBuf, String) = (root.into(), name.into());
         let workers = Arc::new(Workers::new(format!("unanimity-files-{name}"), WORKERS));
         let commit_thread = Arc::new(Workers::new(format!("unanimity-files-{name}-commit"), 1));
         let sync_thread = Arc::new(Workers::new(format!("unanimity-files-{name}-sync"), 1));
-        Self { root, name, committer: Mutex::default(), workers, commit_thread, sync_thread }
-    }
-
-    /// The name that the store was created with.
-    pub fn name(&self) -> &str {
-        &self.name
+        Self { root, committer: Mutex::default(), workers, commit_thread, sync_thread }
     }
 
     /// Makes the next `starts` attempts to start the commit thread fail.
@@ -192,7 +186,7 @@ impl Participant for FileStore {
     }
 
     fn created_at(&self) -> Option<Timestamp> {
-        self.committer()?.area.created_at()
+        self.committer()?.area.created_at
     }
 
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
@@ -222,7 +216,7 @@ impl Participant for FileStore {
         self.submit(Request::Step { call, reply });
     }
 
-    fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
+    fn list_prepared(&self, reply: StoreReply<Vec<CoordinationId>>) {
         self.submit(Request::List { reply });
     }
 
@@ -230,7 +224,7 @@ impl Participant for FileStore {
         self.submit(Request::Forget { ids });
     }
 
-    fn clear(&self, ended: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
+    fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {
         let Some(committer) = self.committer() else {
             return reply.send(Err(ParticipantError::new(NOT_OPEN)));
         };
@@ -246,12 +240,12 @@ impl Participant for FileStore {
         });
     }
 
-    fn purge(&self, reply: Reply<Result<(), ParticipantError>>) {
+    fn purge(&self, reply: StoreReply<()>) {
         self.submit(Request::Purge { reply });
     }
 
     /// The value is always bytes.
-    fn get(&self, key: String, reply: Reply<Result<Option<Value>, ParticipantError>>) {
+    fn get(&self, key: String, reply: StoreReply<Option<Value>>) {
         let root = self.root.clone();
         self.workers.run_unordered(move || {
             let explain = |what| ParticipantError::new(format!("the key '{key}': {what}"));

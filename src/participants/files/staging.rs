@@ -38,7 +38,8 @@ pub(super) struct StagingArea {
     /// The store's folder, relative to the metadata folder.
     folder: String,
     store: StoreName,
-    created_at: Option<Timestamp>,
+    /// When the first store was opened under this root, if that was recorded.
+    pub(super) created_at: Option<Timestamp>,
 }
 
 /// The work that remains after files have been moved into place.
@@ -83,11 +84,6 @@ impl StagingArea {
             own = inner;
         }
         Ok(Self { root, folder, store: store.clone(), created_at })
-    }
-
-    /// When the first store was opened under this root, if that was recorded.
-    pub(super) fn created_at(&self) -> Option<Timestamp> {
-        self.created_at
     }
 
     /// Acquires the root lock, waiting if necessary.

@@ -401,7 +401,11 @@ mod tests {
             effect: Some(Effect { key: "a/b".to_owned(), is_put: true }),
         };
         assert_eq!(RowFile::decode(&row.encode()), Some(row.clone()));
-        let empty = RowFile { state: BarrierState::never_executed(), effect: None, ..row.clone() };
+        let empty = RowFile {
+            state: BarrierState::default().with(Work::Compensate, Value::Null),
+            effect: None,
+            ..row.clone()
+        };
         assert_eq!(RowFile::decode(&empty.encode()), Some(empty));
         for (from, to) in [("a/b", "../b"), (":1", ":2"), ("put", "push"), ("{", "[")] {
             assert_eq!(RowFile::decode(&row.encode().replace(from, to)), None, "{from}");
@@ -416,7 +420,11 @@ mod tests {
         let mut paths = Vec::new();
         for number in 0..40 {
             let call = step_call(&format!("c{number}"), Work::Execute, vec![put("a", "1")]);
-            let row = barrier.row(&call, BarrierState::never_executed(), None);
+            let row = barrier.row(
+                &call,
+                BarrierState::default().with(Work::Compensate, Value::Null),
+                None,
+            );
             barrier.record(&guard, &area, &row, None).unwrap();
             let age = std::time::Duration::from_secs((3_648 + number / 10) * 86_400);
             let file = fs::File::options().write(true).open(row.path(&area.root)).unwrap();

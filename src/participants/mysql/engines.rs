@@ -45,8 +45,8 @@ impl Table {
 }
 
 async fn list(conn: &mut Conn, query: &str) -> Result<Vec<Table>, Error> {
-    let answers = text::run(conn, query).await.map_err(|failure| failure.error)?;
-    let tables = answers.iter().flat_map(|answer| &answer.rows).filter_map(|row| {
+    let answers = text::rows(conn, query).await.map_err(|failure| failure.error)?;
+    let tables = answers.iter().filter_map(|row| {
         Some(Table {
             schema: column(row, 0)?.to_lowercase(),
             name: column(row, 1)?.to_lowercase(),

@@ -7,12 +7,12 @@
 use std::borrow::Cow;
 
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, DriverError, Error, Params, Row};
+use mysql_async::{Conn, Error, Params, Row};
 
 use crate::model::value::Value;
+use crate::participants::Rows;
 use crate::participants::parameters::MANY_HINT;
 use crate::participants::sql::statement::{Statement, has_returning};
-use crate::participants::{PrepareCall, Rows};
 
 use super::binding::{self, Bound, Cast, with_casts};
 use super::containers::{self, Expected, is_container};
@@ -21,11 +21,8 @@ use super::kinds::{self, Kind, Tables};
 use super::session::{Session, Zone};
 use super::slots::{self, Slot};
 use super::statement::{placeholders, words};
-use super::step::named;
 use super::strings;
-use super::text::{
-    DEADLOCK, INTERRUPTED, LOCK_TIMEOUT, ROW_CHANGED, WRITES_UNAVAILABLE, code, describe,
-};
+use super::text::describe;
 use super::time_zone::{conversions, moment};
 use super::values;
 
@@ -66,26 +63,6 @@ impl StatementError {
     pub(super) fn is_fatal(&self) -> bool {
         matches!(self, Self::Failed(error) if error.is_fatal())
     }
-
-    /// Whether the server is temporarily not accepting writes, because it is read-only (as during a
-    /// failover) or full.
-    pub(super) fn is_away(&self) -> bool {
-        match self {
-            Self::Refused(_) => false,
-            Self::Failed(error) => {
-                code(error).is_some_and(|code| WRITES_UNAVAILABLE.contains(&code))
-            }
-        }
-    }
-
-    /// Whether a retry may succeed.
-    pub(super) fn is_transient(&self) -> bool {
-        let passing = [LOCK_TIMEOUT, DEADLOCK, INTERRUPTED, ROW_CHANGED];
-        match self {
-            Self::Refused(_) => false,
-            Self::Failed(error) => code(error).is_none_or(|code| passing.contains(&code)),
-        }
-    }
 }
 
 /// The result of a statement.
@@ -121,7 +98,7 @@ pub(super) async fn execute_statement(
 ) -> Result<Executed, StatementError> {
     let Some(rows) = statement.rows().filter(|_| statement.many == Some(true)) else {
         check_lists(session, statement).await?;
-        return execute(session, statement.text, statement.parameters, rows_max).await;
+        return execute_each(session, statement.text, &[statement.parameters], rows_max).await;
     };
     if rows.is_empty() {
         return Ok(Executed::default());
@@ -129,21 +106,6 @@ pub(super) async fn execute_statement(
     let mut executed = execute_each(session, statement.text, &rows, rows_max).await?;
     executed.rows.take_if(|_| !has_returning(statement.text));
     Ok(executed)
-}
-
-/// Executes a coordination's statement, and passes any returned rows to the caller. Returns the
-/// number of rows affected.
-pub(super) async fn execute_for(
-    call: &PrepareCall,
-    session: &mut Session,
-    statement: &Statement<'_>,
-) -> Result<u64, StatementError> {
-    let rows_max = if call.wants_rows(statement.text) { usize::MAX } else { 0 };
-    let executed = execute_statement(session, statement, rows_max).await?;
-    if let Some(rows) = executed.rows.filter(|_| rows_max > 0) {
-        call.deliver_result(statement.operation, executed.touched, named(rows));
-    }
-    Ok(executed.touched)
 }
 
 /// Rejects list parameters that could be meant as rows, unless the operation sets `many`. They
@@ -174,18 +136,9 @@ async fn check_lists(
     Err(StatementError::Refused(reason.to_owned()))
 }
 
-/// Executes a statement, and keeps up to `rows_max` of its rows.
-pub(super) async fn execute(
-    session: &mut Session,
-    statement: &str,
-    parameters: &[Value],
-    rows_max: usize,
-) -> Result<Executed, StatementError> {
-    execute_each(session, statement, &[parameters], rows_max).await
-}
-
 /// Executes a statement for each row of values. An INSERT is batched into multi-row statements.
-async fn execute_each(
+/// Keeps up to `rows_max` of the rows that it returns.
+pub(super) async fn execute_each(
     session: &mut Session,
     statement: &str,
     rows: &[&[Value]],
@@ -203,7 +156,7 @@ async fn execute_each(
         let prepared = conn.prep(statement).await?;
         (kinds::of_parameters(&slots, prepared.params()), Some(prepared))
     };
-    let insert = Insert::read(statement).filter(|insert| rows.len() > 1 && insert.takes(rows));
+    let insert = rows.get(1).and_then(|_| Insert::read(statement)).filter(|it| it.takes(rows));
     let all = async {
         let (mut executed, mut rest) = (Executed::default(), rows);
         while !rest.is_empty() {

@@ -25,9 +25,9 @@ use crate::participants::sql::AttemptError;
 use crate::participants::sql::fencing::{self, conflicting_keys};
 use crate::protocol::fence::highest;
 
-use super::text::{
-    self, DEADLOCK, Failure, INTERRUPTED, LOCK_TIMEOUT, QueryResult, column, literal,
-};
+use super::Attempt;
+use super::session::Session;
+use super::text::{self, DEADLOCK, Failure, INTERRUPTED, LOCK_TIMEOUT, column, literal};
 
 pub(super) const CREATE: &str = "\
 CREATE TABLE IF NOT EXISTS unanimity_fencing_tokens (
@@ -52,18 +52,22 @@ const ATTEMPTS_MAX: u32 = 10;
 /// A ticket's primary key, as SQL literals.
 type Ticket = (String, String, String);
 
-/// Writes and checks the tokens of these locks, and writes the tickets of `holder`, which must be
-/// an SQL literal. The SQL in `settings` is sent first.
+/// Writes and checks the tokens of the attempt's locks, and writes the tickets of `holder`, which
+/// must be an SQL literal.
 pub(super) async fn issue_tickets(
-    conn: &mut Conn,
-    settings: &str,
-    fences: &[Fence],
+    attempt: &Attempt<'_>,
+    session: &mut Session,
     holder: &str,
 ) -> Result<(), AttemptError> {
+    let fences = &attempt.call.fences[..];
+    if fences.is_empty() {
+        return Ok(());
+    }
+    let (settings, conn) = (session.settings(attempt.left(), false), &mut session.conn);
     let answers =
         run_with_deadlock_retry(conn, &format!("{settings}{}", write_tokens(fences))).await?;
     check(&answers, fences)?;
-    let conflicting = answers.iter().flat_map(|answer| &answer.rows).filter_map(|row| {
+    let conflicting = answers.iter().filter_map(|row| {
         let ticket = ticket_of(row)?;
         (ticket.2 != holder && is_conflicting(row, fences)).then_some(ticket)
     });
@@ -84,6 +88,9 @@ pub(super) async fn redeem_tickets(
     fences: &[Fence],
     holder: &str,
 ) -> Result<(), String> {
+    if fences.is_empty() {
+        return Ok(());
+    }
     let own = tickets(fences, holder);
     let answers = text::run(conn, &delete(&own)).await;
     let answers = answers.map_err(|failure| describe_failure(&failure))?;
@@ -102,9 +109,8 @@ pub(super) async fn delete_tickets(conn: &mut Conn, holder: &str) {
     let find = format!(
         "SELECT resource, mode, holder FROM unanimity_fencing_tickets WHERE holder = {holder}"
     );
-    let Ok(found) = text::run(conn, &find).await else { return };
-    let left = found.iter().flat_map(|answer| &answer.rows).filter_map(ticket_of);
-    let left: BTreeSet<Ticket> = left.collect();
+    let Ok(found) = text::rows(conn, &find).await else { return };
+    let left: BTreeSet<Ticket> = found.iter().filter_map(ticket_of).collect();
     if !left.is_empty() {
         let _ = text::run(conn, &delete(&left)).await;
     }
@@ -112,7 +118,7 @@ pub(super) async fn delete_tickets(conn: &mut Conn, holder: &str) {
 
 /// Returns SQL that writes the tokens, and reads the tokens and tickets of the same resources.
 fn write_tokens(fences: &[Fence]) -> String {
-    let (mut rows, mut names) = (String::new(), String::new());
+    let (mut rows, mut names) = (Vec::new(), Vec::new());
     for (resource, tokens) in highest(fences) {
         let tokens: BTreeMap<LockMode, u64> = tokens.tokens().collect();
         let name = literal(resource.as_str());
@@ -120,14 +126,12 @@ fn write_tokens(fences: &[Fence]) -> String {
         let mut modes = LockMode::ALL;
         modes.sort_unstable_by_key(|mode| mode.as_str());
         for mode in modes {
-            let comma = if rows.is_empty() { "" } else { "," };
             let token = tokens.get(&mode).copied().unwrap_or(0);
-            // Writing to a String cannot fail.
-            let _ = write!(rows, "{comma}({name},'{mode}',{token})");
+            rows.push(format!("({name},'{mode}',{token})"));
         }
-        let comma = if names.is_empty() { "" } else { "," };
-        let _ = write!(names, "{comma}{name}");
+        names.push(name);
     }
+    let (rows, names) = (rows.join(","), names.join(","));
     format!(
         "{READ_COMMITTED};\
          INSERT INTO unanimity_fencing_tokens (resource, mode, token) VALUES {rows} \
@@ -183,13 +187,10 @@ fn delete(tickets: &BTreeSet<Ticket>) -> String {
 }
 
 /// Runs SQL, retrying after a deadlock.
-async fn run_with_deadlock_retry(
-    conn: &mut Conn,
-    text: &str,
-) -> Result<Vec<QueryResult>, AttemptError> {
+async fn run_with_deadlock_retry(conn: &mut Conn, text: &str) -> Result<Vec<Row>, AttemptError> {
     let mut tries = 1;
     loop {
-        match text::run(conn, text).await {
+        match text::rows(conn, text).await {
             Ok(answers) => return Ok(answers),
             Err(Failure { error, .. }) if text::is_outage(&error) => {
                 return Err(AttemptError::Disconnected(text::describe(&error)));
@@ -207,9 +208,9 @@ async fn run_with_deadlock_retry(
 }
 
 /// Checks the locks against the token rows in these results.
-fn check(answers: &[QueryResult], fences: &[Fence]) -> Result<(), AttemptError> {
+fn check(answers: &[Row], fences: &[Fence]) -> Result<(), AttemptError> {
     // Token rows have four columns, and ticket rows have three.
-    let rows = answers.iter().flat_map(|answer| &answer.rows).filter(|row| row.len() == 4);
+    let rows = answers.iter().filter(|row| row.len() == 4);
     let rows = rows.map(|row| [0, 1, 2].map(|index| column(row, index).unwrap_or_default()));
     fencing::check(fences, rows).map_err(AttemptError::Refused)
 }

@@ -47,7 +47,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    fn of(column: &Column) -> Self {
+    pub(super) fn of(column: &Column) -> Self {
         use ColumnType::{
             MYSQL_TYPE_BLOB, MYSQL_TYPE_JSON, MYSQL_TYPE_LONG_BLOB, MYSQL_TYPE_MEDIUM_BLOB,
             MYSQL_TYPE_STRING, MYSQL_TYPE_TINY_BLOB, MYSQL_TYPE_VAR_STRING, MYSQL_TYPE_VARCHAR,
@@ -159,11 +159,8 @@ async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Target)>, 
     };
     let mut definition = String::new();
     if found.iter().any(|column| is_exact_text(column) || is_char(column)) {
-        match text::run(conn, &format!("SHOW CREATE TABLE {table}")).await {
-            Ok(answers) => {
-                let row = answers.first().and_then(|answer| answer.rows.first());
-                definition = row.and_then(|row| text::column(row, 1)).unwrap_or_default();
-            }
+        match text::rows(conn, &format!("SHOW CREATE TABLE {table}")).await {
+            Ok(rows) => definition.extend(rows.first().and_then(|row| text::column(row, 1))),
             Err(failure) if is_not_readable(&failure.error) => {}
             Err(failure) => return Err(failure.error),
         }

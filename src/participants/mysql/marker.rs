@@ -11,7 +11,7 @@
 
 use std::fmt::Write as _;
 
-use mysql_async::{Conn, Error, Row};
+use mysql_async::Conn;
 
 use crate::model::ids::CoordinationId;
 
@@ -63,7 +63,7 @@ pub(super) enum MarkerState {
 }
 
 /// Reads the marker.
-pub(super) async fn read(conn: &mut Conn, xid: &Xid) -> Result<MarkerState, Error> {
+pub(super) async fn read(conn: &mut Conn, xid: &Xid) -> Result<MarkerState, Failure> {
     let key = &xid.key;
     // The committed marker is read first. One that commits between the two reads looks pending, and
     // is read again later.
@@ -73,7 +73,7 @@ pub(super) async fn read(conn: &mut Conn, xid: &Xid) -> Result<MarkerState, Erro
          SELECT IS_USED_LOCK(CONVERT(session USING utf8mb4)) FROM unanimity_prepared \
          WHERE xid = {key}"
     );
-    let answers = text::run(conn, &text).await.map_err(|failure| failure.error)?;
+    let answers = text::run(conn, &text).await?;
     let row = |index: usize| answers.get(index).and_then(|answer| answer.rows.first());
     Ok(match (row(0), row(2)) {
         (Some(row), _) if column(row, 0).as_deref() == Some("0") => MarkerState::Committed,
@@ -86,13 +86,13 @@ pub(super) async fn read(conn: &mut Conn, xid: &Xid) -> Result<MarkerState, Erro
 }
 
 /// Writes an abort marker unless a marker exists. Waits briefly for a pending transaction.
-pub(super) async fn write_abort_marker(conn: &mut Conn, xid: &Xid) -> Result<(), Error> {
+pub(super) async fn write_abort_marker(conn: &mut Conn, xid: &Xid) -> Result<(), Failure> {
     let text = format!(
         "INSERT IGNORE INTO unanimity_prepared (xid, session, fenced) \
          VALUES ({}, {NO_SESSION}, TRUE)",
         xid.key
     );
-    text::run(conn, &text).await.map(drop).map_err(|failure| failure.error)
+    text::run(conn, &text).await.map(drop)
 }
 
 /// Deletes markers, and runs the SQL in `also` in the same transaction.
@@ -112,19 +112,6 @@ pub(super) async fn delete(conn: &mut Conn, xids: &[Xid], also: &str) -> Result<
 
 /// Deletes abort markers that are more than a day old, since no prepare stays in flight that long.
 pub(super) async fn purge(conn: &mut Conn) -> Result<(), Failure> {
-    // Find them without locking, then delete them one by one.
-    let old = format!(
-        "SELECT HEX(xid) FROM unanimity_prepared \
-         WHERE fenced AND prepared_at < NOW() - INTERVAL 1 DAY LIMIT {PURGED_MAX}"
-    );
-    let found = text::run(conn, &old).await?;
-    let keys = found.iter().flat_map(|answer| &answer.rows).filter_map(|row: &Row| column(row, 0));
-    let text = keys.fold(String::new(), |mut text, key| {
-        let _ = write!(text, "DELETE FROM unanimity_prepared WHERE xid = X'{key}' AND fenced;");
-        text
-    });
-    if text.is_empty() {
-        return Ok(());
-    }
-    text::run(conn, &format!("START TRANSACTION;{text}COMMIT")).await.map(drop)
+    let old = "fenced AND prepared_at < NOW() - INTERVAL 1 DAY";
+    text::delete_found(conn, "unanimity_prepared", &["xid"], old, PURGED_MAX).await
 }

@@ -1,9 +1,9 @@
 //! A MySQL or MariaDB database as a participant, using XA.
 //!
-//! The code shared with PostgreSQL is in `sql`. Here, `prepare` runs and prepares statements, and
-//! `read` handles read-only transactions. `delivery` commits and aborts on the connection that
-//! prepared, or on another one through `takeover`. `step` and `decide` commit through `one_phase`.
-//! `marker`, `xid`, `decision_row` and `fencing` manage the persistent state. At the lowest level,
+//! The code shared with PostgreSQL is in `sql`. Here, `prepare` runs a coordination's statements.
+//! `delivery` commits and aborts on the connection that prepared, or on another one through
+//! `takeover`. Steps and last resources commit through `one_phase`. `marker`, `xid` and `fencing`
+//! manage the persistent state. At the lowest level,
 //! `session` is a connection, `text` sends our own statements, and `execute` sends the callers'
 //! statements, whose values `binding` encodes according to their `kinds`. `server_check` and
 //! `set_up` run when the store is attached. Invariant: whatever happens to this process, the server
@@ -11,8 +11,6 @@
 
 mod binding;
 mod containers;
-mod decide;
-mod decision_row;
 mod delivery;
 mod engines;
 mod execute;
@@ -23,7 +21,6 @@ mod marker;
 mod one_phase;
 mod outbox;
 mod prepare;
-mod read;
 mod server;
 mod server_check;
 mod session;
@@ -38,29 +35,27 @@ mod time_zone;
 mod values;
 mod xid;
 
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use crate::base::failpoint;
 use crate::base::sync::lock;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::sql::Syntax;
 use crate::model::value::Value;
 
-use self::delivery::PreparedConnections;
 use self::engines::TablesWithoutXa;
-use self::execute::StatementError;
+use self::execute::{StatementError, execute_each};
 use self::server::Server;
-use self::session::{MySqlConnector, Session};
+use self::session::MySqlConnector;
 use self::xid::Xids;
 
 use super::last_resource::LastResourceUse;
-use super::outbox::{OutboxSink, ServedOutbox};
-use super::sql::habits::Database;
+use super::outbox::OutboxSink;
 use super::sql::pool::Purpose;
 use super::sql::{AttemptError, Dialect, QueryError, SqlParticipant};
 use super::{EndedCoordination, Participant as _, ParticipantError, PrepareCall, Rows};
@@ -83,7 +78,6 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// A MySQL or MariaDB database that takes part in coordinations.
 pub struct MySqlStore {
     store: Arc<Store>,
-    outbox: ServedOutbox,
 }
 
 impl MySqlStore {
@@ -112,7 +106,7 @@ impl MySqlStore {
         let connector = MySqlConnector { server, store };
         let pool = Pool::new(connector, min_connections, max_connections);
         let store = Store::new(MySql::default(), pool, handle);
-        Ok(Self { store, outbox: ServedOutbox::default() })
+        Ok(Self { store })
     }
 
     /// Sets when the store acts as the last resource. Must be called before the store is added to a
@@ -134,11 +128,7 @@ impl SqlParticipant for MySqlStore {
     }
 
     fn start_outbox(&self, sink: Arc<dyn OutboxSink>) {
-        self.outbox.start(|| self.serve_outbox(sink));
-    }
-
-    fn stop_outbox(&self) {
-        self.outbox.stop();
+        self.store.outbox.start(|| self.serve_outbox(sink));
     }
 }
 
@@ -151,12 +141,12 @@ impl Drop for MySqlStore {
 /// The dialect of MySQL and MariaDB.
 #[derive(Default)]
 pub(super) struct MySql {
-    prepared: PreparedConnections,
+    /// The connections that hold a prepared transaction, keyed by xid.
+    prepared: Mutex<HashMap<String, Lease>>,
     engines: TablesWithoutXa,
     /// Whether any prepare has had fencing tokens.
     is_fenced: AtomicBool,
     usage: LastResourceUse,
-    has_outbox: bool,
 }
 
 /// Leases a connection for commits, aborts and our own tables. It has a short lock timeout.
@@ -180,38 +170,9 @@ async fn fetch(store: &Store, text: &str, parameters: &[Value]) -> Result<Rows, 
     let lease = store.pool.lease(Purpose::Work).await;
     let mut lease = lease.map_err(StatementError::Refused)?;
     lease.session().set(FETCH_LOCK_WAIT, true).await.map_err(|failure| failure.error)?;
-    let rows = read_rows(&mut lease, text, parameters).await;
+    let read = execute_each(lease.session(), text, &[parameters], usize::MAX).await;
     lease.mark_clean();
-    rows
-}
-
-/// Reads rows in the session's current transaction, or in a separate one if there is none.
-async fn read_rows(
-    lease: &mut Lease,
-    text: &str,
-    parameters: &[Value],
-) -> Result<Rows, StatementError> {
-    let executed = execute::execute(lease.session(), text, parameters, usize::MAX).await;
-    Ok(executed?.rows.unwrap_or_default())
-}
-
-/// Deletes the markers of these coordinations and their decision rows that meet `condition`, and
-/// runs the SQL in `rows` in the same transaction.
-async fn delete<'i>(
-    store: &Store,
-    scope: &Scope,
-    ids: impl Iterator<Item = &'i CoordinationId> + Clone,
-    condition: &str,
-    mut rows: String,
-) -> Result<(), String> {
-    if store.dialect.usage != LastResourceUse::Never {
-        rows.push_str(&decision_row::delete(scope, ids.clone(), condition));
-    }
-    let xids: Vec<_> = ids.map(|id| scope.names.xid(id)).collect();
-    let mut lease = writer(&store.pool).await?;
-    marker::delete(&mut lease.session().conn, &xids, &rows).await?;
-    lease.mark_clean();
-    Ok(())
+    Ok(read?.rows.unwrap_or_default())
 }
 
 impl Dialect for MySql {
@@ -221,7 +182,6 @@ impl Dialect for MySql {
     /// The server's id for the connection.
     type CancelKey = u64;
 
-    const DATABASE: Database = Database::MySql;
     const SYNTAX: Syntax = Syntax::Mysql;
     const KEEPS_CONNECTIONS: bool = true;
     const HAS_STATEMENT_TIMEOUT: bool = false;
@@ -248,15 +208,14 @@ impl Dialect for MySql {
     }
 
     fn close(&self) {
-        self.prepared.close();
+        lock(&self.prepared).clear();
     }
 
     async fn attach(store: &Store, cluster: &ClusterId, name: &StoreName) -> Result<Xids, String> {
-        store.pool.warm().await?;
         let mut lease = writer(&store.pool).await?;
         let database = server_check::check(lease.session(), store.server()).await?;
         *lock(&store.created_at) = set_up::set_up(lease.session()).await?;
-        if store.dialect.has_outbox {
+        if store.outbox.is_wanted {
             outbox::set_up(lease.session()).await?;
         }
         lease.mark_clean();
@@ -285,13 +244,12 @@ impl Dialect for MySql {
     }
 
     async fn fetch_in(
-        _: &Store,
         lease: &mut Lease,
         statement: &str,
         parameters: &[Value],
     ) -> Result<Rows, String> {
-        let rows = read_rows(lease, statement, parameters).await;
-        rows.map_err(|error| format!("the query {}", error.reason()))
+        let read = execute_each(lease.session(), statement, &[parameters], usize::MAX).await;
+        Ok(read.map_err(|it| format!("the query {}", it.reason()))?.rows.unwrap_or_default())
     }
 
     fn cancel_key(lease: &mut Lease) -> u64 {
@@ -307,14 +265,10 @@ impl Dialect for MySql {
     }
 
     async fn read(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
-        read::run(attempt, lease).await
+        prepare::read(attempt, lease).await
     }
 
-    async fn prepare(
-        attempt: &Attempt<'_>,
-        lease: &mut Lease,
-        _is_in_order: bool,
-    ) -> Result<(), AttemptError> {
+    async fn prepare(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), AttemptError> {
         prepare::run(attempt, lease).await
     }
 
@@ -323,38 +277,54 @@ impl Dialect for MySql {
 
     fn keep(attempt: &Attempt<'_>, lease: Lease, (): ()) {
         let xid = attempt.scope.names.xid(attempt.call.id());
-        attempt.store.dialect.prepared.put(&xid, lease);
+        let before = lock(&attempt.store.dialect.prepared).insert(xid.key, lease);
+        debug_assert!(before.is_none(), "two connections have the same xid");
     }
 
     async fn decide(
         attempt: &Attempt<'_>,
         lease: &mut Lease,
         row: &str,
-        _is_in_order: bool,
     ) -> Result<(), AttemptError> {
-        decide::run(attempt, lease, row).await
+        prepare::decide(attempt, lease, row).await
     }
 
-    async fn forget(store: &Store, scope: &Scope, ids: &[CoordinationId]) -> Result<(), String> {
-        failpoint::hit("store_forget", scope.store.as_str());
-        delete(store, scope, ids.iter(), "AND decision = 'COMMIT'", String::new()).await?;
-        failpoint::hit("store_forgotten", scope.store.as_str());
+    /// Rows are deleted by their full primary key, so that no other row is locked.
+    async fn forget(
+        store: &Store,
+        scope: &Scope,
+        ids: &[CoordinationId],
+        ended: Option<&[EndedCoordination]>,
+    ) -> Result<(), String> {
+        let mut rows = ended.map(|ended| step::clear(scope, ended)).unwrap_or_default();
+        if store.dialect.usage != LastResourceUse::Never {
+            let cluster = text::literal(scope.cluster.as_str());
+            let condition = if ended.is_some() { "" } else { "AND decision = 'COMMIT'" };
+            rows.extend(ids.iter().map(|id| text::literal(id.as_str())).map(|id| {
+                format!(
+                    "DELETE FROM unanimity_decisions WHERE cluster_id = {cluster} \
+                     AND coordination_id = {id} {condition};"
+                )
+            }));
+        }
+        let xids: Vec<_> = ids.iter().map(|id| scope.names.xid(id)).collect();
+        let mut lease = writer(&store.pool).await?;
+        marker::delete(&mut lease.session().conn, &xids, &rows).await?;
+        lease.mark_clean();
         Ok(())
     }
 
-    async fn clear(
-        store: &Store,
-        scope: &Scope,
-        ended: &[EndedCoordination],
-    ) -> Result<(), String> {
-        delete(store, scope, ended.iter().map(|one| &one.id), "", step::clear(scope, ended)).await
-    }
-
+    /// The insert waits for any open transaction that has written the row.
     fn insert_once(insert: &str, select: &str) -> String {
-        decision_row::insert_once(insert, select)
+        format!("{};{select}", insert.replacen("INSERT", "INSERT IGNORE", 1))
     }
 
     async fn last_row(store: &Store, text: &str) -> Result<Option<Vec<Option<String>>>, String> {
-        decision_row::last_row(store, text).await
+        let mut lease = writer(&store.pool).await?;
+        let rows = text::rows(&mut lease.session().conn, text).await;
+        let rows = rows.inspect_err(|_| store.pool.drop_idle())?;
+        lease.mark_clean();
+        let row = rows.last().ok_or("the server returned no row")?;
+        Ok(Some((0..row.len()).map(|index| text::column(row, index)).collect()))
     }
 }

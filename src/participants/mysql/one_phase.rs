@@ -11,10 +11,10 @@
 
 use std::time::Duration;
 
-use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
+use mysql_async::{Conn, Row};
 
-use super::text::{self, Failure, QueryResult, column, describe, is_rolled_back};
+use super::text::{self, Failure, describe, is_rolled_back};
 use super::{Lease, Session, statement};
 
 /// The prefix of connection names, and therefore of these xids.
@@ -40,7 +40,7 @@ pub(super) async fn begin<'t>(
     lock_wait: Duration,
     mut statements: impl Iterator<Item = &'t str>,
     also: &str,
-) -> Result<Vec<QueryResult>, Failure> {
+) -> Result<Vec<Row>, Failure> {
     let session = lease.session();
     let settings = session.settings(lock_wait, false);
     session.is_in_xa = statements.any(statement::may_commit);
@@ -49,7 +49,7 @@ pub(super) async fn begin<'t>(
     } else {
         "START TRANSACTION".to_owned()
     };
-    text::run(&mut session.conn, &format!("{settings}{begin}{also}")).await
+    text::rows(&mut session.conn, &format!("{settings}{begin}{also}")).await
 }
 
 /// Runs the final statements and commits.
@@ -67,16 +67,13 @@ pub(super) async fn commit(lease: &mut Lease, last: &[&str]) -> Result<(), Commi
             lease.mark_clean();
             Ok(())
         }
-        Err(failure) if failure.error.is_fatal() => Err(interrupted(&failure)),
-        Err(failure) if failure.at < before_commit || is_rolled_back(&failure.error) => {
-            Err(CommitError::Failed(failure))
+        Err(it) if !it.error.is_fatal() && (it.at < before_commit || is_rolled_back(&it.error)) => {
+            Err(CommitError::Failed(it))
         }
-        Err(failure) => Err(interrupted(&failure)),
+        Err(Failure { error, .. }) => {
+            Err(CommitError::Unknown(format!("the COMMIT was interrupted: {}", describe(&error))))
+        }
     }
-}
-
-fn interrupted(failure: &Failure) -> CommitError {
-    CommitError::Unknown(format!("the COMMIT was interrupted: {}", describe(&failure.error)))
 }
 
 /// Rolls back, and marks the lease clean if no transaction remains open on its connection.
@@ -96,12 +93,8 @@ pub(super) fn is_listed(form: &str, data: &str) -> bool {
 
 /// Commits a listed transaction if its connection has closed.
 pub(super) async fn commit_forgotten(conn: &mut Conn, name: &str) {
-    let is_used = text::run(conn, &format!("SELECT IS_USED_LOCK('{name}')")).await;
-    let is_used = is_used.map(|answers| {
-        let row = answers.first().and_then(|answer| answer.rows.first());
-        row.is_none_or(|row| column(row, 0).is_some())
-    });
-    if !matches!(is_used, Ok(false)) {
+    let user = text::value(conn, &format!("SELECT IS_USED_LOCK('{name}')")).await;
+    if !matches!(user, Ok(None)) {
         return;
     }
     match conn.query_drop(format!("XA COMMIT '{name}'")).await {

@@ -15,15 +15,14 @@ use mysql_async::Row;
 use tokio::sync::Notify;
 
 use crate::participants::outbox::table::{
-    BATCH_SIZE, ClaimedRows, OutboxDatabase, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING,
-    Settlement,
+    BATCH_SIZE, ClaimedRows, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING, Settlement,
 };
 use crate::participants::outbox::{Outbox, OutboxSink};
 use crate::participants::sql::hash;
 use crate::participants::sql::pool::Connector as _;
 
-use super::text::{self, QueryResult, column};
-use super::{LOCK_WAIT, MySqlStore, Pool, Session};
+use super::text::{self, column};
+use super::{LOCK_WAIT, MySqlStore, Pool, Session, server_check};
 
 /// The polling interval, which bounds how long a commit goes unnoticed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -63,17 +62,17 @@ impl MySqlStore {
     #[must_use]
     pub fn with_outbox(mut self) -> Self {
         if let Some(store) = Arc::get_mut(&mut self.store) {
-            store.dialect.has_outbox = true;
+            store.outbox.is_wanted = true;
         }
-        self.outbox.is_wanted = true;
         self
     }
 
     /// Submits the rows of this database's `unanimity_outbox` table to the sink, and creates the
     /// table if it is missing. Uses one connection in addition to the pool.
     pub fn serve_outbox(&self, sink: Arc<dyn OutboxSink>) -> Outbox {
-        let pool = Arc::clone(&self.store.pool);
-        Outbox::serve(&self.store.handle, MySqlOutbox { pool }, sink)
+        let store = &self.store;
+        let names = [store.label(), store.server()];
+        Outbox::serve::<MySqlSession>(&store.handle, Arc::clone(&store.pool), names, sink)
     }
 }
 
@@ -91,39 +90,8 @@ pub(super) async fn set_up(session: &mut Session) -> Result<(), String> {
     })
 }
 
-async fn run(session: &mut Session, text: &str) -> Result<Vec<QueryResult>, String> {
-    Ok(text::run(&mut session.conn, text).await?)
-}
-
-/// The database that holds an outbox.
-struct MySqlOutbox {
-    pool: Arc<Pool>,
-}
-
-impl OutboxDatabase for MySqlOutbox {
-    type Session = MySqlSession;
-
-    fn store(&self) -> &str {
-        &self.pool.connector.store
-    }
-
-    fn location(&self) -> &str {
-        &self.pool.connector.server.label
-    }
-
-    async fn open(&self, _: &Arc<Notify>) -> Result<MySqlSession, String> {
-        let mut session = self.pool.connector.open().await?;
-        session.set(LOCK_WAIT, false).await?;
-        set_up(&mut session).await?;
-        // The catalog's spelling of the name does not depend on how the dsn spells it.
-        let text = "SELECT SCHEMA_NAME FROM information_schema.SCHEMATA \
-                    WHERE SCHEMA_NAME = DATABASE()";
-        let database = text::value(&mut session.conn, text).await?;
-        let database = database.ok_or("the server did not report the name of the database")?;
-        // Lock names are limited to 64 characters, and are global to the server.
-        let lock_name = format!("unanimity_outbox {} ", hash(&database, 8));
-        Ok(MySqlSession { session, lock_name, newest: None })
-    }
+async fn run(session: &mut Session, text: &str) -> Result<Vec<Row>, String> {
+    Ok(text::rows(&mut session.conn, text).await?)
 }
 
 /// A connection that serves the outbox.
@@ -136,11 +104,23 @@ struct MySqlSession {
 }
 
 impl OutboxSession for MySqlSession {
+    type Database = Arc<Pool>;
+
     const POLL_INTERVAL: Duration = POLL_INTERVAL;
+
+    async fn open(pool: &Arc<Pool>, _: &Arc<Notify>) -> Result<Self, String> {
+        let mut session = pool.connector.open().await?;
+        session.set(LOCK_WAIT, false).await?;
+        set_up(&mut session).await?;
+        let database = server_check::database(&mut session).await?;
+        // Lock names are limited to 64 characters, and are global to the server.
+        let lock_name = format!("unanimity_outbox {} ", hash(&database, 8));
+        Ok(Self { session, lock_name, newest: None })
+    }
 
     async fn has_changes(&mut self) -> Result<bool, String> {
         let answers = run(&mut self.session, NEWEST).await?;
-        let row = answers.first().and_then(|answer| answer.rows.first());
+        let row = answers.first();
         let newest = [0, 1].map(|index| row.and_then(|row| column(row, index)));
         Ok(self.newest.replace(newest.clone()) != Some(newest))
     }
@@ -156,7 +136,6 @@ impl OutboxSession for MySqlSession {
         let answers = run(&mut self.session, &text).await?;
         let found: Vec<(i64, bool)> = answers
             .iter()
-            .flat_map(|answer| &answer.rows)
             .map(|row| (position_of(row), column(row, 1).as_deref() == Some("1")))
             .collect();
         let last = found.last().filter(|_| found.len() == usize::from(BATCH_SIZE));
@@ -177,7 +156,7 @@ impl OutboxSession for MySqlSession {
              ORDER BY position"
         );
         let answers = run(&mut self.session, &text).await?;
-        let found = answers.iter().flat_map(|answer| &answer.rows).map(read);
+        let found = answers.iter().map(read);
         let (rows, skipped): (Vec<OutboxRow>, _) =
             found.partition(|row| locked.contains(&row.position));
         locked.retain(|position| rows.iter().all(|row| row.position != *position));
@@ -190,8 +169,7 @@ impl OutboxSession for MySqlSession {
 
     async fn waiting(&mut self) -> Result<Vec<(String, String)>, String> {
         let answers = run(&mut self.session, SELECT_WAITING).await?;
-        let rows = answers.iter().flat_map(|answer| &answer.rows);
-        Ok(rows.filter_map(|row| column(row, 0).zip(column(row, 1))).collect())
+        Ok(answers.iter().filter_map(|row| column(row, 0).zip(column(row, 1))).collect())
     }
 
     async fn settle(&mut self, settlement: &Settlement) -> Result<(), String> {

@@ -1,6 +1,7 @@
-//! Prepares a transaction: writes the marker, runs the statements, and sends XA PREPARE.
+//! Runs a coordination's statements, and prepares them, commits them with the decision row, or
+//! finds that they only read.
 //!
-//! The first batch begins the XA transaction and writes the marker. The statements follow, and the
+//! A prepare first begins the XA transaction and writes the marker. The statements follow, and the
 //! last batch ends and prepares the transaction. The driver does not pipeline, so this adds two
 //! round trips to those of the statements. Nothing can be prepared before the last batch is sent.
 //! The connection is kept until the transaction finishes (see `delivery.rs`). Invariants:
@@ -9,14 +10,21 @@
 
 use std::sync::atomic::Ordering;
 
+use crate::base::failpoint;
 use crate::participants::sql::AttemptError;
 use crate::participants::sql::statement::refused;
 
-use super::execute::{StatementError, execute_for};
-use super::marker;
-use super::text::{self, DUPLICATE, Failure, LOCK_TIMEOUT, XA_EXISTS, code, describe, is_outage};
+use super::execute::{StatementError, execute_statement};
+use super::one_phase::CommitError;
+use super::session::Session;
+use super::step::named;
+use super::text::{
+    self, DUPLICATE, Failure, LOCK_TIMEOUT, READ_ONLY_TRANSACTION, XA_EXISTS, code, describe,
+    is_outage, literal,
+};
 use super::xid::Xid;
 use super::{Attempt, Lease, fencing};
+use super::{marker, one_phase};
 
 const ALREADY_PREPARED: &str =
     "this coordination is already prepared in this store, or is being prepared";
@@ -28,91 +36,161 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), 
     if !attempt.call.fences.is_empty() {
         attempt.store.dialect.is_fenced.store(true, Ordering::Relaxed);
     }
-    match begin(attempt, lease, &xid).await {
-        Ok(()) => {}
-        Err(AttemptError::Refused(reason)) => return Err(undo(attempt, lease, &xid, reason).await),
-        Err(error) => return Err(error),
-    }
-    let session = lease.session();
-    for statement in attempt.statements {
-        let refusal = match execute_for(attempt.call, session, statement).await {
-            Ok(touched) => statement.mismatch(touched),
-            Err(StatementError::Failed(error)) if is_outage(&error) => {
-                let reason = StatementError::Failed(error).reason();
-                return Err(AttemptError::Outage(refused(statement.operation, &reason)));
+    let mut ended = write(attempt, lease.session(), &xid).await;
+    // A rejection is definite even if the rollback fails: the server responded to the last batch,
+    // and closing the connection rolls back an unprepared transaction.
+    if let Err(AttemptError::Refused(reason)) = &mut ended {
+        lease.session().invalidate_settings();
+        let conn = &mut lease.session().conn;
+        if let Ok(remains) = text::roll_back(conn, Some(&xid.text)).await {
+            reason.push_str(remains);
+            if !attempt.call.fences.is_empty() {
+                fencing::delete_tickets(conn, &xid.key).await;
             }
-            Err(error) => Some(refused(statement.operation, &error.reason())),
-        };
-        if let Some(reason) = refusal {
-            return Err(undo(attempt, lease, &xid, reason).await);
+            lease.mark_clean();
         }
     }
-    let closing = format!("XA END {0};XA PREPARE {0}", xid.text);
-    match text::run(&mut session.conn, &closing).await {
-        Ok(_) => Ok(()),
-        Err(Failure { error, .. }) if error.is_fatal() => {
-            Err(AttemptError::Unknown(format!("XA PREPARE was interrupted: {}", describe(&error))))
-        }
-        Err(Failure { error, .. }) if is_outage(&error) => {
-            Err(AttemptError::Outage(describe(&error)))
-        }
-        // The server has rolled back, even if the error is a cancellation.
-        Err(Failure { error, .. }) => {
-            let reason = format!("XA PREPARE failed: {}", describe(&error));
-            Err(undo(attempt, lease, &xid, reason).await)
-        }
-    }
+    ended
 }
 
-/// Begins the transaction and writes the marker.
-async fn begin(attempt: &Attempt<'_>, lease: &mut Lease, xid: &Xid) -> Result<(), AttemptError> {
-    let fences = &attempt.call.fences;
-    let session = lease.session();
+/// Sends everything up to XA PREPARE.
+async fn write(
+    attempt: &Attempt<'_>,
+    session: &mut Session,
+    xid: &Xid,
+) -> Result<(), AttemptError> {
     attempt.store.dialect.engines.check(session, attempt.statements).await?;
+    fencing::issue_tickets(attempt, session, &xid.key).await?;
     let mut text = session.settings(attempt.left(), false);
-    if !fences.is_empty() {
-        fencing::issue_tickets(&mut session.conn, &text, fences, &xid.key).await?;
-        text.clear();
-    }
     if xid.is_hashed {
         // This runs in a separate transaction, because it must be committed before anything is
         // prepared under the xid.
         text.push_str(&marker::remember_id(xid, attempt.call.id()));
         text.push(';');
     }
-    let marker = marker::insert(xid, &session.name);
-    let text = format!("{text}XA START {};{marker}", xid.text);
-    match text::run(&mut session.conn, &text).await {
-        Ok(_) if fences.is_empty() => Ok(()),
-        Ok(_) => {
-            let redeemed = fencing::redeem_tickets(&mut session.conn, fences, &xid.key).await;
-            redeemed.map_err(AttemptError::Refused)
-        }
-        Err(Failure { error, .. }) => Err(match code(&error).filter(|_| !is_outage(&error)) {
-            None => AttemptError::Disconnected(describe(&error)),
+    let text = format!("{text}XA START {};{}", xid.text, marker::insert(xid, &session.name));
+    if let Err(Failure { error, .. }) = text::run(&mut session.conn, &text).await {
+        let reason = describe(&error);
+        return Err(match code(&error).filter(|_| !is_outage(&error)) {
+            None => AttemptError::Disconnected(reason),
             Some(DUPLICATE) => AttemptError::AlreadyFinished,
             // Another prepare of the same id is running. Anything open here is rolled back when the
             // connection closes.
             Some(LOCK_TIMEOUT | XA_EXISTS) => AttemptError::Unknown(ALREADY_PREPARED.to_owned()),
-            Some(_) => AttemptError::Refused(format!(
-                "could not begin the transaction: {}",
-                describe(&error)
-            )),
-        }),
+            Some(_) => AttemptError::Refused(format!("could not begin the transaction: {reason}")),
+        });
     }
+    execute_all(attempt, session, &xid.key).await?;
+    let closing = format!("XA END {0};XA PREPARE {0}", xid.text);
+    text::run(&mut session.conn, &closing).await.map(drop).map_err(|Failure { error, .. }| {
+        if error.is_fatal() {
+            AttemptError::Unknown(format!("XA PREPARE was interrupted: {}", describe(&error)))
+        } else if is_outage(&error) {
+            AttemptError::Outage(describe(&error))
+        } else {
+            // The server has rolled back, even if the error is a cancellation.
+            AttemptError::Refused(format!("XA PREPARE failed: {}", describe(&error)))
+        }
+    })
 }
 
-/// Rolls back a rejected attempt. The rejection is definite even if this fails: the server
-/// responded to the last batch, and closing the connection rolls back an unprepared transaction.
-async fn undo(attempt: &Attempt<'_>, lease: &mut Lease, xid: &Xid, reason: String) -> AttemptError {
-    lease.session().invalidate_settings();
-    let conn = &mut lease.session().conn;
-    let Ok(remains) = text::roll_back(conn, Some(&xid.text)).await else {
-        return AttemptError::Refused(reason);
-    };
-    if !attempt.call.fences.is_empty() {
-        fencing::delete_tickets(conn, &xid.key).await;
+/// Redeems the tickets of `holder`, executes the statements, and passes their rows to the caller.
+async fn execute_all(
+    attempt: &Attempt<'_>,
+    session: &mut Session,
+    holder: &str,
+) -> Result<(), AttemptError> {
+    let redeemed = fencing::redeem_tickets(&mut session.conn, &attempt.call.fences, holder).await;
+    redeemed.map_err(AttemptError::Refused)?;
+    for statement in attempt.statements {
+        let rows_max = if attempt.call.wants_rows(statement.text) { usize::MAX } else { 0 };
+        let executed = execute_statement(session, statement, rows_max).await.map_err(|error| {
+            let reason = refused(statement.operation, &error.reason());
+            match error {
+                StatementError::Failed(error) if is_outage(&error) => AttemptError::Outage(reason),
+                _ => AttemptError::Refused(reason),
+            }
+        })?;
+        if let Some(rows) = executed.rows.filter(|_| rows_max > 0) {
+            attempt.call.deliver_result(statement.operation, executed.touched, named(rows));
+        }
+        statement.mismatch(executed.touched).map(AttemptError::Refused).map_or(Ok(()), Err)?;
+    }
+    Ok(())
+}
+
+/// Runs the statements and commits them together with `row`, the statement that writes the
+/// decision. Leaves the lease clean unless a transaction may still be open on its connection.
+pub(super) async fn decide(
+    attempt: &Attempt<'_>,
+    lease: &mut Lease,
+    row: &str,
+) -> Result<(), AttemptError> {
+    let mut ended = commit(attempt, lease, row).await;
+    if let Err(AttemptError::Refused(reason)) = &mut ended {
+        reason.push_str(one_phase::roll_back(lease).await);
+        if !attempt.call.fences.is_empty() {
+            let session = lease.session();
+            fencing::delete_tickets(&mut session.conn, &literal(&session.name)).await;
+        }
+    }
+    ended
+}
+
+async fn commit(attempt: &Attempt<'_>, lease: &mut Lease, row: &str) -> Result<(), AttemptError> {
+    let session = lease.session();
+    let holder = literal(&session.name);
+    attempt.store.dialect.engines.check(session, attempt.statements).await?;
+    fencing::issue_tickets(attempt, session, &holder).await?;
+    let statements = attempt.statements.iter().map(|statement| statement.text);
+    let opened = one_phase::begin(lease, attempt.left(), statements, "").await;
+    opened.map_err(|failure| AttemptError::Disconnected(failure.into()))?;
+    execute_all(attempt, lease.session(), &holder).await?;
+    failpoint::hit("store_deciding", attempt.scope.store.as_str());
+    one_phase::commit(lease, &[row]).await.map_err(|unclosed| match unclosed {
+        CommitError::Unknown(reason) => AttemptError::Unknown(reason),
+        CommitError::Failed(failure) if code(&failure.error) == Some(DUPLICATE) => {
+            AttemptError::AlreadyFinished
+        }
+        CommitError::Failed(failure) if is_outage(&failure.error) => {
+            AttemptError::Outage(describe(&failure.error))
+        }
+        CommitError::Failed(failure) => {
+            AttemptError::Refused(format!("the COMMIT failed: {}", describe(&failure.error)))
+        }
+    })
+}
+
+/// Runs the reads. If locks are held, checks afterwards that no later holder has acquired them.
+/// Returns false if a statement turns out to write.
+pub(super) async fn read(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
+    let fences = &attempt.call.fences;
+    let left = attempt.left();
+    let session = lease.session();
+    let holder = text::literal(&session.name);
+    fencing::issue_tickets(attempt, session, &holder).await.map_err(AttemptError::reason)?;
+    session.set(left, true).await?;
+    let answer = read_each(attempt, session).await;
+    if !fences.is_empty() {
+        session.set(left, false).await?;
+        let redeemed = fencing::redeem_tickets(&mut session.conn, fences, &holder).await;
+        if matches!(answer, Ok(true)) {
+            redeemed?;
+        }
     }
     lease.mark_clean();
-    AttemptError::Refused(reason + remains)
+    answer
+}
+
+async fn read_each(attempt: &Attempt<'_>, session: &mut Session) -> Result<bool, String> {
+    for statement in attempt.statements {
+        match execute_statement(session, statement, 0).await {
+            Ok(executed) => statement.mismatch(executed.touched).map_or(Ok(()), Err)?,
+            Err(StatementError::Failed(error)) if code(&error) == Some(READ_ONLY_TRANSACTION) => {
+                return Ok(false);
+            }
+            Err(error) => return Err(refused(statement.operation, &error.reason())),
+        }
+    }
+    Ok(true)
 }

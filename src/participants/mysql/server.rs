@@ -3,6 +3,7 @@
 //! Invariants: no message contains the password; unknown options are rejected, because they may
 //! have been meant as a security setting.
 
+use percent_encoding::percent_decode_str;
 use std::path::PathBuf;
 
 use mysql_async::{Opts, OptsBuilder, SslOpts, UrlError};
@@ -111,22 +112,12 @@ fn tls_options(query: &str) -> Result<(Option<SslOpts>, bool), String> {
 }
 
 fn decoded(text: &str) -> Result<PathBuf, String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let code = tail.get(..2).and_then(|code| std::str::from_utf8(code).ok());
-        let byte = code.and_then(|code| u8::from_str_radix(code, 16).ok());
-        bytes.push(byte.ok_or("has a % in ssl-ca that is not followed by two hexadecimal digits")?);
-        rest = &tail[2..];
+    let is_code = |it: &str| it.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !text.split('%').skip(1).all(is_code) {
+        return Err("has a % in ssl-ca that is not followed by two hexadecimal digits".into());
     }
-    String::from_utf8(bytes)
-        .map(PathBuf::from)
-        .map_err(|_| "has an ssl-ca that is not valid UTF-8".into())
+    let path = percent_decode_str(text).decode_utf8();
+    Ok(PathBuf::from(&*path.map_err(|_| "has an ssl-ca that is not valid UTF-8")?))
 }
 
 #[cfg(test)]

@@ -18,17 +18,8 @@ type Settings = HashMap<String, String>;
 
 /// Checks the server. Returns the name of the database as the server spells it.
 pub(super) async fn check(session: &mut Session, label: &str) -> Result<String, String> {
-    // The catalog's spelling of the name does not depend on how the dsn spells it.
-    let text = format!(
-        "{SETTINGS};SELECT SCHEMA_NAME FROM information_schema.SCHEMATA \
-         WHERE SCHEMA_NAME = DATABASE()"
-    );
-    let answers = text::run(&mut session.conn, &text).await?;
-    let [settings, database] = &answers[..] else {
-        return Err("the server did not report its settings".to_owned());
-    };
-    let settings: Settings = settings
-        .rows
+    let settings: Settings = text::rows(&mut session.conn, SETTINGS)
+        .await?
         .iter()
         .filter_map(|row| Some((column(row, 0)?.to_lowercase(), column(row, 1)?)))
         .collect();
@@ -41,7 +32,13 @@ pub(super) async fn check(session: &mut Session, label: &str) -> Result<String, 
             "the server may lose acknowledged writes in a crash: {meaning}"
         );
     }
-    let database = database.rows.first().and_then(|row| column(row, 0));
+    database(session).await
+}
+
+/// The catalog's spelling of the database's name, which does not depend on that of the dsn.
+pub(super) async fn database(session: &mut Session) -> Result<String, String> {
+    let text = "SELECT SCHEMA_NAME FROM information_schema.SCHEMATA WHERE SCHEMA_NAME = DATABASE()";
+    let database = text::value(&mut session.conn, text).await?;
     database.ok_or_else(|| "the server did not report the name of the database".to_owned())
 }
 

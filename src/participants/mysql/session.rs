@@ -137,10 +137,11 @@ impl MySqlConnector {
         };
         let mut conn = conn.map_err(|error| text::describe(&error))?;
         let name = format!("{PREFIX}{}", random()?);
-        let answers = text::run(&mut conn, VARIABLES).await?;
-        let rows = answers.iter().flat_map(|answer| &answer.rows);
-        let variables: HashMap<String, String> =
-            rows.filter_map(|row| Some((text::column(row, 0)?, text::column(row, 1)?))).collect();
+        let rows = text::rows(&mut conn, VARIABLES).await?;
+        let variables: HashMap<String, String> = rows
+            .iter()
+            .filter_map(|row| Some((text::column(row, 0)?, text::column(row, 1)?)))
+            .collect();
         let value = |name: &str| variables.get(name).map_or("", String::as_str);
         let zone = Zone::read(value("time_zone"), value("system_time_zone"));
         let is_mariadb = value("version").to_lowercase().contains("mariadb");

@@ -18,7 +18,10 @@ use crate::participants::{EndedCoordination, Rows};
 
 use super::execute::{StatementError, execute_statement};
 use super::one_phase::{self, CommitError};
-use super::text::{self, DUPLICATE, Failure, code, column, describe, literal};
+use super::text::{
+    self, DEADLOCK, DUPLICATE, Failure, INTERRUPTED, LOCK_TIMEOUT, ROW_CHANGED, WRITES_UNAVAILABLE,
+    code, column, describe, literal,
+};
 use super::{FETCH_LOCK_WAIT, Lease, MySql, Scope, StepAttempt};
 
 /// Results are stored as JSON.
@@ -61,9 +64,9 @@ pub(super) fn clear(scope: &Scope, ended: &[EndedCoordination]) -> String {
 /// Finds a batch of expired rows without locking, and deletes them.
 pub(super) async fn purge(conn: &mut Conn) -> Result<(), Failure> {
     let (days, most) = (barrier::RETENTION.as_secs() / 86_400, barrier::PURGE_BATCH);
-    let old = format!("recorded_at < NOW() - INTERVAL {days} DAY LIMIT {most}");
+    let old = format!("recorded_at < NOW() - INTERVAL {days} DAY");
     let key = ["cluster_id", "store_name", "coordination_id", "operation_id", "work"];
-    text::delete_found(conn, "unanimity_barrier", &key, &old).await
+    text::delete_found(conn, "unanimity_barrier", &key, &old, most).await
 }
 
 impl StepDialect<Self> for MySql {
@@ -88,7 +91,7 @@ impl StepDialect<Self> for MySql {
             }
         };
         let mut state = BarrierState::default();
-        for row in answers.iter().flat_map(|answer| &answer.rows) {
+        for row in &answers {
             state.add_row(&column(row, 0).unwrap_or_default(), column(row, 1).as_deref());
         }
         Ok((state, ()))
@@ -112,16 +115,8 @@ impl StepDialect<Self> for MySql {
                 StepError::Final(barrier::retryable_failure(message))
             }
         })?;
-        let most = barrier::RESULT_ROWS_MAX;
-        let executed = execute_statement(session, statement, most + 1).await;
+        let executed = execute_statement(session, statement, barrier::RESULT_ROWS_MAX + 1).await;
         let executed = executed.map_err(|error| StepError::Final(classify_error(step, &error)))?;
-        if executed.rows.as_ref().is_some_and(|rows| rows.rows.len() > most) {
-            return Err(refused(format!(
-                "{} was rejected: {}",
-                step.name(),
-                barrier::too_many_rows()
-            )));
-        }
         Ok((executed.touched, executed.rows.map(named)))
     }
 
@@ -160,14 +155,14 @@ impl StepDialect<Self> for MySql {
 /// Returns the response for a step that failed before anything was committed.
 fn classify_error(step: &StepAttempt<'_>, error: &StatementError) -> StepAnswer {
     let message = format!("{} {}", step.name(), error.reason());
-    let is_ours = matches!(error, StatementError::Failed(error) if code(error) == Some(DUPLICATE))
-        && step.is_commit_sent();
-    if error.is_away() {
-        barrier::away(message)
-    } else if error.is_transient() || is_ours {
-        barrier::conflicted(message)
-    } else {
-        barrier::failed(message)
+    let StatementError::Failed(error) = error else { return barrier::failed(message) };
+    match code(error) {
+        Some(code) if WRITES_UNAVAILABLE.contains(&code) => barrier::away(message),
+        None | Some(LOCK_TIMEOUT | DEADLOCK | INTERRUPTED | ROW_CHANGED) => {
+            barrier::conflicted(message)
+        }
+        Some(DUPLICATE) if step.is_commit_sent() => barrier::conflicted(message),
+        Some(_) => barrier::failed(message),
     }
 }
 

@@ -22,6 +22,7 @@ use mysql_async::prelude::Queryable;
 use tokio::time::sleep;
 
 use crate::model::outcome::{Acknowledgement, Decision};
+use crate::participants::already;
 
 use super::marker::{self, MarkerState, NO_SESSION};
 use super::session::random;
@@ -53,7 +54,7 @@ pub(super) async fn end(
     let conn = &mut lease.session().conn;
     let mut checks = 0;
     loop {
-        let state = marker::read(conn, xid).await.map_err(|error| describe(&error))?;
+        let state = marker::read(conn, xid).await?;
         if matches!(state, MarkerState::Committed | MarkerState::Aborted) {
             // This finishes anything left over from recovering a lost transaction.
             has_ended(conn.query_drop(statement(decision, xid)).await)?;
@@ -64,10 +65,10 @@ pub(super) async fn end(
                 return Ok(Acknowledgement::Done);
             }
             (MarkerState::Committed, Decision::Abort) => {
-                return Ok(failed("it was already committed in this store"));
+                return Ok(already("committed"));
             }
             (MarkerState::Aborted, Decision::Commit) => {
-                return Ok(failed("it was already aborted in this store"));
+                return Ok(already("aborted"));
             }
             (MarkerState::Pending { connection: Some(number) }, _) => {
                 let has_ended = text::kill(conn, "CONNECTION", number).await;
@@ -77,7 +78,7 @@ pub(super) async fn end(
             (MarkerState::Pending { connection: None }, _) => {
                 checks += 1;
                 let was_known = has_ended(conn.query_drop(statement(decision, xid)).await)?;
-                let is_lost = was_known && is_pending(conn, xid).await?;
+                let is_lost = was_known && marker::read(conn, xid).await? == state;
                 if is_lost || checks == CHECKS_MAX {
                     tracing::warn!(
                         xid = xid.text,
@@ -101,14 +102,10 @@ pub(super) async fn end(
             }
             (MarkerState::None, Decision::Abort) => {
                 has_ended(conn.query_drop(statement(decision, xid)).await)?;
-                marker::write_abort_marker(conn, xid).await.map_err(|error| describe(&error))?;
+                marker::write_abort_marker(conn, xid).await?;
             }
         }
     }
-}
-
-fn failed(message: &str) -> Acknowledgement {
-    Acknowledgement::Failed { message: message.to_owned() }
 }
 
 /// Whether the server finished a transaction. False if it does not know the xid.
@@ -119,11 +116,6 @@ fn has_ended(answer: Result<(), Error>) -> Result<bool, String> {
         Err(error) if is_rolled_back(&error) => Ok(false),
         Err(error) => Err(describe(&error)),
     }
-}
-
-async fn is_pending(conn: &mut mysql_async::Conn, xid: &Xid) -> Result<bool, String> {
-    let state = marker::read(conn, xid).await.map_err(|error| describe(&error))?;
-    Ok(state == MarkerState::Pending { connection: None })
 }
 
 /// Prepares a dummy transaction under the xid, and then closes its connection.

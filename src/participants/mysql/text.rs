@@ -71,10 +71,14 @@ pub(super) async fn run(conn: &mut Conn, text: &str) -> Result<Vec<QueryResult>,
     }
 }
 
+/// Runs a batch, and returns the rows of all its statements.
+pub(super) async fn rows(conn: &mut Conn, text: &str) -> Result<Vec<Row>, Failure> {
+    Ok(run(conn, text).await?.into_iter().flat_map(|answer| answer.rows).collect())
+}
+
 /// Runs a query, and returns the first column of its first row.
 pub(super) async fn value(conn: &mut Conn, query: &str) -> Result<Option<String>, Failure> {
-    let answers = run(conn, query).await?;
-    Ok(answers.first().and_then(|answer| column(answer.rows.first()?, 0)))
+    Ok(rows(conn, query).await?.first().and_then(|row| column(row, 0)))
 }
 
 /// Rolls back this connection's unprepared transaction, which has an xid if it uses XA. Returns
@@ -162,13 +166,15 @@ pub(super) async fn delete_found(
     table: &str,
     key: &[&str],
     condition: &str,
+    limit: u32,
 ) -> Result<(), Failure> {
     let columns = key.join("), HEX(");
-    let found = run(conn, &format!("SELECT HEX({columns}) FROM {table} WHERE {condition}")).await?;
-    let deletes = found.iter().flat_map(|result| &result.rows).map(|row| {
+    let query = format!("SELECT HEX({columns}) FROM {table} WHERE {condition} LIMIT {limit}");
+    let found = rows(conn, &query).await?;
+    let deletes = found.iter().map(|row| {
         let is_equal = |(at, name)| format!("{name} = X'{}'", column(row, at).unwrap_or_default());
         let tests: Vec<String> = key.iter().enumerate().map(is_equal).collect();
-        format!("DELETE FROM {table} WHERE {};", tests.join(" AND "))
+        format!("DELETE FROM {table} WHERE {} AND {condition};", tests.join(" AND "))
     });
     let deletes: String = deletes.collect();
     if deletes.is_empty() {

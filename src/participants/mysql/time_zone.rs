@@ -163,8 +163,8 @@ async fn check_ambiguous_times(
                 let _ = write!(query, " AND FROM_UNIXTIME({second}) <> FROM_UNIXTIME({other})");
             }
         }
-        let answers = text::run(&mut session.conn, &query).await.map_err(|it| it.error)?;
-        let row = answers.first().and_then(|answer| answer.rows.first());
+        let answers = text::rows(&mut session.conn, &query).await.map_err(|it| it.error)?;
+        let row = answers.first();
         let is_lost =
             |index: &usize| row.and_then(|row| column(row, index + 1)).as_deref() == Some("0");
         if let Some(index) = (0..seconds.len()).find(is_lost) {

@@ -4,6 +4,7 @@
 //! according to the column's type, so numeric strings, dates and UUIDs need no special handling
 //! here. Invariant: a value that cannot be valid is rejected before anything is sent.
 
+use super::kinds::Kind;
 use mysql_async::consts::ColumnType;
 use mysql_async::{Column, Value as MySqlValue};
 
@@ -125,11 +126,7 @@ fn fraction(micros: u32, column: &Column) -> String {
 }
 
 fn read_bytes(bytes: Vec<u8>, column: &Column) -> Value {
-    use ColumnType::{
-        MYSQL_TYPE_BIT, MYSQL_TYPE_BLOB, MYSQL_TYPE_GEOMETRY, MYSQL_TYPE_JSON,
-        MYSQL_TYPE_LONG_BLOB, MYSQL_TYPE_MEDIUM_BLOB, MYSQL_TYPE_STRING, MYSQL_TYPE_TINY_BLOB,
-        MYSQL_TYPE_VAR_STRING, MYSQL_TYPE_VARCHAR, MYSQL_TYPE_VECTOR,
-    };
+    use ColumnType::{MYSQL_TYPE_BIT, MYSQL_TYPE_GEOMETRY, MYSQL_TYPE_JSON, MYSQL_TYPE_VECTOR};
     let is_bytes = match column.column_type() {
         MYSQL_TYPE_BIT if bytes.len() <= 8 => {
             let number = bytes.iter().fold(0_u64, |number, byte| (number << 8) | u64::from(*byte));
@@ -141,15 +138,8 @@ fn read_bytes(bytes: Vec<u8>, column: &Column) -> Value {
             _ => false,
         },
         MYSQL_TYPE_GEOMETRY | MYSQL_TYPE_BIT | MYSQL_TYPE_VECTOR => true,
-        MYSQL_TYPE_BLOB
-        | MYSQL_TYPE_LONG_BLOB
-        | MYSQL_TYPE_MEDIUM_BLOB
-        | MYSQL_TYPE_TINY_BLOB
-        | MYSQL_TYPE_STRING
-        | MYSQL_TYPE_VAR_STRING
-        | MYSQL_TYPE_VARCHAR => column.character_set() == BINARY,
         // Decimals and similar types arrive as ASCII text.
-        _ => false,
+        _ => Kind::of(column) == Kind::Binary,
     };
     if is_bytes {
         return Value::Bytes(bytes);

@@ -8,10 +8,10 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, timeout_at};
 
 use super::Acceptance;
+use crate::base::reply::Lost as _;
 use crate::model::request::CoordinationRequest;
 use crate::protocol::key_order::OrderingKey;
 
@@ -31,15 +31,9 @@ pub(super) struct PendingRow {
 }
 
 impl PendingRow {
-    /// Returns the response, if it has arrived.
+    /// Returns the response, if it has arrived. A reply is always sent, even if it is dropped.
     pub(super) fn answer(&mut self) -> Option<Acceptance> {
-        match self.answer.try_recv() {
-            Ok(acceptance) => Some(acceptance),
-            Err(TryRecvError::Empty) => None,
-            Err(TryRecvError::Closed) => {
-                Some(Acceptance::Later("there was no response".to_owned()))
-            }
-        }
+        self.answer.try_recv().ok()
     }
 
     /// The keys on which later rows must wait for this one. Operations without a key are unordered.
@@ -123,16 +117,13 @@ impl Batch {
     async fn settle(&mut self, index: usize) {
         let Some(mut pending) = self.rows[index].take() else { return };
         let position = pending.position;
-        match timeout_at(self.until, &mut pending.answer).await {
-            Ok(Ok(Acceptance::Accepted)) => self.accepted.push(position),
-            Ok(Ok(Acceptance::Refused(reason))) => self.refused.push((position, reason)),
-            Ok(Ok(Acceptance::Later(reason))) => {
+        let answer = timeout_at(self.until, &mut pending.answer).await;
+        match answer.map(|it| it.unwrap_or_else(|_| Acceptance::lost())) {
+            Ok(Acceptance::Accepted) => self.accepted.push(position),
+            Ok(Acceptance::Refused(reason)) => self.refused.push((position, reason)),
+            Ok(Acceptance::Later(reason)) => {
                 self.blocked_keys.extend(pending.keys);
                 self.postponed.push((position, reason));
-            }
-            Ok(Err(_)) => {
-                self.blocked_keys.extend(pending.keys);
-                self.postponed.push((position, "there was no response".to_owned()));
             }
             Err(_) => {
                 self.blocked_keys.extend(pending.ordered_keys());

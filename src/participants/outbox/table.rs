@@ -32,30 +32,22 @@ pub(in crate::participants) const WAITING: &str = "waits: ";
 pub(in crate::participants) const SELECT_WAITING: &str = "SELECT id, refused \
      FROM unanimity_outbox WHERE refused LIKE 'waits: %' ORDER BY position LIMIT 100";
 
-/// A database with an outbox.
-pub(in crate::participants) trait OutboxDatabase:
-    Send + Sync + 'static
+/// A session for claiming rows. Its claims are released when it ends.
+pub(in crate::participants) trait OutboxSession:
+    Send + Sized + 'static
 {
-    type Session: OutboxSession;
+    /// The database that holds the outbox.
+    type Database: Send + Sync + 'static;
 
-    /// Describes the store in messages.
-    fn store(&self) -> &str;
-
-    /// Describes the server or file in messages.
-    fn location(&self) -> &str;
+    /// How often an idle worker polls [`OutboxSession::has_changes`].
+    const POLL_INTERVAL: Duration = SCAN_INTERVAL;
 
     /// Opens a session, and creates the table if it is missing. The session may notify `woken` when
     /// there are new rows.
     fn open(
-        &self,
+        database: &Self::Database,
         woken: &Arc<Notify>,
-    ) -> impl Future<Output = Result<Self::Session, String>> + Send;
-}
-
-/// A session for claiming rows. Its claims are released when it ends.
-pub(in crate::participants) trait OutboxSession: Send {
-    /// How often an idle worker polls [`OutboxSession::has_changes`].
-    const POLL_INTERVAL: Duration = SCAN_INTERVAL;
+    ) -> impl Future<Output = Result<Self, String>> + Send;
 
     /// Whether there may be new rows. Fails if the session has been lost.
     fn has_changes(&mut self) -> impl Future<Output = Result<bool, String>> + Send;
@@ -76,10 +68,7 @@ pub(in crate::participants) trait OutboxSession: Send {
     fn waiting(&mut self) -> impl Future<Output = Result<Vec<(String, String)>, String>> + Send;
 
     /// Closes the session.
-    fn close(self) -> impl Future<Output = ()> + Send
-    where
-        Self: Sized,
-    {
+    fn close(self) -> impl Future<Output = ()> + Send {
         async move { drop(self) }
     }
 }
@@ -106,7 +95,7 @@ pub(in crate::participants) struct ClaimedRows {
 }
 
 /// The outcomes of a set of claimed rows.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(in crate::participants) struct Settlement {
     /// Rows to delete.
     pub(in crate::participants) accepted: Vec<i64>,

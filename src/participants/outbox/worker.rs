@@ -32,7 +32,7 @@ use crate::protocol::key_order::OrderingKey;
 use crate::protocol::retry::{Backoff, Delays};
 
 use super::batch::{Batch, PendingRow, keys_of};
-use super::table::{OutboxDatabase, OutboxSession, RowFilter, SCAN_INTERVAL, Settlement, WAITING};
+use super::table::{OutboxSession, RowFilter, SCAN_INTERVAL, Settlement, WAITING};
 use super::{Acceptance, OutboxSink};
 
 /// How often to scan for rows that no service has taken.
@@ -59,14 +59,16 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Serves the outbox of a database on a runtime.
-    pub(in crate::participants) fn serve(
+    /// Serves the outbox of a database on a runtime. `names` are those of its store and location.
+    pub(in crate::participants) fn serve<S: OutboxSession>(
         handle: &Handle,
-        database: impl OutboxDatabase,
+        database: S::Database,
+        names: [&str; 2],
         sink: Arc<dyn OutboxSink>,
     ) -> Self {
         let (stop, stopped) = watch::channel(false);
-        let worker = OutboxWorker { database, sink, stopped };
+        let [store, location] = names.map(str::to_owned);
+        let worker = OutboxWorker::<S> { database, store, location, sink, stopped };
         Self { stop, task: handle.spawn_boxed(worker.serve()) }
     }
 
@@ -115,19 +117,21 @@ impl ServedOutbox {
 }
 
 /// The task that serves an outbox.
-struct OutboxWorker<D> {
-    database: D,
+struct OutboxWorker<S: OutboxSession> {
+    database: S::Database,
+    store: String,
+    location: String,
     sink: Arc<dyn OutboxSink>,
     stopped: watch::Receiver<bool>,
 }
 
-impl<D: OutboxDatabase> OutboxWorker<D> {
+impl<S: OutboxSession> OutboxWorker<S> {
     async fn serve(mut self) {
         let mut delays = BACKOFF;
         while !self.is_stopped() {
             let mut has_worked = false;
             let Err(reason) = self.session(&mut has_worked).await else { return };
-            let (store, server) = (self.database.store(), self.database.location());
+            let (store, server) = (self.store.as_str(), self.location.as_str());
             tracing::warn!(store, server, reason, "could not process the outbox; retrying");
             self.sink.waits().note(
                 &format!("the outbox of {store}"),
@@ -153,7 +157,7 @@ impl<D: OutboxDatabase> OutboxWorker<D> {
     /// Serves the outbox over one session. Returns `Ok` when the worker is stopped.
     async fn session(&mut self, has_worked: &mut bool) -> Result<(), String> {
         let woken = Arc::new(Notify::new());
-        let session = self.database.open(&woken).await?;
+        let session = S::open(&self.database, &woken).await?;
         let stores = self.sink.stores().map(|stores| {
             let names = stores.iter().map(|store| Value::Text(store.as_str().into()));
             Value::List(names.collect()).to_json()
@@ -216,9 +220,9 @@ impl ScanState {
 }
 
 /// Scans the table over one session.
-struct Scanner<'a, D: OutboxDatabase> {
-    worker: &'a OutboxWorker<D>,
-    session: D::Session,
+struct Scanner<'a, S: OutboxSession> {
+    worker: &'a OutboxWorker<S>,
+    session: S,
     /// Notified when there may be new rows.
     woken: &'a Notify,
     /// Notified when the sink responds.
@@ -228,7 +232,7 @@ struct Scanner<'a, D: OutboxDatabase> {
     scan: ScanState,
 }
 
-impl<D: OutboxDatabase> Scanner<'_, D> {
+impl<S: OutboxSession> Scanner<'_, S> {
     /// Submits rows until the worker is stopped.
     async fn serve(&mut self, has_worked: &mut bool) -> Result<(), String> {
         while !self.worker.is_stopped() {
@@ -247,7 +251,7 @@ impl<D: OutboxDatabase> Scanner<'_, D> {
         let mut stopped = self.worker.stopped.clone();
         let until = Instant::now() + pause;
         loop {
-            let next_poll = Instant::now() + D::Session::POLL_INTERVAL;
+            let next_poll = Instant::now() + S::POLL_INTERVAL;
             let is_woken = tokio::select! {
                 () = self.woken.notified() => true,
                 // Other rows may be waiting for this response. Responses from the last batch have
@@ -392,7 +396,7 @@ impl<D: OutboxDatabase> Scanner<'_, D> {
     }
 
     fn warn_rejected(&self, refused: &[(i64, String)]) {
-        let store = self.worker.database.store();
+        let store = self.worker.store.as_str();
         for (position, reason) in refused {
             tracing::warn!(store, position, reason, "an outbox row was rejected");
         }
@@ -418,7 +422,7 @@ impl<D: OutboxDatabase> Scanner<'_, D> {
                     )
                 },
             );
-            let (store, position) = (self.worker.database.store(), row.position);
+            let (store, position) = (self.worker.store.as_str(), row.position);
             tracing::warn!(store, position, reason, "an outbox row cannot be processed");
             settlement.released.push(position);
             settlement.explained.push((position, reason));

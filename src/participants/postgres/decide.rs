@@ -15,7 +15,6 @@ use tokio_postgres::error::SqlState;
 use crate::base::failpoint;
 use crate::db::postgres::describe;
 use crate::participants::sql::AttemptError;
-use crate::participants::sql::statement::Statement;
 
 use super::decision_row::DURABLY;
 use super::prepared::{BEFORE_COMMIT, COMMIT};
@@ -29,12 +28,11 @@ pub(super) async fn run(
     attempt: &Attempt<'_>,
     lease: &mut Lease,
     row: &str,
-    is_sequential: bool,
 ) -> Result<(), AttemptError> {
     let store = attempt.scope.store.as_str();
     let commit = [DURABLY.into(), row.to_owned().into(), COMMIT.into()];
     let closing = Closing::new(BEFORE_COMMIT.map(Into::into).into_iter().chain(commit));
-    let transaction = Transaction::of(attempt, is_sequential);
+    let transaction = Transaction::of(attempt);
     let expects = attempt.statements.iter().any(|statement| statement.expect_rows.is_some());
     if !expects {
         failpoint::hit("store_deciding", store);
@@ -45,13 +43,9 @@ pub(super) async fn run(
     for (statement, answer) in attempt.statements.iter().zip(answers.rows) {
         let refusal = match answer {
             Ok(rows) => statement.mismatch(rows).map(AttemptError::Refused),
-            Err(error) => {
-                let is_short_wait_timeout = transaction.is_short_wait_timeout(lease, &error);
-                Some(
-                    classify_statement_error(&transaction, statement, &error)
-                        .or_blocked(is_short_wait_timeout),
-                )
-            }
+            // The connection was lost, possibly along with the response to a pipelined COMMIT.
+            Err(error) if is_lost(&error) => Some(AttemptError::Unknown(failed(statement, &error))),
+            Err(error) => Some(transaction.statement_failed(lease, statement, &error)),
         };
         if let Some(refusal) = refusal {
             return Err(rolled_back(lease, refusal).await);
@@ -60,8 +54,8 @@ pub(super) async fn run(
     let closed = match answers.closed {
         Some(closed) => closed,
         None => {
-            if let Some(reason) = transaction.deadline_error() {
-                return Err(rolled_back(lease, AttemptError::Refused(reason)).await);
+            if let Err(late) = transaction.check_time() {
+                return Err(rolled_back(lease, late).await);
             }
             failpoint::hit("store_deciding", store);
             answers.before.close(&lease.session().client, &closing.text()).await
@@ -78,22 +72,6 @@ pub(super) async fn run(
             Err(rolled_back(lease, refusal).await)
         }
     }
-}
-
-fn classify_statement_error(
-    transaction: &Transaction<'_>,
-    statement: &Statement<'_>,
-    error: &Error,
-) -> AttemptError {
-    let reason = failed(statement, error);
-    // The connection was lost, possibly along with the response to a pipelined COMMIT.
-    if is_lost(error) {
-        return AttemptError::Unknown(reason);
-    }
-    if transaction.is_outdated(error) {
-        return AttemptError::Outdated(reason);
-    }
-    not_kept(error, reason)
 }
 
 /// Classifies an error from the closing batch.

@@ -4,16 +4,10 @@
 
 use tokio_postgres::Client;
 
-use crate::db::postgres::{confirm_visible_sql, describe};
-use crate::model::ids::CoordinationId;
+use crate::db::postgres::describe;
 use crate::participants::last_resource::ABORTS_KEPT;
-use crate::participants::sql::pool::Purpose;
 
-use super::delivery::is_unencodable;
 use super::marker;
-use super::statement::literal;
-use super::values::text_array;
-use super::{Scope, Store};
 
 /// Like markers, these rows are inserted and deleted once per coordination.
 pub(super) const CREATE: &str = r#"
@@ -35,50 +29,6 @@ CREATE TABLE IF NOT EXISTS unanimity_decisions (
 pub(super) const DURABLY: &str = "SELECT set_config('synchronous_commit', 'on', true) \
                        WHERE current_setting('synchronous_commit') = 'off'";
 
-/// Returns SQL that runs `insert` unless the row exists, and then `select`. Under READ COMMITTED,
-/// `select` sees the result of any transaction that the insert waited for. The commit confirms an
-/// existing row too.
-pub(super) fn insert_once(insert: &str, select: &str) -> String {
-    let confirm = confirm_visible_sql(
-        "INSERT INTO unanimity_decisions VALUES ('', pg_backend_pid(), 'ABORT', '', '')",
-    );
-    format!(
-        "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;SET LOCAL lock_timeout = 1000;\
-         {DURABLY};{insert} ON CONFLICT (cluster_id, coordination_id) DO NOTHING;{confirm};\
-         {select};COMMIT"
-    )
-}
-
-/// Runs SQL and returns its last row, or `None` if the database's encoding cannot represent the
-/// SQL.
-pub(super) async fn last_row(
-    store: &Store,
-    text: &str,
-) -> Result<Option<Vec<Option<String>>>, String> {
-    let mut lease = store.pool.lease(Purpose::Delivery).await?;
-    let client = &lease.session().client;
-    let row = match marker::last_row(client, text).await {
-        Ok(row) => Some(row),
-        Err(error) if is_unencodable(&error) => {
-            client.batch_execute("ROLLBACK").await.map_err(|error| describe(&error))?;
-            None
-        }
-        Err(error) => return Err(describe(&error)),
-    };
-    lease.mark_clean();
-    Ok(row)
-}
-
-/// Returns SQL that deletes the COMMIT rows of these ids.
-pub(super) fn forget(scope: &Scope, ids: &[CoordinationId]) -> String {
-    let ids = literal(&text_array(ids.iter().map(CoordinationId::as_str)));
-    let cluster = literal(scope.cluster.as_str());
-    format!(
-        "DELETE FROM unanimity_decisions WHERE cluster_id = {cluster} \
-         AND coordination_id = ANY ({ids}::text[]) AND decision = 'COMMIT';"
-    )
-}
-
 /// Runs [`set_up`], tolerating failure. Returns whether the table is usable.
 pub(super) async fn set_up_if_allowed(client: &Client) -> Result<bool, String> {
     match set_up(client).await {
@@ -94,8 +44,7 @@ pub(super) async fn set_up_if_allowed(client: &Client) -> Result<bool, String> {
 /// Creates the table if it is missing, and deletes expired ABORT rows.
 pub(super) async fn set_up(client: &Client) -> Result<(), String> {
     let there = "SELECT to_regclass('unanimity_decisions') IS NOT NULL";
-    let row = marker::last_row(client, there).await.map_err(|error| describe(&error))?;
-    if row.first().and_then(Option::as_deref) != Some("t") {
+    if !marker::is_true(client, there).await.map_err(|error| describe(&error))? {
         let lock = "SELECT pg_advisory_xact_lock(hashtext('unanimity_decisions'))";
         let create = format!("BEGIN;{lock};{CREATE}COMMIT");
         client.batch_execute(&create).await.map_err(|error| {

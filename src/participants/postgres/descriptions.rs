@@ -65,19 +65,9 @@ pub(super) fn all_or_root_error(
     answers: Vec<Result<Description, Error>>,
 ) -> Result<Vec<Description>, (usize, Error)> {
     let is_effect = |error: &Error| error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION);
-    let (mut descriptions, mut cause) = (Vec::with_capacity(answers.len()), None);
-    for (index, answer) in answers.into_iter().enumerate() {
-        match answer {
-            Ok(description) => descriptions.push(description),
-            Err(error)
-                if cause.as_ref().is_none_or(|(_, it)| is_effect(it) && !is_effect(&error)) =>
-            {
-                cause = Some((index, error));
-            }
-            Err(_) => {}
-        }
-    }
-    cause.map_or(Ok(descriptions), Err)
+    let cause = answers.iter().position(|it| it.as_ref().is_err_and(|error| !is_effect(error)));
+    let answers = answers.into_iter().enumerate().skip(cause.unwrap_or(0));
+    answers.map(|(index, answer)| answer.map_err(|error| (index, error))).collect()
 }
 
 /// Whether describing a statement left the driver's type queries on a pooler's connection.

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Error, Row, SimpleQueryMessage};
 
-use crate::db::postgres::{describe, one_sync};
+use crate::db::postgres::{describe, one_sync, rows_of};
 use crate::model::lock::{Fence, LockMode};
 use crate::participants::sql::fencing::{self, conflicting_keys};
 use crate::protocol::fence::highest;
@@ -179,12 +179,8 @@ fn read_values(fences: &[Fence]) -> [String; 2] {
 /// Checks the locks against the result of [`read`]. An error is the reason for rejecting the
 /// transaction.
 pub(super) fn check(answer: &[SimpleQueryMessage], fences: &[Fence]) -> Result<(), String> {
-    let rows = answer.iter().filter_map(|message| match message {
-        SimpleQueryMessage::Row(row) => {
-            Some([0, 1, 2].map(|index| row.get(index).unwrap_or_default().to_owned()))
-        }
-        _ => None,
-    });
+    let rows =
+        rows_of(answer).map(|row| [0, 1, 2].map(|at| row.get(at).unwrap_or_default().to_owned()));
     fencing::check(fences, rows)
 }
 

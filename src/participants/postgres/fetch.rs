@@ -4,14 +4,12 @@
 //! any write. Columns whose types we cannot decode are cast to text by the server.
 
 use std::collections::BTreeSet;
-use std::pin::pin;
 use std::sync::Arc;
 
-use futures_util::TryStreamExt as _;
 use futures_util::future::join;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
-use tokio_postgres::{Client, Error, Row};
+use tokio_postgres::{Error, Row};
 
 use crate::db::postgres::describe;
 use crate::model::value::Value;
@@ -26,7 +24,7 @@ use super::fencing::{self, Flush};
 use super::prepared::{BEGIN_READ_ONLY, FORGET_IDS, ROLLBACK};
 use super::session::{Request, pipeline, rounded};
 use super::transaction::{Closing, Transaction, failed, roll_back};
-use super::values::{Parameter, Read, base, is_readable};
+use super::values::{Read, base, is_readable};
 use super::{Attempt, Lease};
 
 /// The SQL to send before and after a query.
@@ -68,23 +66,18 @@ pub(super) async fn rows(
 ) -> Result<Rows, String> {
     check_count(values).map_err(|reason| format!("the query {reason}"))?;
     let begin = around.begin[usize::from(lease.session().forgets_ids(std::iter::once(text)))];
-    let description = match begin_and_describe(lease, begin, text, values).await {
-        Ok(description) => description,
-        Err(error) => {
-            end(lease, around).await;
-            return Err(describe(&error));
-        }
-    };
-    let bound = match bind(values, &description) {
-        Ok(bound) => bound,
-        Err(reason) => {
-            end(lease, around).await;
-            return Err(format!("the query {reason}"));
-        }
-    };
+    let described = begin_and_describe(lease, begin, text, values).await;
+    let bound = described.map_err(|error| describe(&error)).and_then(|it| {
+        Ok((bind(values, &it).map_err(|reason| format!("the query {reason}"))?, it))
+    });
+    if bound.is_err() && lease.session().client.batch_execute(around.end).await.is_ok() {
+        lease.mark_clean();
+    }
+    let (bound, description) = bound?;
     let casting = casting(text, &description);
     let client = &lease.session().client;
     let styles = casting.as_ref().map(|_| styles(&description)).unwrap_or_default();
+    let values = with_types(&bound, &description.declared);
     let requests: Vec<Request<'_, Vec<Row>>> = vec![
         Box::pin(async {
             if !styles.is_empty() {
@@ -92,12 +85,7 @@ pub(super) async fn rows(
             }
             Ok(Vec::new())
         }),
-        Box::pin(all_rows(
-            client,
-            casting.as_deref().unwrap_or(text),
-            &bound,
-            &description.declared,
-        )),
+        Box::pin(client.query_typed(casting.as_deref().unwrap_or(text), &values)),
         // This runs even if the query fails.
         Box::pin(async { client.batch_execute(around.end).await.map(|()| Vec::new()) }),
     ];
@@ -144,21 +132,6 @@ async fn begin_and_describe(
         deallocate_type_queries(lease).await?;
     }
     Ok(description)
-}
-
-async fn end(lease: &mut Lease, around: &QueryWrapper) {
-    if lease.session().client.batch_execute(around.end).await.is_ok() {
-        lease.mark_clean();
-    }
-}
-
-async fn all_rows(
-    client: &Client,
-    text: &str,
-    values: &[Parameter],
-    declared: &[Type],
-) -> Result<Vec<Row>, Error> {
-    pin!(client.query_typed_raw(text, with_types(values, declared)).await?).try_collect().await
 }
 
 /// If any columns cannot be decoded, wraps the statement to cast them to text. Columns are renamed
@@ -231,7 +204,7 @@ pub(super) async fn check(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bo
 
 async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
     let begin = BEGIN_READ_ONLY;
-    let transaction = Transaction { begin, fences: &[], ..Transaction::of(attempt, false) };
+    let transaction = Transaction { begin, fences: &[], ..Transaction::of(attempt) };
     let answers = match transaction.run(lease, None, Some(&Closing::new([ROLLBACK.into()]))).await {
         Ok(answers) => answers,
         Err(AttemptError::Refused(reason)) => return Err(reason),

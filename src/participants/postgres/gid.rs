@@ -15,6 +15,7 @@
 //!
 //! Invariant: different (cluster, store, id) triples have different names.
 
+use percent_encoding::percent_decode_str;
 use std::fmt::Write as _;
 
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
@@ -145,13 +146,7 @@ fn encode(text: &str) -> String {
 }
 
 fn decode(ascii: &str) -> Option<String> {
-    let mut parts = ascii.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        bytes.push(u8::from_str_radix(part.get(..2)?, 16).ok()?);
-        bytes.extend_from_slice(part.get(2..)?.as_bytes());
-    }
-    String::from_utf8(bytes).ok()
+    percent_decode_str(ascii).decode_utf8().ok().map(String::from)
 }
 
 #[cfg(test)]

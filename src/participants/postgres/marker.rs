@@ -10,16 +10,20 @@
 //!
 //! Transactions that 0.1.0 decided are finished by the transaction number stored with the decision.
 
-use tokio_postgres::{Client, Error, SimpleQueryMessage, SimpleQueryRow};
+use std::sync::atomic::Ordering;
+use tokio_postgres::{Client, Error};
 
-use super::fencing;
+use super::delivery::is_unencodable;
 use super::gid::Gid;
 use super::receipt;
 use super::statement::literal;
 use super::step;
 use super::values::text_array;
-use crate::db::postgres::describe;
+use super::{Scope, Store, fencing};
+use crate::db::postgres::{describe, rows_of};
+use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
+use crate::participants::sql::pool::Purpose;
 use crate::participants::sql::{created_at, creation_note};
 
 /// The marker table.
@@ -96,9 +100,8 @@ pub(super) async fn set_up(client: &Client) -> Result<Option<Timestamp>, String>
     Ok(note.first().and_then(Option::as_deref).and_then(created_at))
 }
 
-/// Whether the database's encoding can represent every character.
-pub(super) async fn encodes_all(client: &Client) -> Result<bool, Error> {
-    let text = "SELECT current_setting('server_encoding') IN ('UTF8', 'SQL_ASCII')";
+/// Runs a query that returns a boolean.
+pub(super) async fn is_true(client: &Client, text: &str) -> Result<bool, Error> {
     Ok(last_row(client, text).await?.first().and_then(Option::as_deref) == Some("t"))
 }
 
@@ -158,11 +161,51 @@ pub(super) async fn write_abort_marker(
     Ok(state_of(&last_row(client, &text).await?))
 }
 
+/// Deletes markers and COMMIT rows. If the coordinations have ended, deletes all of their rows.
+pub(super) async fn forget(
+    store: &Store,
+    scope: &Scope,
+    ids: &[CoordinationId],
+    have_ended: bool,
+) -> Result<(), String> {
+    let mut lease = store.pool.lease(Purpose::Work).await?;
+    let (client, failed) = (&lease.session().client, |error: Error| describe(&error));
+    let (cluster, name) = (literal(scope.cluster.as_str()), literal(scope.store.as_str()));
+    let mut batches = vec![ids];
+    while let Some(ids) = batches.pop() {
+        let all = literal(&text_array(ids.iter().map(CoordinationId::as_str)));
+        let own = format!("cluster_id = {cluster} AND coordination_id = ANY ({all}::text[])");
+        let (mut rows, condition) = if have_ended {
+            (format!("DELETE FROM unanimity_barrier WHERE {own} AND store_name = {name};"), "")
+        } else {
+            (String::new(), " AND decision = 'COMMIT'")
+        };
+        if store.dialect.has_decisions.load(Ordering::Relaxed) {
+            rows.extend(["DELETE FROM unanimity_decisions WHERE ", &own, condition, ";"]);
+        }
+        let gids: Vec<Gid> = ids.iter().map(|id| scope.names.gid(id)).collect();
+        match delete(client, &gids, |_| true, &rows).await {
+            // An id that the database cannot encode has no rows, and its marker is ASCII-encoded.
+            Err(error) if is_unencodable(&error) => {
+                client.batch_execute("ROLLBACK").await.map_err(failed)?;
+                if ids.len() > 1 {
+                    batches.extend(ids.chunks(1));
+                } else {
+                    delete(client, &gids, str::is_ascii, "").await.map_err(failed)?;
+                }
+            }
+            deleted => deleted.map_err(failed)?,
+        }
+    }
+    lease.mark_clean();
+    Ok(())
+}
+
 /// Deletes the markers under all names that `has_name` accepts, and runs the SQL in `also` in the
 /// same transaction. The commit is asynchronous, because it is harmless if a crash restores some
 /// markers. We force an index scan, because the planner would otherwise scan the entire table,
 /// including all rows deleted since the last vacuum.
-pub(super) async fn delete(
+async fn delete(
     client: &Client,
     gids: &[Gid],
     has_name: fn(&str) -> bool,
@@ -174,15 +217,10 @@ pub(super) async fn delete(
         "BEGIN;SET LOCAL synchronous_commit = off;SET LOCAL enable_seqscan = off;\
          DELETE FROM unanimity_prepared WHERE gid = ANY ({all}::text[]);"
     );
-    let mut hashed = names().filter(|name| Gid::is_hashed(name));
-    if let Some(first) = hashed.next() {
-        let hashed = literal(&text_array(std::iter::once(first).chain(hashed)));
-        text.push_str("DELETE FROM unanimity_gids WHERE gid = ANY (");
-        text.push_str(&hashed);
-        text.push_str("::text[]);");
+    if names().any(Gid::is_hashed) {
+        text.extend(["DELETE FROM unanimity_gids WHERE gid = ANY (", &all, "::text[]);"]);
     }
-    text.push_str(also);
-    text.push_str("COMMIT");
+    text.extend([also, "COMMIT"]);
     client.batch_execute(&text).await
 }
 
@@ -197,18 +235,6 @@ fn state_of(row: &[Option<String>]) -> MarkerState {
 /// Runs SQL and returns its last row, which is empty if there is none.
 pub(super) async fn last_row(client: &Client, text: &str) -> Result<Vec<Option<String>>, Error> {
     let answers = client.simple_query(text).await?;
-    Ok(columns(answers.iter().rev().find_map(row)))
-}
-
-fn row(answer: &SimpleQueryMessage) -> Option<&SimpleQueryRow> {
-    match answer {
-        SimpleQueryMessage::Row(row) => Some(row),
-        _ => None,
-    }
-}
-
-fn columns(row: Option<&SimpleQueryRow>) -> Vec<Option<String>> {
-    row.map_or_else(Vec::new, |row| {
-        (0..row.len()).map(|index| row.get(index).map(str::to_owned)).collect()
-    })
+    let Some(row) = rows_of(&answers).next_back() else { return Ok(Vec::new()) };
+    Ok((0..row.len()).map(|index| row.get(index).map(str::to_owned)).collect())
 }

@@ -16,7 +16,6 @@ mod descriptions;
 mod executions;
 mod fencing;
 mod fetch;
-mod forget;
 mod gid;
 mod marker;
 mod outbox;
@@ -42,18 +41,19 @@ use tokio::time::timeout;
 
 use crate::base::sync::lock;
 use crate::db::postgres::migration::Change;
-use crate::db::postgres::{Canceller, Server, describe};
+use crate::db::postgres::{Canceller, Server, confirm_visible_sql, describe};
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::sql::Syntax;
 use crate::model::value::Value;
 
+use self::decision_row::DURABLY;
+use self::delivery::is_unencodable;
 use self::gid::Gids;
 use self::places::{Slot, Slots};
 use self::session::PostgresConnector;
 
 use super::last_resource::LastResourceUse;
-use super::outbox::{OutboxSink, ServedOutbox};
-use super::sql::habits::Database;
+use super::outbox::OutboxSink;
 use super::sql::pool::Purpose;
 use super::sql::{AttemptError, Dialect, QueryError, SqlParticipant};
 use super::{EndedCoordination, Participant as _, ParticipantError, PrepareCall, Rows};
@@ -92,7 +92,6 @@ pub fn changes() -> Vec<Change> {
 /// A PostgreSQL database that takes part in coordinations.
 pub struct PostgresStore {
     store: Arc<Store>,
-    outbox: ServedOutbox,
 }
 
 impl PostgresStore {
@@ -130,16 +129,14 @@ impl PostgresStore {
             places,
             number: STORES.fetch_add(1, Ordering::Relaxed),
             has_decisions: AtomicBool::new(false),
-            has_outbox: false,
         };
-        Ok(Self { store: Store::new(dialect, pool, handle), outbox: ServedOutbox::default() })
+        Ok(Self { store: Store::new(dialect, pool, handle) })
     }
 
     /// Enables the outbox, which is served while the store is attached to a service.
     #[must_use]
-    pub fn with_outbox(mut self) -> Self {
-        self.outbox.is_wanted = true;
-        self.with(|dialect| dialect.has_outbox = true)
+    pub fn with_outbox(self) -> Self {
+        self.with(|store| store.outbox.is_wanted = true)
     }
 
     /// Sets when the store acts as the last resource. By default it only does so for enlisted
@@ -148,12 +145,12 @@ impl PostgresStore {
     /// added to a service.
     #[must_use]
     pub fn with_last_resource(self, usage: LastResourceUse) -> Self {
-        self.with(|dialect| dialect.usage = Some(usage))
+        self.with(|store| store.dialect.usage = Some(usage))
     }
 
-    fn with(mut self, change: impl FnOnce(&mut Postgres)) -> Self {
+    fn with(mut self, change: impl FnOnce(&mut Store)) -> Self {
         if let Some(store) = Arc::get_mut(&mut self.store) {
-            change(&mut store.dialect);
+            change(store);
         }
         self
     }
@@ -167,11 +164,7 @@ impl SqlParticipant for PostgresStore {
     }
 
     fn start_outbox(&self, sink: Arc<dyn OutboxSink>) {
-        self.outbox.start(|| self.serve_outbox(sink));
-    }
-
-    fn stop_outbox(&self) {
-        self.outbox.stop();
+        self.store.outbox.start(|| self.serve_outbox(sink));
     }
 }
 
@@ -192,7 +185,6 @@ pub(super) struct Postgres {
     number: usize,
     /// Whether the decision table exists.
     has_decisions: AtomicBool,
-    has_outbox: bool,
 }
 
 impl Dialect for Postgres {
@@ -201,7 +193,6 @@ impl Dialect for Postgres {
     type CancelKey = Canceller;
     type Slot = Slot;
 
-    const DATABASE: Database = Database::Postgres;
     const SYNTAX: Syntax = Syntax::Postgres;
     const KEEPS_CONNECTIONS: bool = false;
     const HAS_STATEMENT_TIMEOUT: bool = true;
@@ -236,9 +227,8 @@ impl Dialect for Postgres {
     }
 
     async fn attach(store: &Store, cluster: &ClusterId, name: &StoreName) -> Result<Gids, String> {
-        store.pool.warm().await?;
         let mut lease = store.pool.lease(Purpose::Delivery).await?;
-        if store.dialect.has_outbox {
+        if store.outbox.is_wanted {
             outbox::check(&store.pool.connector.server, &mut lease).await?;
         }
         let client = &lease.session().client;
@@ -255,13 +245,15 @@ impl Dialect for Postgres {
             _ => decision_row::set_up(client).await.map(|()| true)?,
         };
         store.dialect.has_decisions.store(has_decisions, Ordering::Relaxed);
-        if store.dialect.has_outbox {
+        if store.outbox.is_wanted {
             let made = outbox::set_up(client).await;
             made.map_err(|error| {
                 format!("cannot set up the table unanimity_outbox: {}", describe(&error))
             })?;
         }
-        let encodes_all = marker::encodes_all(client).await.map_err(|error| describe(&error))?;
+        let is_wide = "SELECT current_setting('server_encoding') IN ('UTF8', 'SQL_ASCII')";
+        let encodes_all =
+            marker::is_true(client, is_wide).await.map_err(|error| describe(&error))?;
         lease.mark_clean();
         Ok(Gids::new(cluster, name, encodes_all))
     }
@@ -286,13 +278,11 @@ impl Dialect for Postgres {
     }
 
     async fn fetch_in(
-        _: &Store,
         lease: &mut Lease,
         statement: &str,
         parameters: &[Value],
     ) -> Result<Rows, String> {
-        let query = (statement, parameters);
-        fetch::rows(lease, query, &fetch::IN_SAVEPOINT).await
+        fetch::rows(lease, (statement, parameters), &fetch::IN_SAVEPOINT).await
     }
 
     fn cancel_key(lease: &mut Lease) -> Canceller {
@@ -322,40 +312,52 @@ impl Dialect for Postgres {
         slot.keep();
     }
 
-    async fn prepare(
-        attempt: &Attempt<'_>,
-        lease: &mut Lease,
-        is_sequential: bool,
-    ) -> Result<(), AttemptError> {
-        prepare::run(attempt, lease, is_sequential).await
+    async fn prepare(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), AttemptError> {
+        prepare::run(attempt, lease).await
     }
 
     async fn decide(
         attempt: &Attempt<'_>,
         lease: &mut Lease,
         row: &str,
-        is_sequential: bool,
     ) -> Result<(), AttemptError> {
-        decide::run(attempt, lease, row, is_sequential).await
+        decide::run(attempt, lease, row).await
     }
 
-    async fn forget(store: &Store, scope: &Scope, ids: &[CoordinationId]) -> Result<(), String> {
-        forget::delete(store, scope, ids).await
-    }
-
-    async fn clear(
+    async fn forget(
         store: &Store,
         scope: &Scope,
-        ended: &[EndedCoordination],
+        ids: &[CoordinationId],
+        ended: Option<&[EndedCoordination]>,
     ) -> Result<(), String> {
-        forget::clear(store, scope, ended).await
+        marker::forget(store, scope, ids, ended.is_some()).await
     }
 
+    /// Under READ COMMITTED, `select` sees the result of any transaction that the insert waited
+    /// for. The commit confirms an existing row too.
     fn insert_once(insert: &str, select: &str) -> String {
-        decision_row::insert_once(insert, select)
+        let confirm = confirm_visible_sql(
+            "INSERT INTO unanimity_decisions VALUES ('', pg_backend_pid(), 'ABORT', '', '')",
+        );
+        format!(
+            "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;SET LOCAL lock_timeout = 1000;\
+             {DURABLY};{insert} ON CONFLICT (cluster_id, coordination_id) DO NOTHING;{confirm};\
+             {select};COMMIT"
+        )
     }
 
     async fn last_row(store: &Store, text: &str) -> Result<Option<Vec<Option<String>>>, String> {
-        decision_row::last_row(store, text).await
+        let mut lease = store.pool.lease(Purpose::Delivery).await?;
+        let client = &lease.session().client;
+        let row = match marker::last_row(client, text).await {
+            Ok(row) => Some(row),
+            Err(error) if is_unencodable(&error) => {
+                client.batch_execute("ROLLBACK").await.map_err(|error| describe(&error))?;
+                None
+            }
+            Err(error) => return Err(describe(&error)),
+        };
+        lease.mark_clean();
+        Ok(row)
     }
 }

@@ -20,13 +20,12 @@ use crate::db::postgres::{
     describe, one_sync,
 };
 use crate::participants::outbox::table::{
-    BATCH_SIZE, ClaimedRows, OutboxDatabase, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING,
-    Settlement,
+    BATCH_SIZE, ClaimedRows, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING, Settlement,
 };
 use crate::participants::outbox::{Outbox, OutboxSink};
 
 use super::marker::LOCK;
-use super::session::{Request, pipeline};
+use super::session::{Request, internal_batch, pipeline};
 use super::{Lease, Pool, PostgresStore};
 
 /// The identity column defines the order. Request ids are unique.
@@ -99,40 +98,9 @@ impl PostgresStore {
     /// Submits the rows of this database's `unanimity_outbox` table to the sink, and creates the
     /// table if it is missing. Uses one connection in addition to the pool.
     pub fn serve_outbox(&self, sink: Arc<dyn OutboxSink>) -> Outbox {
-        let (pool, name) = (Arc::clone(&self.store.pool), self.store.label().to_owned());
-        Outbox::serve(&self.store.handle, PostgresOutbox { pool, name }, sink)
-    }
-}
-
-/// The database that holds an outbox.
-struct PostgresOutbox {
-    pool: Arc<Pool>,
-    name: String,
-}
-
-impl OutboxDatabase for PostgresOutbox {
-    type Session = PostgresSession;
-
-    fn store(&self) -> &str {
-        &self.name
-    }
-
-    fn location(&self) -> &str {
-        &self.pool.connector.server.label
-    }
-
-    async fn open(&self, woken: &Arc<Notify>) -> Result<PostgresSession, String> {
-        let server = &self.pool.connector.server;
-        let unreachable = |error: ServerError| server.unreachable(&self.name, &error);
-        let waker = Waker(Arc::clone(woken));
-        let session = Session::open(server, &OPTIONS, move |_| waker.wake()).await;
-        let session = session.map_err(unreachable)?;
-        set_up(&session.client).await.map_err(|error| describe(&error))?;
-        let scope = session.scope_of("unanimity_outbox").await.map_err(unreachable)?;
-        session.listen("unanimity_outbox").await.map_err(unreachable)?;
-        let prepared = Prepared::new(&session.client, &scope).await;
-        let prepared = prepared.map_err(|error| describe(&error))?;
-        Ok(PostgresSession { session, prepared, is_in_batch: false })
+        let store = &self.store;
+        let names = [store.label(), store.server()];
+        Outbox::serve::<PostgresSession>(&store.handle, Arc::clone(&store.pool), names, sink)
     }
 }
 
@@ -189,6 +157,22 @@ impl Prepared {
 }
 
 impl OutboxSession for PostgresSession {
+    type Database = Arc<Pool>;
+
+    async fn open(pool: &Arc<Pool>, woken: &Arc<Notify>) -> Result<Self, String> {
+        let server = &pool.connector.server;
+        let unreachable = |error: ServerError| server.unreachable(&pool.connector.store, &error);
+        let waker = Waker(Arc::clone(woken));
+        let session = Session::open(server, &OPTIONS, move |_| waker.wake()).await;
+        let session = session.map_err(unreachable)?;
+        set_up(&session.client).await.map_err(|error| describe(&error))?;
+        let scope = session.scope_of("unanimity_outbox").await.map_err(unreachable)?;
+        session.listen("unanimity_outbox").await.map_err(unreachable)?;
+        let prepared = Prepared::new(&session.client, &scope).await;
+        let prepared = prepared.map_err(|error| describe(&error))?;
+        Ok(Self { session, prepared, is_in_batch: false })
+    }
+
     async fn has_changes(&mut self) -> Result<bool, String> {
         // Either a notification woke the worker, or a scan is due.
         if self.session.client.is_closed() {
@@ -199,7 +183,25 @@ impl OutboxSession for PostgresSession {
     }
 
     async fn claim(&mut self, wanted: RowFilter<'_>) -> Result<ClaimedRows, String> {
-        self.lock_rows(wanted).await.map_err(|error| describe(&error))
+        self.is_in_batch = true;
+        let limit = i64::from(BATCH_SIZE);
+        let rows = match wanted {
+            RowFilter::Next { after, stores, claimed, reads_skipped } => {
+                let parameters: [&(dyn ToSql + Sync); 5] =
+                    [&limit, &after, &claimed, &stores, &reads_skipped];
+                self.begin(&self.prepared.lock_batch, &parameters).await
+            }
+            RowFilter::Unclaimed { stores } => {
+                self.begin(&self.prepared.lock_unclaimed, &[&limit, &stores]).await
+            }
+        };
+        let rows = rows.map_err(|error| describe(&error))?;
+        let is_own = |row: &Row| row.get::<_, Option<bool>>(9);
+        let is_full = rows.iter().filter_map(is_own).count() == usize::from(BATCH_SIZE);
+        let next = rows.last().filter(|_| is_full).map(|row| row.get(0));
+        let skipped = rows.iter().filter(|row| is_own(row) != Some(true)).map(read).collect();
+        let rows = rows.iter().filter(|row| is_own(row) == Some(true)).map(read).collect();
+        Ok(ClaimedRows { rows, skipped, next })
     }
 
     async fn waiting(&mut self) -> Result<Vec<(String, String)>, String> {
@@ -214,27 +216,6 @@ impl OutboxSession for PostgresSession {
 }
 
 impl PostgresSession {
-    async fn lock_rows(&mut self, wanted: RowFilter<'_>) -> Result<ClaimedRows, Error> {
-        self.is_in_batch = true;
-        let limit = i64::from(BATCH_SIZE);
-        let rows = match wanted {
-            RowFilter::Next { after, stores, claimed, reads_skipped } => {
-                let parameters: [&(dyn ToSql + Sync); 5] =
-                    [&limit, &after, &claimed, &stores, &reads_skipped];
-                self.begin(&self.prepared.lock_batch, &parameters).await?
-            }
-            RowFilter::Unclaimed { stores } => {
-                self.begin(&self.prepared.lock_unclaimed, &[&limit, &stores]).await?
-            }
-        };
-        let is_own = |row: &Row| row.get::<_, Option<bool>>(9);
-        let is_full = rows.iter().filter_map(is_own).count() == usize::from(BATCH_SIZE);
-        let next = rows.last().filter(|_| is_full).map(|row| row.get(0));
-        let skipped = rows.iter().filter(|row| is_own(row) != Some(true)).map(read).collect();
-        let rows = rows.iter().filter(|row| is_own(row) == Some(true)).map(read).collect();
-        Ok(ClaimedRows { rows, skipped, next })
-    }
-
     /// Begins a transaction and runs a query in it. If BEGIN fails, the server skips the query.
     async fn begin(
         &self,
@@ -267,21 +248,18 @@ impl PostgresSession {
             return self.session.client.execute(release_kept, &[released]).await.map(drop);
         }
         // After an error, the server skips the remaining requests.
-        let mut requests: Vec<Request<'_, u64>> = vec![self.mark(one_sync::BEGIN)];
+        let mut requests: Vec<Request<'_, u64>> =
+            vec![internal_batch(&self.session.client, one_sync::BEGIN)];
         for (statement, positions) in [(delete, accepted), (keep, kept)] {
             if !positions.is_empty() {
                 requests.push(Box::pin(self.session.client.execute_raw(statement, [positions])));
             }
         }
         requests.push(Box::pin(self.session.client.execute(commit, &[])));
-        requests.push(self.mark(one_sync::END));
+        requests.push(internal_batch(&self.session.client, one_sync::END));
         pipeline(requests).await.into_iter().collect::<Result<Vec<u64>, Error>>()?;
         self.is_in_batch = false;
         Ok(())
-    }
-
-    fn mark(&self, mark: &'static str) -> Request<'_, u64> {
-        Box::pin(async move { self.session.client.batch_execute(mark).await.map(|()| 0) })
     }
 }
 

@@ -34,14 +34,9 @@ const WAIT_WITH_SLOT_MAX: Duration = Duration::from_secs(1);
 
 /// Prepares the transaction. Leaves the lease clean unless a transaction may still be open on its
 /// connection.
-pub(super) async fn run(
-    attempt: &Attempt<'_>,
-    lease: &mut Lease,
-    is_sequential: bool,
-) -> Result<(), AttemptError> {
+pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), AttemptError> {
     let gid = choose_gid(attempt, lease).await?;
-    let rollback = Rollback { attempt, gid: &gid, is_prepared: false };
-    let transaction = Transaction::of(attempt, is_sequential);
+    let transaction = Transaction::of(attempt);
     // This runs in a separate transaction, because it must be committed before anything is prepared
     // under the gid.
     let remember = Gid::is_hashed(&gid.text).then(|| marker::remember_gid(&gid));
@@ -50,22 +45,21 @@ pub(super) async fn run(
         Ok(answers) => answers,
         // An earlier attempt at the same prepare may be the cause, for example through its fencing
         // tokens.
-        Err(error @ AttemptError::Refused(_)) => return Err(rollback.run(lease, error).await),
+        Err(error @ AttemptError::Refused(_)) => {
+            return Err(undo(attempt, lease, &gid, false, error).await);
+        }
         Err(error) => return Err(error),
     };
     let mut counts = Vec::with_capacity(answers.rows.len());
     for (statement, answer) in attempt.statements.iter().zip(answers.rows) {
         match answer {
             Ok(rows) => counts.push((statement, rows)),
+            Err(error) if error.as_db_error().is_none() => {
+                return Err(AttemptError::Unknown(failed(statement, &error)));
+            }
             Err(error) => {
-                let is_short_wait_timeout = transaction.is_short_wait_timeout(lease, &error);
-                let reason = failed(statement, &error);
-                let error = match error.as_db_error() {
-                    None => AttemptError::Unknown(reason),
-                    Some(_) if transaction.is_outdated(&error) => AttemptError::Outdated(reason),
-                    Some(_) => not_kept(&error, reason),
-                };
-                return Err(rollback.run(lease, error.or_blocked(is_short_wait_timeout)).await);
+                let refusal = transaction.statement_failed(lease, statement, &error);
+                return Err(undo(attempt, lease, &gid, false, refusal).await);
             }
         }
     }
@@ -84,11 +78,10 @@ pub(super) async fn run(
             AttemptError::Full(_) if may_not_wait(attempt) => no_free_slot(attempt),
             refusal => refusal.or_blocked(transaction.is_short_wait_timeout(lease, &error)),
         };
-        return Err(rollback.run(lease, refusal).await);
+        return Err(undo(attempt, lease, &gid, false, refusal).await);
     }
     if let Some(reason) = counts.iter().find_map(|(statement, rows)| statement.mismatch(*rows)) {
-        let rollback = Rollback { is_prepared: true, ..rollback };
-        return Err(rollback.run(lease, AttemptError::Refused(reason)).await);
+        return Err(undo(attempt, lease, &gid, true, AttemptError::Refused(reason)).await);
     }
     lease.mark_clean();
     Ok(())
@@ -126,80 +119,71 @@ pub(super) fn no_free_slot(attempt: &Attempt<'_>) -> AttemptError {
     ))
 }
 
-/// Rolls back a rejected attempt.
-struct Rollback<'a> {
-    attempt: &'a Attempt<'a>,
-    gid: &'a Gid,
+/// Rolls back, and only returns the rejection if it is certain that nothing is left. The
+/// rejection may have been caused by an earlier attempt at the same prepare, which holds the
+/// same keys or gid.
+async fn undo(
+    attempt: &Attempt<'_>,
+    lease: &mut Lease,
+    gid: &Gid,
     is_prepared: bool,
-}
-
-impl Rollback<'_> {
-    /// Rolls back, and only returns the rejection if it is certain that nothing is left. The
-    /// rejection may have been caused by an earlier attempt at the same prepare, which holds the
-    /// same keys or gid.
-    async fn run(&self, lease: &mut Lease, refusal: AttemptError) -> AttemptError {
-        if let AttemptError::Unknown(_) = refusal {
-            return refusal;
-        }
-        lease.mark_dirty();
-        let gid = literal(&self.gid.text);
-        let text = if self.is_prepared {
-            format!("ROLLBACK PREPARED {gid}")
-        } else {
-            format!("ROLLBACK;{UNLOCK};SELECT gid FROM pg_prepared_xacts WHERE gid = {gid}")
-        };
-        let client = &lease.session().client;
-        let mut found = marker::last_row(client, &text).await;
-        let is_cancelled = |error: &Error| error.code() == Some(&SqlState::QUERY_CANCELED);
-        if !self.is_prepared && found.as_ref().is_err_and(is_cancelled) {
-            // A late cancel request hit the rollback, which is safe to retry.
-            found = marker::last_row(client, &text).await;
-        }
-        match found {
-            Ok(prepared) => {
-                lease.mark_clean();
-                if prepared.is_empty() {
-                    refusal
-                } else {
-                    AttemptError::Unknown(self.attempt.call.describe_prepared())
-                }
+    refusal: AttemptError,
+) -> AttemptError {
+    if let AttemptError::Unknown(_) = refusal {
+        return refusal;
+    }
+    lease.mark_dirty();
+    let gid = literal(&gid.text);
+    let text = if is_prepared {
+        format!("ROLLBACK PREPARED {gid}")
+    } else {
+        format!("ROLLBACK;{UNLOCK};SELECT gid FROM pg_prepared_xacts WHERE gid = {gid}")
+    };
+    let client = &lease.session().client;
+    let mut found = marker::last_row(client, &text).await;
+    let is_cancelled = |error: &Error| error.code() == Some(&SqlState::QUERY_CANCELED);
+    if !is_prepared && found.as_ref().is_err_and(is_cancelled) {
+        // A late cancel request hit the rollback, which is safe to retry.
+        found = marker::last_row(client, &text).await;
+    }
+    match found {
+        Ok(prepared) => {
+            lease.mark_clean();
+            if prepared.is_empty() {
+                refusal
+            } else {
+                AttemptError::Unknown(attempt.call.describe_prepared())
             }
-            Err(error) if self.is_prepared || is_cancelled(&error) => AttemptError::Unknown(
-                format!("could not roll back the prepare: {}", describe(&error)),
-            ),
-            // Closing the connection rolls back its transaction, unless it is prepared.
-            Err(_) => refusal,
         }
+        Err(error) if is_prepared || is_cancelled(&error) => {
+            AttemptError::Unknown(format!("could not roll back the prepare: {}", describe(&error)))
+        }
+        // Closing the connection rolls back its transaction, unless it is prepared.
+        Err(_) => refusal,
     }
 }
 
 /// Classifies an error from the closing batch. A shutdown may have arrived just after the batch
-/// succeeded. After a cancellation, [`Rollback::run`] checks whether the transaction is prepared.
+/// succeeded. After a cancellation, [`undo`] checks whether the transaction is prepared.
 fn classify_closing_error(error: &Error) -> AttemptError {
     let reason = format!("PREPARE TRANSACTION failed: {}", describe(error));
+    let db = error.as_db_error();
+    let is_marker = db.is_some_and(|db| db.table() == Some(marker::TABLE));
+    // The SQLSTATE for a lack of slots is also used when the server runs out of memory.
+    let is_full = db.is_some_and(|db| db.routine() == Some("MarkAsPreparing"));
     match error.code() {
         None => AttemptError::Unknown(reason),
         Some(_) if is_fatal(error) => AttemptError::Unknown(reason),
         Some(_) if is_stale_plan(error) => AttemptError::Outdated(reason),
-        Some(code) if *code == SqlState::UNIQUE_VIOLATION && is_marker(error) => {
+        Some(code) if *code == SqlState::UNIQUE_VIOLATION && is_marker => {
             AttemptError::AlreadyFinished
         }
         Some(code) if *code == SqlState::FEATURE_NOT_SUPPORTED => {
             AttemptError::Refused(format!("{reason}; {NOT_PREPARABLE}"))
         }
-        Some(code) if *code == SqlState::OUT_OF_MEMORY && is_full(error) => {
+        Some(code) if *code == SqlState::OUT_OF_MEMORY && is_full => {
             AttemptError::Full(format!("{reason}; increase max_prepared_transactions"))
         }
         Some(_) => not_kept(error, reason),
     }
-}
-
-/// Whether all prepared transaction slots are in use. The SQLSTATE is not enough, because it is
-/// also used when the server runs out of memory.
-fn is_full(error: &Error) -> bool {
-    error.as_db_error().is_some_and(|db| db.routine() == Some("MarkAsPreparing"))
-}
-
-fn is_marker(error: &Error) -> bool {
-    error.as_db_error().is_some_and(|db| db.table() == Some(marker::TABLE))
 }

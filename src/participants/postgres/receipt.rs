@@ -10,6 +10,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error};
 
 use super::marker;
+use super::marker::MarkerState;
 use super::statement::literal;
 use crate::model::outcome::Receipt;
 
@@ -20,33 +21,25 @@ pub(super) fn lock_gid(gid: &str) -> String {
     format!("SELECT FROM pg_advisory_xact_lock(hashtextextended({gid}, 0))")
 }
 
-/// The outcome of a transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TransactionStatus {
-    Committed,
-    RolledBack,
-    /// The transaction is still in progress, or so old that the server no longer knows its outcome.
-    Unknown,
-}
-
-/// Reads the outcome of a transaction.
+/// Returns the marker that a transaction would have left. `None` if it is still in progress, or so
+/// old that the server no longer knows its outcome.
 pub(super) async fn read_status(
     client: &Client,
     receipt: &Receipt,
-) -> Result<TransactionStatus, Error> {
+) -> Result<Option<MarkerState>, Error> {
     let text = format!("SELECT pg_xact_status({}::xid8)", literal(receipt.as_str()));
     let row = match marker::last_row(client, &text).await {
         Ok(row) => row,
         // The id is in this server's future, so the transaction was lost with the primary that
         // assigned it.
         Err(error) if error.code() == Some(&SqlState::INVALID_PARAMETER_VALUE) => {
-            return Ok(TransactionStatus::RolledBack);
+            return Ok(Some(MarkerState::None));
         }
         Err(error) => return Err(error),
     };
     Ok(match row.first().and_then(Option::as_deref) {
-        Some("committed") => TransactionStatus::Committed,
-        Some("aborted") => TransactionStatus::RolledBack,
-        _ => TransactionStatus::Unknown,
+        Some("committed") => Some(MarkerState::Committed),
+        Some("aborted") => Some(MarkerState::None),
+        _ => None,
     })
 }

@@ -20,6 +20,7 @@ use crate::db::postgres::{Canceller, Server, describe, drive};
 use crate::participants::sql::generated_ids;
 use crate::participants::sql::pool::{Connector, Pool, Purpose};
 
+use super::marker;
 use super::marker::last_row;
 use super::places::Slots;
 use super::prepared::{CHECK_CONSTRAINTS, Prepared, RESET_ROLE, RESET_SETTINGS, RESET_USER};
@@ -135,10 +136,10 @@ const PREPARES: &str = "SELECT current_setting('max_prepared_transactions') <> '
 pub(super) async fn supports_prepare(pool: &Arc<Pool<PostgresConnector>>) -> Result<bool, String> {
     loop {
         let mut lease = pool.lease(Purpose::Delivery).await?;
-        match last_row(&lease.session().client, PREPARES).await {
-            Ok(row) => {
+        match marker::is_true(&lease.session().client, PREPARES).await {
+            Ok(prepares) => {
                 lease.mark_clean();
-                return Ok(row.into_iter().flatten().next().is_some_and(|value| value == "t"));
+                return Ok(prepares);
             }
             // A restart has closed this connection, and the other idle ones too.
             Err(_) if lease.was_idle() => pool.drop_idle(),

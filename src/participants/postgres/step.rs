@@ -7,9 +7,9 @@
 //! (under REPEATABLE READ), it fails on the rows' primary key.
 
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, Error, SimpleQueryMessage};
+use tokio_postgres::{Client, Error};
 
-use crate::db::postgres::{confirm_visible_sql, describe};
+use crate::db::postgres::{confirm_visible_sql, describe, rows_of};
 use crate::model::step::TransientCause;
 use crate::model::value::Value;
 use crate::participants::barrier::{self, BarrierState, StepAction};
@@ -85,13 +85,9 @@ impl StepDialect<Self> for Postgres {
         };
         let before = SessionSnapshot::read(session, step.left, answers.iter());
         let mut state = BarrierState::default();
-        for answer in answers {
-            // The other queries return rows with a single column.
-            if let SimpleQueryMessage::Row(row) = answer
-                && row.len() == 2
-            {
-                state.add_row(row.get(0).unwrap_or_default(), row.get(1));
-            }
+        // The other queries return rows with a single column.
+        for row in rows_of(&answers).filter(|row| row.len() == 2) {
+            state.add_row(row.get(0).unwrap_or_default(), row.get(1));
         }
         if matches!(state.action(step.call.work), StepAction::Answer(_)) {
             confirm_rows(step, lease).await?;
@@ -124,9 +120,6 @@ impl StepDialect<Self> for Postgres {
             return Ok((bound.execute(client).await.map_err(failed)?, None));
         }
         match returning::query(client, &bound, barrier::RESULT_ROWS_MAX + 1).await {
-            Ok((_, rows)) if rows.len() > barrier::RESULT_ROWS_MAX => {
-                Err(refused(format!("{name} was rejected: {}", barrier::too_many_rows())))
-            }
             Ok((touched, rows)) => Ok((touched, Some(rows))),
             Err(ReadError::Failed(error)) => Err(failed(error)),
             Err(ReadError::Unreadable(reason)) => {

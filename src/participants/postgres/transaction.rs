@@ -19,9 +19,6 @@
 //!
 //! `prepare` and `decide` supply the closing batches and interpret their results. Invariant: if
 //! this module returns an [`AttemptError`], nothing was kept.
-//!
-//! If a value's encoding or meaning depends on its type, the statement is first described inside
-//! the transaction, which takes a second round trip.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -119,7 +116,7 @@ impl StatementResults {
 
 impl<'a> Transaction<'a> {
     /// Creates a read-write transaction for the statements of an attempt.
-    pub(super) fn of(attempt: &'a Attempt<'a>, is_sequential: bool) -> Self {
+    pub(super) fn of(attempt: &'a Attempt<'a>) -> Self {
         Self {
             begin: "BEGIN",
             call: attempt.call,
@@ -127,7 +124,7 @@ impl<'a> Transaction<'a> {
             fences: &attempt.call.fences,
             began: Instant::now(),
             deadline: attempt.deadline,
-            is_sequential,
+            is_sequential: attempt.is_sequential,
         }
     }
 
@@ -140,15 +137,24 @@ impl<'a> Transaction<'a> {
         lease.session().is_short_wait_timeout(error, self.began.elapsed())
     }
 
-    /// Returns the reason to stop sending, if the deadline has passed.
-    pub(super) fn deadline_error(&self) -> Option<String> {
-        let is_late = self.left().is_zero();
-        is_late.then(|| "the timeout expired before all statements had run".to_owned())
+    /// Classifies the server's rejection of a statement.
+    pub(super) fn statement_failed(
+        &self,
+        lease: &mut Lease,
+        statement: &Statement<'_>,
+        error: &Error,
+    ) -> AttemptError {
+        if self.is_outdated(error) {
+            return AttemptError::Outdated(failed(statement, error));
+        }
+        let refusal = not_kept(error, failed(statement, error));
+        refusal.or_blocked(self.is_short_wait_timeout(lease, error))
     }
 
     /// Fails if the deadline has passed.
-    fn check_time(&self) -> Result<(), AttemptError> {
-        self.deadline_error().map_or(Ok(()), |reason| Err(AttemptError::Refused(reason)))
+    pub(super) fn check_time(&self) -> Result<(), AttemptError> {
+        let reason = "the timeout expired before all statements had run";
+        if self.left().is_zero() { Err(AttemptError::Refused(reason.to_owned())) } else { Ok(()) }
     }
 
     /// Runs the statements, followed by the closing batch if one is given. The transaction stays
@@ -249,7 +255,6 @@ impl<'a> Transaction<'a> {
     ) -> Result<StatementResults, AttemptError> {
         let left = self.left();
         let session = &*lease.session();
-        let before = SessionSnapshot::of_direct(session, left);
         let limits = session.limits(left).map(|ms| ms.to_string());
         let client = &session.client;
         let mut requests = vec![
@@ -280,7 +285,7 @@ impl<'a> Transaction<'a> {
         if let Some(error) = refused {
             return Err(begin_failed(&error));
         }
-        Ok(StatementResults::of(rows, bound.len(), before))
+        Ok(StatementResults::of(rows, bound.len(), SessionSnapshot::default()))
     }
 
     /// Begins the transaction, then describes and executes the statements one part at a time. After
@@ -463,20 +468,14 @@ impl<'a> Transaction<'a> {
         let mut answers = Vec::with_capacity(texts.len());
         let (all, described) =
             join(pipeline(requests.collect()), Description::fetch_all(client, early)).await;
-        let mut all = all.into_iter();
-        for (index, _) in texts.iter().enumerate().filter(|(_, text)| text.is_some()) {
-            match all.next() {
-                Some(Ok(answer)) => answers.push(answer),
+        for (index, answer) in (0..texts.len()).filter(|at| texts[*at].is_some()).zip(all) {
+            match answer {
+                Ok(answer) => answers.push(answer),
                 // One of the fencing token statements failed. The transaction may be open.
-                Some(Err(error)) if matches!(index, 1 | 4) && !is_lost(&error) => {
+                Err(error) if matches!(index, 1 | 4) && !is_lost(&error) => {
                     return Err(not_kept(&error, fencing::describe_failure(&error)));
                 }
-                Some(Err(error)) => return Err(begin_failed(&error)),
-                None => {
-                    return Err(AttemptError::Disconnected(
-                        "a response from the server is missing".to_owned(),
-                    ));
-                }
+                Err(error) => return Err(begin_failed(&error)),
             }
         }
         if let (Some(_), Some(tokens)) = (&read, answers.last())
@@ -546,13 +545,6 @@ pub(crate) struct SessionSnapshot {
 pub(super) const SHOW: &str = "SHOW search_path;SHOW role";
 
 impl SessionSnapshot {
-    /// Returns the snapshot of a direct session. It needs no query, because every transaction
-    /// restores the settings.
-    fn of_direct(session: &Session, left: Duration) -> Self {
-        let (is_direct, timeouts) = (session.is_direct, session.timeouts(left));
-        Self { is_direct, timeouts, path: String::new(), role: "none".to_owned() }
-    }
-
     /// Reads the snapshot from the results of [`SHOW`].
     pub(super) fn read<'m>(
         session: &Session,

@@ -8,7 +8,6 @@
 //! that cannot be decoded here.
 
 use std::error::Error;
-use std::fmt::Write as _;
 use std::sync::LazyLock;
 
 use bytes::BytesMut;
@@ -42,19 +41,10 @@ impl Parameter {
             (Value::List(values), Kind::Array(member)) => array(values, member)?,
             (Value::Map(_) | Value::List(_), _) if is_json => value.to_plain_json()?,
             (Value::List(_), _) if is_vector(ty) => value.to_plain_json()?,
-            (Value::Map(_), _) => {
-                return Err(mismatch(
-                    value,
-                    ty,
-                    "a different value, or add a cast such as $1::jsonb",
-                ));
-            }
-            (Value::List(_), _) => {
-                return Err(mismatch(
-                    value,
-                    ty,
-                    "a different value, or add a cast such as $1::int8[]",
-                ));
+            (Value::Map(_) | Value::List(_), _) => {
+                let cast = if matches!(value, Value::Map(_)) { "jsonb" } else { "int8[]" };
+                let wanted = format!("a different value, or add a cast such as $1::{cast}");
+                return Err(mismatch(value, ty, &wanted));
             }
             (Value::Bytes(_), _) => return Err(mismatch(value, ty, "a str")),
             _ => scalar(value),
@@ -148,26 +138,20 @@ fn scalar(value: &Value) -> String {
 
 /// Returns the text form of an array.
 fn array(values: &[Value], member: &Type) -> Result<String, String> {
-    let mut text = String::from("{");
-    for (index, value) in values.iter().enumerate() {
-        if index > 0 {
-            text.push(',');
-        }
+    let mut items = Vec::with_capacity(values.len());
+    for value in values {
         let numbers = value.numbers().transpose()?;
         let value = numbers.as_ref().unwrap_or(value);
-        match value.plain() {
-            Value::List(inner) if !is_json(member) => {
-                text.push_str(&array(inner, member)?);
-            }
+        items.push(match value.plain() {
+            Value::List(inner) if !is_json(member) => array(inner, member)?,
             _ => match Parameter::new(value, member)? {
-                Parameter::Null => text.push_str("NULL"),
-                Parameter::Text(item) => push_quoted(&mut text, &item),
-                Parameter::Binary(bytes) => push_quoted(&mut text, &format!("\\x{}", hex(&bytes))),
+                Parameter::Null => "NULL".to_owned(),
+                Parameter::Text(item) => quoted(&item),
+                Parameter::Binary(bytes) => quoted(&format!("\\x{}", hex(&bytes))),
             },
-        }
+        });
     }
-    text.push('}');
-    Ok(text)
+    Ok(format!("{{{}}}", items.join(",")))
 }
 
 /// Returns the text form of a range whose bounds have the type `member`.
@@ -181,7 +165,7 @@ fn range(parts: &Value, member: &Type) -> Result<String, String> {
         match Parameter::new(parts.entry(name).unwrap_or(&Value::Null), member)? {
             // Unbounded.
             Parameter::Null => {}
-            Parameter::Text(bound) => push_quoted(&mut text, &bound),
+            Parameter::Text(bound) => text.push_str(&quoted(&bound)),
             Parameter::Binary(_) => return Err("has bytes as a range bound".to_owned()),
         }
         text.push_str(end);
@@ -191,26 +175,11 @@ fn range(parts: &Value, member: &Type) -> Result<String, String> {
 
 /// Returns the text form of an array of strings.
 pub(super) fn text_array<'a>(items: impl Iterator<Item = &'a str>) -> String {
-    let mut text = String::from("{");
-    for (index, item) in items.enumerate() {
-        if index > 0 {
-            text.push(',');
-        }
-        push_quoted(&mut text, item);
-    }
-    text.push('}');
-    text
+    format!("{{{}}}", items.map(quoted).collect::<Vec<_>>().join(","))
 }
 
-fn push_quoted(text: &mut String, item: &str) {
-    text.push('"');
-    for character in item.chars() {
-        if matches!(character, '"' | '\\') {
-            text.push('\\');
-        }
-        text.push(character);
-    }
-    text.push('"');
+fn quoted(item: &str) -> String {
+    format!("\"{}\"", item.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
 impl ToSql for Parameter {
@@ -357,14 +326,7 @@ fn uuid(raw: &[u8]) -> Result<String, &'static str> {
     if raw.len() != 16 {
         return Err("a uuid must be 16 bytes long");
     }
-    let mut text = String::with_capacity(36);
-    for (index, byte) in raw.iter().enumerate() {
-        if matches!(index, 4 | 6 | 8 | 10) {
-            text.push('-');
-        }
-        let _ = write!(text, "{byte:02x}");
-    }
-    Ok(text)
+    Ok([0..4, 4..6, 6..8, 8..10, 10..16].map(|part| hex(&raw[part])).join("-"))
 }
 
 #[cfg(test)]

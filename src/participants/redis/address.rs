@@ -64,10 +64,7 @@ impl Address {
                     .to_owned(),
             );
         }
-        let sentinels = match sentinels {
-            Some(parts) => Some(parts.sentinels(&info, &files)?),
-            None => None,
-        };
+        let sentinels = sentinels.map(|parts| parts.sentinels(&info, &files)).transpose()?;
         let server = sentinels.as_ref().map_or_else(|| display(info.addr()), Sentinels::label);
         let label = format!("{server}/{}", info.redis_settings().db());
         Ok(Self { info, files, sentinels, label })

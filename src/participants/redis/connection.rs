@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::address::Address;
-use super::script::{Script, ScriptCall, ScriptResponse};
+use super::script::{ScriptCall, ScriptResponse};
 use super::sentinel::ServerAddress;
 use super::settings::{Durability, Settings};
 use super::sync::Syncer;
@@ -256,11 +256,10 @@ impl SharedConnection {
 
     async fn handshake(&self) -> Result<OpenConnection, String> {
         let greeted = async {
-            let (mut connection, server) = self.connect_to_primary().await?;
+            let (mut connection, server) = self.connect().await?;
             rights::check(&mut connection, self.address.user()).await?;
-            let info = handshake::info(&mut connection).await?;
-            let settings = handshake::settings(&mut connection, &info, self).await?;
-            let hashes = handshake::load(&mut connection, &Script::ALL).await?;
+            let settings = handshake::settings(&mut connection, self).await?;
+            let hashes = handshake::load(&mut connection).await?;
             Ok((connection, server, settings, hashes))
         };
         let greeted = timeout(CONNECT_TIMEOUT, greeted).await.unwrap_or_else(|_| {
@@ -284,12 +283,8 @@ impl SharedConnection {
         Ok(OpenConnection { connection, settings, hashes: Arc::new(hashes), number, server })
     }
 
-    /// Opens a separate connection, without a handshake.
-    pub(super) async fn connect(&self) -> Result<MultiplexedConnection, String> {
-        self.connect_to_primary().await.map(|(connection, _)| connection)
-    }
-
-    async fn connect_to_primary(
+    /// Opens a connection to the primary, without a handshake.
+    pub(super) async fn connect(
         &self,
     ) -> Result<(MultiplexedConnection, Option<ServerAddress>), String> {
         let (client, server) = self.address.client().await?;

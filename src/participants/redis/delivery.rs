@@ -4,93 +4,51 @@
 //! neither staged writes nor a marker; an abort is only acknowledged once nothing is staged and a
 //! later prepare would be rejected; both responses are as durable as the server's settings allow.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
 use crate::base::failpoint;
 use crate::model::ids::CoordinationId;
-use crate::model::outcome::Acknowledgement;
-use crate::participants::{DeliveryCall, EndedCoordination};
+use crate::model::outcome::{Acknowledgement, Decision};
+use crate::participants::{DeliveryCall, EndedCoordination, NOT_ATTACHED, already, failpoints_of};
 
 use super::connection::CallError;
+use super::handshake::note_creation;
 use super::keys::text_of;
-use super::scope::Scope;
+use super::scope::{CREATED_KEY, Scope};
 use super::script::{Script, ScriptCall, ScriptResponse};
 use super::{Inner, deadline};
 
 /// The number of markers that one command deletes.
 const FORGET_BATCH: usize = 500;
-const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a prepare is rejected after its abort. No call stays in flight for longer.
 const ABORT_MARKER_SECONDS: u64 = 86_400;
 
-/// Makes a prepared transaction's changes visible.
-pub(super) async fn commit(inner: &Inner, call: &DeliveryCall) -> Acknowledgement {
-    let Some(scope) = inner.scope() else { return not_attached() };
-    failpoint::hit("store_commit", scope.store.as_str());
-    let mut script_call = ScriptCall::new(Script::Commit, &scope);
-    script_call.text(&call.id).text(scope.holder(&call.id));
-    let answer = deliver(inner, &script_call, call.timeout, |word| match word {
-        "done" => Some(Acknowledgement::Done),
-        "never" => Some(Acknowledgement::NeverPrepared),
-        "aborted" => Some(failed("it was already aborted in this store")),
-        _ => None,
-    })
-    .await;
-    failpoint::hit("store_committed", scope.store.as_str());
-    answer
-}
-
-/// Discards a prepared transaction. If there is none, blocks any later prepare.
-pub(super) async fn abort(inner: &Inner, call: &DeliveryCall) -> Acknowledgement {
-    let Some(scope) = inner.scope() else { return not_attached() };
-    failpoint::hit("store_abort", scope.store.as_str());
-    let mut script_call = ScriptCall::new(Script::Abort, &scope);
-    script_call.text(&call.id).text(scope.holder(&call.id)).text(ABORT_MARKER_SECONDS);
-    let answer = deliver(inner, &script_call, call.timeout, |word| match word {
-        "done" => Some(Acknowledgement::Done),
-        "committed" => Some(failed("it was already committed in this store")),
-        _ => None,
-    })
-    .await;
-    failpoint::hit("store_aborted", scope.store.as_str());
-    answer
-}
-
-fn failed(message: &str) -> Acknowledgement {
-    Acknowledgement::Failed { message: message.to_owned() }
-}
-
-fn unknown(message: impl Into<String>) -> Acknowledgement {
-    Acknowledgement::Unknown { message: message.into() }
-}
-
-fn not_attached() -> Acknowledgement {
-    unknown("the store is not open; start a service that uses it")
-}
-
-/// Runs a commit or abort script. Both are idempotent, so the script is retried if the response is
-/// lost.
-async fn deliver(
+/// Commits or discards a prepared transaction. An abort that finds none blocks any later prepare.
+/// Both scripts are idempotent. After an error, the outcome is unknown.
+pub(super) async fn deliver(
     inner: &Inner,
-    script_call: &ScriptCall,
-    timeout: Duration,
-    read: impl Fn(&str) -> Option<Acknowledgement>,
-) -> Acknowledgement {
-    let by = deadline(timeout);
-    let words = match run_with_retry(inner, script_call, by).await {
-        Ok(words) => words,
-        Err(error) => return unknown(error.message()),
-    };
-    let word = words.text(0);
-    let Some(answer) = read(&word) else {
-        return unknown(format!("unexpected response '{word}' from the server"));
-    };
-    match inner.connection.wait_until_durable(by).await {
-        Ok(()) => answer,
-        Err(message) => unknown(message),
+    call: &DeliveryCall,
+    decision: Decision,
+) -> Result<Acknowledgement, String> {
+    let (scope, (before, after)) = (inner.scope().ok_or(NOT_ATTACHED)?, failpoints_of(decision));
+    failpoint::hit(before, scope.store.as_str());
+    let script = if decision == Decision::Commit { Script::Commit } else { Script::Abort };
+    let mut script_call = ScriptCall::new(script, &scope);
+    script_call.text(&call.id).text(scope.holder(&call.id));
+    if script == Script::Abort {
+        script_call.text(ABORT_MARKER_SECONDS);
     }
+    let by = deadline(call.timeout);
+    let words = run_with_retry(inner, &script_call, by).await.map_err(CallError::message)?;
+    let answer = match words.text(0).as_str() {
+        "done" => Acknowledgement::Done,
+        "never" => Acknowledgement::NeverPrepared,
+        outcome @ ("aborted" | "committed") => already(outcome),
+        word => return Err(format!("unexpected response '{word}' from the server")),
+    };
+    inner.connection.wait_until_durable(by).await?;
+    failpoint::hit(after, scope.store.as_str());
+    Ok(answer)
 }
 
 /// Runs a script, and retries it if the response is lost.
@@ -107,38 +65,28 @@ pub(super) async fn run_with_retry(
     }
 }
 
-/// Lists the ids that are prepared under this scope.
-pub(super) async fn list(
-    inner: &Inner,
-    scope: &Scope,
-    by: Instant,
-) -> Result<Vec<CoordinationId>, String> {
-    let answer = inner.connection.ask(redis::cmd("HKEYS").arg(scope.prepared()), by).await;
-    let answer = answer.map_err(CallError::message)?;
+/// Lists the ids that are prepared under the store's scope.
+pub(super) async fn list(inner: &Inner) -> Result<Vec<CoordinationId>, String> {
+    let scope = inner.scope().ok_or(NOT_ATTACHED)?;
+    let answer = inner.ask(redis::cmd("HKEYS").arg(scope.prepared())).await?;
+    // FLUSHDB changes the store's identity without closing the connection.
+    let created = inner.ask(redis::cmd("GET").arg(CREATED_KEY)).await?;
+    note_creation(&inner.connection, &created)?;
     let ids = answer.as_sequence().unwrap_or_default().iter().filter_map(text_of);
     Ok(ids.filter_map(|id| CoordinationId::new(id).ok()).collect())
 }
 
 /// Deletes all stored state of finished coordinations.
-pub(super) async fn clear(
-    inner: &Inner,
-    scope: &Scope,
-    ended: &[EndedCoordination],
-) -> Result<(), String> {
+pub(super) async fn clear(inner: &Inner, ended: &[EndedCoordination]) -> Result<(), String> {
+    let scope = inner.scope().ok_or(NOT_ATTACHED)?;
     for portion in ended.chunks(FORGET_BATCH) {
         let ids: Vec<&str> = portion.iter().map(|one| one.id.as_str()).collect();
         let rows: Vec<String> = portion.iter().flat_map(Scope::rows).collect();
-        let mut commands = vec![
-            redis::cmd("ZREM").arg(scope.committed()).arg(&ids).to_owned(),
-            redis::cmd("ZREM").arg(scope.aborted()).arg(&ids).to_owned(),
-        ];
+        inner.ask(redis::cmd("ZREM").arg(scope.committed()).arg(&ids)).await?;
+        inner.ask(redis::cmd("ZREM").arg(scope.aborted()).arg(&ids)).await?;
         if !rows.is_empty() {
-            commands.push(redis::cmd("HDEL").arg(scope.steps()).arg(&rows).to_owned());
-            commands.push(redis::cmd("ZREM").arg(scope.steps_by_time()).arg(&rows).to_owned());
-        }
-        for command in commands {
-            let answer = inner.connection.ask(&command, deadline(FORGET_TIMEOUT)).await;
-            answer.map_err(CallError::message)?;
+            inner.ask(redis::cmd("HDEL").arg(scope.steps()).arg(&rows)).await?;
+            inner.ask(redis::cmd("ZREM").arg(scope.steps_by_time()).arg(&rows)).await?;
         }
     }
     Ok(())
@@ -149,9 +97,7 @@ pub(super) async fn forget(inner: &Inner, scope: &Scope, ids: &[CoordinationId])
     failpoint::hit("store_forget", scope.store.as_str());
     for portion in ids.chunks(FORGET_BATCH) {
         let ids: Vec<&str> = portion.iter().map(CoordinationId::as_str).collect();
-        let command = redis::cmd("ZREM").arg(scope.committed()).arg(&ids).to_owned();
-        if let Err(error) = inner.connection.ask(&command, deadline(FORGET_TIMEOUT)).await {
-            let error = error.message();
+        if let Err(error) = inner.ask(redis::cmd("ZREM").arg(scope.committed()).arg(&ids)).await {
             tracing::debug!(
                 error,
                 "could not delete the marker keys of finished transactions; leaving them in place"

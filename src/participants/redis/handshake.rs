@@ -12,7 +12,7 @@ use redis::{Cmd, Value};
 use super::connection::{SharedConnection, describe};
 use super::scope::{CREATED_KEY, VERSION_KEY};
 use super::script::Script;
-use super::settings::{self, ConfigValues, Settings};
+use super::settings::{ConfigValues, Settings};
 use super::sync;
 use crate::base::clock::now;
 use crate::base::sync::lock;
@@ -21,7 +21,10 @@ use crate::participants::parse_creation;
 /// The version of the data format that the scripts use.
 const VERSION: &str = "1";
 
-async fn ask(connection: &mut MultiplexedConnection, command: &Cmd) -> Result<Value, String> {
+pub(super) async fn ask(
+    connection: &mut MultiplexedConnection,
+    command: &Cmd,
+) -> Result<Value, String> {
     let answer = connection.send_packed_command(command).await.and_then(Value::extract_error);
     answer.map_err(|error| describe(&error))
 }
@@ -35,21 +38,15 @@ pub(super) fn text(value: &Value) -> String {
     }
 }
 
-/// Reads the server's INFO.
-pub(super) async fn info(connection: &mut MultiplexedConnection) -> Result<String, String> {
-    let answer = ask(connection, &redis::cmd("INFO")).await;
-    let info = answer.map_err(|what| format!("the INFO command failed ({what})"))?;
-    Ok(text(&info))
-}
-
 /// Evaluates the server's INFO, and its CONFIG if the user may read it. Checks that the server is
 /// writable.
 pub(super) async fn settings(
     connection: &mut MultiplexedConnection,
-    info: &str,
     shared: &SharedConnection,
 ) -> Result<Settings, String> {
-    let fields = settings::fields(info);
+    let info = ask(connection, &redis::cmd("INFO")).await;
+    let info = text(&info.map_err(|what| format!("the INFO command failed ({what})"))?);
+    let fields = settings::fields(&info);
     if let Some(reason) = settings::unusable(&fields) {
         return Err(reason);
     }
@@ -122,12 +119,9 @@ async fn check_version(connection: &mut MultiplexedConnection) -> Result<(), Str
 }
 
 /// Loads the scripts, and returns their hashes.
-pub(super) async fn load(
-    connection: &mut MultiplexedConnection,
-    scripts: &[Script],
-) -> Result<Vec<String>, String> {
-    let mut hashes = Vec::with_capacity(scripts.len());
-    for script in scripts {
+pub(super) async fn load(connection: &mut MultiplexedConnection) -> Result<Vec<String>, String> {
+    let mut hashes = Vec::new();
+    for script in Script::ALL {
         let load = redis::cmd("SCRIPT").arg("LOAD").arg(script.source()).to_owned();
         let answer = ask(connection, &load).await;
         hashes.push(text(&answer.map_err(|what| format!("cannot load scripts ({what})"))?));

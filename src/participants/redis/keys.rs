@@ -7,9 +7,8 @@ use redis::Value;
 
 use crate::participants::KeyPage;
 
-use super::connection::CallError;
+use super::Inner;
 use super::scope::INTERNAL_PREFIX;
-use super::{GET_TIMEOUT, Inner, deadline};
 
 /// The number of keys that the server scans per page.
 const SCAN_COUNT: usize = 1000;
@@ -24,8 +23,7 @@ pub(super) async fn page(
     command.arg(cursor.unwrap_or("0"));
     command.arg("MATCH").arg(format!("{}{}*", escape(&inner.prefix), escape(prefix)));
     command.arg("COUNT").arg(SCAN_COUNT).arg("TYPE").arg("string");
-    let answer = inner.connection.ask(&command, deadline(GET_TIMEOUT)).await;
-    let answer = answer.map_err(CallError::message)?;
+    let answer = inner.ask(&command).await?;
     let parts = answer.as_sequence().unwrap_or_default();
     let (Some(next), Some(found)) =
         (parts.first().and_then(text_of), parts.get(1).and_then(Value::as_sequence))

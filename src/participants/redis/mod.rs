@@ -40,7 +40,7 @@ use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::operation::Operation;
-use crate::model::outcome::{Acknowledgement, Vote};
+use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::model::request::CoordinationType;
 use crate::model::step::StepAnswer;
 use crate::model::time::Timestamp;
@@ -49,19 +49,18 @@ use crate::model::value::Value;
 use self::connection::{CallError, SharedConnection};
 use self::operation::ScriptOperation;
 use self::rights::Denials;
-use self::scope::{CREATED_KEY, Scope};
+use self::scope::Scope;
 pub use self::settings::Durability;
 
 use super::{
     Abilities, DeliveryCall, EndedCoordination, ExecuteCall, KeyPage, Participant,
-    ParticipantError, PrepareCall, barrier, key_value,
+    ParticipantError, PrepareCall, StoreReply, barrier, key_value,
 };
 
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay between checks on a server that is loading its data.
 const LOADING_PAUSE: Duration = Duration::from_millis(100);
-const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-const GET_TIMEOUT: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Keeps deadlines from overflowing the clock.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400 * 365);
 
@@ -111,6 +110,14 @@ impl RedisStore {
     pub fn durability(&self) -> Option<Durability> {
         self.inner.connection.settings().map(|settings| settings.durability)
     }
+
+    fn deliver(&self, call: DeliveryCall, decision: Decision, reply: Reply<Acknowledgement>) {
+        let inner = self.inner.clone();
+        self.handle.spawn_boxed(async move {
+            let answer = delivery::deliver(&inner, &call, decision).await;
+            reply.send(answer.unwrap_or_else(|message| Acknowledgement::Unknown { message }));
+        });
+    }
 }
 
 /// Converts a timeout to a deadline.
@@ -150,16 +157,15 @@ impl Inner {
         Ok(())
     }
 
-    /// Reads the identity again, because FLUSHDB changes it without closing the connection.
-    async fn read_identity(&self) -> Result<(), String> {
-        let get = redis::cmd("GET").arg(CREATED_KEY).to_owned();
-        let created = self.connection.ask(&get, deadline(ATTACH_TIMEOUT)).await;
-        handshake::note_creation(&self.connection, &created.map_err(CallError::message)?)
+    /// Sends an idempotent command.
+    async fn ask(&self, command: &redis::Cmd) -> Result<redis::Value, String> {
+        self.connection.ask(command, deadline(COMMAND_TIMEOUT)).await.map_err(CallError::message)
     }
 
     async fn get(&self, key: &str) -> Result<Option<Value>, CallError> {
         let key = format!("{}{key}", self.prefix);
-        let answer = self.connection.ask(redis::cmd("GET").arg(&key), deadline(GET_TIMEOUT)).await;
+        let answer =
+            self.connection.ask(redis::cmd("GET").arg(&key), deadline(COMMAND_TIMEOUT)).await;
         match answer? {
             redis::Value::Nil => Ok(None),
             redis::Value::BulkString(bytes) => Ok(Some(Value::Bytes(bytes))),
@@ -167,11 +173,6 @@ impl Inner {
                 Err(CallError::Failed(format!("unexpected response {other:?} from the server")))
             }
         }
-    }
-
-    async fn list(&self) -> Result<Vec<CoordinationId>, String> {
-        let scope = self.scope().ok_or("the store is not open; start a service that uses it")?;
-        delivery::list(self, &scope, deadline(LIST_TIMEOUT)).await
     }
 }
 
@@ -214,13 +215,11 @@ impl Participant for RedisStore {
     }
 
     fn commit(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
-        let inner = self.inner.clone();
-        self.handle.spawn_boxed(async move { reply.send(delivery::commit(&inner, &call).await) });
+        self.deliver(call, Decision::Commit, reply);
     }
 
     fn abort(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
-        let inner = self.inner.clone();
-        self.handle.spawn_boxed(async move { reply.send(delivery::abort(&inner, &call).await) });
+        self.deliver(call, Decision::Abort, reply);
     }
 
     fn execute(&self, call: ExecuteCall, reply: Reply<StepAnswer>) {
@@ -228,13 +227,10 @@ impl Participant for RedisStore {
         self.handle.spawn_boxed(async move { reply.send(step::step(&inner, &call).await) });
     }
 
-    fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
+    fn list_prepared(&self, reply: StoreReply<Vec<CoordinationId>>) {
         let inner = self.inner.clone();
         self.handle.spawn_boxed(async move {
-            let ids = match inner.list().await {
-                Ok(ids) => inner.read_identity().await.map(|()| ids),
-                failed => failed,
-            };
+            let ids = delivery::list(&inner).await;
             reply.send(
                 ids.map_err(|reason| inner.error("list the prepared transactions in", &reason)),
             );
@@ -247,19 +243,16 @@ impl Participant for RedisStore {
         self.handle.spawn_boxed(async move { delivery::forget(&inner, &scope, &ids).await });
     }
 
-    fn clear(&self, ended: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
+    fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {
         let inner = self.inner.clone();
         self.handle.spawn_boxed(async move {
-            let cleared = match inner.scope() {
-                Some(scope) => delivery::clear(&inner, &scope, &ended).await,
-                None => Err("the store is not open; start a service that uses it".to_owned()),
-            };
+            let cleared = delivery::clear(&inner, &ended).await;
             reply.send(cleared.map_err(|reason| inner.error("clear", &reason)));
         });
     }
 
     /// The key is relative to the store's prefix.
-    fn get(&self, key: String, reply: Reply<Result<Option<Value>, ParticipantError>>) {
+    fn get(&self, key: String, reply: StoreReply<Option<Value>>) {
         let inner = self.inner.clone();
         self.handle.spawn_boxed(async move {
             let value = inner.get(&key).await;
@@ -272,12 +265,7 @@ impl Participant for RedisStore {
     }
 
     /// The keys are relative to the store's prefix.
-    fn keys(
-        &self,
-        prefix: String,
-        cursor: Option<String>,
-        reply: Reply<Result<KeyPage, ParticipantError>>,
-    ) {
+    fn keys(&self, prefix: String, cursor: Option<String>, reply: StoreReply<KeyPage>) {
         let inner = self.inner.clone();
         self.handle.spawn_boxed(async move {
             let page = keys::page(&inner, &prefix, cursor.as_deref()).await;

@@ -9,7 +9,7 @@
 use crate::model::operation::Operation;
 use crate::model::value::Value;
 use crate::participants::key_value::{
-    Action, Expected, KeyOperation, describe_failed_check, read_operation,
+    Action, Expected, KeyOperation, describe_failed_check, parse_with_id,
 };
 
 use super::scope::INTERNAL_PREFIX;
@@ -31,8 +31,7 @@ pub(super) struct ScriptOperation<'a> {
 impl<'a> ScriptOperation<'a> {
     /// Parses an operation whose key is relative to `prefix`. Errors name the operation.
     pub(super) fn read(operation: &'a Operation, prefix: &str) -> Result<Self, String> {
-        let read = read_operation(operation)
-            .map_err(|what| format!("operation '{}' {what}", operation.id))?;
+        let read = parse_with_id(operation)?;
         let key = format!("{prefix}{}", read.key);
         check_key(&key).map_err(|what| read.refuse(what))?;
         let (kind, argument) = match read.action {
@@ -54,14 +53,9 @@ impl<'a> ScriptOperation<'a> {
         script_call.text(&self.ttl);
     }
 
-    /// Builds an error message that names the operation.
-    pub(super) fn refuse(&self, what: impl std::fmt::Display) -> String {
-        self.operation.refuse(what)
-    }
-
     /// The error for a key that a prepared transaction holds.
     pub(super) fn held_by(&self, holder: &str) -> String {
-        self.refuse(format_args!(
+        self.operation.refuse(format_args!(
             "the prepared transaction '{holder}' holds it; try again after that transaction \
              finishes"
         ))
@@ -77,18 +71,19 @@ impl<'a> ScriptOperation<'a> {
         match self.operation.action {
             Action::Check(Expected::Value(_)) if !matches!(found, "none" | "string") => {
                 let what = format!("the check failed: the value is a Redis {found}, not a string");
-                self.refuse(what)
+                self.operation.refuse(what)
             }
             Action::Check(expected) => {
-                self.refuse(describe_failed_check(expected, found != "none"))
+                self.operation.refuse(describe_failed_check(expected, found != "none"))
             }
-            Action::Put(_) | Action::Delete => self.refuse("it was rejected"),
+            Action::Put(_) | Action::Delete => self.operation.refuse("it was rejected"),
         }
     }
 
     /// The error for a write that the server's ACL forbids.
     pub(super) fn forbidden(&self) -> String {
-        self.refuse("the server's access rules (ACL) do not allow this user to write the key")
+        self.operation
+            .refuse("the server's access rules (ACL) do not allow this user to write the key")
     }
 }
 

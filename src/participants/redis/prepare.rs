@@ -4,10 +4,6 @@
 //! Invariants: the store only votes to abort if the server kept nothing; it only votes to commit
 //! once the prepared transaction is as durable as the server's settings allow.
 
-use std::sync::Arc;
-
-use tokio::time::Instant;
-
 use crate::base::failpoint;
 use crate::model::lock::{Fence, LockMode};
 use crate::model::outcome::Vote;
@@ -44,7 +40,18 @@ pub(super) async fn vote(inner: &Inner, call: &PrepareCall) -> Vote {
             Vote::Unknown { reason }
         }
     };
-    wait_until_durable(inner, &scope, call, vote, by).await
+    let has_written = match vote {
+        Vote::Commit => true,
+        Vote::ReadOnly => !call.fences.is_empty(),
+        _ => false,
+    };
+    if has_written && let Err(reason) = inner.connection.wait_until_durable(by).await {
+        return Vote::Unknown { reason };
+    }
+    if vote == Vote::Commit {
+        failpoint::hit("store_staged", scope.store.as_str());
+    }
+    vote
 }
 
 fn abort(reason: String) -> Vote {
@@ -53,7 +60,7 @@ fn abort(reason: String) -> Vote {
 
 /// Builds the script's arguments.
 fn script_call(
-    scope: &Arc<Scope>,
+    scope: &Scope,
     call: &PrepareCall,
     operations: &[ScriptOperation<'_>],
 ) -> ScriptCall {
@@ -76,25 +83,20 @@ fn script_call(
 }
 
 fn read(words: &ScriptResponse, call: &PrepareCall, operations: &[ScriptOperation<'_>]) -> Vote {
-    let of_operation = |say: &dyn Fn(&ScriptOperation<'_>) -> String| match words.of(1, operations)
-    {
-        Some(operation) => abort(say(operation)),
-        None => unexpected_response(words),
-    };
-    match words.text(0).as_str() {
-        "commit" => Vote::Commit,
-        "read_only" => Vote::ReadOnly,
-        "held" => of_operation(&|operation| operation.held_by(&words.text(2))),
-        "check" => of_operation(&|operation| {
+    match (words.text(0).as_str(), words.of(1, operations)) {
+        ("commit", _) => Vote::Commit,
+        ("read_only", _) => Vote::ReadOnly,
+        ("held", Some(operation)) => abort(operation.held_by(&words.text(2))),
+        ("check", Some(operation)) => {
             call.report_failed_check(operation.id());
-            operation.check_failed(&words.text(2))
-        }),
-        "forbidden" => of_operation(&|operation| operation.forbidden()),
-        "outdated" => outdated_token(words, &call.fences),
-        "conflict" => abort(describe_conflict(words)),
-        "prepared" => call.already_prepared(),
-        "committed" => call.committed_before(),
-        "aborted" => {
+            abort(operation.check_failed(&words.text(2)))
+        }
+        ("forbidden", Some(operation)) => abort(operation.forbidden()),
+        ("outdated", _) => outdated_token(words, &call.fences),
+        ("conflict", _) => abort(describe_conflict(words)),
+        ("prepared", _) => call.already_prepared(),
+        ("committed", _) => call.committed_before(),
+        ("aborted", _) => {
             abort(format!("the transaction '{}' was already aborted in this store", call.id()))
         }
         _ => unexpected_response(words),
@@ -132,26 +134,4 @@ fn describe_conflict(words: &ScriptResponse) -> String {
             format!("the prepared transaction '{holder}' holds a lock that this transaction needs")
         }
     }
-}
-
-/// Waits for the server's disk before returning the vote.
-async fn wait_until_durable(
-    inner: &Inner,
-    scope: &Scope,
-    call: &PrepareCall,
-    vote: Vote,
-    by: Instant,
-) -> Vote {
-    let has_written = match vote {
-        Vote::Commit => true,
-        Vote::ReadOnly => !call.fences.is_empty(),
-        _ => false,
-    };
-    if has_written && let Err(reason) = inner.connection.wait_until_durable(by).await {
-        return Vote::Unknown { reason };
-    }
-    if vote == Vote::Commit {
-        failpoint::hit("store_staged", scope.store.as_str());
-    }
-    vote
 }

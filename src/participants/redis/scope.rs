@@ -7,7 +7,6 @@
 //! each (cluster, store, id) maps to exactly one holder string, and no two map to the same one.
 
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
-use crate::model::operation::Operation;
 use crate::model::step::Work;
 use crate::participants::EndedCoordination;
 
@@ -90,14 +89,10 @@ impl Scope {
     pub(super) fn holder(&self, id: &CoordinationId) -> String {
         format!("{id}\0{}", self.text)
     }
-
-    /// Returns the hash field of a barrier row.
-    pub(super) fn row(id: &CoordinationId, operation: &Operation, work: Work) -> String {
-        row(id, &operation.id, work)
-    }
 }
 
-fn row(id: &CoordinationId, operation: &str, work: Work) -> String {
+/// Returns the hash field of a barrier row.
+pub(super) fn row(id: &CoordinationId, operation: &str, work: Work) -> String {
     format!("{}:{}:{id}:{operation}", work.as_str(), id.as_str().len())
 }
 

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::address::{TlsFiles, display};
 use super::connection::describe;
-use super::handshake::text;
+use super::handshake::{ask, text};
 
 /// How long to wait for one Sentinel.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -84,8 +84,7 @@ impl Sentinels {
                 None => self.open(node).await?,
             };
             let command = redis::cmd("SENTINEL").arg("MASTER").arg(&self.service).to_owned();
-            let answer = connection.send_packed_command(&command).await;
-            let answer = answer.and_then(Value::extract_error).map_err(|error| describe(&error))?;
+            let answer = ask(&mut connection, &command).await?;
             *node.connection.lock().await = Some(connection);
             read(&answer).ok_or_else(|| "unexpected response".to_owned())
         };

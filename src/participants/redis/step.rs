@@ -9,17 +9,16 @@
 use tokio::time::Instant;
 
 use crate::base::failpoint;
-use crate::model::operation::Operation;
 use crate::model::request::CoordinationType;
 use crate::model::step::{StepAnswer, Work};
 use crate::model::value::Value;
 use crate::participants::ExecuteCall;
-use crate::participants::barrier::{self, BarrierState, StepAction};
+use crate::participants::barrier::{self, BarrierState};
 
 use super::connection::CallError;
 use super::delivery::run_with_retry;
 use super::operation::ScriptOperation;
-use super::scope::Scope;
+use super::scope::{Scope, row};
 use super::script::{Script, ScriptCall, ScriptResponse};
 use super::{Inner, deadline};
 
@@ -35,18 +34,14 @@ pub(super) async fn step(inner: &Inner, call: &ExecuteCall) -> StepAnswer {
     };
     failpoint::hit("store_step", scope.store.as_str());
     let by = deadline(call.timeout);
-    let answer = match run(inner, &scope, call, by).await {
-        Ok(answer) => answer,
-        Err(CallError::Denied(message)) => return denied(inner, call, message),
-        Err(error) => return classify_error(error),
-    };
+    let answer = run(inner, &scope, call, by).await.unwrap_or_else(|answer| answer);
     // Wait even for a repeated step, because the earlier call's effect may not be on disk yet.
-    if let StepAnswer::Done { .. } = answer
-        && let Err(message) = inner.connection.wait_until_durable(by).await
-    {
-        return barrier::unknown(message);
+    if let StepAnswer::Done { .. } = answer {
+        if let Err(message) = inner.connection.wait_until_durable(by).await {
+            return barrier::unknown(message);
+        }
+        failpoint::hit("store_step_committed", scope.store.as_str());
     }
-    failpoint::hit("store_step_committed", scope.store.as_str());
     answer
 }
 
@@ -55,21 +50,11 @@ pub(super) async fn step(inner: &Inner, call: &ExecuteCall) -> StepAnswer {
 fn denied(inner: &Inner, call: &ExecuteCall, message: String) -> StepAnswer {
     let is_decided =
         call.work == Work::Compensate || call.request.kind == CoordinationType::EventualConsistency;
-    let work = Scope::row(call.id(), call.operation(), call.work);
+    let work = row(call.id(), &call.operation().id, call.work);
     if is_decided && inner.denials.should_retry(&work) {
         barrier::conflicted(message)
     } else {
         barrier::failed(message)
-    }
-}
-
-/// The response after an error. The server reports errors either before any effect, or after the
-/// script has removed its row again.
-fn classify_error(error: CallError) -> StepAnswer {
-    match error {
-        CallError::Unreachable(message) | CallError::Refused(message) => barrier::away(message),
-        CallError::Failed(message) | CallError::Denied(message) => barrier::failed(message),
-        CallError::Lost(message) => barrier::unknown(message),
     }
 }
 
@@ -78,51 +63,71 @@ async fn run(
     scope: &Scope,
     call: &ExecuteCall,
     by: Instant,
-) -> Result<StepAnswer, CallError> {
-    let mut state = BarrierState::default();
-    for attempt in 0..CALLS_MAX {
-        // A compensation must read the rows first, to learn what was done.
-        let knows_rows = attempt > 0 || call.work == Work::Execute;
-        let task = match knows_rows.then(|| state.action(call.work)) {
-            // It only reads the rows.
-            None => ScriptTask::default(),
-            Some(StepAction::Answer(answer)) => return Ok(answer),
-            Some(StepAction::RecordEmpty) => ScriptTask::empty(),
-            Some(StepAction::Perform) => match ScriptTask::perform(call, &state) {
-                Ok(task) => task,
-                Err(message) => return Ok(barrier::failed(message)),
-            },
-        };
-        let operation = task
-            .operation
-            .as_ref()
-            .map(|operation| ScriptOperation::read(operation, &inner.prefix));
-        let operation = match operation.transpose() {
-            Ok(operation) => operation,
-            Err(message) => {
-                return Ok(barrier::failed(barrier::prefix_compensation(call, message)));
-            }
-        };
-        let script_call = match task.call(scope, call, &state, operation.as_ref()) {
-            Ok(script_call) => script_call,
-            Err(what) => {
-                return Ok(barrier::failed(format!("{}: {what}", barrier::describe_work(call))));
-            }
-        };
-        let words = run_with_retry(inner, &script_call, by).await?;
-        match words.text(0).as_str() {
-            "rows" => state = rows(&words),
-            "forbidden" => {
-                let message =
-                    operation.as_ref().map_or_else(String::new, ScriptOperation::forbidden);
-                return Err(CallError::Denied(barrier::prefix_compensation(call, message)));
-            }
-            _ => return Ok(read(&words, call, &task, operation.as_ref())),
+) -> Result<StepAnswer, StepAnswer> {
+    let say = |what: String| barrier::prefix_compensation(call, what);
+    // A compensation must read the rows first, to learn what was done.
+    let mut state = (call.work == Work::Execute).then(BarrierState::default);
+    for _ in 0..CALLS_MAX {
+        let planned = state.as_ref().map_or(Ok(None), |state| state.plan(call))?;
+        let operation = planned.as_ref().map(|it| ScriptOperation::read(it, &inner.prefix));
+        let operation = operation.transpose().map_err(|what| barrier::failed(say(what)))?;
+        let script_call = script_call(scope, call, state.as_ref(), operation.as_ref())?;
+        // The server reports errors before any effect, or after the script has removed its row.
+        let words = run_with_retry(inner, &script_call, by).await.map_err(|error| match error {
+            CallError::Unreachable(message) | CallError::Refused(message) => barrier::away(message),
+            CallError::Failed(message) => barrier::failed(message),
+            CallError::Denied(message) => denied(inner, call, message),
+            CallError::Lost(message) => barrier::unknown(message),
+        })?;
+        if words.text(0) == "rows" {
+            state = Some(rows(&words));
+            continue;
         }
+        return Ok(match (words.text(0).as_str(), &operation) {
+            ("done", None) => barrier::done(&Value::Null),
+            ("done", Some(_)) => barrier::done(&barrier::key_result(words.flag(1))),
+            ("forbidden", Some(it)) => denied(inner, call, say(it.forbidden())),
+            ("held", Some(it)) => barrier::conflicted(say(it.held_by(&words.text(1)))),
+            ("check", Some(it)) => barrier::failed(say(it.check_failed(&words.text(1)))),
+            (word, _) => barrier::unknown(format!("unexpected response '{word}' from the server")),
+        });
     }
-    Ok(barrier::retryable_failure(
-        "the step kept conflicting with concurrent attempts to run or compensate it".to_owned(),
-    ))
+    let message = "the step kept conflicting with concurrent attempts to run or compensate it";
+    Ok(barrier::retryable_failure(message))
+}
+
+/// Builds the script's arguments. Without an expected `state`, the script only reads the rows.
+fn script_call(
+    scope: &Scope,
+    call: &ExecuteCall,
+    state: Option<&BarrierState>,
+    operation: Option<&ScriptOperation<'_>>,
+) -> Result<ScriptCall, StepAnswer> {
+    let field = |work| row(call.id(), &call.operation().id, work);
+    let mut script_call = ScriptCall::new(Script::Step, scope);
+    script_call.text(field(Work::Execute)).text(field(Work::Compensate));
+    let Some(state) = state else {
+        // This never matches the actual rows, so the script returns them.
+        script_call.text("0").text("look");
+        return Ok(script_call);
+    };
+    script_call.flag(state.executed.is_some()).flag(state.compensated.is_some());
+    script_call.text(barrier::RETENTION.as_secs()).text(PURGED_MAX);
+    script_call.flag(call.work == Work::Compensate).flag(operation.is_some());
+    if let Some(operation) = operation {
+        operation.add_to(&mut script_call);
+    }
+    // The script chooses between the rows for a key that did not exist before, and one that did.
+    let result = |existed| operation.map_or(Value::Null, |_| barrier::key_result(existed));
+    let absent = state.new_rows(call, &result(false))?;
+    let existed = state.new_rows(call, &result(true))?;
+    script_call.text(absent.len());
+    for ((work, absent), (_, existed)) in absent.into_iter().zip(existed) {
+        // JSON is never empty, so an empty string means that the work never ran.
+        let [absent, existed] = [absent, existed].map(Option::unwrap_or_default);
+        script_call.text(field(work)).text(absent).text(existed);
+    }
+    Ok(script_call)
 }
 
 /// Parses the rows that the script returned.
@@ -135,93 +140,4 @@ fn rows(words: &ScriptResponse) -> BarrierState {
         }
     }
     state
-}
-
-/// The work for one script call.
-#[derive(Default)]
-struct ScriptTask {
-    operation: Option<Operation>,
-    /// The resulting rows for both cases: the key did not exist before, and it did.
-    /// `None` if the task only reads the rows.
-    after: Option<(BarrierState, BarrierState)>,
-}
-
-impl ScriptTask {
-    fn empty() -> Self {
-        let after = (BarrierState::never_executed(), BarrierState::never_executed());
-        Self { operation: None, after: Some(after) }
-    }
-
-    fn perform(call: &ExecuteCall, state: &BarrierState) -> Result<Self, String> {
-        let operation = state
-            .operation(call)
-            .map_err(|what| format!("{} {what}", barrier::describe_work(call)))?;
-        let after = |existed: bool| state.with(call.work, result(operation.as_ref(), existed));
-        Ok(Self { after: Some((after(false), after(true))), operation })
-    }
-
-    fn call(
-        &self,
-        scope: &Scope,
-        call: &ExecuteCall,
-        state: &BarrierState,
-        operation: Option<&ScriptOperation<'_>>,
-    ) -> Result<ScriptCall, String> {
-        let field = |work| Scope::row(call.id(), call.operation(), work);
-        let exists = |work| state.rows().any(|(there, _)| there == work);
-        let mut script_call = ScriptCall::new(Script::Step, scope);
-        script_call.text(field(Work::Execute)).text(field(Work::Compensate));
-        let Some((absent, existed)) = &self.after else {
-            // This never matches the actual rows, so the script returns them.
-            script_call.text("0").text("look");
-            return Ok(script_call);
-        };
-        script_call.flag(exists(Work::Execute)).flag(exists(Work::Compensate));
-        script_call
-            .text(barrier::RETENTION.as_secs())
-            .text(PURGED_MAX)
-            .flag(call.work == Work::Compensate);
-        script_call.text(operation.iter().count());
-        if let Some(operation) = operation {
-            operation.add_to(&mut script_call);
-        }
-        let added = |after: &BarrierState| -> Result<Vec<(Work, String)>, String> {
-            let new = after.new_rows(state);
-            new.map(|(work, result)| Ok((work, encoded(result)?))).collect()
-        };
-        let (absent, existed) = (added(absent)?, added(existed)?);
-        script_call.text(absent.len());
-        for ((work, if_absent), (_, if_existed)) in absent.into_iter().zip(existed) {
-            script_call.text(field(work)).text(if_absent).text(if_existed);
-        }
-        Ok(script_call)
-    }
-}
-
-/// The result of the work, or `Null` if there is no operation.
-fn result(operation: Option<&Operation>, existed: bool) -> Value {
-    operation.map_or(Value::Null, |_| barrier::key_result(existed))
-}
-
-/// Encodes a row. JSON is never empty, so an empty string means that the work never ran.
-fn encoded(result: Option<&Value>) -> Result<String, String> {
-    result.map_or_else(|| Ok(String::new()), barrier::encode)
-}
-
-fn read(
-    words: &ScriptResponse,
-    call: &ExecuteCall,
-    task: &ScriptTask,
-    operation: Option<&ScriptOperation<'_>>,
-) -> StepAnswer {
-    let say = |what: &dyn Fn(&ScriptOperation<'_>) -> String| match operation {
-        Some(operation) => barrier::prefix_compensation(call, what(operation)),
-        None => barrier::describe_work(call),
-    };
-    match words.text(0).as_str() {
-        "done" => barrier::done(&result(task.operation.as_ref(), words.flag(1))),
-        "held" => barrier::conflicted(say(&|operation| operation.held_by(&words.text(1)))),
-        "check" => barrier::failed(say(&|operation| operation.check_failed(&words.text(1)))),
-        other => barrier::unknown(format!("unexpected response '{other}' from the server")),
-    }
 }

@@ -86,7 +86,7 @@ impl Syncer {
         let latest = shared.latest();
         let mut connection = match slot.take() {
             Some((beside, connection)) if beside == latest => connection,
-            _ => shared.connect().await.map_err(|what| format!("{}: {what}", shared.label))?,
+            _ => shared.connect().await.map_err(|what| format!("{}: {what}", shared.label))?.0,
         };
         wait_for_disk(&mut connection, ROUND_MAX).await?;
         *slot = Some((latest, connection));

@@ -89,6 +89,8 @@ pub(crate) struct Attempt<'a, D: Dialect> {
     pub(crate) statements: &'a [Statement<'a>],
     /// Nothing is sent after this time.
     pub(crate) deadline: Instant,
+    /// Whether each statement is described only after the preceding ones have run.
+    pub(crate) is_sequential: bool,
     guard: &'a PrepareGuard,
 }
 
@@ -103,7 +105,7 @@ pub(super) async fn vote<D: Dialect>(
         Ok(scope) => scope,
         Err(reason) => return Vote::Unreachable { reason },
     };
-    let statements = match Statement::read_all(call, D::refusal, D::DATABASE) {
+    let statements = match Statement::read_all::<D>(call) {
         Ok(statements) if statements.is_empty() => return Vote::ReadOnly,
         Ok(statements) => statements,
         Err(reason) => return abort(reason),
@@ -114,7 +116,7 @@ pub(super) async fn vote<D: Dialect>(
     };
     let (scope, statements, guard) = (&*scope, &statements[..], &guard);
     let deadline = Instant::now() + call.timeout.min(TIMEOUT_MAX);
-    let attempt = Attempt { store, scope, call, statements, deadline, guard };
+    let attempt = Attempt { store, scope, call, statements, deadline, is_sequential: false, guard };
     if statements.iter().all(|statement| D::is_read(statement.text))
         && let Some(vote) = attempt.read().await
     {
@@ -135,21 +137,14 @@ pub(super) async fn vote<D: Dialect>(
         Err(AttemptError::Disconnected(reason) | AttemptError::Outage(reason)) => {
             Vote::Unreachable { reason }
         }
-        Err(AttemptError::AlreadyFinished) if has_committed(store, scope, call).await => {
-            call.committed_before()
+        Err(AttemptError::AlreadyFinished) => {
+            match timeout(call.timeout, D::has_committed(store, scope, call.id())).await {
+                Ok(Ok(true)) => call.committed_before(),
+                _ => abort(ALREADY_FINISHED.to_owned()),
+            }
         }
         Err(error) => abort(error.reason()),
     }
-}
-
-/// Whether a marker shows that this id was committed. False if the marker cannot be read in time.
-async fn has_committed<D: Dialect>(
-    store: &Store<D>,
-    scope: &Scope<D::Names>,
-    call: &PrepareCall,
-) -> bool {
-    let read = timeout(call.timeout, D::has_committed(store, scope, call.id())).await;
-    read.is_ok_and(|has_committed| has_committed == Ok(true))
 }
 
 /// Commits the operations together with the decision row.
@@ -160,7 +155,7 @@ pub(super) async fn decide<D: Dialect>(store: &Store<D>, call: &DecideCall) -> D
         Ok(scope) => scope,
         Err(reason) => return DecideAnswer::Unreachable { reason },
     };
-    let statements = match Statement::read_all(work, D::refusal, D::DATABASE) {
+    let statements = match Statement::read_all::<D>(work) {
         Ok(statements) => statements,
         Err(reason) => return refused(reason),
     };
@@ -171,7 +166,8 @@ pub(super) async fn decide<D: Dialect>(store: &Store<D>, call: &DecideCall) -> D
     let (scope, statements, guard) = (&*scope, &statements[..], &guard);
     // Cancel before the caller's deadline, to leave time for a definite response from the server.
     let deadline = Instant::now() + work.timeout.min(TIMEOUT_MAX) * 19 / 20;
-    let attempt = Attempt { store, scope, call: work, statements, deadline, guard };
+    let attempt =
+        Attempt { store, scope, call: work, statements, deadline, is_sequential: false, guard };
     let row = decision_row::insert::<D>(scope, work.id(), Decision::Commit, &call.read_only);
     failpoint::hit("store_decide", scope.store.as_str());
     match attempt.run(Some(&row)).await {
@@ -215,10 +211,11 @@ impl<D: Dialect> Attempt<'_, D> {
         loop {
             let mut lease = self.lease().await.map_err(AttemptError::Disconnected)?;
             let key = Some(D::cancel_key(&mut lease));
+            let attempt = Self { is_sequential, ..*self };
             let work = async {
                 match row {
-                    Some(row) => D::decide(self, &mut lease, row, is_sequential).await,
-                    None => D::prepare(self, &mut lease, is_sequential).await,
+                    Some(row) => D::decide(&attempt, &mut lease, row).await,
+                    None => D::prepare(&attempt, &mut lease).await,
                 }
             };
             let (ended, is_cancelled) =

@@ -13,7 +13,7 @@ use crate::participants::last_resource::LastResourceUse;
 use crate::participants::{DeliveryCall, EndedCoordination, PrepareCall, Rows};
 
 use super::generated_ids;
-use super::habits::{self, Database};
+use super::habits;
 use super::pool::Connector;
 use super::statement::Statement;
 use super::step::{StepAttempt, StepError};
@@ -31,7 +31,6 @@ pub(crate) trait Dialect:
     /// One of the server's limited slots for prepared transactions.
     type Slot: Send;
 
-    const DATABASE: Database;
     const SYNTAX: Syntax;
     /// Whether a prepared transaction occupies its connection until it finishes.
     const KEEPS_CONNECTIONS: bool;
@@ -46,7 +45,7 @@ pub(crate) trait Dialect:
     /// Like [`Dialect::refusal`], for a query and its parameters.
     fn query_refusal(statement: &str, parameters: &[Value]) -> Option<String> {
         Self::refusal(statement)
-            .or_else(|| habits::refusal(statement, parameters, Some(false), Self::DATABASE))
+            .or_else(|| habits::refusal(statement, parameters, Some(false), Self::SYNTAX))
             .or_else(|| generated_ids::query_refusal(statement, Self::SYNTAX))
     }
 
@@ -92,7 +91,6 @@ pub(crate) trait Dialect:
 
     /// Reads rows in the current transaction, which stays open even if the statement fails.
     fn fetch_in(
-        store: &Store<Self>,
         lease: &mut Lease<Self>,
         statement: &str,
         parameters: &[Value],
@@ -115,12 +113,10 @@ pub(crate) trait Dialect:
         lease: &mut Lease<Self>,
     ) -> impl Future<Output = Result<bool, String>> + Send;
 
-    /// Runs the statements and prepares the transaction. With `is_sequential`, each statement is
-    /// described only after the preceding ones have run.
+    /// Runs the statements and prepares the transaction.
     fn prepare(
         attempt: &Attempt<'_, Self>,
         lease: &mut Lease<Self>,
-        is_sequential: bool,
     ) -> impl Future<Output = Result<(), AttemptError>> + Send;
 
     /// Requests a slot. Slots are granted in the order of these calls.
@@ -143,21 +139,15 @@ pub(crate) trait Dialect:
         attempt: &Attempt<'_, Self>,
         lease: &mut Lease<Self>,
         row: &str,
-        is_sequential: bool,
     ) -> impl Future<Output = Result<(), AttemptError>> + Send;
 
-    /// Deletes markers together with their decision rows.
+    /// Deletes markers together with their COMMIT rows. If the journal is about to delete these
+    /// coordinations, they are also given as `ended`, and all of their rows are deleted.
     fn forget(
         store: &Store<Self>,
         scope: &Scope<Self::Names>,
         ids: &[CoordinationId],
-    ) -> impl Future<Output = Result<(), String>> + Send;
-
-    /// Deletes all stored state of coordinations that the journal is about to delete.
-    fn clear(
-        store: &Store<Self>,
-        scope: &Scope<Self::Names>,
-        ended: &[EndedCoordination],
+        ended: Option<&[EndedCoordination]>,
     ) -> impl Future<Output = Result<(), String>> + Send;
 
     /// Returns SQL that runs `insert` unless the row exists, and then `select`.
@@ -180,13 +170,13 @@ pub(crate) trait DeliveryDialect<D: Dialect> {
         id: &CoordinationId,
     ) -> impl Future<Output = Result<bool, String>> + Send;
 
-    /// Commits or aborts a prepared transaction.
+    /// Commits or aborts a prepared transaction. After an error, the outcome is unknown.
     fn deliver(
         store: &Store<D>,
         scope: &Scope<D::Names>,
         call: &DeliveryCall,
         decision: Decision,
-    ) -> impl Future<Output = Acknowledgement> + Send;
+    ) -> impl Future<Output = Result<Acknowledgement, String>> + Send;
 
     /// Lists the ids that are prepared under a scope.
     fn list(

@@ -2,43 +2,35 @@
 //!
 //! Invariant: a collection is never compared as one value where the statement lists its items.
 
+use crate::model::sql::Syntax;
 use crate::model::value::Value;
 use crate::participants::parameters;
 
-use super::placeholders::{Syntax, placeholders};
-
-/// The database whose placeholders a statement must use.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Database {
-    Postgres,
-    Sqlite,
-    #[cfg(feature = "mysql")]
-    MySql,
-}
+use super::placeholders::placeholders;
 
 /// Returns why the parameters cannot be meant for this statement, if that is so.
 pub(crate) fn refusal(
     statement: &str,
     values: &[Value],
     many: Option<bool>,
-    database: Database,
+    syntax: Syntax,
 ) -> Option<String> {
     if values.is_empty() {
         return None;
     }
-    foreign_placeholders(statement, database).or_else(|| match database {
-        Database::Postgres => collection_in_list(statement, values, many, Syntax::Postgres),
-        Database::Sqlite => misnumbered(statement)
-            .or_else(|| collection_in_list(statement, values, many, Syntax::Sqlite)),
+    foreign_placeholders(statement, syntax).or_else(|| match syntax {
+        Syntax::Postgres => collection_in_list(statement, values, many, syntax),
+        Syntax::Sqlite => {
+            misnumbered(statement).or_else(|| collection_in_list(statement, values, many, syntax))
+        }
         // `mysql::containers` checks every position.
-        #[cfg(feature = "mysql")]
-        Database::MySql => None,
+        _ => None,
     })
 }
 
-fn foreign_placeholders(statement: &str, database: Database) -> Option<String> {
+fn foreign_placeholders(statement: &str, syntax: Syntax) -> Option<String> {
     let (own, form) =
-        if database == Database::Postgres { ('$', "$1, $2 and so on") } else { ('?', "?") };
+        if syntax == Syntax::Postgres { ('$', "$1, $2 and so on") } else { ('?', "?") };
     if statement.contains(own) {
         return None;
     }
@@ -50,7 +42,7 @@ fn foreign_placeholders(statement: &str, database: Database) -> Option<String> {
     let found = marks.into_iter().find(|(mark, _)| statement.contains(mark)).map(|it| it.1);
     let found = found.or_else(|| has_name().then_some(":name"))?;
     // SQLite numbers `:name` and `$1` in the order of their appearance.
-    if database == Database::Sqlite && !placeholders(statement, Syntax::Sqlite).is_empty() {
+    if syntax == Syntax::Sqlite && !placeholders(statement, Syntax::Sqlite).is_empty() {
         return None;
     }
     Some(format!(

@@ -5,61 +5,34 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::Notify;
-use tokio::sync::futures::OwnedNotified;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::base::sync::lock;
 use crate::model::ids::CoordinationId;
 
 #[derive(Default)]
-struct Signals {
-    is_cancelled: AtomicBool,
-    cancel: Notify,
-    ended: Arc<Notify>,
-}
-
-#[derive(Default)]
-pub(super) struct PreparesInFlight(Mutex<HashMap<CoordinationId, Arc<Signals>>>);
+pub(super) struct PreparesInFlight(Mutex<HashMap<CoordinationId, watch::Sender<bool>>>);
 
 impl PreparesInFlight {
     /// Registers a prepare. Returns `None` if one with this id is already in flight.
     pub(super) fn start(self: &Arc<Self>, id: &CoordinationId) -> Option<PrepareGuard> {
-        match self.map().entry(id.clone()) {
-            Entry::Occupied(_) => None,
-            Entry::Vacant(vacant) => {
-                let signals = vacant.insert(Arc::default()).clone();
-                Some(PrepareGuard { prepares: self.clone(), id: id.clone(), signals })
-            }
-        }
+        let mut all = lock(&self.0);
+        let Entry::Vacant(vacant) = all.entry(id.clone()) else { return None };
+        let is_cancelled = vacant.insert(watch::Sender::new(false)).subscribe();
+        Some(PrepareGuard { prepares: self.clone(), id: id.clone(), is_cancelled })
     }
 
     /// Cancels the prepare with this id, if there is one. Returns false if it did not finish in
     /// time.
     pub(super) async fn cancel(&self, id: &CoordinationId, patience: Duration) -> bool {
-        match self.signal(id) {
-            Some(ended) => timeout(patience, ended).await.is_ok(),
-            None => true,
-        }
-    }
-
-    fn signal(&self, id: &CoordinationId) -> Option<OwnedNotified> {
-        let map = self.map();
-        let signals = map.get(id)?;
-        // Subscribe under the lock that the guard takes on drop, so that the notification cannot be
-        // missed.
-        let ended = signals.ended.clone().notified_owned();
-        signals.is_cancelled.store(true, Ordering::Release);
-        signals.cancel.notify_one();
-        Some(ended)
-    }
-
-    fn map(&self) -> MutexGuard<'_, HashMap<CoordinationId, Arc<Signals>>> {
-        // Poisoning is harmless, because no holder can leave the map inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        let found = lock(&self.0).get(id).cloned();
+        let Some(prepare) = found else { return true };
+        prepare.send_replace(true);
+        timeout(patience, prepare.closed()).await.is_ok()
     }
 }
 
@@ -67,22 +40,19 @@ impl PreparesInFlight {
 pub(super) struct PrepareGuard {
     prepares: Arc<PreparesInFlight>,
     id: CoordinationId,
-    signals: Arc<Signals>,
+    is_cancelled: watch::Receiver<bool>,
 }
 
 impl PrepareGuard {
     /// Waits until an abort cancels the prepare.
     pub(super) async fn cancelled(&self) {
-        if !self.signals.is_cancelled.load(Ordering::Acquire) {
-            self.signals.cancel.notified().await;
-        }
+        // This cannot fail, because the sender stays registered.
+        let _ = self.is_cancelled.clone().changed().await;
     }
 }
 
 impl Drop for PrepareGuard {
     fn drop(&mut self) {
-        let mut map = self.prepares.map();
-        map.remove(&self.id);
-        self.signals.ended.notify_waiters();
+        lock(&self.prepares.0).remove(&self.id);
     }
 }

@@ -4,11 +4,12 @@
 //! is retried. If too many markers are queued, new ones are skipped, since a leftover marker is
 //! harmless. Invariant: at most one task runs at a time.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use crate::base::sync::lock;
 use crate::model::ids::CoordinationId;
 
 const BATCH: usize = 500;
@@ -33,7 +34,7 @@ impl MarkerGc {
     /// Queues markers. Returns whether the caller must start a task that fetches them with
     /// [`MarkerGc::next`].
     pub(super) fn add(&self, ids: Vec<CoordinationId>) -> bool {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let room = WAITING_MAX.saturating_sub(state.waiting.len());
         state.waiting.extend(ids.into_iter().take(room));
         if state.waiting.len() >= BATCH {
@@ -45,7 +46,7 @@ impl MarkerGc {
     /// Returns the next batch, after a short wait unless it is full. `None` tells the task to exit.
     pub(super) async fn next(&self) -> Option<Vec<CoordinationId>> {
         let is_due = {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             !std::mem::take(&mut state.has_failed) && state.waiting.len() >= BATCH
         };
         if !is_due {
@@ -53,7 +54,13 @@ impl MarkerGc {
             // harmless.
             let _ = tokio::time::timeout(LINGER, self.full.notified()).await;
         }
-        self.take()
+        let mut state = lock(&self.state);
+        if state.waiting.is_empty() {
+            state.is_running = false;
+            return None;
+        }
+        let from = state.waiting.len().saturating_sub(BATCH);
+        Some(state.waiting.split_off(from))
     }
 
     /// Records the outcome of a batch. Returns false if the task should exit because the store is
@@ -64,7 +71,7 @@ impl MarkerGc {
         deleted: Result<(), String>,
         is_closed: bool,
     ) -> bool {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if let Err(error) = deleted {
             tracing::debug!(error, "could not delete markers; will retry later");
             state.waiting.extend(batch);
@@ -72,20 +79,5 @@ impl MarkerGc {
         }
         state.is_running = !is_closed;
         !is_closed
-    }
-
-    fn take(&self) -> Option<Vec<CoordinationId>> {
-        let mut state = self.state();
-        if state.waiting.is_empty() {
-            state.is_running = false;
-            return None;
-        }
-        let from = state.waiting.len().saturating_sub(BATCH);
-        Some(state.waiting.split_off(from))
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // Poisoning is harmless, because no holder can leave the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -23,7 +23,6 @@ mod snapshot;
 pub(super) mod statement;
 pub(super) mod step;
 
-use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -33,7 +32,8 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::base::clock::now;
-use crate::base::reply::Reply;
+use crate::base::failpoint;
+use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
@@ -49,13 +49,14 @@ pub(super) use self::attempt::{Attempt, AttemptError};
 pub(super) use self::dialect::{DeliveryDialect, Dialect, QueryError, StepDialect};
 use self::in_flight::PreparesInFlight;
 use self::marker_gc::MarkerGc;
-use self::pool::{Connector, Purpose};
+use self::pool::Purpose;
+use self::snapshot::SqlSnapshot;
 
 use super::last_resource::{DecideAnswer, DecideCall, LastResource, LastResourceUse, RowCall};
-use super::outbox::OutboxSink;
+use super::outbox::{OutboxSink, ServedOutbox};
 use super::{
-    Abilities, DeliveryCall, EndedCoordination, ExecuteCall, Participant, ParticipantError,
-    PrepareCall, RowSnapshot, Rows, barrier,
+    Abilities, DeliveryCall, EndedCoordination, ExecuteCall, NOT_ATTACHED, Participant,
+    ParticipantError, PrepareCall, RowSnapshot, Rows, StoreReply, barrier, failpoints_of,
 };
 
 pub(super) type Pool<D> = pool::Pool<<D as Dialect>::Connector>;
@@ -67,6 +68,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Keeps deadlines from overflowing the clock.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400 * 365);
 
+const DIGITS: &[u8; 16] = b"0123456789abcdef";
 /// The prefix of a [`creation_note`]. It is followed by the time in microseconds since 1970.
 const CREATED: &str = "created by unanimity at ";
 
@@ -84,6 +86,7 @@ pub(super) struct Store<D: Dialect> {
     pub(super) dialect: D,
     pub(super) pool: Arc<Pool<D>>,
     pub(super) handle: Handle,
+    pub(super) outbox: ServedOutbox,
     scope: Mutex<Option<Arc<Scope<D::Names>>>>,
     /// Why the store could not be attached.
     attach_error: Mutex<String>,
@@ -102,9 +105,7 @@ pub(super) trait SqlParticipant: Send + Sync {
     fn store(&self) -> &Arc<Store<Self::Dialect>>;
 
     /// Serves the store's outbox, if it has one.
-    fn start_outbox(&self, _sink: Arc<dyn OutboxSink>) {}
-
-    fn stop_outbox(&self) {}
+    fn start_outbox(&self, sink: Arc<dyn OutboxSink>);
 }
 
 /// Returns the first bytes of a string's hash in hexadecimal, for names with a length limit.
@@ -124,11 +125,12 @@ pub(super) fn created_at(comment: &str) -> Option<Timestamp> {
 
 /// Encodes bytes as hexadecimal.
 pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut digits, byte| {
-        // Writing to a String cannot fail.
-        let _ = write!(digits, "{byte:02x}");
-        digits
-    })
+    let mut digits = String::with_capacity(2 * bytes.len());
+    for byte in bytes {
+        digits.push(char::from(DIGITS[usize::from(byte >> 4)]));
+        digits.push(char::from(DIGITS[usize::from(byte & 15)]));
+    }
+    digits
 }
 
 /// Applies the default timeout to a call that does not specify one.
@@ -146,6 +148,7 @@ impl<D: Dialect> Store<D> {
             dialect,
             pool: Arc::new(pool),
             handle,
+            outbox: ServedOutbox::default(),
             scope: Mutex::new(None),
             attach_error: Mutex::default(),
             created_at: Mutex::default(),
@@ -198,51 +201,33 @@ impl<D: Dialect> Store<D> {
         })
     }
 
-    /// Reads committed rows. The server rejects any statement that writes.
-    pub(super) fn fetch(
-        self: &Arc<Self>,
-        statement: String,
-        parameters: Vec<Value>,
-        reply: Reply<Result<Rows, ParticipantError>>,
-    ) {
-        let store = Arc::clone(self);
-        self.handle.spawn_boxed(async move {
-            let rows = match D::query_refusal(&statement, &parameters) {
-                Some(refusal) => Err(format!("the query {refusal}").into()),
-                None => timeout(FETCH_TIMEOUT, D::fetch(&store, &statement, &parameters))
-                    .await
-                    .unwrap_or_else(|_| Err("the query timed out after 300 s".to_owned().into())),
-            };
-            reply.send(match rows {
-                Ok(rows) => Ok(rows),
-                Err(QueryError { reason, is_lost }) => {
-                    let error = store.error("fetch from", &reason);
-                    let is_away =
-                        is_lost || with_default_timeout(store.pool.connector.open()).await.is_err();
-                    Err(if is_away { error.away() } else { error })
-                }
-            });
-        });
+    /// Responds with the result of a new task.
+    fn answer<F>(self: &Arc<Self>, reply: Reply<F::Output>, task: impl FnOnce(Arc<Self>) -> F)
+    where
+        F: Future<Output: Lost + 'static> + Send + 'static,
+    {
+        let task = task(Arc::clone(self));
+        self.handle.spawn_boxed(async move { reply.send(task.await) });
     }
 
-    async fn deliver(&self, call: &DeliveryCall, decision: Decision) -> Acknowledgement {
-        let Some(scope) = self.scope() else {
-            return Acknowledgement::Unknown {
-                message: "the store is not open; start a service that uses it".to_owned(),
-            };
-        };
-        let delivery = timeout(call.timeout, D::deliver(self, &scope, call, decision));
-        delivery.await.unwrap_or_else(|_| Acknowledgement::Unknown {
-            message: format!("{} did not respond in time", self.server()),
-        })
-    }
-
-    async fn abort(&self, call: &DeliveryCall) -> Acknowledgement {
-        if !self.prepares.cancel(&call.id, call.timeout).await {
+    async fn deliver(self: Arc<Self>, call: DeliveryCall, decision: Decision) -> Acknowledgement {
+        if decision == Decision::Abort && !self.prepares.cancel(&call.id, call.timeout).await {
             let message = "its prepare is still running and could not be cancelled".to_owned();
             return Acknowledgement::Unknown { message };
         }
-        self.deliver(call, Decision::Abort).await
+        let delivery = async {
+            let (scope, (before, after)) =
+                (self.scope().ok_or(NOT_ATTACHED)?, failpoints_of(decision));
+            failpoint::hit(before, scope.store.as_str());
+            let answer = D::deliver(&self, &scope, &call, decision).await?;
+            if answer == Acknowledgement::Done {
+                failpoint::hit(after, scope.store.as_str());
+            }
+            Ok::<_, String>(answer)
+        };
+        let late = |_| Err(format!("{} did not respond in time", self.server()));
+        let answer = timeout(call.timeout, delivery).await.unwrap_or_else(late);
+        answer.unwrap_or_else(|message| Acknowledgement::Unknown { message })
     }
 
     async fn list(&self) -> Result<Vec<CoordinationId>, String> {
@@ -254,7 +239,9 @@ impl<D: Dialect> Store<D> {
     /// Deletes markers in batches until none are left or the store is closed.
     async fn collect_markers(&self, scope: &Scope<D::Names>) {
         while let Some(batch) = self.markers.next().await {
-            let deleted = D::forget(self, scope, &batch).await;
+            failpoint::hit("store_forget", scope.store.as_str());
+            let deleted = D::forget(self, scope, &batch, None).await;
+            let deleted = deleted.map(|()| failpoint::hit("store_forgotten", scope.store.as_str()));
             if !self.markers.finish(batch, deleted, self.pool.is_closed()) {
                 return;
             }
@@ -291,18 +278,11 @@ impl<S: SqlParticipant> Participant for S {
     }
 
     fn check_operation(&self, operation: &Operation) -> Result<(), String> {
-        let read =
-            statement::Statement::read(operation, S::Dialect::refusal, S::Dialect::DATABASE)?;
+        let read = statement::Statement::read::<S::Dialect>(operation)?;
         let rows = read.rows().unwrap_or_else(|| vec![read.parameters]);
-        for value in rows.into_iter().flatten() {
-            S::Dialect::check_value(value).map_err(|what| {
-                statement::refused(
-                    &operation.id,
-                    &format!("has an invalid parameter, which {what}"),
-                )
-            })?;
-        }
-        Ok(())
+        rows.into_iter().flatten().try_for_each(S::Dialect::check_value).map_err(|what| {
+            statement::refused(&operation.id, &format!("has an invalid parameter, which {what}"))
+        })
     }
 
     /// Blocks, so it must not be called from a runtime thread.
@@ -330,21 +310,16 @@ impl<S: SqlParticipant> Participant for S {
     }
 
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
-        let store = Arc::clone(self.store());
-        let slot = S::Dialect::enter(&store, &call);
-        let vote = async move { reply.send(attempt::vote(&store, &call, slot).await) };
-        self.store().handle.spawn_boxed(vote);
+        let slot = S::Dialect::enter(self.store(), &call);
+        self.store().answer(reply, |store| async move { attempt::vote(&store, &call, slot).await });
     }
 
     fn commit(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
-        let store = Arc::clone(self.store());
-        let handle = &self.store().handle;
-        handle.spawn_boxed(async move { reply.send(store.deliver(&call, Decision::Commit).await) });
+        self.store().answer(reply, |store| store.deliver(call, Decision::Commit));
     }
 
     fn abort(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
-        let store = Arc::clone(self.store());
-        self.store().handle.spawn_boxed(async move { reply.send(store.abort(&call).await) });
+        self.store().answer(reply, |store| store.deliver(call, Decision::Abort));
     }
 
     fn execute(&self, call: ExecuteCall, reply: Reply<StepAnswer>) {
@@ -355,13 +330,10 @@ impl<S: SqlParticipant> Participant for S {
         });
     }
 
-    fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
-        let store = Arc::clone(self.store());
-        self.store().handle.spawn_boxed(async move {
+    fn list_prepared(&self, reply: StoreReply<Vec<CoordinationId>>) {
+        self.store().answer(reply, |store| async move {
             let ids = with_default_timeout(store.list()).await;
-            reply.send(
-                ids.map_err(|reason| store.error("list the prepared transactions in", &reason)),
-            );
+            ids.map_err(|reason| store.error("list the prepared transactions in", &reason))
         });
     }
 
@@ -373,14 +345,13 @@ impl<S: SqlParticipant> Participant for S {
         }
     }
 
-    fn clear(&self, ended: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
-        let store = Arc::clone(self.store());
-        self.store().handle.spawn_boxed(async move {
-            let cleared = match store.attached() {
-                Ok(scope) => with_default_timeout(S::Dialect::clear(&store, &scope, &ended)).await,
-                Err(reason) => Err(reason),
-            };
-            reply.send(cleared.map_err(|reason| store.error("clear", &reason)));
+    fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {
+        self.store().answer(reply, |store| async move {
+            let failed = |reason: String| store.error("clear", &reason);
+            let scope = store.attached().map_err(failed)?;
+            let ids: Vec<_> = ended.iter().map(|one| one.id.clone()).collect();
+            let cleared = S::Dialect::forget(&store, &scope, &ids, Some(&ended[..]));
+            with_default_timeout(cleared).await.map_err(failed)
         });
     }
 
@@ -389,22 +360,31 @@ impl<S: SqlParticipant> Participant for S {
     }
 
     /// The server rejects any statement that writes.
-    fn fetch(
-        &self,
-        statement: String,
-        parameters: Vec<Value>,
-        reply: Reply<Result<Rows, ParticipantError>>,
-    ) {
-        self.store().fetch(statement, parameters, reply);
+    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>) {
+        self.store().answer(reply, |store| async move {
+            let rows = match S::Dialect::query_refusal(&statement, &parameters) {
+                Some(refusal) => Err(format!("the query {refusal}").into()),
+                None => timeout(FETCH_TIMEOUT, S::Dialect::fetch(&store, &statement, &parameters))
+                    .await
+                    .unwrap_or_else(|_| Err("the query timed out after 300 s".to_owned().into())),
+            };
+            let QueryError { reason, is_lost } = match rows {
+                Ok(rows) => return Ok(rows),
+                Err(error) => error,
+            };
+            let is_away =
+                is_lost || with_default_timeout(store.pool.connector.open()).await.is_err();
+            Err(ParticipantError { is_away, ..store.error("fetch from", &reason) })
+        });
     }
 
     fn snapshot(&self) -> Option<Box<dyn RowSnapshot>> {
-        Some(self.store().snapshot())
+        Some(Box::new(SqlSnapshot { store: Arc::clone(self.store()), open: Arc::default() }))
     }
 
     /// Prepared transactions stay prepared, and can be finished on any connection.
     fn close(&self) {
-        self.stop_outbox();
+        self.store().outbox.stop();
         self.store().pool.close();
         self.store().dialect.close();
     }
@@ -415,11 +395,10 @@ impl<S: SqlParticipant> LastResource for S {
         self.store().dialect.usage()
     }
 
-    fn refresh_usage(&self, reply: Reply<Result<(), ParticipantError>>) {
-        let store = Arc::clone(self.store());
-        self.store().handle.spawn_boxed(async move {
+    fn refresh_usage(&self, reply: StoreReply<()>) {
+        self.store().answer(reply, |store| async move {
             let asked = with_default_timeout(S::Dialect::refresh_usage(&store)).await;
-            reply.send(asked.map_err(|reason| store.error("read the settings of", &reason)));
+            asked.map_err(|reason| store.error("read the settings of", &reason))
         });
     }
 
@@ -429,21 +408,15 @@ impl<S: SqlParticipant> LastResource for S {
     }
 
     fn decide(&self, call: DecideCall, reply: Reply<DecideAnswer>) {
-        let store = Arc::clone(self.store());
-        self.store()
-            .handle
-            .spawn_boxed(async move { reply.send(attempt::decide(&store, &call).await) });
+        self.store().answer(reply, |store| async move { attempt::decide(&store, &call).await });
     }
 
     fn forbid(&self, call: RowCall, reply: Reply<DecisionStatus>) {
-        let store = Arc::clone(self.store());
-        let handle = &self.store().handle;
-        handle.spawn_boxed(async move { reply.send(decision_row::forbid(&store, &call).await) });
+        self.store()
+            .answer(reply, |store| async move { decision_row::forbid(&store, &call).await });
     }
 
     fn read(&self, call: RowCall, reply: Reply<DecisionStatus>) {
-        let store = Arc::clone(self.store());
-        let handle = &self.store().handle;
-        handle.spawn_boxed(async move { reply.send(decision_row::read(&store, &call).await) });
+        self.store().answer(reply, |store| async move { decision_row::read(&store, &call).await });
     }
 }

@@ -11,7 +11,7 @@
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
@@ -108,48 +108,45 @@ impl<S: Connector> Pool<S> {
     /// Leases a connection, waiting for one if necessary.
     pub(crate) async fn lease(self: &Arc<Self>, purpose: Purpose) -> Result<Lease<S>, String> {
         let mut permits = Vec::with_capacity(2);
-        if purpose == Purpose::Work {
-            permits.push(self.permit(&self.work).await?);
+        let work = (purpose == Purpose::Work).then_some(&self.work);
+        for semaphore in work.into_iter().chain([&self.all]) {
+            self.check_open()?;
+            // The semaphores are never closed, so this cannot fail.
+            permits.push(semaphore.clone().acquire_owned().await.map_err(|it| it.to_string())?);
         }
-        permits.push(self.permit(&self.all).await?);
-        let idle = self.pop().await;
-        let (session, idle) = match idle {
-            Some(Idle { session, since }) => (session, Some(since.elapsed())),
-            None => (self.connector.open().await?, None),
+        let (session, idle) = match self.pop().await {
+            Some(Idle { session, since }) => (Some(session), Some(since.elapsed())),
+            None => (Some(self.connector.open().await?), None),
         };
-        Ok(Lease {
-            pool: self.clone(),
-            session: Some(session),
-            idle,
-            is_clean: false,
-            is_discarded: false,
-            permits,
-        })
+        let pool = self.clone();
+        Ok(Lease { pool, session, idle, is_clean: false, is_discarded: false, permits })
     }
 
     /// Opens a connection outside the pool, for long-running use. It is closed afterwards.
     pub(crate) async fn lease_dedicated(self: &Arc<Self>) -> Result<Lease<S>, String> {
-        if self.is_closed() {
-            return Err(format!("{} is closed", self.connector.store()));
-        }
-        let session = Some(self.connector.open().await?);
+        self.check_open()?;
+        let (pool, session) = (self.clone(), Some(self.connector.open().await?));
         Ok(Lease {
-            pool: self.clone(),
+            pool,
             session,
             idle: None,
             is_clean: false,
             is_discarded: true,
-            permits: Vec::new(),
+            permits: vec![],
         })
+    }
+
+    fn check_open(&self) -> Result<(), String> {
+        if self.is_closed() { Err(format!("{} is closed", self.connector.store())) } else { Ok(()) }
     }
 
     /// Opens the minimum number of connections, so that the first calls do not have to.
     pub(crate) async fn warm(&self) -> Result<(), String> {
         self.is_closed.store(false, Ordering::Release);
-        let missing = self.min.max(1).saturating_sub(self.idle().len());
+        let missing = self.min.max(1).saturating_sub(lock(&self.idle).len());
         for _ in 0..missing {
             let session = self.connector.open().await?;
-            self.idle().push(Idle { session, since: Instant::now() });
+            lock(&self.idle).push(Idle { session, since: Instant::now() });
         }
         Ok(())
     }
@@ -162,7 +159,7 @@ impl<S: Connector> Pool<S> {
 
     /// Closes idle connections, for example after a server restart.
     pub(crate) fn drop_idle(&self) {
-        let idle = std::mem::take(&mut *self.idle());
+        let idle = std::mem::take(&mut *lock(&self.idle));
         drop(idle);
     }
 
@@ -170,17 +167,9 @@ impl<S: Connector> Pool<S> {
         self.is_closed.load(Ordering::Acquire)
     }
 
-    async fn permit(&self, of: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, String> {
-        if self.is_closed() {
-            return Err(format!("{} is closed", self.connector.store()));
-        }
-        // The semaphores are never closed, so this cannot fail.
-        of.clone().acquire_owned().await.map_err(|error| error.to_string())
-    }
-
     async fn pop(&self) -> Option<Idle<S::Session>> {
         loop {
-            let Idle { mut session, since } = self.idle().pop()?;
+            let Idle { mut session, since } = lock(&self.idle).pop()?;
             if self.connector.is_alive(&mut session, since.elapsed()).await {
                 return Some(Idle { session, since });
             }
@@ -205,7 +194,7 @@ impl<S: Connector> Pool<S> {
             tokio::time::sleep(BORROWED_IDLE_MAX).await;
             let Some(pool) = pool.upgrade() else { return };
             pool.is_trim_scheduled.store(false, Ordering::Release);
-            let mut idle = pool.idle();
+            let mut idle = lock(&pool.idle);
             let surplus = pool.size(idle.len()).saturating_sub(pool.min.max(1)).min(idle.len());
             let old = idle.partition_point(|it| it.since.elapsed() >= BORROWED_IDLE_MAX);
             idle.drain(..surplus.min(old));
@@ -219,7 +208,7 @@ impl<S: Connector> Pool<S> {
         if self.is_closed() {
             return;
         }
-        if S::is_borrowed(&session) && self.size(self.idle().len()) > self.min.max(1) {
+        if S::is_borrowed(&session) && self.size(lock(&self.idle).len()) > self.min.max(1) {
             self.schedule_trim();
             let mut returned_at = lock(&self.returned_at);
             if returned_at.elapsed() >= BORROWED_IDLE_MAX {
@@ -227,18 +216,13 @@ impl<S: Connector> Pool<S> {
                 return;
             }
         }
-        let mut idle = self.idle();
+        let mut idle = lock(&self.idle);
         idle.push(Idle { session, since: Instant::now() });
         // The first one has been idle the longest.
         if idle.len() > self.min && idle[0].since.elapsed() > IDLE_MAX {
             idle.remove(0);
         }
         debug_assert!(idle.len() <= self.max, "more connections than permits");
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<Idle<S::Session>>> {
-        // Poisoning is harmless, because no holder can leave the list inconsistent.
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -9,23 +9,17 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::{Dialect, FETCH_TIMEOUT, Lease, Store, with_default_timeout};
-use crate::base::reply::Reply;
 use crate::base::tasks::SpawnBoxed;
 use crate::model::value::Value;
-use crate::participants::{ParticipantError, RowSnapshot, Rows};
+use crate::participants::{RowSnapshot, Rows, StoreReply};
 
-struct SqlSnapshot<D: Dialect> {
-    store: Arc<Store<D>>,
+pub(super) struct SqlSnapshot<D: Dialect> {
+    pub(super) store: Arc<Store<D>>,
     /// `None` until the snapshot is taken, and whenever its connection is in an unknown state.
-    open: Arc<Mutex<Option<Lease<D>>>>,
+    pub(super) open: Arc<Mutex<Option<Lease<D>>>>,
 }
 
 impl<D: Dialect> Store<D> {
-    /// Returns a snapshot, which [`RowSnapshot::take`] pins to a point in time.
-    pub(in crate::participants) fn snapshot(self: &Arc<Self>) -> Box<dyn RowSnapshot> {
-        Box::new(SqlSnapshot { store: Arc::clone(self), open: Arc::default() })
-    }
-
     async fn taken(&self, earlier: Option<Lease<D>>) -> Result<Lease<D>, String> {
         let mut lease = match earlier {
             Some(lease) => lease,
@@ -36,7 +30,6 @@ impl<D: Dialect> Store<D> {
     }
 
     async fn fetch_from(
-        &self,
         open: &mut Option<Lease<D>>,
         statement: &str,
         parameters: &[Value],
@@ -45,7 +38,7 @@ impl<D: Dialect> Store<D> {
             return Err(format!("the query {refusal}"));
         }
         let mut lease = open.take().ok_or("the snapshot is no longer open")?;
-        let fetched = timeout(FETCH_TIMEOUT, D::fetch_in(self, &mut lease, statement, parameters));
+        let fetched = timeout(FETCH_TIMEOUT, D::fetch_in(&mut lease, statement, parameters));
         let rows = fetched.await.map_err(|_| "the query timed out after 300 s")?;
         *open = Some(lease);
         rows
@@ -53,7 +46,7 @@ impl<D: Dialect> Store<D> {
 }
 
 impl<D: Dialect> RowSnapshot for SqlSnapshot<D> {
-    fn take(&self, reply: Reply<Result<(), ParticipantError>>) {
+    fn take(&self, reply: StoreReply<()>) {
         let (store, open) = (Arc::clone(&self.store), Arc::clone(&self.open));
         self.store.handle.spawn_boxed(async move {
             let mut open = open.lock().await;
@@ -63,15 +56,11 @@ impl<D: Dialect> RowSnapshot for SqlSnapshot<D> {
         });
     }
 
-    fn fetch(
-        &self,
-        statement: String,
-        parameters: Vec<Value>,
-        reply: Reply<Result<Rows, ParticipantError>>,
-    ) {
+    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>) {
         let (store, open) = (Arc::clone(&self.store), Arc::clone(&self.open));
         self.store.handle.spawn_boxed(async move {
-            let rows = store.fetch_from(&mut *open.lock().await, &statement, &parameters).await;
+            let rows =
+                Store::<D>::fetch_from(&mut *open.lock().await, &statement, &parameters).await;
             reply.send(rows.map_err(|reason| store.error("fetch from the snapshot of", &reason)));
         });
     }

@@ -4,11 +4,13 @@
 //! here. Invariant: an error names the operation and says what to change.
 
 use crate::model::operation::Operation;
+use crate::model::sql::Syntax;
 use crate::model::value::Value;
 
 use crate::participants::{NAMED_PARAMETERS, PrepareCall, parameters};
 
-use super::habits::{self, Database};
+use super::Dialect;
+use super::habits;
 
 /// The statement of an operation.
 pub(crate) struct Statement<'a> {
@@ -26,31 +28,21 @@ pub(crate) struct Statement<'a> {
 
 impl<'a> Statement<'a> {
     /// Parses the statements of a store's operations.
-    pub(crate) fn read_all(
-        call: &'a PrepareCall,
-        refusal: fn(&str) -> Option<String>,
-        database: Database,
-    ) -> Result<Vec<Self>, String> {
-        let read =
-            |operation| Ok(Self { call: Some(call), ..Self::read(operation, refusal, database)? });
+    pub(super) fn read_all<D: Dialect>(call: &'a PrepareCall) -> Result<Vec<Self>, String> {
+        let read = |operation| Ok(Self { call: Some(call), ..Self::read::<D>(operation)? });
         call.operations().map(read).collect()
     }
 
-    /// Parses an operation. `refusal` returns the reason why a statement cannot be part of a
-    /// coordination, if any.
-    pub(crate) fn read(
-        operation: &'a Operation,
-        refusal: fn(&str) -> Option<String>,
-        database: Database,
-    ) -> Result<Self, String> {
-        Self::check(operation, refusal, database).map_err(|reason| refused(&operation.id, &reason))
+    /// Parses an operation.
+    pub(super) fn read<D: Dialect>(operation: &'a Operation) -> Result<Self, String> {
+        Self::check(operation, D::refusal, D::SYNTAX).map_err(|it| refused(&operation.id, &it))
     }
 
-    /// Like `read`, but errors do not name the operation.
+    /// Like `read`, but errors do not name the operation. See [`Dialect::refusal`].
     pub(crate) fn check(
         operation: &'a Operation,
         refusal: fn(&str) -> Option<String>,
-        database: Database,
+        syntax: Syntax,
     ) -> Result<Self, String> {
         if operation.kind != "execute" {
             return Err(format!(
@@ -86,7 +78,7 @@ impl<'a> Statement<'a> {
             parameters::check_rows(values)?;
         }
         parameters::check_count(values)?;
-        if let Some(refusal) = habits::refusal(text, values, many, database) {
+        if let Some(refusal) = habits::refusal(text, values, many, syntax) {
             return Err(refusal);
         }
         let expect_rows = match operation.body.get("expect_rows") {

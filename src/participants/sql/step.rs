@@ -15,7 +15,7 @@ use crate::base::failpoint;
 use crate::model::step::StepAnswer;
 use crate::model::value::Value;
 use crate::participants::ExecuteCall;
-use crate::participants::barrier::{self, BarrierState, StepAction};
+use crate::participants::barrier::{self, BarrierState};
 
 use super::cancellation::run_until;
 use super::statement::Statement;
@@ -88,14 +88,7 @@ impl<D: Dialect> StepAttempt<'_, D> {
     async fn run(&self, lease: &mut Lease<D>) -> Result<StepAnswer, StepError> {
         failpoint::hit("store_step", self.scope.store.as_str());
         let (state, start) = D::begin_step(self, lease).await?;
-        let performed = match state.action(self.call.work) {
-            StepAction::Answer(answer) => Err(StepError::Final(answer)),
-            StepAction::RecordEmpty => Ok((BarrierState::never_executed(), Value::Null)),
-            StepAction::Perform => self.perform(lease, &state).await,
-        };
-        let recorded =
-            performed.and_then(|(after, result)| Ok((self.new_rows(&state, &after)?, result)));
-        let (rows, result) = match recorded {
+        let (rows, result) = match self.perform(lease, &state).await {
             Ok(recorded) => recorded,
             Err(mut error) => {
                 let remains = D::roll_back(lease).await;
@@ -112,47 +105,36 @@ impl<D: Dialect> StepAttempt<'_, D> {
         Ok(StepAnswer::Done { result })
     }
 
+    /// Returns the statements that write the missing barrier rows, and the step's result.
     async fn perform(
         &self,
         lease: &mut Lease<D>,
         state: &BarrierState,
-    ) -> Result<(BarrierState, Value), StepError> {
+    ) -> Result<(Vec<String>, Value), StepError> {
         let refuse = |what: String| refused(barrier::prefix_compensation(self.call, what));
-        let result = match state.operation(self.call) {
-            Ok(Some(operation)) => {
-                let statement =
-                    Statement::read(&operation, D::refusal, D::DATABASE).map_err(refuse)?;
-                let (affected, rows) = D::execute_step(self, lease, &statement).await?;
-                if let Some(reason) = statement.mismatch(affected) {
-                    return Err(refuse(reason));
-                }
-                barrier::sql_result(i64::try_from(affected).unwrap_or(i64::MAX), rows)
+        let mut result = Value::Null;
+        if let Some(operation) = state.plan(self.call).map_err(StepError::Final)? {
+            let statement = Statement::read::<D>(&operation).map_err(refuse)?;
+            let (affected, rows) = D::execute_step(self, lease, &statement).await?;
+            if rows.as_ref().is_some_and(|rows| rows.len() > barrier::RESULT_ROWS_MAX) {
+                let reason = barrier::too_many_rows();
+                return Err(refused(format!("{} was rejected: {reason}", self.name())));
             }
-            Ok(None) => Value::Null,
-            Err(what) => return Err(refused(format!("{} {what}", self.name()))),
-        };
-        Ok((state.with(self.call.work, result.clone()), result))
-    }
-
-    /// Returns the statements that write the missing barrier rows.
-    fn new_rows(
-        &self,
-        state: &BarrierState,
-        after: &BarrierState,
-    ) -> Result<Vec<String>, StepError> {
-        let [cluster, store, coordination, operation] = self.key();
-        let rows = after.new_rows(state).map(|(work, result)| {
-            let result = result.map(barrier::encode).transpose()?;
-            let result = result.map_or_else(|| "NULL".to_owned(), |result| D::literal(&result));
-            let work = work.as_str();
-            Ok(format!(
+            if let Some(reason) = statement.mismatch(affected) {
+                return Err(refuse(reason));
+            }
+            result = barrier::sql_result(i64::try_from(affected).unwrap_or(i64::MAX), rows);
+        }
+        let key = self.key().join(", ");
+        let rows = state.new_rows(self.call, &result).map_err(StepError::Final)?;
+        let rows = rows.into_iter().map(|(work, json)| {
+            let (work, json) = (work.as_str(), json.as_deref().map_or("NULL".into(), D::literal));
+            format!(
                 "INSERT INTO unanimity_barrier (cluster_id, store_name, coordination_id, \
-                 operation_id, work, result) VALUES ({cluster}, {store}, {coordination}, \
-                 {operation}, '{work}', {result})"
-            ))
+                 operation_id, work, result) VALUES ({key}, '{work}', {json})"
+            )
         });
-        let rows: Result<_, String> = rows.collect();
-        rows.map_err(|what| refused(format!("{}: {what}", self.name())))
+        Ok((rows.collect(), result))
     }
 
     /// Returns the SQL of the operation and of its compensation.

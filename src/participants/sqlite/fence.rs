@@ -6,28 +6,20 @@
 //! Invariants: nothing is read or written unless there are tokens; rows are never deleted, because
 //! a stopped process may resume at any time.
 
+use super::statement::WorkError;
 use std::collections::BTreeMap;
 
 use rusqlite::{Connection, params};
 
 use crate::model::lock::{Fence, LockMode, ResourceId};
-use crate::protocol::fence::{self, HighestTokens, Refusal};
-
-/// Why nothing was committed.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum FenceError {
-    #[error(transparent)]
-    Refused(#[from] Refusal),
-    #[error(transparent)]
-    Sqlite(#[from] rusqlite::Error),
-}
+use crate::protocol::fence::{self, HighestTokens};
 
 /// Runs `also` in the transaction that records these tokens. Does nothing if a token is rejected.
 pub(super) fn with_fences(
     connection: &Connection,
     fences: &[Fence],
     also: impl FnOnce() -> rusqlite::Result<()>,
-) -> Result<(), FenceError> {
+) -> Result<(), WorkError> {
     if fences.is_empty() {
         return Ok(also()?);
     }
@@ -46,13 +38,14 @@ pub(super) fn with_fences(
 pub(super) fn check_and_remember(
     connection: &Connection,
     fences: &[Fence],
-) -> Result<(), FenceError> {
+) -> Result<(), WorkError> {
     let mut remembered = BTreeMap::new();
     for resource in fence::highest(fences).into_keys() {
         let memory = read(connection, &resource)?;
         remembered.insert(resource, memory);
     }
-    let raised = fence::check(fences, |resource| remembered.get(resource))?;
+    let raised = fence::check(fences, |resource| remembered.get(resource))
+        .map_err(|refusal| WorkError::Refused(refusal.to_string()))?;
     let mut statement = connection.prepare_cached(
         "INSERT INTO unanimity_fencing_tokens (resource, mode, token) VALUES (?, ?, ?)
          ON CONFLICT (resource, mode) DO UPDATE SET token = excluded.token",

@@ -5,7 +5,7 @@
 //! store created; in a file created by another program, they are only enforced if the user asks for
 //! it.
 
-use rusqlite::{Connection, OptionalExtension, ffi};
+use rusqlite::{Connection, ffi};
 
 /// The settings table.
 pub(super) const CREATE: &str = "
@@ -16,22 +16,7 @@ pub(super) const CREATE: &str = "
 
 /// Reads this file's setting, if it has one.
 pub(super) fn read_setting(connection: &Connection) -> rusqlite::Result<Option<bool>> {
-    connection
-        .query_row("SELECT value FROM unanimity_settings WHERE name = 'foreign_keys'", [], |row| {
-            row.get::<_, String>(0)
-        })
-        .optional()
-        .map(|value| value.map(|value| value == "on"))
-}
-
-/// Stores the setting in the file.
-pub(super) fn write_setting(connection: &Connection, is_enforced: bool) -> rusqlite::Result<()> {
-    connection
-        .execute(
-            "INSERT OR REPLACE INTO unanimity_settings (name, value) VALUES ('foreign_keys', ?)",
-            [if is_enforced { "on" } else { "off" }],
-        )
-        .map(drop)
+    Ok(super::schema::setting(connection, "foreign_keys")?.map(|value| value == "on"))
 }
 
 /// Returns the default for a file without the setting. Must be called before our tables are

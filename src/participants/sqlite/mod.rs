@@ -44,7 +44,6 @@ pub use self::schema::CREATE_BARRIER;
 use self::schema::Owner;
 use self::snapshot::SqliteSnapshot;
 use self::writer::{BUSY, Writer};
-use super::barrier;
 use super::last_resource::{DecideAnswer, DecideCall, LastResource, LastResourceUse, RowCall};
 use super::outbox::{OutboxSink, ServedOutbox};
 use super::worker::Workers;
@@ -52,8 +51,8 @@ use super::{
     Abilities, DeliveryCall, EndedCoordination, ExecuteCall, NOT_OPEN, Participant,
     ParticipantError, PrepareCall, RowSnapshot, Rows,
 };
+use super::{StoreReply, barrier};
 use crate::base::reply::Reply;
-use crate::base::sync::lock;
 use crate::base::system::{self, FileId};
 use crate::db::sqlite as database;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
@@ -117,20 +116,17 @@ impl SqliteStore {
     pub fn new(path: impl Into<PathBuf>, name: impl Into<String>) -> Self {
         let (path, name) = (path.into(), name.into());
         let readers = Arc::new(Workers::new(format!("unanimity-sqlite-{name}-read"), READERS));
-        let (attached, usage) = (Mutex::default(), LastResourceUse::Never);
-        let (outbox, handle) = (ServedOutbox::default(), None);
-        let (idle, process) = (Arc::default(), AtomicU32::new(0));
         Self {
             path,
             name,
-            attached,
-            idle,
+            attached: Mutex::default(),
+            idle: Arc::default(),
             readers,
-            usage,
+            usage: LastResourceUse::Never,
             foreign_keys: None,
-            outbox,
-            handle,
-            process,
+            outbox: ServedOutbox::default(),
+            handle: None,
+            process: AtomicU32::new(0),
         }
     }
 
@@ -147,11 +143,6 @@ impl SqliteStore {
     pub fn with_foreign_keys(mut self, are_enforced: Option<bool>) -> Self {
         self.foreign_keys = are_enforced;
         self
-    }
-
-    /// The name that the store was created with.
-    pub fn name(&self) -> &str {
-        &self.name
     }
 
     /// Whether this is a forked process whose parent has the store open. Only one process can open
@@ -342,7 +333,7 @@ impl Participant for SqliteStore {
         self.submit(call.timeout, Job::Execute { call, reply });
     }
 
-    fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
+    fn list_prepared(&self, reply: StoreReply<Vec<CoordinationId>>) {
         if let Some(Request::List(reply)) = self.send(Request::List(reply)) {
             reply.send(Err(ParticipantError::new(NOT_OPEN)));
         }
@@ -353,16 +344,11 @@ impl Participant for SqliteStore {
         drop(self.send(Request::Forget(ids)));
     }
 
-    fn clear(&self, ended: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
+    fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {
         self.submit(CLEAR_TIMEOUT, Job::Clear { ended, reply });
     }
 
-    fn fetch(
-        &self,
-        statement: String,
-        parameters: Vec<Value>,
-        reply: Reply<Result<Rows, ParticipantError>>,
-    ) {
+    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>) {
         if let Err(error) = self.claim() {
             return reply.send(Err(error));
         }

@@ -31,8 +31,7 @@ use crate::db::instance::{Instances, Liveness};
 use crate::db::sqlite as database;
 use crate::model::ids::InstanceId;
 use crate::participants::outbox::table::{
-    BATCH_SIZE, ClaimedRows, OutboxDatabase, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING,
-    Settlement,
+    BATCH_SIZE, ClaimedRows, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING, Settlement,
 };
 use crate::participants::outbox::{Outbox, OutboxSink};
 
@@ -126,9 +125,8 @@ impl SqliteStore {
     pub fn serve_outbox(&self, handle: &Handle, sink: Arc<dyn OutboxSink>) -> Outbox {
         let file = lock(&self.attached).as_ref().map(|attached| attached.file);
         let location = self.path.display().to_string();
-        let outbox =
-            SqliteOutbox { path: self.path.clone(), name: self.name.clone(), location, file };
-        Outbox::serve(handle, outbox, sink)
+        let names = [self.name.as_str(), location.as_str()];
+        Outbox::serve::<SqliteSession>(handle, (self.path.clone(), file), names, sink)
     }
 }
 
@@ -141,35 +139,6 @@ pub(super) fn set_up(connection: &Connection) -> rusqlite::Result<()> {
         return Ok(());
     }
     connection.execute_batch(CREATE)
-}
-
-/// The file that holds an outbox.
-struct SqliteOutbox {
-    path: PathBuf,
-    name: String,
-    location: String,
-    /// The file that the store has open.
-    file: Option<FileId>,
-}
-
-impl OutboxDatabase for SqliteOutbox {
-    type Session = SqliteSession;
-
-    fn store(&self) -> &str {
-        &self.name
-    }
-
-    fn location(&self) -> &str {
-        &self.location
-    }
-
-    async fn open(&self, _: &Arc<Notify>) -> Result<SqliteSession, String> {
-        let (path, file) = (self.path.clone(), self.file);
-        let opened = spawn_blocking(move || Claimant::open(path, file)).await;
-        let claimant = Arc::new(Mutex::new(opened.map_err(|error| error.to_string())??));
-        let files = [self.path.clone(), beside(&self.path, "-wal")];
-        Ok(SqliteSession { claimant, files, seen: [None; 2], changed_at: Instant::now() })
-    }
 }
 
 /// A session, which does its work on blocking threads.
@@ -198,7 +167,17 @@ impl SqliteSession {
 }
 
 impl OutboxSession for SqliteSession {
+    type Database = (PathBuf, Option<FileId>);
+
     const POLL_INTERVAL: Duration = POLL_INTERVAL;
+
+    async fn open(database: &Self::Database, _: &Arc<Notify>) -> Result<Self, String> {
+        let (path, file) = database.clone();
+        let files = [path.clone(), beside(&path, "-wal")];
+        let opened = spawn_blocking(move || Claimant::open(path, file)).await;
+        let claimant = Arc::new(Mutex::new(opened.map_err(|error| error.to_string())??));
+        Ok(Self { claimant, files, seen: [None; 2], changed_at: Instant::now() })
+    }
 
     async fn has_changes(&mut self) -> Result<bool, String> {
         let look = |file: &PathBuf| {
@@ -239,12 +218,11 @@ impl OutboxSession for SqliteSession {
     }
 
     async fn settle(&mut self, settlement: &Settlement) -> Result<(), String> {
-        let Settlement { accepted, explained, released, .. } = settlement;
-        if released.is_empty() {
+        if settlement.released.is_empty() {
             return Ok(());
         }
-        let ended = (accepted.clone(), explained.clone(), released.clone());
-        self.run(move |claimant| claimant.settle(&ended.0, &ended.1, &ended.2)).await
+        let settlement = settlement.clone();
+        self.run(move |claimant| claimant.settle(&settlement)).await
     }
 
     async fn close(self) {
@@ -366,12 +344,8 @@ impl Claimant {
         Ok(dead)
     }
 
-    fn settle(
-        &mut self,
-        accepted: &[i64],
-        explained: &[(i64, String)],
-        released: &[i64],
-    ) -> rusqlite::Result<()> {
+    fn settle(&mut self, settlement: &Settlement) -> rusqlite::Result<()> {
+        let Settlement { accepted, explained, released, .. } = settlement;
         self.connection.busy_timeout(SETTLE_TIMEOUT)?;
         let immediate = TransactionBehavior::Immediate;
         let transaction = self.connection.transaction_with_behavior(immediate)?;

@@ -14,19 +14,16 @@ use crate::base::sync::lock;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::model::step::StepAnswer;
-use crate::participants::barrier;
 use crate::participants::last_resource::{DecideAnswer, DecideCall};
 use crate::participants::{EndedCoordination, ExecuteCall, ParticipantError, PrepareCall};
+use crate::participants::{StoreReply, barrier};
 use crate::protocol::DecisionStatus;
-
-pub(super) type ClearReply = Reply<Result<(), ParticipantError>>;
-type ListReply = Reply<Result<Vec<CoordinationId>, ParticipantError>>;
 
 /// A request to the writer.
 pub(super) enum Request {
     Job(QueuedJob),
     ReadRow { id: CoordinationId, reply: Reply<DecisionStatus> },
-    List(ListReply),
+    List(StoreReply<Vec<CoordinationId>>),
     Forget(Vec<CoordinationId>),
     Stop,
 }
@@ -38,7 +35,7 @@ pub(super) enum Job {
     Decide { call: Box<DecideCall>, reply: Reply<DecideAnswer> },
     Forbid { id: CoordinationId, reply: Reply<DecisionStatus> },
     Deliver { id: CoordinationId, decision: Decision, reply: Reply<Acknowledgement> },
-    Clear { ended: Vec<EndedCoordination>, reply: ClearReply },
+    Clear { ended: Vec<EndedCoordination>, reply: StoreReply<()> },
 }
 
 impl Job {

@@ -6,8 +6,9 @@
 //! either by the commit that writes its `unanimity_applied` row, or by an abort. A file has at most
 //! one staged row at a time, because the row is written under the writer lock.
 
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension, Params};
 
+use super::writer::Writer;
 use super::{decide, foreign_keys};
 use crate::base::clock::now;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
@@ -114,12 +115,10 @@ pub(super) fn create(connection: &Connection, wanted: Option<bool>) -> rusqlite:
     connection.execute_batch(foreign_keys::CREATE)?;
     // Another process may have written the setting first.
     let is_enforced = wanted.or(foreign_keys::read_setting(connection)?).unwrap_or(default);
-    foreign_keys::write_setting(connection, is_enforced)?;
+    let set = "INSERT OR REPLACE INTO unanimity_settings (name, value) VALUES (?, ?)";
+    connection.execute(set, ["foreign_keys", if is_enforced { "on" } else { "off" }])?;
     if is_new {
-        connection.execute(
-            "INSERT INTO unanimity_settings (name, value) VALUES ('created_at', ?)",
-            [now().0.to_string()],
-        )?;
+        connection.execute(set, ["created_at", now().0.to_string().as_str()])?;
     }
     connection.execute_batch("COMMIT")?;
     Ok(is_enforced)
@@ -127,14 +126,14 @@ pub(super) fn create(connection: &Connection, wanted: Option<bool>) -> rusqlite:
 
 /// When the tables were created, if that was recorded.
 pub(super) fn created_at(connection: &Connection) -> Result<Option<Timestamp>, String> {
-    let text: Option<String> = connection
-        .query_row("SELECT value FROM unanimity_settings WHERE name = 'created_at'", [], |row| {
-            row.get(0)
-        })
-        .optional()
-        .map_err(|error| error.to_string())?;
+    let text = setting(connection, "created_at").map_err(|error| error.to_string())?;
     crate::participants::parse_creation(&text.unwrap_or_default())
         .map_err(|what| format!("the row 'created_at' of unanimity_settings is damaged: {what}"))
+}
+
+pub(super) fn setting(connection: &Connection, name: &str) -> rusqlite::Result<Option<String>> {
+    let text = "SELECT value FROM unanimity_settings WHERE name = ?";
+    connection.query_row(text, [name], |row| row.get(0)).optional()
 }
 
 /// Returns the file's staged row, regardless of its owner.
@@ -149,109 +148,70 @@ pub(super) fn any_staged(connection: &Connection) -> rusqlite::Result<Option<Sta
         .optional()
 }
 
-/// Returns the statements that are staged under this id.
-pub(super) fn staged(
-    connection: &Connection,
-    owner: &Owner,
-    id: &CoordinationId,
-) -> rusqlite::Result<Option<String>> {
-    connection
-        .prepare_cached(
-            "SELECT statements FROM unanimity_staged
-             WHERE cluster_id = ? AND store_name = ? AND transaction_id = ?",
-        )?
-        .query_row(key(owner, id), |row| row.get(0))
-        .optional()
-}
-
-/// Whether this id was already committed.
-pub(super) fn is_applied(
-    connection: &Connection,
-    owner: &Owner,
-    id: &CoordinationId,
-) -> rusqlite::Result<bool> {
-    connection
-        .prepare_cached(
-            "SELECT 1 FROM unanimity_applied
-             WHERE cluster_id = ? AND store_name = ? AND transaction_id = ?",
-        )?
-        .exists(key(owner, id))
-}
-
-/// Stages statements in a separate transaction.
-pub(super) fn stage(
-    connection: &Connection,
-    owner: &Owner,
-    id: &CoordinationId,
-    statements: &str,
-) -> rusqlite::Result<()> {
-    connection
-        .prepare_cached(
-            "INSERT INTO unanimity_staged (transaction_id, cluster_id, store_name, statements,
-                 staged_at)
-             VALUES (?, ?, ?, ?, strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now'))",
-        )?
-        .execute(params![id.as_str(), owner.cluster.as_str(), owner.store.as_str(), statements])
-        .map(drop)
-}
-
-/// Deletes the staged row.
-pub(super) fn unstage(
-    connection: &Connection,
-    owner: &Owner,
-    id: &CoordinationId,
-) -> rusqlite::Result<()> {
-    connection
-        .prepare_cached(
-            "DELETE FROM unanimity_staged
-             WHERE cluster_id = ? AND store_name = ? AND transaction_id = ?",
-        )?
-        .execute(key(owner, id))
-        .map(drop)
-}
-
+// The parameters of these statements are the journal, the store and the transaction.
+pub(super) const UNSTAGE: &str = "DELETE FROM unanimity_staged
+    WHERE cluster_id = ? AND store_name = ? AND transaction_id = ?";
 /// Writes the marker inside the transaction that it marks.
-pub(super) fn mark_applied(
-    connection: &Connection,
-    owner: &Owner,
-    id: &CoordinationId,
-) -> rusqlite::Result<()> {
-    connection
-        .prepare_cached(
-            "INSERT OR REPLACE INTO unanimity_applied (cluster_id, store_name, transaction_id,
-                 applied_at)
-             VALUES (?, ?, ?, strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now'))",
-        )?
-        .execute(key(owner, id))
-        .map(drop)
-}
+pub(super) const MARK_APPLIED: &str = "INSERT OR REPLACE INTO unanimity_applied
+    (cluster_id, store_name, transaction_id, applied_at)
+    VALUES (?, ?, ?, strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now'))";
+const DELETE_MARKER: &str = "DELETE FROM unanimity_applied
+    WHERE cluster_id = ? AND store_name = ? AND transaction_id = ?";
+const DELETE_COMMIT: &str = "DELETE FROM unanimity_decisions
+    WHERE cluster_id = ?1 AND coordination_id = ?3 AND decision = 'COMMIT'";
+/// Deletes all rows of a coordination.
+pub(super) const CLEAR: [&str; 3] = [
+    "DELETE FROM unanimity_barrier WHERE cluster_id = ? AND store_name = ? AND coordination_id = ?",
+    DELETE_MARKER,
+    "DELETE FROM unanimity_decisions WHERE cluster_id = ?1 AND coordination_id = ?3",
+];
 
-/// Deletes the markers of coordinations that have finished in all stores.
-pub(super) fn forget(
-    connection: &Connection,
-    owner: &Owner,
-    ids: &[CoordinationId],
-) -> rusqlite::Result<()> {
-    let mut statement = connection.prepare_cached(
-        "DELETE FROM unanimity_applied
-         WHERE cluster_id = ? AND store_name = ? AND transaction_id = ?",
-    )?;
-    for id in ids {
-        statement.execute(key(owner, id))?;
+impl Writer {
+    pub(super) fn key<'a>(&'a self, id: &'a CoordinationId) -> [&'a str; 3] {
+        [self.owner.cluster.as_str(), self.owner.store.as_str(), id.as_str()]
     }
-    decide::forget(connection, owner, ids)
-}
 
-/// Lists the ids that this owner has staged.
-pub(super) fn list(connection: &Connection, owner: &Owner) -> rusqlite::Result<Vec<String>> {
-    connection
-        .prepare_cached(
-            "SELECT transaction_id FROM unanimity_staged WHERE cluster_id = ? AND store_name = ?",
-        )?
-        .query_map([owner.cluster.as_str(), owner.store.as_str()], |row| row.get(0))?
-        .collect()
-}
+    /// Runs one of our own statements.
+    pub(super) fn execute(&self, text: &str, values: impl Params) -> rusqlite::Result<()> {
+        self.connection.prepare_cached(text)?.execute(values).map(drop)
+    }
 
-fn key<'a>(owner: &'a Owner, id: &'a CoordinationId) -> [&'a str; 3] {
-    [owner.cluster.as_str(), owner.store.as_str(), id.as_str()]
+    /// Returns the statements that are staged under this id.
+    pub(super) fn staged(&self, id: &CoordinationId) -> rusqlite::Result<Option<String>> {
+        let text = "SELECT statements FROM unanimity_staged
+            WHERE cluster_id = ? AND store_name = ? AND transaction_id = ?";
+        self.connection.prepare_cached(text)?.query_row(self.key(id), |row| row.get(0)).optional()
+    }
+
+    /// Whether this id was already committed.
+    pub(super) fn is_applied(&self, id: &CoordinationId) -> rusqlite::Result<bool> {
+        let text = "SELECT 1 FROM unanimity_applied
+            WHERE cluster_id = ? AND store_name = ? AND transaction_id = ?";
+        self.connection.prepare_cached(text)?.exists(self.key(id))
+    }
+
+    /// Stages statements in a separate transaction.
+    pub(super) fn stage(&self, id: &CoordinationId, statements: &str) -> rusqlite::Result<()> {
+        let text = "INSERT INTO unanimity_staged
+            (cluster_id, store_name, transaction_id, statements, staged_at)
+            VALUES (?, ?, ?, ?, strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now'))";
+        let [cluster, store, id] = self.key(id);
+        self.execute(text, [cluster, store, id, statements])
+    }
+
+    /// Deletes the markers and COMMIT rows of the first coordinations that are to be forgotten.
+    pub(super) fn delete_markers(&self, count: usize) -> rusqlite::Result<()> {
+        self.forgotten[..count].iter().try_for_each(|id| {
+            self.execute(DELETE_MARKER, self.key(id))?;
+            self.execute(DELETE_COMMIT, self.key(id))
+        })
+    }
+
+    /// Lists the ids that this owner has staged.
+    pub(super) fn staged_ids(&self) -> rusqlite::Result<Vec<String>> {
+        let text =
+            "SELECT transaction_id FROM unanimity_staged WHERE cluster_id = ? AND store_name = ?";
+        let owner = [self.owner.cluster.as_str(), self.owner.store.as_str()];
+        self.connection.prepare_cached(text)?.query_map(owner, |row| row.get(0))?.collect()
+    }
 }

@@ -9,12 +9,11 @@ use std::sync::{Arc, Mutex};
 use rusqlite::Connection;
 
 use super::{check_file, open_reader, statement};
-use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::system::FileId;
 use crate::model::value::Value;
 use crate::participants::worker::Workers;
-use crate::participants::{ParticipantError, RowSnapshot, Rows};
+use crate::participants::{ParticipantError, RowSnapshot, Rows, StoreReply};
 
 /// SQLite takes the snapshot at the transaction's first read.
 const BEGIN: &str = "BEGIN; SELECT count(*) FROM sqlite_schema";
@@ -35,7 +34,7 @@ impl SqliteSnapshot {
 
     fn run<T: Send + 'static>(
         &self,
-        reply: Reply<Result<T, ParticipantError>>,
+        reply: StoreReply<T>,
         work: impl FnOnce(&mut Option<Connection>) -> Result<T, String> + Send + 'static,
     ) {
         let (connection, path) = (Arc::clone(&self.connection), self.path.clone());
@@ -48,7 +47,7 @@ impl SqliteSnapshot {
 }
 
 impl RowSnapshot for SqliteSnapshot {
-    fn take(&self, reply: Reply<Result<(), ParticipantError>>) {
+    fn take(&self, reply: StoreReply<()>) {
         let (path, file) = (self.path.clone(), self.file);
         self.run(reply, move |open| {
             check_file(&path, file)?;
@@ -65,12 +64,7 @@ impl RowSnapshot for SqliteSnapshot {
         });
     }
 
-    fn fetch(
-        &self,
-        statement: String,
-        parameters: Vec<Value>,
-        reply: Reply<Result<Rows, ParticipantError>>,
-    ) {
+    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>) {
         self.run(reply, move |open| match open {
             Some(connection) => statement::query(connection, &statement, &parameters),
             None => Err("the snapshot could not be taken".to_owned()),

@@ -20,7 +20,7 @@ use crate::model::sql::{Kind, Syntax, tokens};
 use crate::model::value::{Typed, Value};
 use crate::participants::parameters::{self, AMBIGUOUS_LIST};
 use crate::participants::sql::generated_ids;
-use crate::participants::sql::habits::{self, Database};
+use crate::participants::sql::habits;
 use crate::participants::sql::statement as sql;
 use crate::participants::{PrepareCall, Rows};
 
@@ -73,7 +73,7 @@ pub(super) fn read_statements(call: &PrepareCall) -> Result<Vec<Statement>, Stri
 
 /// Parses one operation. Errors do not name the operation.
 pub(super) fn read_statement(operation: &Operation) -> Result<Statement, String> {
-    let read = sql::Statement::check(operation, |text| check_text(text).err(), Database::Sqlite)?;
+    let read = sql::Statement::check(operation, |text| check_text(text).err(), Syntax::Sqlite)?;
     let (values, many) = (read.parameters, read.many);
     match rows_of(values).filter(|_| many != Some(false)) {
         Some(rows)
@@ -267,14 +267,14 @@ pub(super) fn drop_temporary(
     connection.execute_batch("PRAGMA defer_foreign_keys = OFF").and(dropped)
 }
 
-/// Why a statement failed.
+/// Why work in the file failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ExecuteError {
+pub(super) enum WorkError {
     #[error(transparent)]
-    Failed(#[from] rusqlite::Error),
-    /// A parameter is ambiguous, or a returned value cannot be decoded.
+    Sqlite(#[from] rusqlite::Error),
+    /// The work was rejected, and a retry would be too.
     #[error("{0}")]
-    Invalid(String),
+    Refused(String),
 }
 
 /// Runs a statement. Returns the number of rows changed (for a write) or read (for a read), and the
@@ -286,7 +286,7 @@ pub(super) fn execute(
     statement: &Statement,
     rows_max: usize,
     is_replay: bool,
-) -> Result<(i64, Option<Vec<Value>>), ExecuteError> {
+) -> Result<(i64, Option<Vec<Value>>), WorkError> {
     let mut text = Cow::Borrowed(statement.text.as_str());
     let mut prepared = connection.prepare_cached(&text)?;
     let is_read_only = prepared.readonly();
@@ -295,7 +295,7 @@ pub(super) fn execute(
     let reading = decimals::read(connection, &statement.text, &executions)?;
     for values in executions {
         let (cast, refusal) = with_casts(&statement.text, &reading, values);
-        refusal.filter(|_| !is_replay).map_or(Ok(()), |it| Err(ExecuteError::Invalid(it)))?;
+        refusal.filter(|_| !is_replay).map_or(Ok(()), |it| Err(WorkError::Refused(it)))?;
         if cast != text {
             prepared = connection.prepare_cached(&cast)?;
             text = cast;
@@ -307,7 +307,7 @@ pub(super) fn execute(
             read += 1;
             if rows_max > 0 {
                 let columns = columns.get_or_insert_with(|| columns_of(row.as_ref()));
-                let values = values_of(row, columns).map_err(ExecuteError::Invalid)?;
+                let values = values_of(row, columns).map_err(WorkError::Refused)?;
                 returned.push(named(columns, values));
                 if returned.len() == rows_max {
                     return Ok((touched + read, Some(returned)));
@@ -419,13 +419,11 @@ pub(super) fn query(
     parameters: &[Value],
 ) -> Result<Rows, String> {
     check_first_word(text).map_err(|what| format!("the query {what}"))?;
-    let refusal = habits::refusal(text, parameters, Some(false), Database::Sqlite);
+    let refusal = habits::refusal(text, parameters, Some(false), Syntax::Sqlite);
     if let Some(what) = refusal.or_else(|| generated_ids::query_refusal(text, Syntax::Sqlite)) {
         return Err(format!("the query {what}"));
     }
-    for (index, value) in parameters.iter().enumerate() {
-        to_sql(value).map_err(|what| format!("the query has parameters[{index}] {what}"))?;
-    }
+    check_values(parameters).map_err(|what| format!("the query has parameters{what}"))?;
     let reading = decimals::read(connection, text, &[parameters]).map_err(|it| it.to_string())?;
     let (text, refusal) = with_casts(text, &reading, parameters);
     refusal.map_or(Ok(()), Err)?;

@@ -21,12 +21,12 @@ use rusqlite::{Connection, ErrorCode};
 
 use super::MOVED;
 use super::fair_share::{FairShare, OtherPrograms};
-use super::fence::{self, FenceError};
+use super::fence;
 use super::foreign_keys;
 use super::lock::WriterLock;
 use super::queue::{Interrupter, Job, QueuedJob, Request};
 use super::schema::{self as schema, Owner, StagedRow};
-use super::statement::{self as statement, Statement};
+use super::statement::{self as statement, Statement, WorkError};
 use crate::base::failpoint;
 use crate::base::reply::{Lost, Reply};
 use crate::db::sqlite as database;
@@ -201,7 +201,8 @@ impl Writer {
         if let Job::Forbid { id, .. } | Job::Deliver { id, decision: Decision::Abort, .. } =
             &queued.job
         {
-            self.drop_queued(id);
+            let reason = format!("the transaction '{id}' was aborted while it was queued");
+            self.drop_queued(id, &reason);
         }
         let is_held = |id: &CoordinationId| self.held.as_ref().is_some_and(|held| held.id == *id);
         let is_queued = |id: &CoordinationId| self.waiting.iter().any(|it| it.prepares(id));
@@ -213,8 +214,8 @@ impl Writer {
                 reply.send(call.already_prepared());
             }
             Job::Deliver { id, decision, reply } if is_held(&id) => match decision {
-                Decision::Commit => reply.send(self.commit_held()),
-                Decision::Abort => reply.send(self.abort_held()),
+                Decision::Commit => reply.send(self.commit_held(&id)),
+                Decision::Abort => reply.send(self.abort_held(&id)),
             },
             Job::Deliver { id, decision, reply } => {
                 let Some(reply) = answer(reply, self.unless_staged(&id, decision)) else { return };
@@ -228,38 +229,27 @@ impl Writer {
 
     /// The response to a decision, or `None` if its transaction is staged.
     fn unless_staged(&self, id: &CoordinationId, decision: Decision) -> Option<Acknowledgement> {
-        Some(match (self.state(id), decision) {
-            (Err(message), _) => Acknowledgement::Unknown { message },
-            (Ok(TransactionState::Staged), _) => return None,
-            (Ok(TransactionState::None), Decision::Commit) => Acknowledgement::NeverPrepared,
-            (Ok(TransactionState::Applied), Decision::Abort) => committed_before_abort(id),
-            (Ok(TransactionState::Applied | TransactionState::None), _) => Acknowledgement::Done,
+        let found = self.is_applied(id).and_then(|is_applied| Ok((is_applied, self.staged(id)?)));
+        Some(match (found, decision) {
+            (Err(error), _) => Acknowledgement::Unknown { message: self.describe(&error) },
+            (Ok((false, Some(_))), _) => return None,
+            (Ok((false, None)), Decision::Commit) => Acknowledgement::NeverPrepared,
+            (Ok((true, _)), Decision::Abort) => committed_before_abort(id),
+            (Ok(_), _) => Acknowledgement::Done,
         })
     }
 
-    /// Rejects a queued prepare that has been overtaken by its abort.
-    fn drop_queued(&mut self, id: &CoordinationId) {
+    /// Rejects the queued prepare of a transaction, if there is one.
+    fn drop_queued(&mut self, id: &CoordinationId, reason: &str) {
         let index = self.waiting.iter().position(|waiting| waiting.prepares(id));
         if let Some(waiting) = index.and_then(|index| self.waiting.remove(index)) {
-            let reason = format!("the transaction '{id}' was aborted while it was queued");
-            waiting.refuse(&reason);
+            waiting.refuse(reason);
         }
     }
 
-    pub(super) fn state(&self, id: &CoordinationId) -> Result<TransactionState, String> {
-        let read = || {
-            if schema::is_applied(&self.connection, &self.owner, id)? {
-                return Ok(TransactionState::Applied);
-            }
-            let staged = schema::staged(&self.connection, &self.owner, id)?;
-            Ok(if staged.is_some() { TransactionState::Staged } else { TransactionState::None })
-        };
-        read().map_err(|error| self.describe(&error))
-    }
-
     fn list(&self) -> Result<Vec<CoordinationId>, ParticipantError> {
-        let ids = schema::list(&self.connection, &self.owner)
-            .map_err(|error| ParticipantError::new(self.describe(&error)))?;
+        let ids =
+            self.staged_ids().map_err(|error| ParticipantError::new(self.describe(&error)))?;
         // Skip rows with an invalid id, which we cannot have written.
         Ok(ids.iter().filter_map(|id| CoordinationId::new(id).ok()).collect())
     }
@@ -304,16 +294,12 @@ impl Writer {
         let Some(id) = CoordinationId::new(&row.transaction).ok().filter(|_| is_sibling) else {
             return;
         };
-        let index = self.waiting.iter().position(|waiting| waiting.prepares(&id));
-        if let Some(waiting) = index.and_then(|index| self.waiting.remove(index)) {
-            waiting.refuse(&format!(
-                "the stores '{}' and '{}' use the same file, {}, so one transaction cannot use \
-                 both; send all of its statements to one of them",
-                row.store,
-                self.owner.store,
-                self.path.display()
-            ));
-        }
+        let (first, second, path) = (&row.store, &self.owner.store, self.path.display());
+        let reason = format!(
+            "the stores '{first}' and '{second}' use the same file, {path}, so one transaction \
+             cannot use both; send all of its statements to one of them"
+        );
+        self.drop_queued(&id, &reason);
     }
 
     /// Rejects writes to a file that was removed or replaced.
@@ -363,10 +349,11 @@ impl Writer {
                 Job::Forbid { id, reply }
             }
             Job::Deliver { id, decision, reply } => {
-                let acknowledgement = match decision {
-                    Decision::Commit => self.commit_staged(&id),
-                    Decision::Abort => self.abort_staged(&id),
-                };
+                let acknowledgement =
+                    self.unless_staged(&id, decision).or_else(|| match decision {
+                        Decision::Commit => self.commit_staged(&id),
+                        Decision::Abort => self.abort_staged(&id),
+                    });
                 Job::Deliver { id, decision, reply: answer(reply, acknowledgement)? }
             }
         };
@@ -385,7 +372,7 @@ impl Writer {
             }
             Ok(None) => {}
         }
-        match schema::is_applied(&self.connection, &self.owner, id) {
+        match self.is_applied(id) {
             Err(error) => return Some(Vote::Abort { reason: self.describe(&error) }),
             Ok(true) => return Some(call.committed_before()),
             Ok(false) => {}
@@ -400,19 +387,19 @@ impl Writer {
     }
 
     /// Returns the vote after a failure, or `None` if the job must wait for another program.
-    fn not_staged(&mut self, error: FenceError) -> Option<Vote> {
+    fn not_staged(&mut self, error: WorkError) -> Option<Vote> {
         let reason = match error {
-            FenceError::Sqlite(error) if is_busy(&error) => {
+            WorkError::Sqlite(error) if is_busy(&error) => {
                 self.blocked_by_other_program();
                 return None;
             }
-            FenceError::Sqlite(error)
+            WorkError::Sqlite(error)
                 if error.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull) =>
             {
                 return Some(Vote::Unreachable { reason: self.describe(&error) });
             }
-            FenceError::Sqlite(error) => self.describe(&error),
-            FenceError::Refused(refusal) => refusal.to_string(),
+            WorkError::Sqlite(error) => self.describe(&error),
+            WorkError::Refused(reason) => reason,
         };
         Some(Vote::Abort { reason })
     }
@@ -432,7 +419,7 @@ impl Writer {
         let store = self.owner.store.clone();
         failpoint::hit("store_prepare", store.as_str());
         let json = statement::encode(statements, self.foreign_keys);
-        let stage = || schema::stage(&self.connection, &self.owner, id, &json);
+        let stage = || self.stage(id, &json);
         if let Err(error) = fence::with_fences(&self.connection, &call.fences, stage) {
             return self.not_staged(error);
         }
@@ -448,7 +435,7 @@ impl Writer {
             return Some(Vote::Commit);
         };
         self.roll_back();
-        let unstage = || schema::unstage(&self.connection, &self.owner, id);
+        let unstage = || self.execute(schema::UNSTAGE, self.key(id));
         if let Err(error) = self.with_longer_timeout(unstage) {
             let error = self.describe(&error);
             let reason =
@@ -481,6 +468,25 @@ impl Writer {
             return Ok(false);
         }
         Ok(true)
+    }
+
+    /// Runs work that commits at once, and rolls back what it leaves open. Requires the writer
+    /// lock. Returns `None` if the request must wait.
+    pub(super) fn immediately<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> rusqlite::Result<T>,
+    ) -> Option<rusqlite::Result<T>> {
+        let done = match self.is_unblocked() {
+            Err(error) => return Some(Err(error)),
+            Ok(false) => return None,
+            Ok(true) => work(self),
+        };
+        self.roll_back();
+        if done.as_ref().is_err_and(is_busy) {
+            self.blocked_by_other_program();
+            return None;
+        }
+        Some(done)
     }
 
     fn blocked_by_staged(&mut self, row: &StagedRow) {
@@ -540,7 +546,7 @@ impl Writer {
 
     fn forget(&self, count: usize) -> rusqlite::Result<()> {
         self.connection.execute_batch("BEGIN IMMEDIATE")?;
-        schema::forget(&self.connection, &self.owner, &self.forgotten[..count])?;
+        self.delete_markers(count)?;
         self.connection.execute_batch("COMMIT")
     }
 
@@ -615,21 +621,19 @@ impl Writer {
         self.roll_back();
         self.held = None;
         // A leftover marker is harmless, so try only once.
-        let _ = schema::forget(&self.connection, &self.owner, &self.forgotten);
+        let _ = self.delete_markers(self.forgotten.len());
         self.lock.release();
     }
 
     pub(super) fn describe(&self, error: &rusqlite::Error) -> String {
         format!("{}: {error}", self.path.display())
     }
-}
 
-impl Writer {
     /// Reapplies the staged transaction, restoring the state after prepare. Requires the writer
     /// lock.
     pub(super) fn reapply(&mut self, id: &CoordinationId) -> Result<(), ReapplyError> {
         let passing = |error: &rusqlite::Error| ReapplyError::Retryable(error.to_string());
-        let json = schema::staged(&self.connection, &self.owner, id).map_err(|e| passing(&e))?;
+        let json = self.staged(id).map_err(|e| passing(&e))?;
         let json = json
             .ok_or_else(|| ReapplyError::Retryable("the staged row no longer exists".to_owned()))?;
         let staged = statement::decode(&json).map_err(ReapplyError::Final)?;
@@ -646,11 +650,8 @@ impl Writer {
     /// Commits a transaction that a dead process had prepared. Returns `None` if the request must
     /// wait.
     pub(super) fn commit_staged(&mut self, id: &CoordinationId) -> Option<Acknowledgement> {
-        if let Some(acknowledgement) = self.unless_staged(id, Decision::Commit) {
-            return Some(acknowledgement);
-        }
         match self.reapply(id) {
-            Ok(()) => Some(self.commit_held()),
+            Ok(()) => Some(self.commit_held(id)),
             Err(ReapplyError::Final(what)) => {
                 let message = format!(
                     "the prepared transaction '{id}' cannot be applied again: {what}; another \
@@ -667,11 +668,6 @@ impl Writer {
     }
 
     pub(super) fn abort_staged(&mut self, id: &CoordinationId) -> Option<Acknowledgement> {
-        match self.state(id) {
-            Err(message) => return Some(Acknowledgement::Unknown { message }),
-            Ok(TransactionState::Applied) => return Some(committed_before_abort(id)),
-            Ok(TransactionState::None | TransactionState::Staged) => {}
-        }
         match self.unstage(id) {
             Ok(()) => Some(Acknowledgement::Done),
             Err(error) => {
@@ -682,20 +678,16 @@ impl Writer {
     }
 
     /// Commits the data, the marker and the deletion of the staged row in one SQLite transaction.
-    pub(super) fn commit_held(&mut self) -> Acknowledgement {
-        let Some(HeldTransaction { id, .. }) = &self.held else {
-            return Acknowledgement::NeverPrepared;
-        };
-        let id = id.clone();
+    pub(super) fn commit_held(&mut self, id: &CoordinationId) -> Acknowledgement {
         if let Err(message) = self.check_file() {
             return Acknowledgement::Unknown { message };
         }
         failpoint::hit("store_commit", self.owner.store.as_str());
         let count = self.forgotten.len().min(FORGET_MAX);
         let commit = || {
-            schema::mark_applied(&self.connection, &self.owner, &id)?;
-            schema::unstage(&self.connection, &self.owner, &id)?;
-            schema::forget(&self.connection, &self.owner, &self.forgotten[..count])?;
+            self.execute(schema::MARK_APPLIED, self.key(id))?;
+            self.execute(schema::UNSTAGE, self.key(id))?;
+            self.delete_markers(count)?;
             self.connection.execute_batch("COMMIT")
         };
         match commit() {
@@ -715,7 +707,7 @@ impl Writer {
                     self.held = None;
                     self.release_if_free();
                 }
-                if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) {
+                if is_violation(&error) {
                     return Acknowledgement::Failed { message };
                 }
                 Acknowledgement::Unknown { message }
@@ -723,12 +715,10 @@ impl Writer {
         }
     }
 
-    pub(super) fn abort_held(&mut self) -> Acknowledgement {
-        let Some(HeldTransaction { id, .. }) = self.held.take() else {
-            return Acknowledgement::Done;
-        };
+    pub(super) fn abort_held(&mut self, id: &CoordinationId) -> Acknowledgement {
+        self.held = None;
         self.roll_back();
-        let unstaged = self.unstage(&id);
+        let unstaged = self.unstage(id);
         self.release_if_free();
         match unstaged {
             Ok(()) => Acknowledgement::Done,
@@ -740,7 +730,7 @@ impl Writer {
     /// Deletes the staged row, which is all that a prepare leaves on disk.
     pub(super) fn unstage(&self, id: &CoordinationId) -> rusqlite::Result<()> {
         failpoint::hit("store_abort", self.owner.store.as_str());
-        schema::unstage(&self.connection, &self.owner, id)?;
+        self.execute(schema::UNSTAGE, self.key(id))?;
         failpoint::hit("store_aborted", self.owner.store.as_str());
         Ok(())
     }
@@ -765,13 +755,10 @@ pub(super) enum ReapplyError {
     Retryable(String),
 }
 
-/// The state of a transaction in the file.
-pub(super) enum TransactionState {
-    Applied,
-    Staged,
-    None,
-}
-
 pub(super) fn is_busy(error: &rusqlite::Error) -> bool {
     matches!(error.sqlite_error_code(), Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked))
+}
+
+pub(super) fn is_violation(error: &rusqlite::Error) -> bool {
+    error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation)
 }
