@@ -460,13 +460,8 @@ class S3Store(StagedStore):
 
     def _has_mark(self, key: str, mark: str) -> bool:
         """Whether an object was created by the upload with this marker."""
-        try:
-            head = self._head(key)
-        except self.client.exceptions.ClientError as error:
-            if _code_of(error) not in _FORBIDDEN:
-                raise
-            # With read permission, a 403 can only mean that the object does not exist.
-            return False
+        # With read permission, a 403 can only mean that the object does not exist.
+        head = self._response_or_none(self.client.head_object, key, *_FORBIDDEN)
         return head is not None and head["Metadata"].get(_MARK) == mark
 
     def _has_upload(self, address: dict[str, str], upload: str) -> bool:
@@ -484,21 +479,18 @@ class S3Store(StagedStore):
     def _exists(self, key: str) -> bool | None:
         """Whether an object exists, or None if the server denies the request."""
         try:
-            return self._head(key) is not None
+            return self._response_or_none(self.client.head_object, key) is not None
         except self.client.exceptions.ClientError as error:
             if _code_of(error) not in _FORBIDDEN:
                 raise
             return None
 
-    def _head(self, key: str) -> Any:
-        return self._response_or_none(self.client.head_object, key)
-
-    def _response_or_none(self, request: Callable[..., Any], key: str) -> Any:
-        """Return the response for an object, or None if it does not exist."""
+    def _response_or_none(self, request: Callable[..., Any], key: str, *codes: str) -> Any:
+        """Return the response for an object, or None if it is missing or fails with `codes`."""
         try:
             return request(**self._object_address(key))
         except self.client.exceptions.ClientError as error:
-            if _code_of(error) not in _MISSING:
+            if _code_of(error) not in (*_MISSING, *codes):
                 raise
             return None
 

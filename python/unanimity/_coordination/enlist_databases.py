@@ -70,6 +70,7 @@ class Database(Protocol):
 
     async def has_committed(self, store: Any, cluster: str, coordination: str) -> bool:
         """Whether the store's database has a COMMIT row for the coordination."""
+        return bool(await store.fetch(_SELECT_COMMIT, [cluster, coordination]))
 
 
 _TABLE = "CAST(CAST(to_regclass('unanimity_decisions') AS oid) AS text)"
@@ -101,11 +102,11 @@ _UNDEFINED_TABLE = "42P01"
 _ROLLED_BACK = ("23", "P0", "40")
 _SELECT_COMMIT = (
     "SELECT 1 AS found FROM unanimity_decisions "
-    "WHERE cluster_id = {} AND coordination_id = {} AND decision = 'COMMIT'"
+    "WHERE cluster_id = $1 AND coordination_id = $2 AND decision = 'COMMIT'"
 )
 
 
-class _Postgres:
+class _Postgres(Database):
     name = "PostgreSQL"
     store: type[Any] = PostgresStore
     or_default = " or omitted"
@@ -187,14 +188,8 @@ class _Postgres:
         if not is_same:
             raise InvalidUse(_ENDED)
 
-    async def restore(self, connection: OpenConnection) -> None:
-        """Do nothing, because no setting was changed."""
-
     def is_settled(self, error: BaseException, connection: OpenConnection) -> bool:
         return (sqlstate_of(error) or "")[:2] in _ROLLED_BACK
-
-    async def has_committed(self, store: Any, cluster: str, coordination: str) -> bool:
-        return bool(await store.fetch(_SELECT_COMMIT.format("$1", "$2"), [cluster, coordination]))
 
 
 def _raw_connection(connection: OpenConnection) -> Any:
@@ -213,7 +208,7 @@ _SQLITE_ROW = (
 _FULL = 2
 
 
-class _Sqlite:
+class _Sqlite(Database):
     name = "SQLite"
     store: type[Any] = SqliteStore
     or_default = ""
@@ -221,9 +216,6 @@ class _Sqlite:
     def __init__(self) -> None:
         # The original `PRAGMA synchronous` of each connection whose level was raised.
         self._original_levels: WeakKeyDictionary[OpenConnection, int] = WeakKeyDictionary()
-
-    async def locate(self, store: Any) -> None:
-        """Do nothing, because the store knows its path."""
 
     async def begin(
         self, connection: OpenConnection, store: Any, *, may_repeat: bool
@@ -318,9 +310,6 @@ class _Sqlite:
     def is_settled(self, error: BaseException, connection: OpenConnection) -> bool:
         # Either the failed commit left the transaction open, or another one has begun since.
         return bool(connection.is_in_transaction())
-
-    async def has_committed(self, store: Any, cluster: str, coordination: str) -> bool:
-        return bool(await store.fetch(_SELECT_COMMIT.format("?", "?"), [cluster, coordination]))
 
 
 _POSTGRES, _SQLITE = _Postgres(), _Sqlite()

@@ -15,7 +15,7 @@ from .._base.log import logger
 from .._base.outages import is_outage
 from .._exceptions import Permanent
 from .._runtime.attempt import CALL_SPAN, AbandonedStep
-from .._values.tracebacks import Report, held_by_package, report_of
+from .._values.tracebacks import held_by_package, report_of
 
 __all__ = ["is_permanent", "report_store_error"]
 
@@ -72,14 +72,15 @@ def report_store_error(
             if step is not None:
                 where = f" in the step '{step[0]}' ({step[1]}) of '{coordination_id}'"
             where += f" ({repeats} more times since it was last logged)" if repeats else ""
-            _log(
-                owner,
-                method,
-                coordination_id,
-                step and step[0],
-                report,
-                where,
-                is_mistake=is_mistake,
+            if is_mistake:
+                where += "; this is probably a bug in the store's code, which retrying will not fix"
+            name = owner.removeprefix("store '").removesuffix("'")
+            fields = {"coordination_id": coordination_id, "store": name, "code": None}
+            _LOG.log(
+                logging.ERROR if is_mistake else logging.WARNING,
+                "%s: %s() raised %s%s",
+                *(owner, method, type(report.error).__name__, where),
+                **report.log_options(**fields, unanimity_step=step and step[0]),
             )
     # The dead letter of an event has only a message.
     is_of_event = method in ("handler", "apply_event") and report.location is not None
@@ -104,26 +105,3 @@ def _repeats(kind: tuple[object, ...], *, is_first: bool) -> int | None:
         _logged.clear()
     _logged[kind] = now, 0
     return count
-
-
-def _log(
-    owner: str,
-    method: str,
-    coordination_id: str | None,
-    step: str | None,
-    report: Report,
-    where: str,
-    *,
-    is_mistake: bool,
-) -> None:
-    name = owner.removeprefix("store '").removesuffix("'")
-    advice = (
-        "; this is probably a bug in the store's code, which retrying will not fix" * is_mistake
-    )
-    fields = {"coordination_id": coordination_id, "store": name, "code": None}
-    _LOG.log(
-        logging.ERROR if is_mistake else logging.WARNING,
-        "%s: %s() raised %s%s%s",
-        *(owner, method, type(report.error).__name__, where, advice),
-        **report.log_options(**fields, unanimity_step=step),
-    )

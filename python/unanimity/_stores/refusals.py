@@ -108,24 +108,12 @@ def status_of(error: BaseException) -> int | None:
 
 def _was_not_evaluated(error: BaseException) -> bool:
     """Whether there was no response, or a transient error."""
-    for one in _with_contexts(error):
+    # Contexts matter because chromadb raises a ValueError when it cannot connect.
+    for one in _with_causes(error, contexts=True):
         status = status_of(one)
         if is_unanswered(one) if status is None else status in _BUSY or status >= 500:
             return True
     return is_outage(error)
-
-
-def _with_contexts(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error and its chain of causes and contexts.
-
-    Contexts matter because chromadb raises a ValueError when it cannot connect.
-    """
-    one: BaseException | None = error
-    for _ in range(_CAUSES_MAX):
-        if one is None:
-            return
-        yield one
-        one = one.__cause__ or one.__context__
 
 
 def _number(value: Any) -> int | None:
@@ -139,7 +127,7 @@ def _grpc_status(error: BaseException) -> str | None:
     return name if isinstance(name, str) else None
 
 
-def _with_causes(error: BaseException) -> Iterator[BaseException]:
+def _with_causes(error: BaseException, *, contexts: bool = False) -> Iterator[BaseException]:
     one: BaseException | None = error
     for _ in range(_CAUSES_MAX):
         if one is None:
@@ -147,7 +135,7 @@ def _with_causes(error: BaseException) -> Iterator[BaseException]:
         yield one
         # Any error raised in an `except` block has a context. Follow it only from a bare Exception,
         # which chromadb raises in place of its HTTP client's error.
-        one = one.__cause__ or (one.__context__ if type(one) is Exception else None)
+        one = one.__cause__ or (one.__context__ if contexts or type(one) is Exception else None)
 
 
 def _message_of(error: BaseException) -> str:
