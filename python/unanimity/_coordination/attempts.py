@@ -244,6 +244,13 @@ class Retry(Attempts):
         """Like `recover`, but an attempt that was aborted on request is final."""
         if isinstance(error, TransactionAborted) and error.code == "transaction.aborted.requested":
             raise error
+        enlisted = None if self._latest is None else self._latest._enlisted
+        if isinstance(error, UnanimityError) and enlisted and enlisted.check_error is not None:
+            error.hint = (
+                "the enlisted connection could not confirm that the function has committed "
+                "nothing itself; if it never does, call retry() with the same id"
+            )
+            raise error from enlisted.check_error
         try:
             await self.recover(error)
         except TransactionAborted as last:

@@ -66,6 +66,8 @@ class EnlistedTransaction:
         """The changes that a session had not flushed when it was enlisted."""
         self.error: BaseException | None = None
         """The exception that prevented the commit."""
+        self.check_error: Exception | None = None
+        """The exception that left it unknown whether the user has ended the transaction."""
         self._connection = connection_of(connection)
         self.database = database_of(self._connection)
         self._open: OpenConnection | None = self._connection
@@ -127,14 +129,14 @@ class EnlistedTransaction:
                 raise
 
     async def was_ended(self) -> bool:
-        """Whether the user has ended the transaction, which a retry must not conceal."""
+        """Whether the user is known to have ended the transaction, which no retry may conceal."""
         if self._open is not None and self.error is None and not self.commit_requested:
-            # The transaction has failed for another reason, so other errors add nothing.
-            with contextlib.suppress(Exception):
-                try:
-                    await self._tracked(self.database.check_open(self._open, self._transaction))
-                except InvalidUse as error:
-                    self.error = error
+            try:
+                await self._tracked(self.database.check_open(self._open, self._transaction))
+            except InvalidUse as error:
+                self.error = error
+            except Exception as error:
+                self.check_error = error
         return isinstance(self.error, InvalidUse)
 
     async def decide(self, cluster: str, coordination: str, store: str, read_only: str) -> object:

@@ -3,9 +3,10 @@
 import asyncio
 import itertools
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 
+import psycopg
 import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.exc import IntegrityError
@@ -319,6 +320,49 @@ def test_a_commit_in_the_function_ends_retry_whatever_else_fails(shop, failure, 
         with pytest.raises((InvalidUse, TransactionAborted), match="committed"):
             service.retry("order", place)
     assert session.query(Order).count() == 1
+
+
+def test_retry_stops_if_it_cannot_rule_out_a_commit_in_the_function(postgres):
+    def place(tx):
+        connection = opened.enter_context(closing(psycopg.connect(url)))
+        tx.enlist(connection)
+        connection.execute(INSERT)
+        connection.commit()
+        [pid] = connection.execute("SELECT pg_backend_pid()").fetchone()
+        admin.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
+        tx.on("stock").check("lamp", exists=True)
+
+    url = postgres.database_with("CREATE TABLE orders (id serial)")
+    stores = {"rows": sync.PostgresStore(url), "stock": sync.MemoryStore("stock")}
+    with (
+        ExitStack() as opened,
+        psycopg.connect(url, autocommit=True) as admin,
+        sync.CoordinationService(stores, journal="memory:") as service,
+    ):
+        with pytest.raises(TransactionAborted) as caught:
+            service.retry("order", place, attempts=2)
+        assert admin.execute("SELECT count(*) FROM orders").fetchone() == (1,)
+        assert "could not confirm" in str(caught.value)
+
+
+@pytest.mark.parametrize("change", ["pending", "flushed", "statement"])
+def test_retry_on_another_connection_keeps_or_reports_earlier_changes(shop, change):
+    first, service = shop
+
+    def place(tx):
+        session = next(sessions)
+        if tx.coordination_id.startswith("inside"):
+            CHANGES[change](session)
+        tx.enlist(session)
+        tx.on("stock").check("lamp", exists="~" not in tx.coordination_id)
+
+    with Session(first.bind) as second:
+        sessions = itertools.cycle([first, second])
+        service.retry("inside", place)
+        CHANGES[change](first)
+        with pytest.raises(InvalidUse, match="changes from before retry"):
+            service.retry("before", place)
+    assert first.query(Order).count() == 1
 
 
 @dataclass
