@@ -149,7 +149,11 @@ pub(super) fn check_value_tables(statement: &str, bound: &[Bound]) -> Result<(),
 }
 
 /// Returns the statement with casts around the placeholders that need them.
-pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<'t, str>, String> {
+pub(super) fn with_casts<'t>(
+    statement: &'t str,
+    bound: &[Bound],
+    zone: &str,
+) -> Result<Cow<'t, str>, String> {
     if bound.iter().all(|it| it.cast.is_none()) {
         return Ok(statement.into());
     }
@@ -167,7 +171,7 @@ pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<
             Cast::Parsed => text.push_str(" JSON_EXTRACT(?, '$')"),
             Cast::Double => text.push_str(" CAST(? AS DOUBLE)"),
             Cast::Datetime => text.push_str(" CAST(? AS DATETIME(6))"),
-            Cast::Zone => text.push_str(" CONVERT_TZ(?, '+00:00', @@time_zone)"),
+            Cast::Zone => text.extend([" CONVERT_TZ(?, '+00:00', ", zone, ")"]),
             Cast::Literal => text.push_str(" UNHEX(HEX(CAST(? AS BINARY)))"),
             Cast::Binary => text.push_str(" CONCAT(CAST(? AS BINARY))"),
             Cast::Text => text.push_str(" CONCAT(?, '')"),
@@ -249,10 +253,10 @@ mod tests {
         let price = Value::from(Typed::new("decimal", "9.90"));
         let bound = [(&price, Kind::Text), (&price, Kind::Other), (&price, Kind::Json)]
             .map(|(value, kind)| bind(value, kind).unwrap());
-        let text = with_casts("SELECT ?,'?',?,? -- ?", &bound).unwrap();
+        let text = with_casts("SELECT ?,'?',?,? -- ?", &bound, "").unwrap();
         assert_eq!(text, "SELECT ?,'?', CAST(? AS DECIMAL(3,2)), CAST(? AS JSON) -- ?");
         assert_eq!(bound[2].value, MySqlValue::Bytes(b"\"9.90\"".to_vec()));
-        assert!(with_casts("SELECT ?", &bound).is_err());
+        assert!(with_casts("SELECT ?", &bound, "").is_err());
     }
 
     #[test]

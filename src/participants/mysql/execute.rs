@@ -149,6 +149,11 @@ pub(super) async fn execute_each(
     let packet_max = session.packet_max;
     check_size(statement.len() + 2, packet_max)?;
     let (slots, strings, zones) = contexts(session, statement, rows).await?;
+    // MariaDB can evaluate a variable next to `IN (SELECT ...)` as a number, which fails a write.
+    let needs_literal = is_mariadb
+        && !zones.is_empty()
+        && words(statement).skip(1).any(|it| it.eq_ignore_ascii_case("select"));
+    let zone = if needs_literal { session.zone_literal.as_str() } else { "@@time_zone" };
     let conn = &mut session.conn;
     let (kinds, mut unused) = if is_mariadb {
         (slots.iter().map(|it| if it.is_limit { Kind::Text } else { it.kind }).collect(), None)
@@ -175,7 +180,7 @@ pub(super) async fn execute_each(
                 let strings = strings.get(index).copied().unwrap_or_default();
                 binding::protect_string(value, bound, kind, strings, is_mariadb);
             }
-            let text = with_casts(&text, &bound).map_err(StatementError::Refused)?;
+            let text = with_casts(&text, &bound, zone).map_err(StatementError::Refused)?;
             check_size(request_size(&bound).max(text.len() + 2), packet_max)?;
             let prepared = match unused.take_if(|_| text == statement) {
                 Some(prepared) => prepared,

@@ -49,7 +49,7 @@ pub(crate) struct Session {
     /// The cached session settings, or `None` if unknown.
     lock_wait_seconds: Option<u64>,
     reads_only: Option<bool>,
-    /// The assignments and statements that set the session up, which a reset undoes.
+    /// The assignments that set the session up, which a reset undoes.
     greeting: String,
     init_connect: Option<String>,
     /// Whether a user's statement has run since the last reset.
@@ -58,6 +58,8 @@ pub(crate) struct Session {
     /// Whether the current one-phase transaction is an XA transaction.
     pub(super) is_in_xa: bool,
     pub(super) zone: Zone,
+    /// The time zone as an SQL string.
+    pub(super) zone_literal: String,
     pub(super) is_mariadb: bool,
     pub(super) quoting: Quoting,
 }
@@ -161,7 +163,7 @@ impl MySqlConnector {
         if let Some((name, level)) = variables.iter().find(|it| it.0.ends_with("isolation")) {
             greeting.extend([", ", name, " = '", &level.replace("UNCOMMITTED", "COMMITTED"), "'"]);
         }
-        greeting.extend([";DO GET_LOCK('", &name, "', 0)"]);
+        greeting.extend([", @unanimity_lock = GET_LOCK('", &name, "', 0)"]);
         let has_set = variables.iter().any(|(name, it)| name.starts_with("Com_") && it != "0");
         Ok(Session {
             conn,
@@ -177,6 +179,7 @@ impl MySqlConnector {
             packet_max: value("max_allowed_packet").parse().unwrap_or(usize::MAX),
             is_in_xa: false,
             zone,
+            zone_literal: format!("'{}'", value("time_zone")),
             is_mariadb,
             quoting: Quoting::of(value("sql_mode")),
         })

@@ -102,15 +102,18 @@ pub(super) async fn roll_back(conn: &mut Conn, xid: Option<&str>) -> Result<&'st
 pub(super) async fn remains(conn: &mut Conn) -> &'static str {
     const KEPT: &str = "; the server could not roll back its changes to a non-transactional table \
         (warning 1196); undo them manually, and convert that table to InnoDB";
-    let is_kept =
-        |it: &QueryResult| it.rows.iter().any(|row| column(row, 1).as_deref() == Some("1196"));
-    if conn.get_warnings() == 0
-        || run(conn, "SHOW WARNINGS").await.is_ok_and(|it| !it.iter().any(is_kept))
-    {
+    const UNCHECKED: &str = "; the rollback gave warnings that could not be read, so check whether \
+        changes to a non-transactional table remain";
+    if conn.get_warnings() == 0 {
         return "";
     }
-    tracing::warn!("a MySQL transaction was aborted{KEPT}");
-    KEPT
+    let remains = match rows(conn, "SHOW WARNINGS").await {
+        Ok(rows) if rows.iter().any(|row| column(row, 1).as_deref() == Some("1196")) => KEPT,
+        Ok(_) => return "",
+        Err(_) => UNCHECKED,
+    };
+    tracing::warn!("a MySQL transaction was aborted{remains}");
+    remains
 }
 
 /// Kills another connection or its current query.

@@ -1,6 +1,7 @@
 """No setting of a MariaDB or MySQL server changes a value, or the outcome of a transaction."""
 
 import asyncio
+from contextlib import closing, suppress
 from datetime import datetime, timezone
 from decimal import Decimal
 
@@ -179,6 +180,28 @@ async def test_an_abort_reports_the_rows_that_it_could_not_roll_back(database):
             with pytest.raises(TransactionAborted, match="expect_rows") as caught:
                 await served.execute(route, "UPDATE t SET status = 1", expect_rows=2)
             assert "warning 1196" not in str(caught.value)
+
+
+async def test_an_abort_does_not_guess_warnings_that_it_cannot_read(database, mariadb):
+    async def forward(reader, writer):
+        with closing(writer), suppress(ConnectionError):
+            while data := await reader.read(1 << 16):
+                writer.write(data.replace(b"SHOW WARNINGS", b"SHOW NONSENSE"))
+
+    async def serve(reader, writer):
+        answers, requests = await asyncio.open_connection("127.0.0.1", mariadb.port)
+        await asyncio.gather(forward(reader, requests), forward(answers, writer))
+
+    database.sql("CREATE TABLE log (n int) ENGINE = MyISAM")
+    database.sql("CREATE TABLE t (n int)")
+    database.sql("CREATE TRIGGER log AFTER INSERT ON t FOR EACH ROW INSERT INTO log VALUES (1)")
+    async with await asyncio.start_server(serve, "127.0.0.1") as proxy:
+        port = proxy.sockets[0].getsockname()[1]
+        address = database.address.replace(f":{mariadb.port}", f":{port}")
+        async with database.served(address + "?ssl-mode=DISABLED") as served:
+            for route in ROUTES:
+                with pytest.raises(TransactionAborted, match="warnings that could not be read"):
+                    await served.execute(route, "INSERT INTO t VALUES (1)", expect_rows=2)
 
 
 async def test_a_statement_that_cannot_be_sent_is_no_outage(database):

@@ -43,8 +43,8 @@ OURS = {
     "postgres": Counts(2, 12, 3),
     "redis": FEWEST["redis"],
     # The user's statement is prepared each time, so that no earlier value decides its types.
-    # The connection is reset in the background, and two statements set it up again.
-    "mysql": Counts(6, 8, 8),
+    # The connection is reset in the background, and one statement sets it up again.
+    "mysql": Counts(6, 7, 7),
 }
 
 
