@@ -11,6 +11,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 
@@ -46,6 +47,9 @@ impl<'a> Declarations<'a> {
         inferred: &Description,
         rows: &[&[Value]],
     ) -> Result<Vec<Declared>, Error> {
+        if !inferred.declared.is_empty() {
+            return Ok(vec![Some(Arc::new(inferred.clone())); rows.len()]);
+        }
         let uses = uses_in_expressions(text);
         let mut described = Vec::new();
         for row in rows.iter().filter(|_| !uses.is_empty()) {
@@ -60,6 +64,43 @@ impl<'a> Declarations<'a> {
         }
         Ok(described)
     }
+}
+
+/// Describes a statement. If the server cannot infer its types, as in `$1 IS NULL`, declares those
+/// of all values in expressions. This needs a savepoint, so it is only used after such a failure.
+pub(super) async fn infer_or_declare(
+    client: &Client,
+    text: &str,
+    values: &[Value],
+) -> Result<Description, Error> {
+    client.batch_execute("SAVEPOINT unanimity_types").await?;
+    let description = match Description::fetch(client, text).await {
+        Err(error) if is_inference_error(&error) => {
+            let mut types = vec![UNSPECIFIED.clone(); values.len()];
+            for Placeholder { index, .. } in uses_in_expressions(text) {
+                if let Some(own) = values.get(index).and_then(own_type) {
+                    types[index] = own;
+                }
+            }
+            client.batch_execute("ROLLBACK TO unanimity_types").await?;
+            Description { parsed: None, ..Description::fetch_declared(client, text, types).await? }
+        }
+        inferred => inferred?,
+    };
+    client.batch_execute("RELEASE unanimity_types").await?;
+    Ok(description)
+}
+
+/// Whether the server found no type for a parameter, or chose one that does not fit.
+pub(super) fn is_inference_error(error: &Error) -> bool {
+    let codes = [
+        SqlState::INDETERMINATE_DATATYPE,
+        SqlState::AMBIGUOUS_PARAMETER,
+        SqlState::AMBIGUOUS_FUNCTION,
+        SqlState::UNDEFINED_FUNCTION,
+        SqlState::DATATYPE_MISMATCH,
+    ];
+    error.code().is_some_and(|code| codes.contains(code))
 }
 
 /// Whether a statement whose values are all numbers, booleans or NULL may need a declaration.
@@ -103,7 +144,8 @@ fn uses_in_expressions(text: &str) -> Vec<Placeholder> {
 
 fn needs(uses: &[Placeholder], inferred: &Description, row: &[Value]) -> Vec<Need> {
     let is_any = |value: &Value| {
-        matches!(value, Value::Null) || value.as_text().is_some_and(|it| it.parse::<i32>().is_ok())
+        matches!(value, Value::Null | Value::Int(_))
+            || value.as_text().is_some_and(|it| it.parse::<i32>().is_ok())
     };
     let need = |value| if is_any(value) { Need::Any } else { Need::Inferred };
     let mut needs: Vec<_> = row.iter().take(inferred.parameters.len()).map(need).collect();

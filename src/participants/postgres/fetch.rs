@@ -17,11 +17,11 @@ use crate::participants::Rows;
 use crate::participants::parameters::check_count;
 use crate::participants::sql::AttemptError;
 
-use super::declarations::Declarations;
+use super::declarations::{Declarations, infer_or_declare, is_inference_error};
 use super::descriptions::{Description, deallocate_type_queries, leaves_type_queries};
 use super::executions::{bind, with_types};
 use super::fencing::{self, Flush};
-use super::prepared::{BEGIN_READ_ONLY, FORGET_IDS, ROLLBACK};
+use super::prepared::{BEGIN_READ_ONLY, FORGET_IDS, ROLLBACK, ROLLBACK_AND_RELEASE};
 use super::session::{Request, pipeline, rounded};
 use super::transaction::{Closing, Transaction, failed, roll_back};
 use super::values::{Read, base, is_readable};
@@ -37,7 +37,7 @@ pub(super) struct QueryWrapper {
 /// Runs the query in a separate transaction.
 pub(super) const STANDALONE: QueryWrapper = QueryWrapper {
     begin: ["BEGIN READ ONLY", "BEGIN READ ONLY;DISCARD SEQUENCES"],
-    end: "ROLLBACK;SELECT pg_catalog.pg_advisory_unlock_all()",
+    end: ROLLBACK_AND_RELEASE,
 };
 
 /// Runs the query in a savepoint, so that an error does not abort the current transaction.
@@ -66,7 +66,7 @@ pub(super) async fn rows(
 ) -> Result<Rows, String> {
     check_count(values).map_err(|reason| format!("the query {reason}"))?;
     let begin = around.begin[usize::from(lease.session().forgets_ids(std::iter::once(text)))];
-    let described = begin_and_describe(lease, begin, text, values).await;
+    let described = begin_and_describe(lease, [begin, around.end], text, values).await;
     let bound = described.map_err(|error| describe(&error)).and_then(|it| {
         Ok((bind(values, &it).map_err(|reason| format!("the query {reason}"))?, it))
     });
@@ -116,7 +116,7 @@ pub(super) async fn rows(
 /// Describes a statement, pipelined after the SQL that begins its transaction.
 async fn begin_and_describe(
     lease: &mut Lease,
-    begin: &str,
+    [begin, end]: [&str; 2],
     text: &str,
     values: &[Value],
 ) -> Result<Description, Error> {
@@ -124,7 +124,14 @@ async fn begin_and_describe(
     let (begun, described) =
         join(client.batch_execute(begin), Description::fetch(client, text)).await;
     begun?;
-    let inferred = described?;
+    let inferred = match described {
+        Err(error) if is_inference_error(&error) => {
+            client.batch_execute(end).await?;
+            client.batch_execute(begin).await?;
+            infer_or_declare(client, text, values).await?
+        }
+        described => described?,
+    };
     let mut declared = Declarations::default().describe(client, text, &inferred, &[values]).await?;
     let mut description = declared.pop().flatten().map_or(inferred, Arc::unwrap_or_clone);
     description.parsed = None;

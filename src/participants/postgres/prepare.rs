@@ -18,7 +18,7 @@ use crate::participants::sql::AttemptError;
 use super::delivery::is_unencodable;
 use super::gid::Gid;
 use super::marker;
-use super::prepared::UNLOCK;
+use super::prepared::RELEASE;
 use super::statement::literal;
 use super::step::not_kept;
 use super::transaction::{Closing, Transaction, failed, is_fatal, is_stale_plan};
@@ -137,7 +137,7 @@ async fn undo(
     let text = if is_prepared {
         format!("ROLLBACK PREPARED {gid}")
     } else {
-        format!("ROLLBACK;{UNLOCK};SELECT gid FROM pg_prepared_xacts WHERE gid = {gid}")
+        format!("ROLLBACK;{RELEASE};SELECT gid FROM pg_prepared_xacts WHERE gid = {gid}")
     };
     let client = &lease.session().client;
     let mut found = marker::last_row(client, &text).await;

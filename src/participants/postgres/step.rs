@@ -19,7 +19,7 @@ use crate::participants::sql::statement::{Statement, has_returning};
 use crate::participants::sql::step::{StepError, refused};
 
 use super::decision_row::DURABLY;
-use super::declarations::Declarations;
+use super::declarations::{Declarations, infer_or_declare, is_inference_error};
 use super::descriptions::{Description, deallocate_type_queries, leaves_type_queries};
 use super::executions::{Executions, value_rows};
 use super::prepared::{BEFORE_COMMIT, FORGET_IDS};
@@ -103,7 +103,18 @@ impl StepDialect<Self> for Postgres {
     ) -> Result<(u64, Option<Vec<Value>>), StepError> {
         let (name, failed) = (step.name(), |error: Error| classify(step, &error));
         let client = &lease.session().client;
-        let description = Description::fetch(client, statement.text).await.map_err(failed)?;
+        let description = if step.is_retry {
+            infer_or_declare(client, statement.text, statement.parameters).await.map_err(failed)?
+        } else {
+            Description::fetch(client, statement.text).await.map_err(|error| {
+                match classify(step, &error) {
+                    StepError::Final(answer) if is_inference_error(&error) => {
+                        StepError::Retry(answer)
+                    }
+                    other => other,
+                }
+            })?
+        };
         let (rows, mut declarations) =
             (value_rows(statement, &description), Declarations::default());
         let declared = declarations.describe(client, statement.text, &description, &rows).await;

@@ -35,13 +35,14 @@ use crate::participants::PrepareCall;
 use crate::participants::sql::AttemptError;
 use crate::participants::sql::statement::{Statement, refused};
 
-use super::declarations::{self, Declarations};
+use super::declarations::{self, Declarations, infer_or_declare, is_inference_error};
 use super::descriptions::{self, Description, all_or_root_error};
 use super::executions::{Executions, value_rows};
 use super::fencing::{self, Flush};
 use super::gid::Gid;
 use super::prepared::{
-    COMMON_STATEMENTS, FORGET_IDS, INSERT_MARKER, RESET_SETTINGS, SET_TIMEOUTS, UNLOCK,
+    COMMON_STATEMENTS, FORGET_IDS, INSERT_MARKER, RELEASE, RESET_SETTINGS, ROLLBACK_AND_RELEASE,
+    SET_TIMEOUTS, UNLOCK,
 };
 use super::returning::{self, ReadError};
 use super::session::{Request, Session, internal_batch, pipeline, rounded};
@@ -271,6 +272,7 @@ impl<'a> Transaction<'a> {
         }
         requests
             .extend(session.restoring().iter().map(|text| session.internal_statement(text, &[])));
+        let unlock = requests.len();
         requests.push(session.internal_statement(UNLOCK, &[]));
         if let Some(values) = &closing.marker {
             requests.push(session.internal_statement(INSERT_MARKER, values));
@@ -278,6 +280,9 @@ impl<'a> Transaction<'a> {
         requests.extend(closing.texts.iter().map(|text| session.internal_statement(text, &[])));
         requests.push(internal_batch(client, one_sync::END));
         let mut answers = pipeline(requests).await;
+        if matches!(answers[unlock], Ok(1..)) {
+            lease.discard();
+        }
         let rows = answers.split_off(opening);
         // Unless the error came from the server, everything may have run. The remaining results
         // show whether it did.
@@ -298,11 +303,11 @@ impl<'a> Transaction<'a> {
         has_type_queries: &mut bool,
     ) -> Result<StatementResults, AttemptError> {
         let parts = self.parts();
-        let is_direct = lease.session().is_direct;
+        let is_early = lease.session().is_direct && !self.is_sequential;
         // Behind a pooler, a statement is only parsed once the transaction is known to be open.
-        let early = if is_direct { self.texts_to_describe(parts[0]) } else { Vec::new() };
+        let early = if is_early { self.texts_to_describe(parts[0]) } else { Vec::new() };
         let (before, described) = self.open(lease, first, &early).await?;
-        let mut described = is_direct.then_some(described);
+        let mut described = is_early.then_some(described);
         let mut rows = Vec::with_capacity(self.statements.len());
         for (index, part) in parts.iter().enumerate() {
             let is_last = index + 1 == parts.len();
@@ -311,7 +316,13 @@ impl<'a> Transaction<'a> {
                 Some(answers) => answers,
                 None => {
                     self.check_time()?;
-                    Description::fetch_all(&lease.session().client, &texts).await
+                    let client = &lease.session().client;
+                    if self.is_sequential && !texts.is_empty() {
+                        // Only the first statement of such a part is described.
+                        vec![infer_or_declare(client, part[0].text, part[0].parameters).await]
+                    } else {
+                        Description::fetch_all(client, &texts).await
+                    }
                 }
             };
             *has_type_queries |=
@@ -424,7 +435,8 @@ impl<'a> Transaction<'a> {
             return AttemptError::Disconnected(describe(error));
         }
         let reason = failed(&part[index], error);
-        if index == 0 || is_contention(error) {
+        let may_declare = !self.is_sequential && is_inference_error(error);
+        if index == 0 && !may_declare || is_contention(error) {
             AttemptError::Refused(reason).or_blocked(self.is_short_wait_timeout(lease, error))
         } else {
             // A trigger fired by an earlier statement may create an object that this one needs.
@@ -588,7 +600,7 @@ impl SessionSnapshot {
         };
         format!(
             "SET CONSTRAINTS ALL IMMEDIATE;SET SESSION AUTHORIZATION DEFAULT;SET ROLE {role};\
-             {settings};{UNLOCK};{}",
+             {settings};{RELEASE};{}",
             self.timeouts
         )
     }
@@ -601,7 +613,7 @@ fn begin_failed(error: &Error) -> AttemptError {
 
 /// Rolls back, and marks the lease clean if that succeeds.
 pub(super) async fn roll_back(lease: &mut Lease) {
-    if lease.session().client.batch_execute(&format!("ROLLBACK;{UNLOCK}")).await.is_ok() {
+    if lease.session().client.batch_execute(ROLLBACK_AND_RELEASE).await.is_ok() {
         lease.mark_clean();
     }
 }

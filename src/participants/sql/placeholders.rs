@@ -40,9 +40,9 @@ pub(crate) struct Placeholder {
     pub(crate) is_only_item: bool,
 }
 
-/// Whether a token can be the name of a column. `END` closes a `CASE` expression.
+/// Whether a token can be the name of a column.
 fn is_name(token: Token<'_>) -> bool {
-    matches!(token.kind, Kind::Word | Kind::QuotedName) && !token.is(&["end", "null"])
+    matches!(token.kind, Kind::Word | Kind::QuotedName) && !token.is(&["case", "end", "null"])
 }
 
 const EQUALITIES: &[&str] = &["=", "==", "<>", "!="];
@@ -65,6 +65,8 @@ enum Clause {
     /// The select list of an `INSERT`.
     Selected,
     Set,
+    /// The rest of an assignment after `CASE`, where `=` is a comparison.
+    Case,
     Other,
 }
 
@@ -86,6 +88,7 @@ pub(crate) fn placeholders(statement: &str, syntax: Syntax) -> Vec<Placeholder> 
                 usage: usage(&near, &frame),
                 is_only_item: near(-2).is(&["in"]) && near(-1).is(&["("]) && near(1).is(&[")"]),
             }),
+            _ if frame.clause == Clause::Case && token.text == "," => frame.clause = Clause::Set,
             _ if token.is(&["(", "["]) => {
                 let inner = Frame { items: items(&near, frame.clause), clause: Clause::Other };
                 outer.push(std::mem::replace(&mut frame, inner));
@@ -101,6 +104,7 @@ fn clause_after(word: &Token<'_>, clause: Clause) -> Clause {
     match clause {
         _ if word.is(&["insert"]) => Clause::Insert,
         _ if word.is(&["set"]) => Clause::Set,
+        Clause::Set if word.is(&["case"]) => Clause::Case,
         Clause::Insert if word.is(&["values"]) => Clause::Rows,
         Clause::Insert if word.is(&["select"]) => Clause::Selected,
         _ if word.is(&["from", "where", "on", "returning", "union"]) => Clause::Other,
@@ -134,7 +138,8 @@ fn usage<'a>(near: &impl Fn(isize) -> Token<'a>, frame: &Frame) -> Usage {
     if before.is(ARITHMETIC) && is_name(near(-2)) && !after.is(ARITHMETIC) {
         return Usage::ColumnOperand;
     }
-    if before.is(ARITHMETIC) || after.is(ARITHMETIC) {
+    let is_enclosed = frame.items == Usage::Converted && after.is(&[")"]);
+    if before.is(ARITHMETIC) || after.is(ARITHMETIC) || is_enclosed && near(2).is(ARITHMETIC) {
         return Usage::Operand;
     }
     if before.is(EQUALITIES) && after.kind != Kind::Operator {

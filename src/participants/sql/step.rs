@@ -45,6 +45,7 @@ pub(crate) struct StepAttempt<'a, D: Dialect> {
     pub(crate) call: &'a ExecuteCall,
     /// The time remaining until the deadline.
     pub(crate) left: Duration,
+    pub(crate) is_retry: bool,
     is_commit_sent: AtomicBool,
 }
 
@@ -64,7 +65,8 @@ pub(super) async fn run<D: Dialect>(store: &Store<D>, call: &ExecuteCall) -> Ste
         };
         let left = deadline.saturating_duration_since(Instant::now());
         let is_commit_sent = AtomicBool::new(false);
-        let attempt = StepAttempt { store, scope: &scope, call, left, is_commit_sent };
+        let attempt =
+            StepAttempt { store, scope: &scope, call, left, is_retry: tries > 1, is_commit_sent };
         let key = (!D::HAS_STATEMENT_TIMEOUT).then(|| D::cancel_key(&mut lease));
         let work = attempt.run(&mut lease);
         let (ended, is_cancelled) = run_until(store, key, sleep_until(deadline), work).await;

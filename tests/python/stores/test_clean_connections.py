@@ -1,6 +1,7 @@
 """Nothing that stored code leaves in a session reaches the connection's next user."""
 
 import itertools
+from contextlib import nullcontext
 
 import pytest
 
@@ -60,9 +61,16 @@ async def test_temporary_objects_end_with_their_transaction(kind, request):
     assert len(database.sql("SELECT DISTINCT n FROM t")) <= 4, "connections are reused"
 
 
-@pytest.mark.xfail(strict=True, reason="DEALLOCATE ALL would also remove the store's statements")
 async def test_a_statement_that_a_function_prepares_ends_with_its_transaction(request):
     database = Database("postgres", request)
+    database.sql(
+        "CREATE FUNCTION plan(fails bool, note text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN "
+        "EXECUTE 'PREPARE \"Own\" AS SELECT 1'; IF fails THEN RAISE 'declined'; END IF; "
+        "RETURN 1; END $$"
+    )
+    cases = itertools.product(("fetch", *ROUTES), (False, True), (None, "described"), range(3))
     async with database.served() as served:
-        for _ in range(3):
-            await served.execute("step", "DO $$ BEGIN EXECUTE 'PREPARE own AS SELECT 1'; END $$")
+        for route, fails, note, _ in cases:
+            call = f"SELECT plan({fails}, ?)", [note]
+            with pytest.raises(Exception, match="declined") if fails else nullcontext():
+                await (served.fetch(*call) if route == "fetch" else served.execute(route, *call))

@@ -21,31 +21,39 @@ EXTREMES = ("GREATEST(<V>, <K>)", "LEAST(<K>, <V>)", "IF(<C>, <V>, <V>)")
 ALL = "SELECT * FROM t ORDER BY id"
 
 
+def result_of(database, text, values):
+    """Return the rows of a query, or those of `t` after a change, which is rolled back."""
+    if text[0] in "SW":
+        return database.sql(text, values)
+    database.sql("BEGIN")
+    try:
+        database.sql(text, values)
+        return database.sql(ALL)
+    finally:
+        database.sql("ROLLBACK")
+
+
 async def compare(database, grammar, types, values, plain, mark="?"):
     """Run each statement with the driver and `plain` values, and then with the store."""
     chance, rejected, differences, count = grammar.chance, [], [], suite.sized(gate=120, long=5_000)
     for table, columns in FAMILIES.items():
         declared = ", ".join(f"{name} {types[family]}" for name, family in columns.items())
-        database.sql(f"CREATE TABLE {table} (id integer PRIMARY KEY, {declared})")
+        database.sql(grammar.spelled(f"CREATE TABLE {table} (id integer PRIMARY KEY, {declared})"))
         for id in range(1, 7):
             row = chance.choices([*map(plain, values), None], k=len(columns))
             database.sql(f"INSERT INTO {table} VALUES ({id}{', ?' * len(row)})", row)
     database.sql("CREATE TABLE original AS SELECT * FROM t")
-    compared = invalid = 0
+    compared, invalid, original = 0, 0, database.sql(ALL)
     async with database.served() as served:
         while compared < count:
             text = grammar.statement()
             given, is_query = chance.choices(values, k=text.count("?")), text[0] in "SW"
-            database.sql("BEGIN")
             try:
-                rows = database.sql(text.replace("?", mark), [*map(plain, given)])
-                expected = rows if is_query else database.sql(ALL)
+                expected = result_of(database, text.replace("?", mark), [*map(plain, given)])
             except DRIVER_ERRORS:
                 invalid += 1
                 assert invalid < count / 10, text
                 continue
-            finally:
-                database.sql("ROLLBACK")
             compared += 1
             try:
                 if is_query:
@@ -53,28 +61,29 @@ async def compare(database, grammar, types, values, plain, mark="?"):
                 else:
                     await served.execute(chance.choice(ROUTES), text, given)
                     found = database.sql(ALL)
-                    database.sql("DELETE FROM t")
-                    database.sql("INSERT INTO t SELECT * FROM original")
+                    if found != original:
+                        database.sql("DELETE FROM t")
+                        database.sql("INSERT INTO t SELECT * FROM original")
             except (StoreError, TransactionAborted) as error:
                 rejected.append(f"{text}: {error}")
-                assert database.sql(ALL) == database.sql("SELECT * FROM original ORDER BY id")
+                assert database.sql(ALL) == original
                 continue
             if found != expected:
                 differences.append(f"{text} with {[*map(str, given)]}")
     print(f"{count} statements, {len(differences)} different, {len(rejected)} rejected")
-    print(*sorted(differences, key=len)[:5], *sorted(rejected, key=len)[:3], sep="\n")
+    print(*sorted(differences, key=len)[:5], *sorted(rejected, key=len)[:5], sep="\n")
     assert not differences and len(rejected) < count / 10
 
 
 async def test_sqlite_treats_decimals_like_floats(request):
     values = (*ARITHMETIC, "? / 4", "max(<V>, <V>)", "min(<V>, <V>)", "iif(<C>, <V>, <V>)")
-    grammar = Grammar(random.Random(suite.seed()), False, "a", values, ("<V> IS NOT <V>",))
+    grammar = Grammar(random.Random(suite.seed()), "sqlite", "a", values, ("<V> IS NOT <V>",))
     types = {"a": "decimal(10, 2)", "b": "text"}
     await compare(Database("sqlite", request), grammar, types, DECIMALS, float)
 
 
 async def test_mysql_treats_decimals_like_literals(request):
-    grammar = Grammar(random.Random(suite.seed()), True, "a", ARITHMETIC + EXTREMES)
+    grammar = Grammar(random.Random(suite.seed()), "mysql", "a", ARITHMETIC + EXTREMES)
     database = Database("mysql", request)
     # MySQL does not accept a number for a JSON column.
     other = "json" if "MariaDB" in database.driver.get_server_info() else "text"
@@ -84,7 +93,7 @@ async def test_mysql_treats_decimals_like_literals(request):
 async def test_mysql_treats_instants_like_a_session_in_utc(request):
     values = (*EXTREMES, "<V> + INTERVAL 1 HOUR", "DATE_SUB(<V>, INTERVAL 0 DAY)")
     conditions = ("TIMESTAMPDIFF(HOUR, <V>, <V>) <O> 1",)
-    grammar = Grammar(random.Random(suite.seed()), True, "ab", values, conditions)
+    grammar = Grammar(random.Random(suite.seed()), "mysql", "ab", values, conditions)
     database = Database("mysql", request)
     assert database.sql("SELECT NOW() <> UTC_TIMESTAMP() AS it") == [{"it": 1}]
     database.sql("SET time_zone = '+00:00'")
@@ -92,6 +101,20 @@ async def test_mysql_treats_instants_like_a_session_in_utc(request):
     # The driver's literals are strings, so that NULLIF and date arithmetic would return text.
     typed = "CAST(? AS DATETIME)"
     await compare(database, grammar, types, MOMENTS, lambda it: it.replace(tzinfo=None), typed)
+
+
+@pytest.mark.parametrize(
+    ("types", "values", "forms"),
+    [
+        (("numeric(10, 2)", "float8"), [*DECIMALS, 2, 9, 10, 9.5, 20.0], (*ARITHMETIC, "<V> / 4")),
+        (("timestamptz", "date"), [*MOMENTS, MOMENTS[0].date()], ("<V> + INTERVAL '1 hour'",)),
+    ],
+    ids=["numbers", "instants"],
+)
+async def test_postgres_treats_values_like_psycopg(types, values, forms, request):
+    grammar = Grammar(random.Random(suite.seed()), "postgres", "ab", forms + EXTREMES[:2])
+    types = dict(zip("ab", types, strict=True))
+    await compare(Database("postgres", request), grammar, types, values, lambda it: it)
 
 
 @pytest.mark.parametrize(
@@ -118,6 +141,21 @@ async def test_an_ambiguous_parameter_is_rejected_with_a_cure(kind, columns, val
                 assert cure in str(caught.value)
             statement = f"DELETE FROM t WHERE COALESCE(a, b) >= COALESCE({cure}, b)"
             await served.execute(route, statement, [value], expect_rows=1)
+
+
+async def test_mysql_updates_with_an_instant_next_to_a_subquery(request):
+    database = Database("mysql", request)
+    for table in "tu":
+        database.sql(f"CREATE TABLE {table} (id int PRIMARY KEY, a timestamp NULL)")
+        database.sql(f"INSERT INTO {table} VALUES (1, FROM_UNIXTIME(?))", [MOMENTS[0].timestamp()])
+    statement = (
+        "UPDATE t JOIN (SELECT * FROM u) x ON t.id = x.id SET t.a = t.a "
+        "WHERE NOT (CASE ? WHEN t.a THEN x.a END NOT IN "
+        "(SELECT COALESCE(MAX(y.a), ?) FROM (SELECT * FROM u) y WHERE y.a = ?))"
+    )
+    async with database.served() as served:
+        for route in ROUTES:
+            await served.execute(route, statement, [MOMENTS[0]] * 3, expect_rows=1)
 
 
 async def test_sqlite_finds_a_decimal_in_text_and_in_untyped_columns(request):

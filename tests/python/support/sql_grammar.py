@@ -41,7 +41,7 @@ class Grammar:
     """`values` and `conditions` are further productions. Parameters meet only the `families`."""
 
     chance: random.Random
-    is_mysql: bool
+    kind: str
     families: str
     values: tuple[str, ...]
     conditions: tuple[str, ...] = ()
@@ -51,6 +51,12 @@ class Grammar:
         """Return a query, or a statement that changes `t`."""
         while not 0 < (text := self._statement()).count("?") < 20:
             pass
+        return self.spelled(text)
+
+    def spelled(self, text: str) -> str:
+        """Return a statement with the quotes and the functions of the database."""
+        if self.kind == "postgres":
+            return re.sub(r"\bend\b", "`end`", text).replace("`", '"').replace("IFNULL", "COALESCE")
         return text
 
     def _statement(self) -> str:
@@ -61,11 +67,14 @@ class Grammar:
         both = [(f"t.{it}", of) for it, of in own] + other
         on = f"t.id = {alias}.id"
         join = pick([f"t JOIN {source}", f"{source} JOIN t"]) + f" ON {on}"
-        upsert = "ON DUPLICATE KEY UPDATE" if self.is_mysql else "ON CONFLICT (id) DO UPDATE SET"
+        upsert = "ON DUPLICATE KEY UPDATE"
         joined = f"UPDATE {join} SET t.{name} = <V> WHERE <C>"
-        if not self.is_mysql:
+        if self.kind != "mysql":
+            upsert = "ON CONFLICT (id) DO UPDATE SET"
             joined = f"UPDATE t SET {name} = <V> FROM {source} WHERE {on} AND <C>"
         label = pick(NAMES)
+        # PostgreSQL has no aliases in HAVING, and an upsert must qualify its columns.
+        top, updated = ("MAX(<K>)", both[: len(own)]) if self.kind == "postgres" else ("top", own)
         text, scope = pick(
             [
                 ("SELECT id FROM t WHERE <C> ORDER BY id", own),
@@ -73,7 +82,7 @@ class Grammar:
                 (f"SELECT t.id FROM {join} AND <C> ORDER BY COALESCE(<K>, <V>), t.id", both),
                 (
                     "SELECT id FROM (SELECT id, MAX(<K>) top FROM t GROUP BY id "
-                    "HAVING top <O> ?) g ORDER BY id",
+                    f"HAVING {top} <O> ?) g ORDER BY id",
                     own,
                 ),
                 (
@@ -90,7 +99,10 @@ class Grammar:
                     f"FROM {source} WHERE <C>",
                     other,
                 ),
-                (f"INSERT INTO t (id, {name}) VALUES (1, ?), (9, ?) {upsert} {name} = <V>", own),
+                (
+                    f"INSERT INTO t (id, {name}) VALUES (1, ?), (9, ?) {upsert} {name} = <V>",
+                    updated,
+                ),
             ]
         )
         return self._expand(text, scope, family, 3)
