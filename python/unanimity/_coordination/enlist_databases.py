@@ -43,6 +43,7 @@ class Database(Protocol):
 
     async def locate(self, store: Any) -> None:
         """Find the schema of the store's table."""
+        return
 
     async def begin(
         self, connection: OpenConnection, store: Any, *, may_repeat: bool
@@ -61,6 +62,7 @@ class Database(Protocol):
 
     async def restore(self, connection: OpenConnection) -> None:
         """Restore the connection's settings after the transaction."""
+        return
 
     def is_settled(self, error: BaseException, connection: OpenConnection) -> bool:
         """Whether a commit that raised this error can no longer take effect, unless it already has.
