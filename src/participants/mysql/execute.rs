@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Error, Params, Row};
+use mysql_async::{Conn, DriverError, Error, Params, Row};
 
 use crate::model::value::Value;
 use crate::participants::Rows;

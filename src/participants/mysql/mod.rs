@@ -51,7 +51,7 @@ use crate::model::value::Value;
 use self::engines::TablesWithoutXa;
 use self::execute::{StatementError, execute_each};
 use self::server::Server;
-use self::session::MySqlConnector;
+use self::session::{MySqlConnector, Session};
 use self::xid::Xids;
 
 use super::last_resource::LastResourceUse;

@@ -23,8 +23,7 @@ use super::text::{
     is_outage, literal,
 };
 use super::xid::Xid;
-use super::{Attempt, Lease, fencing};
-use super::{marker, one_phase};
+use super::{Attempt, Lease, fencing, marker, one_phase};
 
 const ALREADY_PREPARED: &str =
     "this coordination is already prepared in this store, or is being prepared";

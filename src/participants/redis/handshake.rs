@@ -12,7 +12,7 @@ use redis::{Cmd, Value};
 use super::connection::{SharedConnection, describe};
 use super::scope::{CREATED_KEY, VERSION_KEY};
 use super::script::Script;
-use super::settings::{ConfigValues, Settings};
+use super::settings::{self, ConfigValues, Settings};
 use super::sync;
 use crate::base::clock::now;
 use crate::base::sync::lock;

@@ -49,7 +49,7 @@ pub(super) use self::attempt::{Attempt, AttemptError};
 pub(super) use self::dialect::{DeliveryDialect, Dialect, QueryError, StepDialect};
 use self::in_flight::PreparesInFlight;
 use self::marker_gc::MarkerGc;
-use self::pool::Purpose;
+use self::pool::{Connector, Purpose};
 use self::snapshot::SqlSnapshot;
 
 use super::last_resource::{DecideAnswer, DecideCall, LastResource, LastResourceUse, RowCall};

@@ -53,6 +53,7 @@ use super::{
 };
 use super::{StoreReply, barrier};
 use crate::base::reply::Reply;
+use crate::base::sync::lock;
 use crate::base::system::{self, FileId};
 use crate::db::sqlite as database;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
