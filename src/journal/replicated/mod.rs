@@ -331,7 +331,7 @@ impl Journal for ReplicatedJournal {
     }
 
     fn take_foreign_changes(&self) -> bool {
-        true
+        self.inner.foreign_changes.take()
     }
 
     fn new_changes(
