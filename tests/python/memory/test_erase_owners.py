@@ -102,6 +102,9 @@ async def test_a_tombstone_has_only_a_digest_and_stops_other_services(tmp_path):
         await repeat(other)
     async with new() as later:
         await repeat(later)
+        # The digest is a stored format.
+        digest = "7f31faed1fb1b182c3ffae27654de0a7db122888c62996a9d3f4e70d0cbdb600"
+        assert await later.describe(f".unanimity/erased/{digest}")
     assert b"chat-ann" not in (tmp_path / "j.db").read_bytes()
 
 
