@@ -742,10 +742,10 @@ mod tests {
         use Durability::{Forced, Lazy};
         let done = || done(0, Work::Execute, Arc::new(Value::Null));
         let no = Failure::recorded("no", false);
-        let failed = |ending| failed(0, Work::Execute, &no, ending);
+        let failed = |is_final| failed(0, Work::Execute, &no, true, is_final);
         assert_eq!(shown(vec![done(), done()]), [Lazy, Forced]);
-        assert_eq!(shown(vec![done(), failed(AttemptEnd::Retry)]), [Forced, Lazy]);
-        assert_eq!(shown(vec![failed(AttemptEnd::Final), Effect::Close, done()]), [Forced, Forced]);
+        assert_eq!(shown(vec![done(), failed(false)]), [Forced, Lazy]);
+        assert_eq!(shown(vec![failed(true), Effect::Close, done()]), [Forced, Forced]);
         let mut batch = vec![redriven(0, None), done()];
         batch.extend(started(Work::Execute, &[(1, 1), (2, 1)]));
         assert_eq!(shown(batch), [Lazy, Lazy, Lazy, Forced]);
