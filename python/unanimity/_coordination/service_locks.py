@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from .. import _engine
 from .._base.ids import mint
+from .._base.timeouts import with_timeout
 from .._exceptions import DeadlockDetected, InvalidUse, LockError, LockLost, LockTimeout
 from .._locks import ActiveLock, IDistributedLockManager, LockAcquisitionResult
 from .._locks.lent import LentLock
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 __all__ = ["KeyLocks", "ServiceLock"]
 
 _INTENTS = (LockType.INTENT_EXCLUSIVE, LockType.INTENT_SHARED)
-# A transaction releases its guard just after it reports its result. That must cause no timeout.
+# A finished transaction may still hold its guard. Finding that out must cause no timeout.
 _GUARD_SECONDS_MIN = 2.0
 
 
@@ -122,24 +123,38 @@ class ServiceLock:
 
     async def _await_guard(self, manager: NativeLockManager, began: float) -> None:
         """Wait for the transactions of blocks that lost the lock. Releases it on failure."""
-        name, mode, requester = self._names
+        name, mode, _ = self._names
         # The guard is recorded in the journal, and the name may identify a person.
         guard = f"unanimity.block.{sha256(name.encode()).hexdigest()[:32]}"
         self._holding.lent.guard, timeout = guard, self._timeout
         if timeout is not None:
             timeout = max(timeout - (monotonic() - began), _GUARD_SECONDS_MIN)
         try:
-            if await manager.check_lock_status(guard):
-                async with manager.lock(guard, mode, requester, timeout):
-                    pass
+            ids = [
+                it.requester_id
+                for it in await manager.check_lock_status(guard)
+                if mode is LockType.EXCLUSIVE or it.lock_type is LockType.INTENT_EXCLUSIVE
+            ]
+            if ids:
+                await self._await_ends(ids, timeout)
         except BaseException as error:
-            if isinstance(error, LockTimeout):
-                error.hint = (
-                    f"an earlier holder of '{name}' left a transaction unfinished; "
-                    "`unanimity stuck` shows why"
-                )
             await self._holding.__aexit__(type(error), error, None)
             raise
+
+    async def _await_ends(self, ids: list[str], timeout: float | None) -> None:
+        async def wait() -> None:
+            for id in ids:
+                # A request without a record has changed nothing.
+                if await self._service._status_of(id) is not None:
+                    await self._service._end_of(id)
+
+        try:
+            await with_timeout(wait(), timeout)
+        except asyncio.TimeoutError:
+            raise LockTimeout(
+                f"an earlier holder of the lock '{self._names[0]}' left {', '.join(ids)} "
+                "unfinished; `unanimity stuck` shows why"
+            ) from None
 
     def note_held_by(self, holder: object) -> None:
         """Note in the caller's context which task or thread holds the lock, or that none does."""

@@ -6,7 +6,7 @@ their own block. A task is inside a block if it has entered it, or was started i
 
 A block's lock ends with its process, but a transaction's locks last until recovery has finished it.
 Each transaction therefore takes an intent lock on the *guard* of its block, and the next block
-waits for the guard.
+waits for the results of the guard's holders.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from unanimity import CoordinationService, FileStore, LockTimeout
+from unanimity import CoordinationService, FileStore, LockTimeout, Participant, Permanent, Saga
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="platform: it needs SIGKILL")
 
@@ -41,9 +41,7 @@ asyncio.run(main(*sys.argv[1:]))
 async def test_the_next_block_waits_for_recovery(
     tmp_path, monkeypatch, postgres, place, kind, mode
 ):
-    monkeypatch.setattr(
-        "unanimity._coordination.service_locks._GUARD_SECONDS_MIN", 0, raising=False
-    )
+    monkeypatch.setattr("unanimity._coordination.service_locks._GUARD_SECONDS_MIN", 0.2)
     journal = (
         tmp_path / "journal.db" if place == "file" else postgres.dsn(postgres.create_database())
     )
@@ -65,3 +63,23 @@ async def test_the_next_block_waits_for_recovery(
             survivor.lock("customer-ann"),
         ):
             assert await files.get_text("ann") == "10"
+
+
+async def test_a_parked_saga_does_not_keep_the_lock_of_its_block(tmp_path):
+    bank, saga = Participant("bank"), Saga("payment")
+
+    @bank.operation("pay")
+    async def pay(request):
+        if request.operation_id == "second":
+            raise Permanent("declined")
+
+    saga.pivot("bank", "pay", {})
+    saga.step("bank", "pay", {}, id="second")
+    async with CoordinationService({"bank": bank}, journal=tmp_path / "journal.db") as service:
+        async with service.lock("nightly"):
+            await saga.run(service)
+        assert await service.dead_letters()
+        async with CoordinationService({}, journal=tmp_path / "journal.db") as other:
+            for each in (service, other):
+                async with each.lock("nightly", timeout_seconds=20):
+                    pass
