@@ -92,6 +92,10 @@ _VALUES = {
     "order, failing step": "the last step raises an error, which the workflow handles",
     "order, separate worker": "`unanimity worker` executes the runs in another process",
 }
+_LOADED = (
+    "Other programs kept both cores busy during these runs. Clients had priority over them, but "
+    "servers did not, so the comparison favours a journal in a file."
+)
 _WITH_VALUES = tuple(Subject(name, "cases.order", how) for name, how in _VALUES.items())
 
 
@@ -114,7 +118,7 @@ WORKLOADS = (
         callers=(1, 64),
         relative_goals={"number": {64: 0.5}, "Restate, order": {1: 6, 64: 8}},
         note="Each of three steps receives the value and returns it. A caller starts a run, and "
-        "waits for its result.",
+        "waits for its result. " + _LOADED,
     ),
     Workload(
         "order-postgres",
@@ -134,6 +138,7 @@ WORKLOADS = (
         server="database",
         journal="postgres",
         relative_goals={"DBOS, order": {1: 4, 64: 8}},
+        note=_LOADED,
     ),
     Workload(
         "w1",
