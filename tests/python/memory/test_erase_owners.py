@@ -8,7 +8,7 @@ import sqlite3
 from contextlib import closing, suppress
 from datetime import datetime, timezone
 from pathlib import Path
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pytest
 
@@ -62,8 +62,13 @@ async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, t
     async def talk(who):
         return await (await service.start_workflow(chat, who, id="talk-ann")).result()
 
+    async def insert_and_count(tx):
+        await insert(tx)
+        tx.on(rows).execute("DELETE FROM paid WHERE note = ?", [uuid4().hex])
+        return len(await rows.fetch("SELECT * FROM paid"))
+
     async def retry(who):
-        await service.retry("retry", insert, metadata={"to": who})
+        await service.retry("retry", insert_and_count, metadata={"to": who})
 
     async with service:
         for call in (pay, talk, retry):
@@ -86,6 +91,21 @@ async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, t
         await Internals(service).remove_finished(0)
         await retry("ann")
         assert len(await rows.fetch("SELECT * FROM paid")) == 4
+
+
+@pytest.mark.xfail(strict=True, reason="an id that the package generated leaves no tombstone")
+async def test_an_erased_request_is_rejected_if_its_caller_saved_the_generated_id(tmp_path):
+    async def write(id):
+        async with service.transaction(id, metadata={"subject": "ann"}) as tx:
+            tx.on("rows").execute("CREATE TABLE IF NOT EXISTS paid (note)")
+        return tx.coordination_id
+
+    stores = {"rows": SqliteStore(tmp_path / "rows.db")}
+    async with CoordinationService(stores, journal="memory:") as service:
+        id = await write(None)
+        await service.erase("ann", {}, checked=["store/rows"])
+        with pytest.raises(InvalidRequest, match="erased"):
+            await write(id)
 
 
 async def test_a_tombstone_has_only_a_digest_and_stops_other_services(tmp_path):

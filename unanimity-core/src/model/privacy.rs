@@ -88,6 +88,10 @@ impl CoordinationRequest {
     /// depends on the erased facts.
     fn digest(&self) -> String {
         let mut parts = vec![Value::from(self.id.as_str()), Value::from(self.kind.as_str())];
+        // A function is repeated by its id alone: its operations and its result may differ.
+        if self.has_own_result() {
+            return Value::List(parts).digest();
+        }
         for (index, it) in self.operations.iter().enumerate() {
             if !self.is_private(index) && it.body.get("listed_as").is_none() {
                 let event = self.with_subject(it);
