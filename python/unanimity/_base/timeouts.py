@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable
-from typing import TypeVar
+from inspect import isawaitable
+from typing import Any, TypeVar
 
 from .log import logger
 
-__all__ = ["with_timeout"]
+__all__ = ["awaited", "with_timeout"]
 
 _LOG = logger("unanimity")
 _Result = TypeVar("_Result")
@@ -34,3 +35,8 @@ async def with_timeout(work: Awaitable[_Result], seconds: float | None) -> _Resu
         raise
     # Returns the result, or cancels the work and raises TimeoutError.
     return await asyncio.wait_for(task, 0)
+
+
+async def awaited(result: Any, seconds: float | None = None) -> Any:
+    """Return the result of a call that may be sync or async."""
+    return await with_timeout(result, seconds) if isawaitable(result) else result

@@ -210,7 +210,8 @@ def _read(
     environment: Mapping[str, str] | None,
     arguments: object,
 ) -> tuple[ConfigSetting, ...]:
-    from .reading import read
+    from .reading import ConfigReader
+    from .values import Origin, tree_of
 
     variables = os.environ if environment is None else environment
     # Undecodable bytes become `?`, so they stay visible, and are reported as errors if the value is
@@ -218,7 +219,16 @@ def _read(
     readable = {
         name: value.encode("utf-8", "replace").decode() for name, value in variables.items()
     }
-    return read(path, _as_dict(mapping, "config"), readable, _as_dict(arguments, "arguments"))
+    given, overrides = _as_dict(mapping, "config"), _as_dict(arguments, "arguments")
+    reader = ConfigReader(readable)
+    if path is not None:
+        reader.read_file(path)
+    if given is not None:
+        reader.read_root(tree_of(given, "config"), Origin("mapping"))
+    reader.read_environment()
+    if overrides is not None:
+        reader.read_root(tree_of(overrides, "arguments", is_literal=True), Origin("argument"))
+    return reader.finish()
 
 
 def _as_dict(given: object, what: str) -> dict[str, Any] | None:

@@ -15,27 +15,9 @@ from .._exceptions import ConfigError
 from . import ROOT, ConfigProblem, ConfigSetting
 from .keys import KEYS, PREFIX, Key, Kind
 from .rules import Settings, rule_violations
-from .values import InvalidValue, Node, Origin, masked, nearest, tree_of, value_of
+from .values import InvalidValue, Node, Origin, masked, nearest, value_of
 
 _VARIABLES = {key.variable: key for key in KEYS.values()}
-
-
-def read(
-    path: str | None,
-    mapping: dict[str, Any] | None,
-    environment: dict[str, str],
-    arguments: dict[str, Any] | None,
-) -> tuple[ConfigSetting, ...]:
-    """Return one setting per key, in table order. Raises ConfigError with all problems."""
-    reading = _ConfigReader(environment)
-    if path is not None:
-        reading.read_file(path)
-    if mapping is not None:
-        reading.read_root(tree_of(mapping, "config"), Origin("mapping"))
-    reading.read_environment()
-    if arguments is not None:
-        reading.read_root(tree_of(arguments, "arguments", is_literal=True), Origin("argument"))
-    return reading.finish()
 
 
 class _SourcedValue(NamedTuple):
@@ -45,7 +27,7 @@ class _SourcedValue(NamedTuple):
     through: str | None = None
 
 
-class _ConfigReader:
+class ConfigReader:
     """The state accumulated while reading the sources."""
 
     def __init__(self, environment: dict[str, str]) -> None:
@@ -161,7 +143,7 @@ class _ConfigReader:
         self._read_value(key, Node(text, text=text), origin, through=name)
 
     def finish(self) -> tuple[ConfigSetting, ...]:
-        """Add the defaults, and apply the rules."""
+        """Return one setting per key, in table order. Raises ConfigError with all problems."""
         found = {
             path: self._given.get(path) or _SourcedValue(key.default) for path, key in KEYS.items()
         }
@@ -175,13 +157,10 @@ class _ConfigReader:
             error = ConfigError("\n".join(map(str, problems)))
             error.problems = problems
             raise error
-        return tuple(_setting(KEYS[path], given) for path, given in found.items())
-
-
-def _setting(key: Key, given: _SourcedValue) -> ConfigSetting:
-    value, origin, through = given
-    shown = masked(key.kind, value)
-    return ConfigSetting(key.path, value, shown, origin.where, origin.line or None, through)
+        return tuple(
+            ConfigSetting(path, it, masked(KEYS[path].kind, it), at.where, at.line or None, through)
+            for path, (it, at, through) in found.items()
+        )
 
 
 def _file_name(node: Node, environment: dict[str, str]) -> str | None:

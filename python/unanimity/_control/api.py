@@ -8,7 +8,7 @@ that the service raised, or else `UnanimityError`.
 from __future__ import annotations
 
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from .. import _engine, _exceptions
 from .._base.formatting import enum_value, is_blank
@@ -66,12 +66,9 @@ def answer(reader: ServiceReader, request: Request) -> Response:
             result = [vars(event) for event in result]
         return Response(200, _engine.values_to_json({"answer": result}, "the response"), TYPE)
     except (UnanimityError, TypeError, ValueError) as error:
-        return Response(409, _engine.values_to_json(_error_fields(error), "the error"), TYPE)
-
-
-def _error_fields(error: Exception) -> dict[str, Any]:
-    facts = {name: getattr(error, name, None) for name in ("code", "coordination_id", "store")}
-    return {"error": type(error).__name__, "message": str(error), **facts}
+        facts = {name: getattr(error, name, None) for name in ("code", "coordination_id", "store")}
+        fields = {"error": type(error).__name__, "message": str(error), **facts}
+        return Response(409, _engine.values_to_json(fields, "the error"), TYPE)
 
 
 def raise_error(text: str) -> None:

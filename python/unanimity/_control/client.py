@@ -8,6 +8,7 @@ an error that says so.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from functools import wraps
 from http.client import HTTPConnection, HTTPException
 from inspect import signature
@@ -70,25 +71,19 @@ class ServiceClient:
         self.owner = local_sockets.instance_of(path)
         """The service's instance id, which is the `owner` of its coordinations in the journal."""
 
-    def _post(self, path: str, body: str, timeout: float) -> tuple[int, str]:
-        """Send a request and return the response's status and body."""
-        connection = _LocalConnection(self._path, timeout)
+    def _call(self, method: str, timeout: float = _RESPONSE_SECONDS, /, **arguments: Any) -> Any:
+        body = _engine.values_to_json(arguments, "the arguments")
         try:
-            connection.request("POST", path, body.encode())
-            answer = connection.getresponse()
-            return answer.status, answer.read().decode()
+            with closing(_LocalConnection(self._path, timeout)) as connection:
+                connection.request("POST", f"{PREFIX}{method}", body.encode())
+                response = connection.getresponse()
+                status, answer = response.status, response.read().decode()
         except (OSError, HTTPException) as error:
             raise ServiceClosed(
                 f"the service at {self._path} is not responding: "
                 f"{error or type(error).__name__}; its process has exited or its event loop is "
                 "blocked"
             ) from error
-        finally:
-            connection.close()
-
-    def _call(self, method: str, timeout: float = _RESPONSE_SECONDS, /, **arguments: Any) -> Any:
-        body = _engine.values_to_json(arguments, "the arguments")
-        status, answer = self._post(f"{PREFIX}{method}", body, timeout)
         if status == 409:
             raise_error(answer)
         if status != 200:
@@ -144,10 +139,7 @@ class ServiceClient:
 
     def redrive_steps(self, steps: list[tuple[str, str]], reason: str | None) -> int:
         """Retry several of the service's parked steps, and return how many were parked."""
-        count: int = self._call(
-            "redrive_steps", steps=[list(step) for step in steps], reason=reason
-        )
-        return count
+        return int(self._call("redrive_steps", steps=[list(it) for it in steps], reason=reason))
 
     def events(self, after: int, limit: int) -> list[Event]:
         """Read the events of all streams after a position."""

@@ -29,7 +29,7 @@ from . import local_sockets
 if TYPE_CHECKING:
     from .._audit.service import AuditedService
     from .._base.secrets import Secrets
-    from .._config import ConfigSection, CoordinationConfig
+    from .._config import CoordinationConfig
     from .._consensus.raft import RaftConsensusService
     from .._runtime.http_server import HttpServer, Pending, Request, Response
     from .handler import Handler, Pages
@@ -156,9 +156,8 @@ class Endpoint:
         self._http: HttpServer | None = None
         self.url: str | None = None
         """The HTTP address."""
-        settings = config.control
-        if settings.listen is not None:
-            self._listen(site, settings, tokens_of(config), tokens_of(config, "control.read_token"))
+        if config.control.listen is not None:
+            self._listen(site, config)
 
     def _handle(self, request: Request) -> Response | Pending:
         """Handle a request. The first request creates the handler and imports its modules."""
@@ -169,18 +168,13 @@ class Endpoint:
     def _has_ended(self) -> bool:
         return self._loop.is_closed() or self._is_gone()
 
-    def _listen(
-        self,
-        site: Site,
-        settings: ConfigSection,
-        tokens: Secrets | None,
-        read_tokens: Secrets | None,
-    ) -> None:
+    def _listen(self, site: Site, config: CoordinationConfig) -> None:
         from .._observe.metrics_server import address_of
         from .shared_address import AddressLock
 
-        host, port = parse_listen(settings.listen)
-        access = site.guard(tokens, {host, *settings.host_names}, read_tokens)
+        tokens, read_tokens = tokens_of(config), tokens_of(config, "control.read_token")
+        host, port = parse_listen(config.control.listen)
+        access = site.guard(tokens, {host, *config.control.host_names}, read_tokens)
         if port and self._journal is not None:
             self._address_lock = AddressLock(f"{host}:{port}", self._journal)
             self.url = address_of(host, port)
@@ -334,20 +328,17 @@ def _close_soon(loop: asyncio.AbstractEventLoop, endpoint: Endpoint) -> None:
 
 def _socket_location(service: AuditedService) -> tuple[Path, str] | None:
     """Return the socket folder and the instance id of a started service."""
-    coordinator = Internals(service).coordinator
-    if (
-        coordinator is None
-        or Internals(service).is_closed
-        or Internals(service).journal == "memory:"
-    ):
+    internals = Internals(service)
+    coordinator = internals.coordinator
+    if coordinator is None or internals.is_closed or internals.journal == "memory:":
         return None
     journal_id, instance = coordinator.identity()
-    if Internals(service).is_journal_in_cluster:
+    if internals.is_journal_in_cluster:
         data_dir = getattr(service.consensus, "data_dir", None)
         return None if data_dir is None else (local_sockets.folder_in_node(data_dir), instance)
-    if is_postgres_journal(Internals(service).journal):
+    if is_postgres_journal(internals.journal):
         return local_sockets.folder_for_database(journal_id), instance
-    return local_sockets.folder_for_file(Internals(service).journal), instance
+    return local_sockets.folder_for_file(internals.journal), instance
 
 
 @contextmanager

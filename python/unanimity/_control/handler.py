@@ -146,30 +146,24 @@ def handler_of_service(
 
 def source_of(service: AuditedService, loop: asyncio.AbstractEventLoop) -> Source:
     """Return a console data source for a service and the other services of its journal."""
+    from .client import running_services
     from .service_reader import ServiceReader
     from .source import Source
 
     reader = ServiceReader(service, loop)
     location = Internals(service).journal_location()
     options = () if location is None else (("journal", shown_journal(location)),)
-    return Source(
-        reader, lambda: _services_of_journal(reader), lambda: nullcontext(reader), options
-    )
 
+    def services() -> dict[str, Service]:
+        journal_id, instance = reader.coordinator().identity()
+        found: dict[str, Service] = {instance: reader}
+        if (where := Internals(reader.service()).journal_location()) is not None:
+            database_id = journal_id if is_postgres_journal(where) else None
+            others = running_services(where, database_id, excluded=instance)
+            found.update({one.owner: one for one in others if one.owner != local_sockets.NODE})
+        return found
 
-def _services_of_journal(reader: ServiceReader) -> dict[str, Service]:
-    """Return this service and its journal's other local services, keyed by instance id."""
-    from .client import running_services
-
-    service = reader.service()
-    journal_id, instance = reader.coordinator().identity()
-    found: dict[str, Service] = {instance: reader}
-    location = Internals(service).journal_location()
-    if location is not None:
-        database_id = journal_id if is_postgres_journal(location) else None
-        others = running_services(location, database_id, excluded=instance)
-        found.update({one.owner: one for one in others if one.owner != local_sockets.NODE})
-    return found
+    return Source(reader, services, lambda: nullcontext(reader), options)
 
 
 def restart_reason(service: AuditedService | None) -> str | None:

@@ -76,17 +76,16 @@ def make_socket(folder: Path, instance: str) -> tuple[socket.socket, Path]:
 
 
 def _make_socket_in(folder: Path, name: str) -> tuple[socket.socket, Path]:
-    for attempt in range(_ATTEMPTS):
+    for _ in range(_ATTEMPTS):
         _engine.make_private_folder(folder)
         try:
             with _open_folder(folder) as short:
                 _remove_stale(short)
                 return _listen(short / name), folder / name
-        except FileNotFoundError:
+        except FileNotFoundError as error:
             # An exiting process removes the folder if it is empty, so retry.
-            if attempt == _ATTEMPTS - 1:
-                raise
-    raise AssertionError("unreachable: the retry loop exited without a result")
+            missing = error
+    raise missing
 
 
 @contextmanager

@@ -50,18 +50,14 @@ class Plan:
 
     def carry_out(self, reader: Reader, reason: str | None) -> dict[str, int]:
         """Retry the steps and return their counts. `reader` must have write access."""
-        now = sum(_redrive(service, letters, reason) for service, letters in self.now)
+        calls = ((it, some) for it, letters in self.now for some in batches(letters, _BATCH))
+        now = sum(service.redrive_steps(_ids(some), reason) for service, some in calls)
         projections = [letter.operation_id for letter in self.later if is_projection(letter)]
         later = sum(reader.redrive(operation_id, None, reason) for operation_id in projections)
         steps = [letter for letter in self.later if not is_projection(letter)]
         if steps:
             later += reader.redrive_steps(_ids(steps), reason)
         return {**self.counts(), "now": now, "later": later}
-
-
-def _redrive(service: Service, letters: list[DeadLetter], reason: str | None) -> int:
-    """Retry steps in batches, because each step costs a disk write."""
-    return sum(service.redrive_steps(_ids(some), reason) for some in batches(letters, _BATCH))
 
 
 def _ids(letters: list[DeadLetter]) -> list[tuple[str, str]]:

@@ -21,12 +21,16 @@ from .. import _engine
 from .._base.formatting import count_of, plain
 from .._base.log import logger
 from .._coordination.internals import Internals
+from .._engine import Coordinator, Runs, Streams
 from .._exceptions import InvalidRequest, ServiceClosed, UnanimityError
 from .._workflows.step_records import describe_or_step
 from .work import Work, follow, submit
 
 if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
     from .._audit.service import AuditedService
+    from .._coordination.inspection import Arguments
     from .._locks import LockInfo
     from .._types import Event
     from .operating import Report
@@ -69,7 +73,7 @@ class ServiceReader:
             raise ServiceClosed("the service no longer exists, or its event loop is closed")
         return service
 
-    def coordinator(self) -> _engine.Coordinator:
+    def coordinator(self) -> Coordinator:
         """Return the engine. Raises ServiceClosed if the service has not started."""
         coordinator = Internals(self.service()).coordinator
         if coordinator is None:
@@ -96,23 +100,21 @@ class ServiceReader:
             ) from error
 
     def _call_coordinator(
-        self, call: Callable[[_engine.Coordinator, asyncio.Future[_Answer]], None]
+        self,
+        call: Callable[[Any, Unpack[Arguments], asyncio.Future[_Answer]], None],
+        *arguments: Unpack[Arguments],
     ) -> _Answer:
-        return self._run_on_loop(lambda service: Internals(service).call_engine(call))
+        return self._run_on_loop(lambda service: Internals(service).call_engine(call, *arguments))
 
     # ---- the JournalReader interface --------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
         """Count coordinations by state, and list the processes."""
-        return self._call_coordinator(
-            lambda coordinator, future: coordinator.journal_status(future)
-        )
+        return self._call_coordinator(Coordinator.journal_status)
 
     def history(self, filter: dict[str, Any]) -> list[dict[str, Any]]:
         """List coordinations, newest first."""
-        rows: _engine.Rows = self._call_coordinator(
-            lambda coordinator, future: coordinator.history(filter, future)
-        )
+        rows: _engine.Rows = self._call_coordinator(Coordinator.history, filter)
         found: list[dict[str, Any]] = []
         # Convert the rows on this thread, to keep the event loop free.
         while some := rows.take(_ROW_BATCH):
@@ -123,36 +125,30 @@ class ServiceReader:
 
     def describe(self, id: str) -> dict[str, Any] | None:
         """Return the details of one coordination."""
-        return self._call_coordinator(lambda coordinator, future: coordinator.describe(id, future))
+        return self._call_coordinator(Coordinator.describe, id)
 
     def list_runs(self, filter: dict[str, Any]) -> list[dict[str, Any]]:
         """List workflow runs, newest first."""
-        rows: _engine.Rows = self._call_coordinator(
-            lambda coordinator, future: coordinator.runs().list(filter, future)
-        )
+        rows: _engine.Rows = self._call_coordinator(Runs.list, filter)
         return rows.take(filter["limit"])
 
     def census(self, states: list[str], limit: int) -> dict[str, Any]:
         """Count the runs in these states, up to `limit` for each workflow and state."""
-        return self._call_coordinator(lambda it, future: it.runs().census(states, limit, future))
+        return self._call_coordinator(Runs.census, states, limit)
 
     def states(self, ids: list[str], key: str) -> dict[str, Any]:
         """Read the states of many coordinations, each with one value of its metadata."""
-        return self._call_coordinator(lambda it, future: it.runs().states(ids, key, future))
+        return self._call_coordinator(Runs.states, ids, key)
 
     def read_run(self, id: str) -> str | None:
         """Return the records of a workflow run."""
-        return self._call_coordinator(
-            lambda coordinator, future: coordinator.runs().read(id, future)
-        )
+        return self._call_coordinator(Runs.read, id)
 
     def send(self, run_id: str, topic: str, value: Any, id: str) -> bool:
         """Send a message to a workflow run. Returns False if the run has finished."""
         why = value if topic in (_engine.CANCEL_TOPIC, _engine.RETRY_TOPIC) else None
         _log(f"send the message '{topic}' to {run_id} with the id {id}", why)
-        return self._call_coordinator(
-            lambda coordinator, future: coordinator.runs().send(run_id, id, topic, value, future)
-        )
+        return self._call_coordinator(Runs.send, run_id, id, topic, value)
 
     def change_schedule(self, id: str, command: str, reason: str, by: str) -> str | None:
         """Pause or resume a schedule, or run it now and return the id of the run."""
@@ -168,9 +164,7 @@ class ServiceReader:
     def resolve_call(self, run_id: str, call: int, outcome: str, reason: str) -> bool:
         """End a step of a workflow run. Returns False if the run has finished."""
         _log(f"resolve {run_id}//{call} as {outcome}", reason)
-        return self._call_coordinator(
-            lambda it, future: it.runs().resolve_call((run_id, call), outcome, reason, future)
-        )
+        return self._call_coordinator(Runs.resolve_call, (run_id, call), outcome, reason)
 
     def dead_letters(
         self, most: int | None = None, coordination_id: str | None = None
@@ -189,11 +183,8 @@ class ServiceReader:
     ) -> bool:
         """Retry a parked step."""
         _log(f"retry the step {operation_id} of {coordination_id or 'its coordination'}", reason)
-        return self._call_coordinator(
-            lambda coordinator, future: coordinator.redrive(
-                operation_id, coordination_id, future, reason
-            )
-        )
+        steps = [(operation_id, coordination_id)]
+        return bool(self._run_on_loop(lambda it: Internals(it).redrive_steps(steps, reason)))
 
     def redrive_steps(self, steps: list[tuple[str, str]], reason: str | None) -> int:
         """Retry several of this process's parked steps, and return how many were parked."""
@@ -217,35 +208,23 @@ class ServiceReader:
 
     def count_ended(self, age: float, all: bool) -> int:
         """Count coordinations finished over `age` seconds ago; those with steps only if `all`."""
-        return self._call_coordinator(
-            lambda coordinator, future: coordinator.count_ended(age, all, future)
-        )
+        return self._call_coordinator(Coordinator.count_ended, age, all)
 
     def events(self, after: int, limit: int) -> list[Event]:
         """Read the events of all streams after a position."""
-        return self._call_coordinator(
-            lambda coordinator, future: coordinator.streams().next_events(after, limit, 0, future)
-        )
+        return self._call_coordinator(Streams.next_events, after, limit, 0)
 
     def stream(self, stream: str, from_version: int, limit: int) -> list[Event]:
         """Read the events of one stream, starting at a version."""
-        return self._call_coordinator(
-            lambda coordinator, future: coordinator.streams().read(
-                stream, from_version, limit, future
-            )
-        )
+        return self._call_coordinator(Streams.read, stream, from_version, limit)
 
     def stream_version(self, stream: str) -> int:
         """Return the version of a stream's last event; 0 if the stream does not exist."""
-        return self._call_coordinator(
-            lambda coordinator, future: coordinator.streams().version(stream, future)
-        )
+        return self._call_coordinator(Streams.version, stream)
 
     def last_event(self) -> int:
         """Return the position of the last event; 0 if there is none."""
-        return self._call_coordinator(
-            lambda coordinator, future: coordinator.streams().last_position(future)
-        )
+        return self._call_coordinator(Streams.last_position)
 
     def instance(self) -> str:
         """Return an empty id, because this reader has not opened the journal."""
@@ -272,11 +251,8 @@ class ServiceReader:
         elif not arguments.get("dry_run"):
             # Otherwise the caller asks the next service, which logs the action.
             Internals(self.service()).required_workflows()
-            did, why, who = (
-                wording_of(kind, arguments),
-                arguments.get("reason"),
-                arguments.get("by"),
-            )
+            did = wording_of(kind, arguments)
+            why, who = arguments.get("reason"), arguments.get("by")
             self._record_intervention(f"asked to {did}", why, who)
             _log(did, why, who)
         return self._work.begin(kind, arguments, self.service(), self._loop)

@@ -81,13 +81,12 @@ class Source:
     def redrive(self, coordination_id: str, operation_id: str, reason: str) -> None:
         """Retry a parked step or a parked projection."""
         is_projection = operation_id.startswith("projection:")
-        if is_projection and self.reader.describe(coordination_id) is None:
+        is_projection = is_projection and self.reader.describe(coordination_id) is None
+        if is_projection or self._call_of(coordination_id) is not None:
+            # The retry of a call is a message to its run, which any process can send.
             with self.open_for_writing() as reader:
-                redriven = reader.redrive(operation_id, None, reason)
-        elif self._call_of(coordination_id) is not None:
-            # This retry is a message to the run, which any process can send.
-            with self.open_for_writing() as reader:
-                redriven = reader.redrive(operation_id, coordination_id, reason)
+                id = None if is_projection else coordination_id
+                redriven = reader.redrive(operation_id, id, reason)
         else:
             with self._driver_of(coordination_id) as (driver, _):
                 redriven = driver.redrive(operation_id, coordination_id, reason)

@@ -141,7 +141,9 @@ def find_open_work(
     unless they are given.
     """
     records = open_coordinations(reader, most) if only is None else [only]
-    asleep = _retrying_asleep(reader, most) if only is None else []
+    # `open_coordinations` omits the runs that are suspended during a back-off.
+    retrying = _rows(reader, None, "retrying", most) if only is None else []
+    asleep = [it for it in retrying if is_asleep(it["owner"])]
     only_id = None if only is None else only.coordination_id
     letters = [DeadLetter.from_engine(row) for row in reader.dead_letters(most, only_id)]
     # Do not count this process, which only reads.
@@ -153,22 +155,20 @@ def find_open_work(
     stuck = list(_stuck(records, letters, live, after_seconds, silent, states))
     limit = datetime.now(timezone.utc) - timedelta(seconds=after_seconds)
     stuck += [it for it in map(_retrying, asleep) if it.since < limit]
-    roster, listed = read_roster(reader, alive), {one.coordination_id for one in stuck}
-    stuck += [
-        it for it in _unserved(reader, roster, most, only) if it.coordination_id not in listed
-    ]
+
+    def add_unlisted(found: Iterable[Stuck]) -> None:
+        listed = {one.coordination_id for one in stuck}
+        stuck.extend(it for it in found if it.coordination_id not in listed)
+
+    roster = read_roster(reader, alive)
+    add_unlisted(_unserved(reader, roster, most, only))
     needs_queues = only is None or (only._run or {}).get("calls")
     if queues is None:
         queues = queues_in(_rows(reader, QUEUE_WORKFLOW) if needs_queues else [])
     if only is None:
         stuck += _paused_queues(queues, after_seconds)
-    listed = {one.coordination_id for one in stuck}
     stalled = _stalled(reader, [it for it in queues if it.waiting <= most], alive)
-    stuck += [
-        it
-        for it in stalled
-        if it.coordination_id not in listed and only_id in (None, it.coordination_id)
-    ]
+    add_unlisted(it for it in stalled if only_id in (None, it.coordination_id))
     if only is None and (owners or stuck):
         rows = _rows(reader, SCHEDULE_WORKFLOW)
         schedules = [
@@ -233,11 +233,10 @@ def _unserved(
     for name in roster.unserved:
         if only is None:
             rows = read_runs(reader, run_filter(name, OPEN_STATES, None))
+        elif only._run and only.completed_at is None and only._run["workflow"] == name:
+            rows = iter([only._run])
         else:
-            is_open = only._run is not None and only.completed_at is None
-            rows = iter(
-                [only._run] if only._run and is_open and only._run["workflow"] == name else []
-            )
+            continue
         why = no_process_has(name)
         step = (
             f"start a service that has {name} in workflows=[...]; cancelling or aborting ends "
@@ -252,11 +251,6 @@ def _retrying(run: Mapping[str, Any]) -> Stuck:
     cause = f"{next(iter(run['calls']), 'a step')}() of {store_name(run['workflow'])} is failing"
     step, since = "fix the cause; the service retries automatically", utc_time(run["started_at"])
     return _entry(run["id"], run["state"], since, "waiting", run["message"], step, cause)
-
-
-def _retrying_asleep(reader: Reader, most: int) -> list[dict[str, Any]]:
-    """Return the runs that are suspended during a back-off, which `open_coordinations` omits."""
-    return [it for it in _rows(reader, None, "retrying", most) if is_asleep(it["owner"])]
 
 
 def _rows(

@@ -9,8 +9,10 @@ import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from .._base.formatting import journal_options
 from .._base.module_names import keep_module_name
 from .._history.records import ALL
+from .._runtime.bridge import in_thread
 from .._views.model import Table, View
 from .._views.viewed import Printed
 
@@ -49,8 +51,6 @@ class StuckWork(list["Stuck"], Printed):
 
 async def find_stuck(service: AuditedService, after_seconds: float) -> StuckWork:
     """Find the stuck work in a service's journal, using a worker thread."""
-    from .._base.formatting import journal_options
-    from .._runtime.bridge import in_thread
     from .handler import source_of
     from .stuck import find_open_work
 

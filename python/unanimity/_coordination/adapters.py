@@ -13,13 +13,12 @@ from typing import TYPE_CHECKING, Any
 from .._consensus import IConsensusService
 from .._exceptions import ConfigError
 from .._locks import IDistributedLockManager
+from .._locks.native import NativeLockManager
 from .._runtime.blocking import async_of
 from .._stores import IStorageStore, PythonStore
 from .._types import CoordinationRequest, CoordinationType
 
 if TYPE_CHECKING:
-    from .. import _engine
-    from .._events import IEventBus
     from .._runtime.attempt import AttemptGroup
 
 _STORE_METHODS = (
@@ -94,16 +93,12 @@ def _check_methods(given: object, what: str, methods: Iterable[str]) -> None:
             raise ConfigError(f"the {what} {given!r} has no method {name}()")
 
 
-def lock_manager_for_engine(manager: object) -> object | None:
+def lock_manager_for_engine(manager: object) -> object:
     """Return the native object of a built-in lock manager, or a custom manager unchanged."""
-    if manager is None:
-        return None
     _check_methods(manager, "lock manager", _LOCK_METHODS)
-    if isinstance(manager, IDistributedLockManager) and hasattr(manager, "for_service"):
-        from .._locks.native import NativeLockManager
-
-        if _is_unchanged(manager, NativeLockManager, _LOCK_METHODS):
-            return manager.for_service()  # type: ignore[no-any-return]
+    base = NativeLockManager
+    if isinstance(manager, base) and _is_unchanged(manager, base, _LOCK_METHODS):
+        return manager.for_service()
     return manager
 
 
@@ -120,23 +115,10 @@ def consensus_for_engine(service: object) -> object | None:
     return service
 
 
-async def start_node_of(manager: object) -> None:
-    """Start the cluster node of a lock manager, if it has one that is not running yet."""
+async def start_nodes(consensus: object, manager: object) -> None:
+    """Start a built-in node and wait until it has joined, then start a lock manager's node."""
+    if isinstance(consensus, IConsensusService) and hasattr(consensus, "for_service"):
+        await consensus.start()  # type: ignore[attr-defined]
+        await consensus._admitted()  # type: ignore[attr-defined]
     if isinstance(manager, IDistributedLockManager) and hasattr(manager, "raft"):
         await manager.raft.start()
-
-
-async def start_consensus(service: object) -> None:
-    """Start a built-in node if necessary, and wait until it has joined the cluster."""
-    if isinstance(service, IConsensusService) and hasattr(service, "for_service"):
-        await service.start()  # type: ignore[attr-defined]
-        await service._admitted()  # type: ignore[attr-defined]
-
-
-def event_bus_for_engine(bus: IEventBus | None) -> _engine.EventBus | None:
-    """Return the native object of a built-in bus, which can carry choreographed sagas."""
-    if bus is None:
-        return None
-    from .._events.buses import NativeEventBus
-
-    return bus._native() if isinstance(bus, NativeEventBus) else None

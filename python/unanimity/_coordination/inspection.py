@@ -13,18 +13,22 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._base.arguments import checked_text
+from .._engine import Coordinator
 from .._exceptions import InvalidRequest
 from .._runtime.portions import taken
 from .._types import CoordinationType, TransactionState
 
 if TYPE_CHECKING:
-    from .._engine import Coordinator, Rows
+    from typing_extensions import TypeVarTuple, Unpack
+
     from .._history.latency import Latency
     from .._history.overview import Overview
     from .._history.records import CoordinationRecord, History
     from .._locks.views import LockTable, WaitGraph
 
+    Arguments = TypeVarTuple("Arguments")
 _Made = TypeVar("_Made")
+
 # The final states, which only an operator can change.
 _ENDED = ("committed", "aborted", "failed")
 _OVERVIEW_COORDINATIONS = 12
@@ -33,7 +37,11 @@ _OVERVIEW_COORDINATIONS = 12
 class ServiceInspection:
     """The inspection methods of `CoordinationService`."""
 
-    async def _call_coordinator(self, call: Callable[[Coordinator, Future[_Made]], None]) -> _Made:
+    async def _call_coordinator(
+        self,
+        call: Callable[[Any, Unpack[Arguments], Future[_Made]], None],
+        *arguments: Unpack[Arguments],
+    ) -> _Made:
         raise NotImplementedError
 
     async def _locks(self) -> Any:
@@ -42,9 +50,7 @@ class ServiceInspection:
 
     async def list_active_coordinations(self) -> list[str]:
         """List the ids of the coordinations that are running in this process."""
-        return await self._call_coordinator(
-            lambda coordinator, future: coordinator.list_active(future)
-        )
+        return await self._call_coordinator(Coordinator.list_active)
 
     async def history(
         self,
@@ -65,10 +71,7 @@ class ServiceInspection:
         self, chosen: dict[str, Any], make: Callable[[dict[str, Any]], _Made]
     ) -> list[_Made]:
         """Read the coordinations that match a filter, and convert each one with `make`."""
-        rows: Rows = await self._call_coordinator(
-            lambda coordinator, future: coordinator.history(chosen, future)
-        )
-        return await taken(rows, make)
+        return await taken(await self._call_coordinator(Coordinator.history, chosen), make)
 
     async def describe(self, coordination_id: str) -> CoordinationRecord | None:
         """Return the full journal record of a coordination, or None if it is unknown."""
@@ -79,9 +82,7 @@ class ServiceInspection:
         from .._history.records import CoordinationRecord
 
         checked_text(coordination_id, "coordination_id")
-        row: dict[str, Any] | None = await self._call_coordinator(
-            lambda coordinator, future: coordinator.describe(coordination_id, future)
-        )
+        row = await self._call_coordinator(Coordinator.describe, coordination_id)
         return None if row is None else CoordinationRecord.from_engine(row)
 
     async def locks(self, resource_id: str | None = None) -> LockTable:
@@ -155,9 +156,7 @@ class ServiceInspection:
         """Return the number of coordinations in each state, and the most recent ones."""
         from .._history.overview import Overview
 
-        status: dict[str, Any] = await self._call_coordinator(
-            lambda coordinator, future: coordinator.journal_status(future)
-        )
+        status = await self._call_coordinator(Coordinator.journal_status)
         latest = await self.history(limit=_OVERVIEW_COORDINATIONS)
         return Overview(status, await self.list_active_coordinations(), latest)
 

@@ -10,7 +10,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._engine import Waits
+from .._base.formatting import command
+from .._base.journal_address import shown_journal
+from .._engine import Coordinator, Runs, Waits
 from .._events.buses import InProcessEventBus
 from .._exceptions import ServiceClosed
 from .._observe.alerting import LogAlerting
@@ -18,12 +20,14 @@ from .._observe.alerting import LogAlerting
 if TYPE_CHECKING:
     from types import CoroutineType
 
-    from .._engine import Coordinator
+    from typing_extensions import Unpack
+
     from .._history.records import CoordinationRecord
     from .._locks import IDistributedLockManager
     from .._observe.tracing import Tracing
     from .._runtime.attempt import AttemptGroup
     from .._types import CoordinationRequest, CoordinationResult
+    from .inspection import Arguments
     from .protocols import ControlEndpoint, WorkflowHost
     from .service import ServiceCore
     from .transaction import Transaction
@@ -87,7 +91,8 @@ class Internals:
 
     def command(self, verb: str) -> str:
         """Return the shell command that runs `verb` on the service's journal."""
-        return self._service._command(verb)
+        location = self.journal_location()
+        return command(verb) if location is None else command(verb, journal=shown_journal(location))
 
     def allow_late_stores(self) -> None:
         """Let the service start while stores are unavailable. They are attached later."""
@@ -158,10 +163,12 @@ class Internals:
     # ---- the engine ----
 
     async def call_engine(
-        self, call: Callable[[Coordinator, asyncio.Future[_Result]], None]
+        self,
+        call: Callable[[Any, Unpack[Arguments], asyncio.Future[_Result]], None],
+        *arguments: Unpack[Arguments],
     ) -> _Result:
         """Call a method of the engine that completes a future, and wait for the result."""
-        return await self._service._call_coordinator(call)
+        return await self._service._call_coordinator(call, *arguments)
 
     async def ready(self) -> Coordinator:
         """Start the service if necessary, and return its engine."""
@@ -193,11 +200,11 @@ class Internals:
 
     async def journal_status(self) -> dict[str, Any]:
         """Read the journal's counts and live processes, as the engine returns them."""
-        return await self.call_engine(lambda it, future: it.journal_status(future))
+        return await self.call_engine(Coordinator.journal_status)
 
     async def processes(self) -> dict[str, str]:
         """Read the names of the live processes, by instance id. This counts nothing."""
-        row: Any = await self.call_engine(lambda it, future: it.runs().census((), 0, future))
+        row: Any = await self.call_engine(Runs.census, (), 0)
         return {
             it: row["status"]["processes"].get(it, it) for it in row["status"]["instances_alive"]
         }
@@ -208,11 +215,11 @@ class Internals:
 
     async def run_records(self, id: str) -> str | None:
         """Read the records of a run, a queue or a schedule, as JSON."""
-        return await self.call_engine(lambda it, future: it.runs().read(id, future))
+        return await self.call_engine(Runs.read, id)
 
     async def notify(self, run_id: str, topic: str, message_id: str) -> None:
         """Send a message without a value, even if the service has no workflows."""
-        await self.call_engine(lambda it, to: it.runs().send(run_id, message_id, topic, None, to))
+        await self.call_engine(Runs.send, run_id, message_id, topic, None)
 
     async def history_rows(self, filter: dict[str, Any]) -> list[dict[str, Any]]:
         """Read the coordinations that match a filter, as the engine returns them."""

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from datetime import datetime, timezone
-from inspect import isawaitable
 from typing import Any
 
 from .._base.log import logger
-from .._base.timeouts import with_timeout
+from .._base.timeouts import awaited
 from .._runtime.cleanup import run_to_completion
 from .._stores import is_async
 from .._types import CoordinationResult, Outcome
@@ -63,7 +62,6 @@ async def _publish(bus: Any, event: dict[str, Any]) -> None:
     try:
         publish = bus.publish_event
         sent = publish(event) if is_async(publish) else await asyncio.to_thread(publish, event)
-        if isawaitable(sent):
-            await with_timeout(sent, _PUBLISH_SECONDS)
+        await awaited(sent, _PUBLISH_SECONDS)
     except Exception as error:
         _LOG.warning("cannot publish the rejection of %s: %r", event["coordination_id"], error)

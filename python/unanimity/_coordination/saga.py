@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 from .._base.ids import mint
 from .._base.module_names import keep_module_name
 from .._exceptions import InvalidRequest, InvalidUse
-from .._runtime.blocking import Blocking
+from .._runtime.blocking import Blocking, same_signature
 from .._runtime.noted_calls import noted_by
 from .._stores.names import StoreName
 from .._stores.operations import OffersOperations, operations_of
@@ -24,7 +24,7 @@ from .._values.capture import snapshot
 from .._values.operation_id import OperationId
 from .._values.tags import untagged
 from .._views import saga_picture
-from .._views.model import View
+from .._views.model import Steps, View
 from .._views.viewed import Drawn
 from . import saga_check
 
@@ -178,7 +178,11 @@ class Saga(Drawn):
         if fields is not None:
             given = dict(fields)
             if not _RESERVED_KEYS.isdisjoint(given):
-                raise self._reserved(name, min(_RESERVED_KEYS.intersection(given)))
+                raise InvalidRequest(
+                    f"step '{name}' has the reserved key '{min(_RESERVED_KEYS & given.keys())}' in "
+                    "its fields; use the corresponding argument of step() instead",
+                    coordination_id=self.coordination_id,
+                )
             operation |= snapshot(given)
         if after is not None:
             operation["depends_on"] = self._ids(after, name)
@@ -191,57 +195,14 @@ class Saga(Drawn):
         self._operations.append(operation)
         return SagaStep(name, index, self)
 
-    @overload
-    def pivot(
-        self,
-        store: StepCall,
-        *,
-        id: str | None = None,
-        after: Iterable[SagaStep | str] | None = None,
-        compensation: Mapping[str, Any] | StepCall | EllipsisType | None = ...,
-        max_retries: int | None = None,
-        timeout_seconds: float | None = None,
-    ) -> SagaStep: ...
-    @overload
-    def pivot(
-        self,
-        store: str,
-        type: str,
-        fields: Mapping[str, Any] | None = None,
-        *,
-        id: str | None = None,
-        after: Iterable[SagaStep | str] | None = None,
-        compensation: Mapping[str, Any] | StepCall | EllipsisType | None = ...,
-        max_retries: int | None = None,
-        timeout_seconds: float | None = None,
-    ) -> SagaStep: ...
-    def pivot(
-        self,
-        store: Any,
-        type: Any = None,
-        fields: Mapping[str, Any] | None = None,
-        *,
-        id: str | None = None,
-        after: Iterable[SagaStep | str] | None = None,
-        compensation: Mapping[str, Any] | StepCall | EllipsisType | None = ...,
-        max_retries: int | None = None,
-        timeout_seconds: float | None = None,
-    ) -> SagaStep:
+    @same_signature(step)
+    def pivot(self, *arguments: Any, **options: Any) -> SagaStep:
         """Add the pivot, the saga's point of no return. It needs no compensation.
 
         The arguments are the same as for `step`. If the pivot's outcome is still unknown after the
         last attempt, it is compensated if possible. Otherwise, it is parked for an operator.
         """
-        step = self.step(
-            store,
-            type,
-            fields,
-            id=id,
-            after=after,
-            compensation=compensation,
-            max_retries=max_retries,
-            timeout_seconds=timeout_seconds,
-        )
+        step = self.step(*arguments, **options)
         self._operations[step.index]["pivot"] = True
         return step
 
@@ -384,20 +345,12 @@ class Saga(Drawn):
         return saga_picture.svg(self.coordination_id, self._operations, record)
 
     def _view(self) -> View:
-        from .._views.model import Steps, View
 
         data = {"coordination_id": self.coordination_id, "operations": self.operations}
         return View("", data, (Steps(self.coordination_id, self.operations, None),))
 
     def __repr__(self) -> str:
         return f"Saga({self.coordination_id!r}, {len(self._operations)} steps)"
-
-    def _reserved(self, name: str, key: str) -> InvalidRequest:
-        return InvalidRequest(
-            f"step '{name}' has the reserved key '{key}' in its fields; use the corresponding "
-            "argument of step() instead",
-            coordination_id=self.coordination_id,
-        )
 
     def _ids(self, after: Iterable[SagaStep | str], name: str) -> list[str]:
         if isinstance(after, (str, SagaStep)):

@@ -7,6 +7,7 @@ Invariant: each message names the step and says how to fix it.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -40,7 +41,9 @@ def _mistakes(operations: Sequence[Operation], stores: Mapping[str, Any]) -> lis
         is_chain = is_chain and "depends_on" not in operation and "pivot" not in operation
     # Each check assumes that the previous ones passed.
     if len(names) < len(operations):
-        return _duplicates(operations)
+        counts = Counter(it["operation_id"] for it in operations)
+        repeated = (name for name, count in counts.items() if count > 1)
+        return [f"two steps have the id '{name}'; step ids must be unique" for name in repeated]
     error, ids = (None, []) if is_chain else _engine.check_saga_order([*map(_order_of, operations)])
     if error is not None:
         return [_wrong_order(error, [f"'{it}'" for it in ids], operations)]
@@ -50,17 +53,6 @@ def _mistakes(operations: Sequence[Operation], stores: Mapping[str, Any]) -> lis
 def _order_of(operation: Operation) -> tuple[str, list[str] | None, bool]:
     needs = operation.get("depends_on")
     return operation["operation_id"], needs and [*map(str, needs)], bool(operation.get("pivot"))
-
-
-def _duplicates(operations: Sequence[Operation]) -> list[str]:
-    seen: set[str] = set()
-    duplicates: dict[str, None] = {}
-    for operation in operations:
-        name = operation["operation_id"]
-        if name in seen:
-            duplicates[name] = None
-        seen.add(name)
-    return [f"two steps have the id '{name}'; step ids must be unique" for name in duplicates]
 
 
 def _wrong_order(error: str, ids: list[str], operations: Sequence[Operation]) -> str:

@@ -22,14 +22,15 @@ from weakref import ref
 from .. import _engine
 from .._base.arguments import checked_text
 from .._base.batches import batches
-from .._base.formatting import command
 from .._base.ids import mint
-from .._base.journal_address import checked_journal, shown_journal
+from .._base.journal_address import checked_journal
 from .._base.timeouts import with_timeout
 from .._base.workflow_names import workflows_in
 from .._config import CoordinationConfig, as_config, settings_of
 from .._consensus import IConsensusService
+from .._engine import Coordinator, Runs, Streams
 from .._events import IEventBus
+from .._events.buses import NativeEventBus
 from .._exceptions import (
     ConsensusError,
     InvalidRequest,
@@ -42,9 +43,9 @@ from .._locks import IDistributedLockManager
 from .._locks.journal import locks_of_journal, usable, warn_of_custom
 from .._locks.lent import annotated, cover, covering, is_any_lent, lent_to
 from .._locks.managers import LocalLockManager
-from .._observe.alert_watch import Watched, alert_watch_of
+from .._observe.alert_watch import AlertWatch, Watched
 from .._observe.alerting import LogAlerting
-from .._observe.prometheus import EngineMetrics, metrics_for_service, reads_engine
+from .._observe.prometheus import EngineMetrics, PrometheusMetrics, reads_engine
 from .._runtime.affinity import LoopBound
 from .._runtime.attempt import CURRENT, AttemptGroup
 from .._runtime.blocking import async_of
@@ -69,10 +70,8 @@ from .adapters import (
     checked_stores,
     consensus_for_engine,
     converted_request,
-    event_bus_for_engine,
     lock_manager_for_engine,
-    start_consensus,
-    start_node_of,
+    start_nodes,
     store_for_engine,
 )
 from .attempts import IdLock, Retry
@@ -86,7 +85,6 @@ from .builders import (
     tracing_of,
 )
 from .closing import ServiceState, Shutdown
-from .inspection import ServiceInspection
 from .internals import Internals
 from .lock_holders import showing_wait
 from .pending_rows import flush_async
@@ -100,10 +98,13 @@ from .transaction import Transaction
 from .whole_reads import ServiceReads
 
 if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
     from .._history.records import RecoveryReport
     from .._history.steps import DeadLetter
     from .._locks.native import NativeLockManager
     from .._observe.tracing import Tracing
+    from .inspection import Arguments
     from .plan import CoordinationPlan
 
 _Answer = TypeVar("_Answer")
@@ -115,6 +116,7 @@ _REDRIVE_BATCH_SIZE = 256
 _ENDING = (TransactionState.COMMITTING, TransactionState.ABORTING)
 _DRAIN_SECONDS_MAX = 365 * 86_400
 _OUTAGE_SECONDS = (0.1, 2.0)
+_ENGINE_PARTS: dict[object, Any] = {Runs: Coordinator.runs, Streams: Coordinator.streams}
 
 
 def _is_over(response: asyncio.Future[CoordinationResult]) -> bool:
@@ -134,7 +136,7 @@ class _Default(str):
 DEFAULT_JOURNAL = _Default("unanimity.db")
 
 
-class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, ServiceReads):
+class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     """Runs coordinations across stores. `CoordinationService` adds the higher-level features."""
 
     _workflows: WorkflowHost | None = None
@@ -165,9 +167,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         self.config = as_config(config)
         self._engine_metrics = EngineMetrics()
         is_measured = self.config.monitoring.metrics_enabled
-        self.metrics: Any = metrics_for_service(
-            metrics_collector, is_measured, self._engine_metrics
-        )
+        self.metrics: Any = metrics_collector
+        if is_measured and metrics_collector is None:
+            self.metrics = PrometheusMetrics()
+        if is_measured and reads_engine(self.metrics):
+            self.metrics._watch(self._engine_metrics)
         self._settings = settings_of(self.config, only_given=self.config is not config)
         self._owned_parts: list[Any] = []
         self._own_locks: IDistributedLockManager | None = None
@@ -177,7 +181,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         self._attempts = AttemptGroup()
         if node_id is not None:
             self._settings["node_id"] = checked_text(node_id, "node_id")
-        self._coordinator: _engine.Coordinator | None = None
+        self._coordinator: Coordinator | None = None
         self._tracing: Tracing | None = None
         self._endpoint: ControlEndpoint | None = None
         self._is_journal_in_cluster = False
@@ -190,7 +194,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             lambda it, seconds: it._workflows and it._workflows.count_repaired(seconds),
             lambda it: it._workflows and it._workflows.check_schedules(),
         )
-        self._watch = alert_watch_of(self, watched, self.config, self._settings)
+        self._watch: AlertWatch | None = None
+        if (alerts := self.config.monitoring.alerts).enabled:
+            self._settings["slow_after_ms"] = alerts.high_latency_threshold_ms
+            self._watch = AlertWatch(self, watched, alerts, self._settings.get("node_id"))
         self._in_flight: dict[str, tuple[CoordinationRequest, float]] = {}
         self._refusals = Refusals()
         self._draft_layers: dict[str, Any] = {}
@@ -296,7 +303,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         """Whether the service was started in this process, and its loop is still open."""
         return self._loop is not None and not self._loop.is_closed() and self._pid == os.getpid()
 
-    async def _ready(self) -> _engine.Coordinator:
+    async def _ready(self) -> Coordinator:
         """Start the coordinator if necessary and return it. Checks the event loop and process."""
         # The attempts that a closing service is waiting for may still use it.
         if self._closed and not self._attempts.has(CURRENT.get()):
@@ -305,8 +312,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             if self._endpoint is None:
                 # Open it first: the next steps may block, and readiness probes report the reason.
                 self._endpoint = self._open_endpoint()
-            await start_consensus(self.consensus)
-            await start_node_of(self.lock_manager)
+            await start_nodes(self.consensus, self.lock_manager)
             await self._choose_locks()
             self._begin_start()
         self._check_affinity()
@@ -324,7 +330,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             self._enable_fast_check(asyncio.get_running_loop())
         return coordinator
 
-    def _coordinator_if_ready(self) -> _engine.Coordinator | None:
+    def _coordinator_if_ready(self) -> Coordinator | None:
         """Return the coordinator if the fast check passes. Otherwise the caller needs `_ready`."""
         is_here = self._is_loop_running() and get_ident() == self._thread
         # A workflow runs a separate event loop in the same thread.
@@ -361,7 +367,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         is_measured = self.config.monitoring.metrics_enabled
         if any(getattr(type(it), "_starts_without_stores", False) for it in self.stores.values()):
             self._settings["starts_without_stores"] = True
-        self._coordinator = _engine.Coordinator(
+        self._coordinator = Coordinator(
             bridge,
             journal=None if self._is_journal_in_cluster else self._journal,
             stores=native,
@@ -369,7 +375,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             consensus=consensus,
             lock_manager=locks,
             event_bus=self.event_bus,
-            durable_bus=event_bus_for_engine(self.event_bus),
+            durable_bus=bus._native()
+            if isinstance(bus := self.event_bus, NativeEventBus)
+            else None,
             metrics=self.metrics if is_measured and not reads_engine(self.metrics) else None,
             alerting=self.alerting,
             is_measured=is_measured,
@@ -407,12 +415,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             folder = getattr(self.consensus, "data_dir", None)
             return None if folder is None else str(folder)
         return None if self._journal == "memory:" else self._journal
-
-    def _command(self, verb: str) -> str:
-        """Return the shell command that runs `verb` on this service's journal."""
-        location = self._journal_location()
-        options = {} if location is None else {"journal": shown_journal(location)}
-        return command(verb, **options)
 
     def _manager(self) -> IDistributedLockManager:
         """Return the lock manager: the one passed in, or the default for the journal."""
@@ -456,12 +458,15 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         self._check_loop(asyncio.get_running_loop())
 
     async def _call_coordinator(
-        self, call: Callable[[_engine.Coordinator, asyncio.Future[_Answer]], None]
+        self,
+        call: Callable[[Any, Unpack[Arguments], asyncio.Future[_Answer]], None],
+        *arguments: Unpack[Arguments],
     ) -> _Answer:
-        """Call a coordinator method that completes a future, and wait for the result."""
+        """Await a method of `Runs` or `Streams`, or else a function of the `Coordinator`."""
         coordinator = self._coordinator_if_ready() or await self._ready()
         future: asyncio.Future[_Answer] = asyncio.get_running_loop().create_future()
-        call(coordinator, future)
+        part = _ENGINE_PARTS.get(getattr(call, "__objclass__", None))
+        call(coordinator if part is None else part(coordinator), *arguments, future)
         return await future
 
     # ---- coordinating -----------------------------------------------------------------------
@@ -532,7 +537,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
 
     def _submit(
         self,
-        coordinator: _engine.Coordinator,
+        coordinator: Coordinator,
         request: CoordinationRequest,
         decider: _Decider | None,
     ) -> tuple[asyncio.Future[CoordinationResult], str | None]:
@@ -705,22 +710,20 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
 
     async def _end_of(self, coordination_id: str) -> CoordinationResult:
         """Wait for exactly this coordination to finish, ignoring later attempts."""
-        return await self._call_coordinator(
-            lambda coordinator, future: coordinator.wait_for(coordination_id, future)
-        )
+        return await self._call_coordinator(Coordinator.wait_for, coordination_id)
 
     async def abort_coordination(self, coordination_id: str, reason: str) -> bool:
         """Abort a coordination that is not decided yet. Returns whether it is aborted."""
         checked_text(coordination_id, "coordination_id")
         checked_text(reason, "reason")
-        return await self._call_coordinator(
-            lambda coordinator, future: coordinator.abort(coordination_id, reason, future)
-        )
+        return await self._call_coordinator(Coordinator.abort, coordination_id, reason)
 
     def _abort_soon(self, coordination_id: str, reason: str) -> None:
         """Request an abort without waiting. The coordination's result shows whether it worked."""
         assert self._loop is not None and self._coordinator is not None
-        self._coordinator.abort(coordination_id, reason, _unobserved_future(self._loop))
+        unobserved = self._loop.create_future()
+        unobserved.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+        self._coordinator.abort(coordination_id, reason, unobserved)
 
     async def _clear_stores(self, age_seconds: float, *, removes: bool = False) -> None:
         """Make the stores forget coordinations that finished more than `age_seconds` ago.
@@ -737,9 +740,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         Recovery also runs automatically on startup. The first call includes the coordinations that
         were finished then in its report.
         """
-        report: dict[str, list[str]] = await self._call_coordinator(
-            lambda coordinator, future: coordinator.recover(future)
-        )
+        report: dict[str, list[str]] = await self._call_coordinator(Coordinator.recover)
         from .._history.records import RecoveryReport
 
         return RecoveryReport(**report)
@@ -764,11 +765,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             # A `StagedStore` applies or discards the changes that it rejected after the decision.
             if (settle := getattr(store, "settle_held", None)) is not None:
                 await settle(coordination_id, outcome)
-        return await self._call_coordinator(
-            lambda coordinator, future: coordinator.resolve(
-                coordination_id, outcome, reason, future
-            )
-        )
+        return await self._call_coordinator(Coordinator.resolve, coordination_id, outcome, reason)
 
     async def dead_letters(self) -> list[DeadLetter]:
         """List the parked steps, which have exhausted their retries and need manual action."""
@@ -797,7 +794,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         checked_text(operation_id, "operation_id")
         if coordination_id is not None:
             checked_text(coordination_id, "coordination_id")
-        return await self._redrive(operation_id, coordination_id)
+        return bool(await self._redrive_steps([(operation_id, coordination_id)], None))
 
     async def redrive_all(
         self,
@@ -837,19 +834,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         self, steps: Iterable[tuple[str, str | None]], reason: str | None
     ) -> int:
         """Retry steps in order, each identified by its operation id and coordination id."""
-        retried = 0
+        redrive, retried = partial(Coordinator.redrive, reason=reason), 0
         for some in batches(list(steps), _REDRIVE_BATCH_SIZE):
-            retried += sum(await asyncio.gather(*(self._redrive(*step, reason) for step in some)))
+            calls: list[Any] = [self._call_coordinator(redrive, *step) for step in some]
+            retried += sum(await asyncio.gather(*calls))
         return retried
-
-    async def _redrive(
-        self, operation_id: str, coordination_id: str | None, reason: str | None = None
-    ) -> bool:
-        return await self._call_coordinator(
-            lambda coordinator, future: coordinator.redrive(
-                operation_id, coordination_id, future, reason
-            )
-        )
 
     # ---- inspection ----------------------------------------------------------------------------
 
@@ -863,9 +852,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
 
     async def _status_of(self, coordination_id: str) -> CoordinationResult | None:
         """Return the status of exactly this coordination, ignoring later attempts."""
-        return await self._call_coordinator(
-            lambda coordinator, future: coordinator.status(coordination_id, future)
-        )
+        return await self._call_coordinator(Coordinator.status, coordination_id)
 
     @property
     def active_coordinations(self) -> dict[str, CoordinationContext]:
@@ -891,10 +878,3 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
     def __repr__(self) -> str:
         state = "closed" if self._closed else "not started" if self._started is None else "started"
         return f"CoordinationService(stores={sorted(self.stores)}, {state})"
-
-
-def _unobserved_future(loop: asyncio.AbstractEventLoop) -> asyncio.Future[Any]:
-    """Create a future that will not be awaited, and whose exception is not logged."""
-    future: asyncio.Future[Any] = loop.create_future()
-    future.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
-    return future

@@ -60,7 +60,10 @@ class Snapshots:
             self._open = {name: stores[name]._snapshot() for name in self._names}
             while True:
                 await reading.begin()
-                await self._take()
+                taking = [snapshot._take() for snapshot in self._open.values()]
+                for error in await asyncio.gather(*taking, return_exceptions=True):
+                    if error is not None:
+                        raise error
                 if await reading.is_whole(keys):
                     return self
         except BaseException:
@@ -68,13 +71,6 @@ class Snapshots:
             raise
         finally:
             reading.end()
-
-    async def _take(self) -> None:
-        """Take the snapshots of all stores concurrently."""
-        taking = [snapshot._take() for snapshot in self._open.values()]
-        for answer in await asyncio.gather(*taking, return_exceptions=True):
-            if answer is not None:
-                raise answer
 
     async def __aexit__(
         self,

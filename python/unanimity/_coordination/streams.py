@@ -6,18 +6,18 @@ queue builds up; every timestamp is a timezone-aware UTC datetime.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from datetime import datetime, timezone
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
-from .. import _engine
 from .._base.arguments import checked_text
 from .._base.times import utc_time
+from .._engine import Streams
 from .._exceptions import InvalidRequest
 from .._stores.upcasting import upcasted
 from .._types import Event
 from .._values.capture import snapshot
+from .inspection import ServiceInspection
 
 if TYPE_CHECKING:
     from .._history.streams import ProjectionRecord, Snapshot
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 _EVENTS_PER_PAGE = 256
 # The long-poll timeout, which lets an iterator notice that it has been closed.
 _LONG_POLL_SECONDS = 5.0
-
-_Answer = TypeVar("_Answer")
 
 
 def event_of(
@@ -51,13 +49,8 @@ def _checked_count(value: object, what: str) -> int:
     return value
 
 
-class EventStreams:
+class EventStreams(ServiceInspection):
     """The event stream methods of `CoordinationService`."""
-
-    async def _call_coordinator(
-        self, call: Callable[[_engine.Coordinator, asyncio.Future[_Answer]], None]
-    ) -> _Answer:
-        raise NotImplementedError
 
     async def read_stream(
         self, stream_id: str, from_version: int = 0, limit: int = 1000
@@ -69,16 +62,12 @@ class EventStreams:
         """
         checked_text(stream_id, "stream_id")
         first, most = _checked_count(from_version, "from_version"), _checked_count(limit, "limit")
-        return await self._read_events(
-            lambda coordinator, future: coordinator.streams().read(stream_id, first, most, future)
-        )
+        return await self._read_events(Streams.read, stream_id, first, most)
 
     async def stream_version(self, stream_id: str) -> int:
         """Return the version of a stream's last event, or 0 if the stream does not exist."""
         checked_text(stream_id, "stream_id")
-        return await self._call_coordinator(
-            lambda coordinator, future: coordinator.streams().version(stream_id, future)
-        )
+        return await self._call_coordinator(Streams.version, stream_id)
 
     async def subscribe_events(
         self, from_position: int = 0, stream_id: str | None = None
@@ -90,15 +79,18 @@ class EventStreams:
         of a second.
         """
         position = _checked_count(from_position, "from_position")
+        page = _EVENTS_PER_PAGE, _LONG_POLL_SECONDS
         if stream_id is not None:
             checked_text(stream_id, "stream_id")
             version = await self._first_version_after(stream_id, position)
             while True:
-                for event in await self._next_events_of(stream_id, version):
+                for event in await self._read_events(
+                    Streams.next_events_of, stream_id, version, *page
+                ):
                     version = event.version + 1
                     yield event
         while True:
-            for event in await self._next_events(position):
+            for event in await self._read_events(Streams.next_events, position, *page):
                 position = event.global_position
                 yield event
 
@@ -118,24 +110,9 @@ class EventStreams:
                 behind = middle
         return first
 
-    async def _read_events(
-        self, call: Callable[[_engine.Coordinator, asyncio.Future[list[Event]]], None]
-    ) -> list[Event]:
-        return [upcasted(event) for event in await self._call_coordinator(call)]
-
-    async def _next_events_of(self, stream_id: str, version: int) -> list[Event]:
-        return await self._read_events(
-            lambda coordinator, future: coordinator.streams().next_events_of(
-                stream_id, version, _EVENTS_PER_PAGE, _LONG_POLL_SECONDS, future
-            )
-        )
-
-    async def _next_events(self, after: int) -> list[Event]:
-        return await self._read_events(
-            lambda coordinator, future: coordinator.streams().next_events(
-                after, _EVENTS_PER_PAGE, _LONG_POLL_SECONDS, future
-            )
-        )
+    async def _read_events(self, call: Any, *arguments: object) -> list[Event]:
+        events: list[Event] = await self._call_coordinator(call, *arguments)
+        return [upcasted(event) for event in events]
 
     async def save_snapshot(self, stream_id: str, version: int, state: Any) -> bool:
         """Save a stream's state at a version as plain JSON, replacing any older snapshot.
@@ -147,18 +124,12 @@ class EventStreams:
         at, state = _checked_count(version, "version"), snapshot(state)
         now = datetime.now(timezone.utc)
         taken_at = int(now.timestamp()) * 1_000_000 + now.microsecond
-        return await self._call_coordinator(
-            lambda coordinator, future: coordinator.streams().save_snapshot(
-                stream_id, at, state, taken_at, future
-            )
-        )
+        return await self._call_coordinator(Streams.save_snapshot, stream_id, at, state, taken_at)
 
     async def load_snapshot(self, stream_id: str) -> Snapshot | None:
         """Return the snapshot of a stream, or None if there is none."""
         checked_text(stream_id, "stream_id")
-        row: tuple[int, Any, int] | None = await self._call_coordinator(
-            lambda coordinator, future: coordinator.streams().load_snapshot(stream_id, future)
-        )
+        row = await self._call_coordinator(Streams.load_snapshot, stream_id)
         if row is None:
             return None
         version, state, taken_at = row
@@ -168,9 +139,7 @@ class EventStreams:
 
     async def projections(self) -> list[ProjectionRecord]:
         """Return each store's progress through the events."""
-        rows: list[tuple[str, int, int | None, str | None]] = await self._call_coordinator(
-            lambda coordinator, future: coordinator.streams().projections(future)
-        )
+        rows = await self._call_coordinator(Streams.projections)
         from .._history.streams import ProjectionRecord
 
         return [ProjectionRecord(*row) for row in rows]
@@ -183,6 +152,4 @@ class EventStreams:
         its old data.
         """
         checked_text(store_name, "store_name")
-        return await self._call_coordinator(
-            lambda coordinator, future: coordinator.streams().rebuild(store_name, future)
-        )
+        return await self._call_coordinator(Streams.rebuild, store_name)

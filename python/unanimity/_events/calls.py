@@ -48,7 +48,7 @@ class HandlerCalls:
         """Handle an event. Call this on the bus's loop."""
         loop = asyncio.get_running_loop()
         back = self._bus_loop = self._bus_loop or Crossing(loop)
-        answer: asyncio.Future[Handled] = loop.create_future()
+        answer: asyncio.Future[asyncio.Task[Handled]] = loop.create_future()
 
         def begin() -> None:
             # Create the coroutine here, because a loop that is shutting down would never await it.
@@ -57,7 +57,7 @@ class HandlerCalls:
 
         def end(task: asyncio.Task[Handled]) -> None:
             with contextlib.suppress(RuntimeError):
-                back.call(partial(_answer, answer, task))
+                back.call(partial(answer.set_result, task))
 
         try:
             self._subscriber_loop.call(begin)
@@ -66,9 +66,9 @@ class HandlerCalls:
         while not (await asyncio.wait({answer}, timeout=1.0))[0]:
             if self._subscriber_loop.loop.is_closed():
                 raise SubscriberGone
-        if answer.cancelled():
+        if (finished := answer.result()).cancelled():
             raise SubscriberGone
-        return answer.result()
+        return finished.result()
 
     async def _attempt(self, event: dict[str, Any]) -> Handled:
         subject = f"the event {event.get('event_id')!r} for {self._name}"
@@ -88,15 +88,3 @@ class HandlerCalls:
             return "rejected" if is_permanent(error) else "failed", message
         self._waits.clear(subject)
         return "done", ""
-
-
-def _answer(answer: asyncio.Future[Handled], task: asyncio.Task[Handled]) -> None:
-    """Copy the task's outcome to the future."""
-    if answer.done():
-        return
-    if task.cancelled():
-        answer.cancel()
-    elif (error := task.exception()) is not None:
-        answer.set_exception(error)
-    else:
-        answer.set_result(task.result())

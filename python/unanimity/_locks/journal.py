@@ -34,7 +34,6 @@ class JournalLockManager(LocalLockManager):
         self,
         journal: str,
         *,
-        detects: bool = True,
         workers: int | None = None,
         max_wait_time_seconds: float | None = None,
     ) -> None:
@@ -45,14 +44,9 @@ class JournalLockManager(LocalLockManager):
         super().__init__(max_wait_time_seconds=max_wait_time_seconds)
         self._journal = journal
         self._workers = workers
-        self.detects_deadlocks = detects
 
     def _settings(self) -> dict[str, Any]:
-        return {
-            "path": self._journal,
-            "detects": self.detects_deadlocks,
-            "workers": self._workers,
-        }
+        return {**super()._settings(), "path": self._journal, "workers": self._workers}
 
 
 def locks_of_journal(
@@ -79,9 +73,7 @@ def locks_of_journal(
     elif is_postgres_journal(journal):
         manager = PostgresLockManager(journal, max_wait_time_seconds=max_wait)
     else:
-        return JournalLockManager(
-            journal, detects=detects, workers=workers, max_wait_time_seconds=max_wait
-        )
+        manager = JournalLockManager(journal, workers=workers, max_wait_time_seconds=max_wait)
     manager.detects_deadlocks = detects
     return manager
 

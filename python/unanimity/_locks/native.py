@@ -21,10 +21,11 @@ from functools import partial
 from threading import get_ident
 from time import monotonic
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, get_args
 
 from .. import _engine
 from .._base.log import logger
+from .._base.timeouts import awaited
 from .._exceptions import ConfigError, InvalidRequest, LockError, LockLost
 from .._runtime.affinity import LoopBound
 from .._runtime.attempt import join_threads
@@ -109,7 +110,7 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     def for_service(self) -> _engine.LockManager:
         """Return the native manager, which is not bound to an event loop."""
         if self._closed:
-            raise _closed_error()
+            raise LockError("the lock manager is closed; create a new one", code="lock.closed")
         if self._opened is None:
             self._pid = os.getpid()
             self._opened = _engine.LockManager(
@@ -280,9 +281,8 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
                 "ActiveLock instead of its id"
             )
         answer = self._native.downgrade(lock, lock_type, requester_id)
-        if not asyncio.isfuture(answer):
-            return _update_held(held, answer)
-        return await run_to_completion(_update_held_later(held, answer))
+        update = _update_held(held, answer)
+        return await (run_to_completion(update) if asyncio.isfuture(answer) else update)
 
     async def release_all(self, requester_id: str) -> int:
         """Release all locks of a requester, and return how many it held."""
@@ -298,23 +298,20 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
             raise TypeError(
                 "resource_id must be a str, got None; to list all locks, call list_locks()"
             )
-        return await self._infos(resource_id)
+        return await _rows_of(self._native.status(resource_id))
 
     async def list_locks(self) -> LockTable:
         """List the holders and the waiting requests of all resources."""
         self._attach_to_loop()
-        infos = await self._infos(None)
+        infos = await _rows_of(self._native.status(None))
         from .views import LockTable
 
         return LockTable(infos)
 
-    async def _infos(self, resource_id: str | None) -> list[LockInfo]:
-        return await taken(await self._resolve(self._native.status(resource_id)), _identity)
-
     async def wait_for_graph(self) -> WaitGraph:
         """Return the wait-for graph, which maps each waiting requester to those blocking it."""
         self._attach_to_loop()
-        waits = await taken(await self._resolve(self._native.wait_for_graph()), _identity)
+        waits = await _rows_of(self._native.wait_for_graph())
         from .views import WaitGraph
 
         return WaitGraph(dict(waits))
@@ -363,8 +360,8 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         return f"{type(self).__name__}({state})"
 
 
-def _identity(row: Any) -> Any:
-    return row
+async def _rows_of(answer: _engine.Rows | asyncio.Future[_engine.Rows]) -> list[Any]:
+    return await taken(await awaited(answer), lambda row: row)
 
 
 class Holding:
@@ -426,7 +423,12 @@ class Holding:
             _LOG.warning("failed to release lock %s: %s", held.lock_id, release_error)
             return
         if error is None and not was_held:
-            raise _lost_error(held)
+            lost = LockLost(
+                f"lock {held.lock_id} was not held until the end of the block: it was lost, or it "
+                "was released inside the block"
+            )
+            lost.lock_id = held.lock_id
+            raise lost
 
     async def _release_held(self, held: ActiveLock) -> bool:
         """Release the lock and wait for the acknowledgement, even if the task is cancelled."""
@@ -453,32 +455,14 @@ class Holding:
         return await self._release_held(held)
 
 
-def _update_held(held: ActiveLock | None, changed: ActiveLock | None) -> ActiveLock | None:
+async def _update_held(held: ActiveLock | None, answer: object) -> ActiveLock | None:
     """Update a block's ActiveLock in place after a downgrade."""
+    changed: ActiveLock | None = await awaited(answer)
     if held is None or changed is None:
         return changed
     for field in fields(ActiveLock):
         setattr(held, field.name, getattr(changed, field.name))
     return held
-
-
-async def _update_held_later(
-    held: ActiveLock | None, changed: asyncio.Future[ActiveLock | None]
-) -> ActiveLock | None:
-    return _update_held(held, await changed)
-
-
-def _closed_error() -> LockError:
-    return LockError("the lock manager is closed; create a new one", code="lock.closed")
-
-
-def _lost_error(held: ActiveLock) -> LockLost:
-    error = LockLost(
-        f"lock {held.lock_id} was not held until the end of the block: it was lost, or it was "
-        "released inside the block"
-    )
-    error.lock_id = held.lock_id
-    return error
 
 
 def positive(value: object, name: str) -> float | None:
@@ -519,15 +503,11 @@ class Listeners:
         # Use a weak reference, because the garbage collector cannot see cycles through the engine.
         self_ref = weakref.ref(self)
 
-        def notifier(event: _Event) -> Callable[..., None]:
-            def notify(*arguments: object) -> None:
-                listeners = self_ref()
-                if listeners is not None:
-                    listeners._notify(event, arguments)
+        def notify(event: _Event, *arguments: object) -> None:
+            if (listeners := self_ref()) is not None:
+                listeners._notify(event, arguments)
 
-            return notify
-
-        self._native.listen(notifier("on_lost"), notifier("on_suspended"), notifier("on_resumed"))
+        self._native.listen(*(partial(notify, event) for event in get_args(_Event)))
 
     def _notify(self, event: _Event, arguments: tuple[object, ...]) -> None:
         for callback in list(self._callbacks.get(event, ())):

@@ -7,9 +7,8 @@ a snapshot of one moment.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
 
-from .._base.formatting import count_of
+from .._base.formatting import count_of, enum_value
 from .._base.module_names import keep_module_name
 from .._views.frames import Column, Framed
 from .._views.graphs import draw_waits, wait_circles
@@ -35,7 +34,7 @@ class LockTable(list[LockInfo], Printed, Framed):
         wants: dict[str, list[str]] = {}
         for info in self:
             if info.state == "waiting":
-                words = f"{_value(info.lock_type)} on {info.resource_id}"
+                words = f"{enum_value(info.lock_type)} on {info.resource_id}"
                 wants.setdefault(info.requester_id, []).append(words)
         return wants
 
@@ -44,7 +43,7 @@ class LockTable(list[LockInfo], Printed, Framed):
             (
                 info.resource_id,
                 State(info.state),
-                _value(info.lock_type),
+                enum_value(info.lock_type),
                 info.requester_id,
                 info.since,
                 info.expires_at,
@@ -67,14 +66,9 @@ class LockTable(list[LockInfo], Printed, Framed):
         return f"LockTable({self._title()})"
 
 
-def _value(lock_type: Any) -> str:
-    """Return the name of a lock type. A custom manager may already use plain strings."""
-    return str(getattr(lock_type, "value", lock_type))
-
-
 _COLUMNS = (
     Column("resource_id", "text", lambda info: info.resource_id),
-    Column("lock_type", "text", lambda info: _value(info.lock_type)),
+    Column("lock_type", "text", lambda info: enum_value(info.lock_type)),
     Column("requester_id", "text", lambda info: info.requester_id),
     Column("state", "text", lambda info: info.state),
     Column("lock_id", "text", lambda info: info.lock_id),

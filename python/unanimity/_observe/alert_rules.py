@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from math import inf
 from typing import Any
 
 from .._base.formatting import command
@@ -445,16 +446,13 @@ class AlertRules:
         evidence = self._collect(now, reading)
         # A repair is no fluctuation, so it ends the alert without the usual delay.
         is_repaired = 0 < evidence.recent.failed <= reading.repaired
-        alerts = (
-            self._update(
-                rule,
-                now,
-                rule.find(evidence, rule.name in self._firing),
-                is_over=is_repaired and rule.find is _failure_rate,
-            )
-            for rule in RULES
-        )
-        return [alert for alert in alerts if alert is not None]
+        alerts = []
+        for rule in RULES:
+            finding = rule.find(evidence, rule.name in self._firing)
+            is_over = is_repaired and rule.find is _failure_rate
+            if alert := self._update(rule, now, finding, is_over=is_over):
+                alerts.append(alert)
+        return alerts
 
     def _collect(self, now: float, reading: Reading) -> _RuleInput:
         self._recent.add(now, reading)
@@ -482,28 +480,16 @@ class AlertRules:
             if firing is None or now - firing.seen_at < delay:
                 return None
             del self._firing[rule.name]
-            return _resolved_alert(rule, firing, now)
+            lasted, away = firing.seen_at - firing.since, now - firing.seen_at
+            message = f"the condition cleared {away:.0f} s ago, after lasting {lasted:.0f} s"
+            details = {"alert": rule.name, "state": "resolved", "lasts_seconds": lasted}
+            return Alert("info", f"Resolved: {rule.title}", message, details)
         if firing is None:
-            firing = self._firing[rule.name] = _FiringAlert(now, now, now, finding.message)
-            return _firing_alert(rule, finding, 0.0)
+            firing = self._firing[rule.name] = _FiringAlert(now, now, -inf, finding.message)
         firing.seen_at, firing.message = now, finding.message
         if now - firing.sent_at < self._settings.repeat_interval_seconds:
             return None
-        firing.sent_at = now
-        return _firing_alert(rule, finding, now - firing.since)
-
-
-def _firing_alert(rule: Rule, finding: Finding, lasts: float) -> Alert:
-    still = f" It has persisted for {lasts:.0f} s." if lasts else ""
-    details = {"alert": rule.name, "state": "firing", "lasts_seconds": lasts, **finding.details}
-    return Alert(rule.severity, rule.title, f"{finding.message}.{still}", details)
-
-
-def _resolved_alert(rule: Rule, firing: _FiringAlert, now: float) -> Alert:
-    lasted, away = firing.seen_at - firing.since, now - firing.seen_at
-    return Alert(
-        "info",
-        f"Resolved: {rule.title}",
-        f"the condition cleared {away:.0f} s ago, after lasting {lasted:.0f} s",
-        {"alert": rule.name, "state": "resolved", "lasts_seconds": lasted},
-    )
+        firing.sent_at, lasts = now, float(now - firing.since)
+        still = f" It has persisted for {lasts:.0f} s." if lasts else ""
+        details = {"alert": rule.name, "state": "firing", "lasts_seconds": lasts, **finding.details}
+        return Alert(rule.severity, rule.title, f"{finding.message}.{still}", details)

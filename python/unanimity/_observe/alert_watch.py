@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from .. import _engine
 from .._base.forks import cached_property
 from .._base.log import logger
-from .._config import ConfigSection, CoordinationConfig
+from .._config import ConfigSection
 from .._exceptions import ServiceClosed
 from .alerting import ALERT_LOGGER
 
@@ -205,7 +205,8 @@ class AlertWatch:
 
         try:
             now = asyncio.get_running_loop().time()
-            reading = Reading.from_engine(future.result(), self._outages())
+            engine = self._coordinator()
+            reading = Reading.from_engine(future.result(), engine.outages() if engine else ())
             if self._runs is not None:
                 reading = replace(reading.with_runs(*self._runs), repaired=self._repaired)
             for alert in self._rules.evaluate(now, reading):
@@ -218,21 +219,10 @@ class AlertWatch:
             self._report_failure(error)
         self.start()
 
-    def _outages(self) -> list[tuple[str, int, str, int, str | None]]:
-        coordinator = self._coordinator()
-        return [] if coordinator is None else coordinator.outages()
-
     def _send(self, alert: Alert) -> None:
         coordinator = self._coordinator()
-        sent = coordinator is not None and coordinator.alert(
-            {
-                "severity": alert.severity,
-                "title": alert.title,
-                "message": alert.message,
-                "details": {**alert.details, **self._source},
-            }
-        )
-        if not sent:
+        fields = {**vars(alert), "details": {**alert.details, **self._source}}
+        if coordinator is None or not coordinator.alert(fields):
             _log.warning("%s: %s (the alerting service is too slow)", alert.title, alert.message)
 
     def _report_failure(self, error: Exception) -> None:
@@ -246,16 +236,3 @@ class AlertWatch:
         details = {"alert": "cannot_look", "state": "firing"}
         message = f"the alert rules cannot read the service's state: {error_text}"
         self._send(Alert("high", "The service cannot be monitored", message, details))
-
-
-def alert_watch_of(
-    service: Any, read: Watched, config: CoordinationConfig, settings: dict[str, Any]
-) -> AlertWatch | None:
-    """Create a service's alert watch, if the configuration enables alerts.
-
-    Adds the thresholds that the engine needs for its counters to `settings`.
-    """
-    if not config.monitoring.alerts.enabled:
-        return None
-    settings["slow_after_ms"] = config.monitoring.alerts.high_latency_threshold_ms
-    return AlertWatch(service, read, config.monitoring.alerts, settings.get("node_id"))

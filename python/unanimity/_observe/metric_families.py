@@ -11,7 +11,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 _NAME = re.compile(r"[a-zA-Z_:][a-zA-Z0-9_:]*")
 _LABEL = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
@@ -33,12 +33,6 @@ class Buckets:
     counts: list[int]
     total: float = 0.0
 
-    def add(self, other: Buckets) -> None:
-        self.counts = [
-            mine + others for mine, others in zip(self.counts, other.counts, strict=True)
-        ]
-        self.total += other.total
-
 
 @dataclass
 class Family:
@@ -55,12 +49,10 @@ class Family:
     def take(self, labels: Labels, value: float | Buckets) -> None:
         """Merge in a sample from another service."""
         known = self.samples.get(labels)
-        if isinstance(value, Buckets):
-            if isinstance(known, Buckets):
-                known.add(value)
-            else:
-                self.samples[labels] = Buckets(list(value.counts), value.total)
-        elif isinstance(known, (int, float)):
+        if isinstance(value, Buckets) and isinstance(known, Buckets):
+            counts = [a + b for a, b in zip(known.counts, value.counts, strict=True)]
+            self.samples[labels] = Buckets(counts, known.total + value.total)
+        elif not isinstance(value, Buckets) and isinstance(known, (int, float)):
             self.samples[labels] = _AGGREGATORS[self.across]((known, value))
         else:
             self.samples[labels] = value
@@ -75,22 +67,13 @@ def lines_of(name: str, family: Family) -> list[str]:
     lines.append(f"# TYPE {name} {family.kind}")
     for labels, value in sorted(family.samples.items()):
         if isinstance(value, Buckets):
-            lines += _histogram_lines(name, labels, family.bounds, value)
+            limits = map(_number_text, (*family.bounds, math.inf))
+            for limit, count in zip(limits, accumulate(value.counts), strict=True):
+                lines.append(f"{name}_bucket{_label_text((*labels, ('le', limit)))} {count}")
+            lines.append(f"{name}_sum{_label_text(labels)} {_number_text(value.total)}")
+            lines.append(f"{name}_count{_label_text(labels)} {sum(value.counts)}")
         else:
             lines.append(f"{name}{_label_text(labels)} {_number_text(value)}")
-    return lines
-
-
-def _histogram_lines(
-    name: str, labels: Labels, bounds: tuple[float, ...], value: Buckets
-) -> list[str]:
-    lines, so_far = [], 0
-    for bound, count in zip((*bounds, math.inf), value.counts, strict=True):
-        so_far += count
-        text = _label_text((*labels, ("le", _number_text(bound))))
-        lines.append(f"{name}_bucket{text} {so_far}")
-    lines.append(f"{name}_sum{_label_text(labels)} {_number_text(value.total)}")
-    lines.append(f"{name}_count{_label_text(labels)} {so_far}")
     return lines
 
 

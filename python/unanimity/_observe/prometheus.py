@@ -13,7 +13,7 @@ import math
 import threading
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from .. import _engine
 from .._base.forks import cached_property, reset_in_child
@@ -50,12 +50,6 @@ def _engine_families() -> dict[str, Family]:
         name: Family(kind, text, tuple(bounds or ()), labels, across)
         for name, kind, text, labels, across, bounds in _engine.metric_table()
     }
-
-
-def _new_family(name: str) -> Family:
-    """Create the family for a new metric, reusing the engine's description if it has one."""
-    known = _engine_families().get(name, Family("", bounds=_BUCKETS))
-    return Family("", known.help, known.bounds or _BUCKETS)
 
 
 class EngineMetrics:
@@ -199,7 +193,9 @@ class PrometheusMetrics(IMetricsCollector):
         if family is None:
             checked_name(name)
             self._check_name_limit(name)
-            family = self._families[name] = _new_family(name)
+            # Reuse the engine's description if it has one.
+            known = _engine_families().get(name, Family(""))
+            family = self._families[name] = Family("", known.help, known.bounds or _BUCKETS)
         if not family.kind:
             self._check_name_conflict(name, kind)
             family.kind = kind
@@ -237,13 +233,9 @@ class PrometheusMetrics(IMetricsCollector):
         own = [name + end for end in _HISTOGRAM_SUFFIXES] if kind == "histogram" else []
         stems = [name[: -len(end)] for end in _HISTOGRAM_SUFFIXES if name.endswith(end)]
         clash = [other for other in own if other in self._families]
-        clash += [other for other in stems if self._kind_of(other) == "histogram"]
+        clash += [it for it in stems if self._families.get(it, Family("")).kind == "histogram"]
         if clash:
             raise ValueError(f"{name} conflicts with {clash[0]}; rename one of them")
-
-    def _kind_of(self, name: str) -> str | None:
-        family = self._families.get(name)
-        return None if family is None else family.kind
 
     # ---- output -----------------------------------------------------------------------------
 
@@ -341,16 +333,6 @@ def _merge_samples(families: dict[str, Family], samples: list[_engine._Sample]) 
         family = families[name]
         labels = tuple(zip(family.label_names or (), values, strict=True))
         family.take(labels, Buckets(*value) if isinstance(value, tuple) else value)
-
-
-def metrics_for_service(collector: Any, is_enabled: bool, numbers: EngineMetrics) -> Any:
-    """Return a service's `metrics`. If metrics are enabled, a built-in collector watches it."""
-    if not is_enabled:
-        return collector
-    chosen = PrometheusMetrics() if collector is None else collector
-    if reads_engine(chosen):
-        chosen._watch(numbers)
-    return chosen
 
 
 keep_module_name(__name__)

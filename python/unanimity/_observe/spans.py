@@ -11,14 +11,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from opentelemetry import trace as otel
-from opentelemetry.context import Context, attach
-from opentelemetry.trace import Span, Status, StatusCode, set_span_in_context
+from opentelemetry.context import Context
+from opentelemetry.trace import Span, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 from opentelemetry.util.types import Attributes
 
-from .._base.formatting import enum_value
 from .._base.workflow_names import WORKFLOW_KEY
-from .._runtime.attempt import CALL_SPAN
 from .._types import CoordinationRequest, CoordinationResult
 
 # An observation from the engine: act, coordination_id, start and end in nanoseconds, ending, code,
@@ -73,14 +71,6 @@ def parent_context_of(request: CoordinationRequest) -> Context | None:
     return PROPAGATOR.extract(headers) if headers else None
 
 
-def attributes_of(request: CoordinationRequest, kind: str) -> Attributes:
-    return {
-        "unanimity.coordination.id": request.coordination_id,
-        "unanimity.coordination.type": kind,
-        "unanimity.consistency_level": enum_value(request.consistency_level),
-    }
-
-
 def workflow_name_of(work: object, function: object) -> str | None:
     """Return the span name for a workflow run, or None for other work."""
     return f"workflow {function}" if work == "run" else None
@@ -93,13 +83,6 @@ def workflow_name_in(request: CoordinationRequest) -> str | None:
         return None
     first = request.operations[0] if request.operations else {}
     return workflow_name_of(first.get("work"), first.get("type"))
-
-
-def make_current(span: Span) -> Context:
-    inside = set_span_in_context(span)
-    attach(inside)
-    CALL_SPAN.set(span)
-    return inside
 
 
 def carrier_of(context: Context | None) -> dict[str, str]:

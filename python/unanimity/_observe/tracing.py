@@ -29,6 +29,7 @@ from .._base.contexts import contextmanager
 from .._base.formatting import enum_value
 from .._base.log import logger
 from .._exceptions import ServiceClosed
+from .._runtime.attempt import CALL_SPAN
 from .._types import CoordinationRequest, CoordinationResult, Outcome
 from .._values.tracebacks import Report
 from ..stores import StoreKind
@@ -37,13 +38,11 @@ from .spans import (
     Observation,
     Phase,
     Trace,
-    attributes_of,
     carrier_of,
     close,
     end_as_observed,
     end_by_result,
     fail,
-    make_current,
     name_of,
     parent_context_of,
     set_ending,
@@ -212,9 +211,12 @@ class Tracing:
         if not parent.is_valid and not self.native.samples(coordination_id):
             return {}, None
         kind, name = enum_value(request.coordination_type), workflow_name_in(request)
-        span = self._tracer.start_span(
-            name or f"coordinate {kind}", within, attributes=attributes_of(request, kind)
-        )
+        attributes = {
+            "unanimity.coordination.id": coordination_id,
+            "unanimity.coordination.type": kind,
+            "unanimity.consistency_level": enum_value(request.consistency_level),
+        }
+        span = self._tracer.start_span(name or f"coordinate {kind}", within, attributes=attributes)
         inside = set_span_in_context(span, within)
         context.run(attach, inside)
         if not span.is_recording():
@@ -351,7 +353,9 @@ class Tracing:
         span = self._call_span(trace, call, store, operation, started_ns)
         trace.calls.setdefault((call, store, operation), deque()).append(span)
         context = contextvars.Context() if context is None else context.copy()
-        inside = context.run(make_current, span)
+        inside = context.run(set_span_in_context, span)
+        context.run(attach, inside)
+        context.run(CALL_SPAN.set, span)
         return context, carrier_of(inside)
 
     def _call_span(

@@ -19,9 +19,8 @@ import urllib.request
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from email.message import Message
 from http.client import HTTPException
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
 from .._base.log import logger
 from .alerting import ALERT_LOGGER
@@ -99,15 +98,7 @@ class _DeliveryFailed(Exception):
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    def redirect_request(
-        self,
-        req: urllib.request.Request,
-        fp: IO[bytes],
-        code: int,
-        msg: str,
-        headers: Message[str, str],
-        newurl: str,
-    ) -> None:
+    def redirect_request(self, *arguments: Any, **keywords: Any) -> None:
         return None
 
 

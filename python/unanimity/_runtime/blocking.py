@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import partial, wraps
 from importlib import import_module
 from inspect import iscoroutinefunction as is_async
+from inspect import signature
 from types import TracebackType
 from typing import (
     TYPE_CHECKING,
@@ -49,6 +50,7 @@ __all__ = [
 
 _Parameters = ParamSpec("_Parameters")
 _Answer = TypeVar("_Answer")
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 _Wrapper = TypeVar("_Wrapper", bound="Blocking")
 _Own = TypeVar("_Own", bound="BlockingContext")
 
@@ -272,6 +274,22 @@ def _async_keywords(values: dict[str, Any]) -> dict[str, Any]:
         name: value._async if isinstance(value, Blocking) else value
         for name, value in values.items()
     }
+
+
+def same_signature(model: _Function) -> Callable[[Any], _Function]:
+    """Give a function that passes its arguments on to `model` the signature of `model`."""
+
+    def decorate(function: Any) -> _Function:
+        function.__signature__, function.__annotations__ = signature(model), model.__annotations__
+        return cast(_Function, function)
+
+    return decorate
+
+
+def forwarded(declared: _Function) -> _Function:
+    """Implement a constructor or a method whose types differ from those of the async one."""
+    derived = derived_init(declared)(declared) if declared.__name__ == "__init__" else None
+    return cast(_Function, derived or blocking(declared))
 
 
 def derived_init(

@@ -10,7 +10,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast
 
 from .._audit.service import AuditedService
 from .._base.arguments import checked_text
@@ -21,6 +21,7 @@ from .._consensus import IConsensusService
 from .._console.site import ConsoleSite
 from .._control.endpoint import Endpoint, endpoint_of, open_when_started
 from .._coordination.protocols import AlertSender, EventPublisher, MetricsRecorder
+from .._coordination.service import DEFAULT_JOURNAL
 from .._coordination.transaction import Transaction
 from .._locks import IDistributedLockManager
 from .._runtime.blocking import ServiceLoop
@@ -34,6 +35,8 @@ from .._workflows.signatures import checks_workflow_arguments
 if TYPE_CHECKING:
     from datetime import datetime, timedelta, tzinfo
 
+    from .._control.readiness import Readiness
+    from .._control.stuck_work import StuckWork
     from .._drafts.draft import ServiceDraft
     from .._drafts.proposal import Proposal
     from .._history.records import CoordinationRecord
@@ -46,13 +49,6 @@ if TYPE_CHECKING:
     from .._workflows.queues import Queue
     from .._workflows.runtime import Workflows
     from .._workflows.schedules import Schedule
-from typing import cast
-
-from .._coordination.service import DEFAULT_JOURNAL
-
-if TYPE_CHECKING:
-    from .._control.readiness import Readiness
-    from .._control.stuck_work import StuckWork
     from .blocking import CoordinationService as BlockingService
 
 _Answer = TypeVar("_Answer")

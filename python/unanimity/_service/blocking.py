@@ -42,8 +42,10 @@ from .._runtime.blocking import (
     async_of,
     blocking,
     derived_init,
+    forwarded,
     iterating,
     plain,
+    same_signature,
 )
 from .._runtime.bridge import in_thread
 from .._stores import IStorageStore
@@ -68,7 +70,7 @@ if TYPE_CHECKING:
     from .._workflows.definitions import WorkflowFunction
     from .._workflows.signatures import BlockingStartWorkflow
     from .django import DjangoBlock
-if TYPE_CHECKING:
+
     _Arguments = TypeVarTuple("_Arguments")
 _Answer = TypeVar("_Answer")
 _Parameters = ParamSpec("_Parameters")
@@ -546,24 +548,10 @@ class WorkflowRun(Blocking, async_class=_WorkflowRun):
         allow: Iterable[str] = (),
         dry_run: Literal[True],
     ) -> RerunPlan: ...
-    def rerun(
-        self,
-        *,
-        id: str | None = None,
-        from_step: str | None = None,
-        keep: Iterable[str] = (),
-        allow: Iterable[str] = (),
-        dry_run: bool = False,
-    ) -> WorkflowRun | RerunPlan:
+    @same_signature(cast("Any", _WorkflowRun.rerun))
+    def rerun(self, **options: Any) -> Any:
         """Run this finished run again, like `unanimity.durable.WorkflowRun.rerun`."""
-        options = {
-            "id": id,
-            "from_step": from_step,
-            "keep": keep,
-            "allow": allow,
-            "dry_run": dry_run,
-        }
-        return cast("WorkflowRun | RerunPlan", self._wait("rerun", (), options))
+        return self._wait("rerun", (), options)
 
 
 class QueueHandle(Blocking, async_class=_QueueHandle):
@@ -602,6 +590,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         2
     """
 
+    @forwarded
     def __init__(
         self,
         stores: Mapping[str, IStorageStore | Any],
@@ -617,18 +606,6 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         workflows: Iterable[WorkflowFunction[..., Any]] | None = None,
     ) -> None:
         """Validate the arguments. Nothing is opened until first use."""
-        super().__init__(
-            stores,
-            consensus_service,
-            lock_manager,
-            event_bus,
-            metrics_collector,
-            journal=journal,
-            alerting_service=alerting_service,
-            config=config,
-            node_id=node_id,
-            workflows=workflows,
-        )
 
     @classmethod
     def from_config(
@@ -969,6 +946,7 @@ class RaftLockManager(NativeLockManager, async_class=_RaftLockManager):
         >>> locks = RaftLockManager(RaftConsensusService("localhost:7801", nodes))
     """
 
+    @forwarded
     def __init__(
         self,
         raft: RaftConsensusService | _RaftConsensusService,
@@ -977,9 +955,6 @@ class RaftLockManager(NativeLockManager, async_class=_RaftLockManager):
         lease_seconds: float | None = None,
     ) -> None:
         """Validate the arguments. Nothing is opened until first use."""
-        super().__init__(
-            raft, max_wait_time_seconds=max_wait_time_seconds, lease_seconds=lease_seconds
-        )
 
     raft = Attribute[RaftConsensusService]()
 

@@ -50,7 +50,10 @@ def database_store(
         )
     options = {"name": using, "last_resource": "auto", **options}
     if connection.vendor == "postgresql":
-        parameters = _with_role(connection, connection.get_connection_params())
+        parameters = connection.get_connection_params()
+        # Django sets this role on each new connection.
+        if role := connection.settings_dict.get("OPTIONS", {}).get("assume_role"):
+            parameters = _with_setting(parameters, "role", str(role))
         return blocking.PostgresStore(_address(_with_time_zone(connection, parameters)), **options)
     if connection.vendor != "sqlite":
         raise ImproperlyConfigured(
@@ -99,12 +102,6 @@ def _mysql_address(using: str, settings: dict[str, Any]) -> str:
     query = urlencode({name: value for name, value in tls.items() if value})
     server = f"{host}:{settings['PORT'] or 3306}/{quote(str(settings['NAME']), safe='')}"
     return f"mysql://{login}@{server}" + (f"?{query}" if query else "")
-
-
-def _with_role(connection: Any, parameters: dict[str, Any]) -> dict[str, Any]:
-    """Add the role from the `assume_role` option, which Django sets on each new connection."""
-    role = connection.settings_dict.get("OPTIONS", {}).get("assume_role")
-    return _with_setting(parameters, "role", str(role)) if role else parameters
 
 
 def _with_time_zone(connection: Any, parameters: dict[str, Any]) -> dict[str, Any]:

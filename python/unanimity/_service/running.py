@@ -42,18 +42,12 @@ async def start_patiently(service: CoordinationService) -> asyncio.Task[None] | 
     try:
         await service.start()
     except (StoreError, JournalError) as error:
-        if not _is_transient(service, error):
+        is_outage = error.code in _OUTAGE_CODES and is_postgres_journal(Internals(service).journal)
+        if not (is_outage or isinstance(error, StoreError)):
             raise
         _LOG.error("the service failed to start and will keep retrying: %s", error)
         return asyncio.create_task(_start_later(service))
     return None
-
-
-def _is_transient(service: CoordinationService, error: StoreError | JournalError) -> bool:
-    """Whether another attempt to start may succeed."""
-    if isinstance(error, StoreError):
-        return True
-    return error.code in _OUTAGE_CODES and is_postgres_journal(Internals(service).journal)
 
 
 async def _start_later(service: CoordinationService) -> None:

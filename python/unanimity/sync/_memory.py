@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._memory.documents import Chunk, DocumentChanges
 from .._memory.embedder import Embed
-from .._runtime.blocking import Attribute, BlockingContext, blocking
+from .._runtime.blocking import Attribute, BlockingContext, blocking, forwarded, same_signature
 from .._runtime.bridge import in_thread
 from .._stores import is_async
 from ..memory import Fact, MemoryChange
@@ -32,6 +32,7 @@ class Memory(BlockingContext, async_class=_Memory):
         'Ann drinks tea'
     """
 
+    @forwarded
     def __init__(
         self,
         rows: SqlStore,
@@ -50,21 +51,6 @@ class Memory(BlockingContext, async_class=_Memory):
         embedding_model: str | None = None,
     ) -> None:
         """Validate the arguments. Nothing is opened until first use."""
-        super().__init__(
-            rows,
-            vectors,
-            files,
-            cache,
-            journal=journal,
-            service=service,
-            keys=keys,
-            columns=columns,
-            embed=embed,
-            history=history,
-            expiry=expiry,
-            graph=graph,
-            embedding_model=embedding_model,
-        )
 
     service = Attribute["CoordinationService"]()
     keys = Attribute[dict[str, str]]()
@@ -81,6 +67,7 @@ class Memory(BlockingContext, async_class=_Memory):
     compare = blocking(_Memory.compare)
     erase = blocking(_Memory.erase)
 
+    @forwarded
     def remember(
         self,
         id: str,
@@ -96,28 +83,11 @@ class Memory(BlockingContext, async_class=_Memory):
         tx: Transaction | None = None,
     ) -> None:
         """Store a new fact. Raises `TransactionAborted` if the id already exists."""
-        links = {"entities": entities, "relations": relations, "derived_from": derived_from}
-        given = {"subject": subject, "since": since, "tx": tx, **links}
-        self._wait("remember", (id, text, embedding, metadata), given)
 
-    def put(
-        self,
-        id: str,
-        text: str,
-        embedding: Any = None,
-        metadata: Mapping[str, Any] | None = None,
-        *,
-        subject: str | None = None,
-        since: datetime | None = None,
-        entities: Iterable[str] | None = None,
-        relations: Iterable[tuple[str, str, str]] | None = None,
-        derived_from: Iterable[str] | None = None,
-        tx: Transaction | None = None,
-    ) -> None:
+    @same_signature(remember)
+    @forwarded
+    def put(self) -> None:
         """Store a fact, replacing any existing one with this id."""
-        links = {"entities": entities, "relations": relations, "derived_from": derived_from}
-        given = {"subject": subject, "since": since, "tx": tx, **links}
-        self._wait("put", (id, text, embedding, metadata), given)
 
     def put_document(
         self,

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
 from .. import durable as _durable
 from .._exceptions import InvalidUse
+from .._runtime.blocking import same_signature
 from .._workflows.definitions import StepFunction, WorkflowFunction
 from ..durable import (
     Backoff,
@@ -121,26 +122,10 @@ def workflow(
     debounce_max_seconds: float | timedelta | None = None,
     replace: bool = False,
 ) -> Callable[[Callable[_Parameters, _Result]], WorkflowFunction[_Parameters, _Result]]: ...
-def workflow(
-    function: Any = None,
-    /,
-    *,
-    name: str | None = None,
-    queue: Queue | None = None,
-    key: str | None = None,
-    debounce_seconds: float | timedelta | None = None,
-    debounce_max_seconds: float | timedelta | None = None,
-    replace: bool = False,
-) -> Any:
+@same_signature(cast("Any", _durable.workflow))
+def workflow(function: Any = None, /, **options: Any) -> Any:
     """Decorate a synchronous function as a workflow, like `unanimity.durable.workflow`."""
-    make = _durable.workflow(
-        name=name,
-        queue=queue,
-        key=key,
-        debounce_seconds=debounce_seconds,
-        debounce_max_seconds=debounce_max_seconds,
-        replace=replace,
-    )
+    make = _durable.workflow(**options)
     return make if function is None else make(function)
 
 
