@@ -14,7 +14,6 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING
 
 from .._base.batches import batches
@@ -27,7 +26,7 @@ from .._runtime.bridge import in_thread
 from .._runtime.cleanup import run_to_completion
 from .._runtime.together import together
 from .._types import CoordinationRequest, CoordinationType
-from .keys import Operation, StoredContent, StoreKeys, keys_of, syntaxes_of
+from .keys import Operation, StoredContent, StoreKeys, syntaxes_of
 from .open_coordinations import OpenCoordinations
 from .report import KINDS, Comparison, Difference
 
@@ -111,32 +110,31 @@ class Comparer:
 
     # ---- open coordinations ---------------------------------------------------------------------
 
-    async def _read_until_stable(
-        self, ids: list[str]
-    ) -> list[tuple[str, list[StoredContent | None]]]:
+    async def _read_until_stable(self, ids: list[str]) -> _Found:
         """Return the ids that differ, each with its content in every store."""
-        before: dict[str, list[StoredContent | None]] = {}
-        ended = []
+        before: _Found = {}
+        ended: _Found = {}
         for _ in range(_READS_MAX):
             open_ids = await self._ids_of_open()
             now = await self._read_consistently(ids, open_ids)
             differing = {id: found for id, found in now.items() if self._differs(found)}
-            ended += [
-                (id, found)
-                for id, found in differing.items()
-                if before.get(id) == found and id not in open_ids
-            ]
-            done = {id for id, _ in ended}
-            before = {id: found for id, found in differing.items() if id not in done}
+            for id in differing.keys() - open_ids:
+                if before.get(id) == differing[id]:
+                    ended[id] = differing.pop(id)
+            before = differing
             ids = list(before)
             if not ids:
                 break
         self.report.under_way += len(ids)
-        return sorted(ended, key=lambda one: one[0])
+        return ended
 
     async def _read_consistently(self, ids: list[str], open_ids: set[str]) -> _Found:
         """Read ids. With `whole`, each change is seen either in all stores or in none."""
-        read = partial(self._read, ids)
+
+        async def read() -> _Found:
+            readings = await asyncio.gather(*[store.read(ids) for store in self._stores])
+            return {id: [found.get(id) for found in readings] for id in ids}
+
         if self._whole is not None:
             # Ids of coordinations that stay open are omitted from the report, so do not wait for
             # them.
@@ -145,33 +143,23 @@ class Comparer:
                 return await self._whole(read, lambda _: changing, self._timeout_seconds)
         return await read()
 
-    async def _read(self, ids: list[str]) -> _Found:
-        readings = await asyncio.gather(*[store.read(ids) for store in self._stores])
-        return {id: [found.get(id) for found in readings] for id in ids}
-
     def _differs(self, found: list[StoredContent | None]) -> bool:
         if any((one is None) != (found[0] is None) for one in found):
             return True
-        return len(self._digests(found)) > 1
-
-    def _digests(self, found: list[StoredContent | None]) -> set[bytes | None]:
-        return {
-            one.digest()
-            for store, one in zip(self._stores, found, strict=True)
-            if store.content is not None and one is not None
-        }
+        pairs = zip(self._stores, found, strict=True)
+        return len({it.digest() for store, it in pairs if it and store.content is not None}) > 1
 
     async def _ids_of_open(self) -> set[str]:
         """Wait for open coordinations, and return the ids changed by those that stay open."""
         await self._open_coordinations.wait()
         self.report.still_open = sorted(self._open_coordinations.stuck)
+        stores, syntaxes = {it.name: it for it in self._stores}, syntaxes_of(self._service.stores)
         open_ids: set[str] = set()
-        for operation in await self._open_coordinations.operations():
-            for store in self._stores:
-                if store.name == operation.get("store"):
-                    open_ids.update(
-                        store.ids_in(Change(operation, syntaxes_of(self._service.stores)))
-                    )
+        for id in self.report.still_open:
+            record = await self._service.describe(id)
+            for operation in record.operations if record else ():
+                if store := stores.get(operation["store"]):
+                    open_ids.update(store.ids_in(Change(operation, syntaxes)))
         return open_ids
 
     # ---- repairs --------------------------------------------------------------------------------
@@ -184,13 +172,9 @@ class Comparer:
             differences += await asyncio.gather(*[one.run(is_repair) for one in some])
         return differences
 
-    def _repairs(
-        self,
-        differing: list[tuple[str, list[StoredContent | None]]],
-        rebuild: Mapping[str, Rebuild],
-    ) -> Iterator[Repair]:
+    def _repairs(self, differing: _Found, rebuild: Mapping[str, Rebuild]) -> Iterator[Repair]:
         truth = self._stores[self._truth]
-        for id, found in differing:
+        for id, found in sorted(differing.items()):
             expected = found[self._truth]
             for store, current in zip(self._stores, found, strict=True):
                 kind = _kind(truth, store, current, expected)
@@ -292,19 +276,8 @@ def _kind(
     return "different" if is_compared and current.digest() != expected.digest() else None
 
 
-async def compare(
-    service: ServiceCore,
-    keys: Mapping[str, str],
-    *,
-    truth: str | None,
-    contents: Mapping[str, str] | None,
-    repair: bool,
-    rebuild: Mapping[str, Rebuild] | None,
-    limit: int,
-    patience: float,
-    whole: ConsistentRead | None,
-) -> Comparison:
-    """Validate the arguments, and compare the stores."""
+def check_arguments(keys: Mapping[str, str], truth: str | None, repair: bool) -> str:
+    """Validate the arguments of a comparison, and return its source of truth."""
     if len(keys) < 2:
         raise InvalidRequest("compare() requires the keys of at least two stores")
     if repair and truth is None:
@@ -314,9 +287,7 @@ async def compare(
     chosen = next(iter(keys)) if truth is None else truth
     if chosen not in keys:
         raise InvalidRequest(f"truth must be one of {', '.join(keys)}, got {chosen!r}")
-    stores = keys_of(service.stores, dict(keys), dict(contents or {}))
-    comparer = Comparer(service, stores, chosen, patience, whole)
-    return await comparer.run(rebuild or {}, repair, limit)
+    return chosen
 
 
 class Spool:

@@ -120,15 +120,16 @@ class Conversations:
         own = {thread for thread, found in subjects.items() if found & self._person.owners}
         shared = {thread for thread in own if subjects[thread] - self._person.owners - {""}}
         own -= shared
+        deletes = [f"DELETE FROM {table} WHERE thread = ?" for table in tables]
         for some in batches(sorted(own), _THREADS_PER_BATCH):
-            await self._execute(
-                *[
-                    self._sql.execute(f"DELETE FROM {table} WHERE thread = ?", id)
-                    for id in some
-                    for table in tables
-                ]
-            )
-        self.deleted = own | await self._deleted_before()
+            await self._execute(*(self._sql.execute(it, id) for id in some for it in deletes))
+        # The journal may still have threads that were deleted earlier, with an unknown subject.
+        self.deleted = own | {
+            change.values[0]
+            for trace in await self._person.find([_TABLES[0]])
+            for change in self._changes_in(trace)
+            if change.names == ["delete", "from", _TABLES[0], "where", "thread"]
+        }
         receipt.left += [
             f"the LangGraph conversation {self._person.masked(it)!r}, which also belongs to "
             "someone else; delete it with delete_thread(), and erase again"
@@ -147,15 +148,6 @@ class Conversations:
                 "checkpoints will be stored, so erase again afterwards"
             )
         receipt.conversations = len(own & stored)
-
-    async def _deleted_before(self) -> set[str]:
-        """Return the deleted threads still in the journal. Their subject may be unknown."""
-        return {
-            change.values[0]
-            for trace in await self._person.find([_TABLES[0]])
-            for change in self._changes_in(trace)
-            if change.names == ["delete", "from", _TABLES[0], "where", "thread"]
-        }
 
     def concerns(self, trace: Trace) -> bool:
         """Whether a coordination changed a deleted conversation."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Collection
-from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING
 
@@ -18,12 +17,12 @@ from .._base.formatting import count_of
 from .._base.ids import mint
 from .._base.workflow_names import is_dispatcher
 from .._coordination.internals import Internals
-from .._engine import COMPACT_TOPIC, QUEUE_WORKFLOW, queue_in
+from .._engine import COMPACT_TOPIC, QUEUE_WORKFLOW, Runs, queue_in
 from .leftovers import REVIEW, listed
 from .person import CERTAIN, Scope
 
 if TYPE_CHECKING:
-    from .._engine import Coordinator, Trace
+    from .._engine import Trace
     from .erasure import Erasure
 
 
@@ -42,17 +41,21 @@ class Dispatchers:
 
     async def erase(self, found: list[Trace], run_ids: Collection[str], receipt: Erasure) -> None:
         """Drop the records about the person and their finished runs, and report what remains."""
-        request_id = mint()
+        internals, request_id = Internals(self._service), mint()
         traces = await self._person.find(run_ids) if run_ids else found
         traces = [it for it in traces if is_dispatcher(it.id)]
         for trace in traces:
             if trace.mention and trace.id.startswith(f"{QUEUE_WORKFLOW}/"):
                 await self._erase_reasons(trace.id)
-            await Internals(self._service).notify(trace.id, COMPACT_TOPIC, request_id)
+            await internals.notify(trace.id, COMPACT_TOPIC, request_id)
         ids = [it.id for it in traces if it.mention or it.has_id]
         if not ids:
             return
-        deadline = monotonic() + (self._timeout_seconds if await self._may_have_owner() else 0)
+        may_have_owner = (
+            internals.workflows is not None
+            or len((await internals.journal_status())["instances_alive"]) > 1
+        )
+        deadline = monotonic() + (self._timeout_seconds if may_have_owner else 0)
         traces = await self._person.read(ids)
         # The request is dropped together with the obsolete records.
         while any(request_id in it.messages for it in traces) and monotonic() < deadline:
@@ -75,16 +78,11 @@ class Dispatchers:
         for control in json.loads(load).get("controls", ()):
             mention = person.mention_in(control["reason"])
             if mention == CERTAIN or (mention and person.is_confirmed("journal", id)):
-                await internals.call_engine(partial(_erase_reason, id, control["at"]))
+                change = {"change": "erase_reason", "at": control["at"], "by": "", "reason": ""}
+                name = id.partition("/")[2]
+                await internals.call_engine(Runs.control_queue, name, json.dumps(change))
             elif mention:
                 self._with_reasons.add(id)
-
-    async def _may_have_owner(self) -> bool:
-        internals = Internals(self._service)
-        if internals.workflows is not None:
-            return True
-        status = await internals.journal_status()
-        return len(status["instances_alive"]) > 1
 
     def _left(self, traces: list[Trace], request_id: str) -> list[str]:
         defined = [it.id for it in traces if it.is_defined_by_subject]
@@ -122,8 +120,3 @@ class Dispatchers:
                 "them finish, then erase again"
             )
         return left
-
-
-def _erase_reason(id: str, at: int, engine: Coordinator, future: asyncio.Future[bool]) -> None:
-    control = {"change": "erase_reason", "at": at, "by": "", "reason": ""}
-    engine.runs().control_queue(id.partition("/")[2], json.dumps(control), future)

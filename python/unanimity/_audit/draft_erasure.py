@@ -135,8 +135,10 @@ class DraftErasure:
 
     async def made_by(self, traces: Iterable[Trace]) -> set[str]:
         """Return the drafts of runs and their descendants, even if no record mentions them."""
-        origins = by_origin(traces)
-        return {id for it in self._tables if origins for id in await it.made_by(origins)}
+        origins, rows = by_origin(traces).keys(), []
+        for tables in self._tables if origins else ():
+            rows += await tables.select("erasure_marks IS NOT NULL")
+        return {it["id"] for it in rows if origins & json.loads(it["erasure_marks"])}
 
     def add_unreviewed(self, of_runs: set[str]) -> None:
         """Add the drafts of runs that were found to be the person's only after the deletion."""

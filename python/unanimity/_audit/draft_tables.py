@@ -136,13 +136,6 @@ class DraftTables:
                 )
         return rows
 
-    async def made_by(self, origins: Collection[str]) -> set[str]:
-        """Return the drafts with one of these origins."""
-        rows = await self.select("erasure_marks IS NOT NULL")
-        return {
-            it["id"] for it in rows if any(m in origins for m in json.loads(it["erasure_marks"]))
-        }
-
     async def parts(self, id: str, after: int = 0) -> dict[int, str]:
         """Read a draft's additions in order, by position."""
         select = f"SELECT position, content FROM {_PARTS} WHERE draft = ? AND position > ?"

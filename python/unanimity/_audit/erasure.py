@@ -24,7 +24,7 @@ from .._base.contexts import contextmanager
 from .._base.formatting import count_of
 from .._base.paths import exists
 from .._coordination.internals import Internals
-from .._engine import changes_in
+from .._engine import Coordinator, changes_in
 from .._events.buses import InProcessEventBus, JournalEventBus
 from .._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
 from .._facts.marks import ERASING, ERASURE_KEY, NOTED_IDS, commit_private, lock_of_subject
@@ -43,8 +43,8 @@ from .draft_erasure import DraftErasure
 from .fact_erasure import FactErasure
 from .free_space import overwrite_free_space, purge_files
 from .journal_erasure import ERASING_IDS, JournalErasure
-from .keys import KeyValueKeys, NoRows, StoreKeys, TableKeys, keys_of, syntaxes_of
-from .leftovers import REVIEW, Leftovers, Location, Note, listed
+from .keys import NoRows, StoreKeys, TableKeys, keys_of, syntaxes_of
+from .leftovers import REVIEW, Leftovers, Location, listed
 from .open_coordinations import OpenCoordinations
 from .person import CERTAIN, POSSIBLE, IdMentions, Person, Scope, singulars_of
 from .table_search import TableSearch
@@ -149,11 +149,11 @@ class Eraser:
         self._deleted = {store.name: 0 for store in scope.stores}
         self._open_coordinations = OpenCoordinations(scope.service, self._deleted, scope.patience)
         self._leftovers = Leftovers(scope)
-        self._note = Note(scope, self._leftovers)
-        self._deleted_ids = self._note.deleted_ids
+        self._deleted_ids = self._leftovers.deleted_ids
         self._id_mentions = IdMentions(scope)
         self._resolved: set[Location] = set()
-        self._journal = JournalErasure(scope, self._note, self._id_mentions)
+        self._journal = JournalErasure(scope, self._leftovers, self._id_mentions)
+        self._file = _journal_file(scope.service)
         self._conversations = Conversations(scope)
         self._facts = FactErasure(scope)
         self._search = TableSearch(scope, self._id_mentions)
@@ -183,10 +183,12 @@ class Eraser:
         await self._drafts.notify_runs()
         await self._clean_history(receipt, open_at_erasure)
         await self._count_parked_events(receipt)
-        receipt.left += [
-            f"{replaced}, the journal from before a restore; delete it when you no longer need it"
-            for replaced in await in_thread(_replaced_journals, self._service)
-        ]
+        if self._file is not None:
+            replaced = self._file.parent.glob(f"{escape(self._file.name)}-replaced-*")
+            receipt.left += [
+                f"{it}, the journal from before a restore; delete it when you no longer need it"
+                for it in await in_thread(sorted, replaced)
+            ]
         for name, store in self._service.stores.items():
             if isinstance(store, FileStore):
                 deleted = self._deleted_keys(name)
@@ -251,7 +253,7 @@ class Eraser:
             if ids or without_row or not attempt:
                 await self._delete(ids + without_row)
             if not ids and not without_row:
-                self._note.journal_ids |= self._deleted_ids | self._facts.logged
+                self._leftovers.journal_ids |= self._deleted_ids | self._facts.logged
                 return
         raise UnanimityError(
             "the erasure cannot finish, because new data keeps being written for this subject; "
@@ -303,10 +305,7 @@ class Eraser:
     def _names_of(self, ids: set[str]) -> set[tuple[str, str]]:
         """Return the names under which a draft lists these ids."""
         names = {(self._table.name, it) for it in map(document_of, ids) if it}
-        for store in self._stores:
-            keys = map(store.key_of, ids) if isinstance(store, KeyValueKeys) else ids
-            names.update((store.name, key) for key in keys)
-        return names
+        return names | {(store.name, store.key_of(id)) for store in self._stores for id in ids}
 
     async def _read(self, store: StoreKeys, ids: list[str]) -> Collection[str]:
         is_deleted = any(self._deleted.values())
@@ -316,7 +315,7 @@ class Eraser:
 
     async def _clean_history(self, receipt: Erasure, open_at_erasure: set[str]) -> None:
         """Find out what else the person's coordinations wrote, and then remove them."""
-        journal, leftovers, note = self._journal, self._leftovers, self._note
+        journal, leftovers = self._journal, self._leftovers
         await journal.find(self._conversations, self._drafts.ids, self._facts)
         finished = [it for it in journal.traces if it.is_finished and ERASING not in it.metadata]
         uncovered = UncoveredChanges(self._scope, self._facts.logged)
@@ -334,7 +333,7 @@ class Eraser:
         await self._clean_traces(receipt)
         rewrites = await self._plan_rewrite()
         if journal.has_work:
-            await note.write(with_ids=True)
+            await leftovers.write_note(with_ids=True)
         run_ids = [it.id for it in finished if it.is_run]
         await Dispatchers(self._scope).erase(journal.found, run_ids, receipt)
         await journal.remove(receipt, open_at_erasure)
@@ -348,11 +347,11 @@ class Eraser:
         needs_ids = (
             len(receipt.left) > reported or journal.is_uncertain_by_id or self._search.has_ids
         )
-        needs_ids &= bool(note.journal_ids)
+        needs_ids &= bool(leftovers.journal_ids)
         self._report_bus(receipt)
         if leftovers.of_kind("space"):
             receipt.left.append(
-                f"fragments of removed records in unused parts of {_journal_file(self._service)}; "
+                f"fragments of removed records in unused parts of {self._file}; "
                 "erase again with 'space' in confirmed=, which rewrites the entire file"
             )
             receipt.locations.append("space")
@@ -361,19 +360,21 @@ class Eraser:
         found |= {Location("shared", rows, id) for id in self._facts.shared}
         leftovers.report(found, receipt.left, receipt.locations)
         journal.report_uncertain(receipt)
-        obsolete = [*note.stored]
+        obsolete = [*leftovers.notes]
         if needs_ids or leftovers.locations:
-            await note.write(with_ids=needs_ids)
+            await leftovers.write_note(with_ids=needs_ids)
         await self._purge(obsolete, rewrites, receipt)
 
     async def _plan_rewrite(self) -> bool:
         """Whether to rewrite the journal's file. If it is needed but too costly, it is listed."""
-        person, file = self._person, _journal_file(self._service)
+        person, file = self._person, self._file
         is_needed = self._journal.has_work or bool(self._leftovers.of_kind("space"))
         self._leftovers.keep_only("space", ())
         if file is None or person.is_checked("space"):
             return False
-        size, table, rows = _size_of(file), self._table._table, len(self._deleted_ids)
+        # A connection string of PostgreSQL need not be a URL.
+        size = file.stat().st_size if exists(file) else 0
+        table, rows = self._table._table, len(self._deleted_ids)
         if size > _REWRITE_BYTES_MAX and self._stores:
             rows += len(await table.fetch(f"SELECT 1 FROM {table.name} LIMIT {_REWRITE_ROWS_MAX}"))
         factor = max(1, min(rows, _REWRITE_ROWS_MAX) / _ROWS_PER_REWRITE)
@@ -389,9 +390,7 @@ class Eraser:
             try:
                 await self._journal.remove_coordinations(notes)
                 if not internals.is_journal_in_cluster:
-                    await internals.call_engine(
-                        lambda engine, future: engine.purge(rewrites, future)
-                    )
+                    await internals.call_engine(Coordinator.purge, rewrites)
             except UnanimityError as error:
                 if "journal" in receipt.locations:
                     return
@@ -404,9 +403,7 @@ class Eraser:
     def _deleted_keys(self, name: str) -> list[str]:
         """Return the person's keys in a store that this erasure has deleted or found gone."""
         keys = next((it for it in self._stores if it.name == name), None)
-        deleted = sorted(self._deleted_ids) if keys is not None else []
-        if isinstance(keys, KeyValueKeys):
-            deleted = list(map(keys.key_of, deleted))
+        deleted = [] if keys is None else list(map(keys.key_of, sorted(self._deleted_ids)))
         others = (it for it in self._resolved if it.store == name)
         return deleted + [it.name for it in others if it.kind in ("key", "deleted")]
 
@@ -479,7 +476,7 @@ class Eraser:
                 values = [row["operations"], row["metadata"]]
                 mention = max(person.mention_in(values), POSSIBLE * person.has_id_in(values))
                 for change in changes_in(row["operations"], syntaxes):
-                    by_id = await self._id_mentions.in_change(change, self._note.journal_ids)
+                    by_id = await self._id_mentions.in_change(change, self._leftovers.journal_ids)
                     mention = max(mention, by_id)
                 if not row["is_refused"]:
                     waiting += bool(mention)
@@ -535,18 +532,6 @@ def _journal_file(service: ServiceCore) -> Path | None:
     if Internals(service).is_journal_in_cluster or "://" in journal or journal == "memory:":
         return None
     return Path(journal).resolve()
-
-
-def _size_of(file: Path) -> int:
-    # A connection string of PostgreSQL need not be a URL.
-    return file.stat().st_size if exists(file) else 0
-
-
-def _replaced_journals(service: ServiceCore) -> list[str]:
-    """Return the directories in which `unanimity restore` has kept replaced journals."""
-    if (path := _journal_file(service)) is None:
-        return []
-    return sorted(map(str, path.parent.glob(f"{escape(path.name)}-replaced-*")))
 
 
 async def erase(

@@ -30,6 +30,7 @@ _VACUUM_BYTES_MAX = 1 << 30
 _SELECT_CHANGES = (
     "SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB 'memory_vectors*_changes'"
 )
+_SELECT_INDEXES = "SELECT name FROM sqlite_master WHERE sql LIKE 'CREATE VIRTUAL%USING fts5%'"
 _TOKENS = "fencing_tokens.log"
 
 
@@ -66,9 +67,9 @@ def _purge(file: str, vacuums: bool) -> bool:
     """Returns whether the write-ahead log could be emptied."""
     with closing(sqlite3.connect(file, timeout=_SQLITE_SECONDS)) as connection:
         connection.execute("PRAGMA secure_delete = ON")
-        for name in _text_indexes(connection):
+        for (name,) in connection.execute(_SELECT_INDEXES).fetchall():
             # The index retains the words of deleted rows until its segments are merged.
-            connection.execute(f"INSERT INTO {name} ({name}) VALUES ('optimize')")
+            connection.execute(f"INSERT INTO {_quoted(name)} ({_quoted(name)}) VALUES ('optimize')")
         for (name,) in connection.execute(_SELECT_CHANGES).fetchall():
             connection.execute(f'DELETE FROM "{name}"')
         connection.commit()
@@ -120,12 +121,6 @@ def _does_index_keep_rowids() -> bool:
 
 def _quoted(name: str) -> str:
     return f"`{name.replace('`', '``')}`"
-
-
-def _text_indexes(connection: sqlite3.Connection) -> list[str]:
-    """Return the quoted names of the FTS5 tables."""
-    select = "SELECT name FROM sqlite_master WHERE sql LIKE 'CREATE VIRTUAL%USING fts5%'"
-    return [_quoted(name) for (name,) in connection.execute(select).fetchall()]
 
 
 async def purge_files(

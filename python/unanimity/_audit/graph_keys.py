@@ -42,8 +42,6 @@ _UNUSED_BY_DEGREE = (
 class GraphKeys(StoreKeys):
     """The ids in a node property, specified as `Label.property`."""
 
-    _POSITION = "id(n)"
-
     def __init__(self, name: str, store: GraphStore, location: str, content: str | None) -> None:
         """Validate the location. `content` names another property."""
         super().__init__(name, content)
@@ -56,12 +54,17 @@ class GraphKeys(StoreKeys):
         self._store, self._label = store, label
         self._nodes, self._id = f"MATCH (n:{_quoted(label)})", f"n.{_quoted(key)}"
         self._content = "null" if content is None else f"n.{_quoted(content)}"
+        self._is_falkor = isinstance(store, FalkorStore)
+        # The items of a list in Ladybug have one type, so it compares ids as strings.
+        compared = self._id if self._is_falkor else f"CAST({self._id} AS STRING)"
+        self._matching = f"{self._nodes} WHERE {compared} IN $ids"
 
     async def pages(self) -> AsyncIterator[list[tuple[str, bytes | None]]]:
         """Yield all ids, in node order."""
+        position = "id(n)" if self._is_falkor else "offset(id(n))"
         statement = (
-            f"{self._nodes} WHERE {self._POSITION} > $after AND {self._id} IS NOT NULL "
-            f"RETURN {self._id}, {self._content}, {self._POSITION} AS position "
+            f"{self._nodes} WHERE {position} > $after AND {self._id} IS NOT NULL "
+            f"RETURN {self._id}, {self._content}, {position} AS position "
             f"ORDER BY position LIMIT {_NODES_PER_PAGE}"
         )
         after = -1
@@ -88,10 +91,6 @@ class GraphKeys(StoreKeys):
                 raise
             return []
 
-    @property
-    def _matching(self) -> str:
-        return f"{self._nodes} WHERE {self._id} IN $ids"
-
     async def is_own(self, table: Sequence[str]) -> bool:
         """Whether this is the label."""
         return table[0] == self._label
@@ -117,10 +116,6 @@ class GraphKeys(StoreKeys):
             "exists": found is not None,
         }
 
-    def delete(self, id: str, found: StoredContent) -> list[Operation]:
-        """Delete the node and its edges, unless its content has changed."""
-        return [self.check(id, found), *self.delete_all([id])]
-
     def delete_all(self, ids: list[str]) -> list[Operation]:
         """Delete the nodes and their edges."""
         statement = f"{self._matching} DETACH DELETE n"
@@ -141,21 +136,8 @@ class GraphKeys(StoreKeys):
         return [self.check(id, found), change]
 
     def _values(self, ids: list[str]) -> list[Any]:
-        """Return the ids as strings, and also as integers if they are numeric."""
-        return [*ids, *(int(id) for id in ids if is_number(id))]
-
-
-class LadybugKeys(GraphKeys):
-    """Compares ids as strings, because the items of a list in Ladybug have one type."""
-
-    _POSITION = "offset(id(n))"
-
-    @property
-    def _matching(self) -> str:
-        return f"{self._nodes} WHERE CAST({self._id} AS STRING) IN $ids"
-
-    def _values(self, ids: list[str]) -> list[Any]:
-        return ids
+        """Return the ids as strings, and in FalkorDB also as integers if they are numeric."""
+        return [*ids, *(int(id) for id in ids if self._is_falkor and is_number(id))]
 
 
 def _quoted(name: str) -> str:
@@ -183,7 +165,6 @@ class FactKeys(GraphKeys):
                 "memory; use Memory.compare()"
             )
         super().__init__(name, store, location, content)
-        self._is_falkor = isinstance(store, FalkorStore)
         self._unused = _UNUSED_BY_DEGREE if self._is_falkor else _UNUSED
         # A node or an edge that has lost its id is listed under the empty id.
         self._id, self._fact, self._entity = (

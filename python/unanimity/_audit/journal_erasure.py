@@ -12,16 +12,23 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from functools import partial
 from operator import attrgetter
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of
 from .._base.workflow_names import INBOX_STORE, WORKFLOW_KEY, is_dispatcher, workflows_in
 from .._coordination.internals import Internals
-from .._engine import ERASURE_NOTE_KEY, OPTIONS_KEY, RunHistory, erase_snapshots, is_short_number
+from .._engine import (
+    ERASURE_NOTE_KEY,
+    OPTIONS_KEY,
+    Coordinator,
+    RunHistory,
+    erase_snapshots,
+    is_short_number,
+)
 from .._exceptions import UnanimityError
 from .._facts.links import DOCUMENT, FACT
 from .._facts.marks import ERASING, NOTED_IDS, OWNERS
@@ -30,13 +37,13 @@ from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
 from .draft_tables import DRAFT_NAMES, DRAFT_ORIGIN, DRAFT_PREFIX
 from .generations import EarlierGenerations, linked_to, linked_to_parents
-from .keys import KeyValueKeys, StoreKeys, TableKeys
-from .leftovers import REVIEW, Location, Note, listed
+from .keys import StoreKeys, TableKeys
+from .leftovers import REVIEW, Leftovers, Location, listed
 from .person import CERTAIN, POSSIBLE, Scope, TracedEvent
 from .uncovered import is_of_known_people
 
 if TYPE_CHECKING:
-    from .._engine import Change, Coordinator, Trace
+    from .._engine import Change, Trace
     from .conversations import Conversations
     from .erasure import Erasure
     from .fact_erasure import FactErasure
@@ -54,11 +61,11 @@ _DRAFT_CREATION = "draft_create"
 class JournalErasure:
     """The records of one person in a journal."""
 
-    def __init__(self, scope: Scope, note: Note, ids: IdMentions) -> None:
+    def __init__(self, scope: Scope, leftovers: Leftovers, ids: IdMentions) -> None:
         """Start without findings."""
-        self._service, self._person, self._note = scope.service, scope.person, note
+        self._service, self._person, self._leftovers = scope.service, scope.person, leftovers
         self._stores, self._patience, self._ids = scope.stores, scope.patience, ids
-        self._streams = StreamErasure(scope, note)
+        self._streams = StreamErasure(scope, leftovers)
         self._generations = EarlierGenerations(scope.person)
         self.found: list[Trace] = []
         """Everything that the search has returned, including queues and schedules."""
@@ -74,15 +81,15 @@ class JournalErasure:
 
     async def find_ids(self) -> None:
         """Find the person's previously deleted ids, which now exist only in the journal."""
-        note, spellings = self._note, self._person.spellings
+        leftovers, spellings = self._leftovers, self._person.spellings
         key_values = [it for it in self._stores if not isinstance(it, TableKeys)]
         found = await self._person.find([self._person.digest])
         runs = [it.id for it in found if it.is_run and it.mention == CERTAIN]
         for id in await self.drafts_of(await self._person.read(runs) if runs else ()):
-            note.leftovers.add(Location("draft", "", id))
+            leftovers.add(Location("draft", "", id))
         for trace in found:
             if ERASURE_NOTE_KEY in trace.metadata:
-                note.read(trace)
+                leftovers.read_note(trace)
                 continue
             # An operation may have been rejected because its id belongs to someone else.
             if not (applied := [it for it in trace.changes if it.is_applied]):
@@ -90,14 +97,14 @@ class JournalErasure:
             noted = trace.metadata.get(NOTED_IDS, ())
             if trace.mention == CERTAIN and trace.is_finished and _has_own_statements(trace):
                 self.with_statements.append(trace)
-            note.deleted_ids.update(id for id, subject in noted if subject in spellings)
+            leftovers.deleted_ids.update(id for id, subject in noted if subject in spellings)
             if trace.metadata.get(ERASING) in spellings:
-                note.journal_ids.update(trace.metadata.get(ERASING_IDS, ()))
+                leftovers.journal_ids.update(trace.metadata.get(ERASING_IDS, ()))
             mentions = [it.is_applied for it in trace.changes if it.mention == CERTAIN]
             is_certain = trace.mention == CERTAIN and (any(mentions) or not mentions)
             # If there are several ids, it is unknown which of them belong to the subject.
             if is_certain and len(_ids_in(trace, trace.changes, key_values)) == 1:
-                note.journal_ids.update(_ids_in(trace, applied, key_values))
+                leftovers.journal_ids.update(_ids_in(trace, applied, key_values))
 
     async def runs_among(self, names: Collection[str]) -> dict[str, Trace]:
         """Return the runs that still exist, by their names in the table of owners."""
@@ -125,10 +132,11 @@ class JournalErasure:
         self, conversations: Conversations, drafts: Collection[str], facts: FactErasure
     ) -> None:
         """Find the coordinations and events with the person's data, or their `facts`."""
-        person, leftovers = self._person, self._note.leftovers
-        names = set(self._names_of(self._note.journal_ids))
+        person, leftovers = self._person, self._leftovers
+        known = leftovers.journal_ids
+        names = known | {store.key_of(id) for store in self._stores for id in known}
         drafted = {DRAFT_PREFIX + id for id in drafts}
-        person.look_for_ids(self._note.deleted_ids, self._ids.fields)
+        person.look_for_ids(self._leftovers.deleted_ids, self._ids.fields)
         # Only earlier releases have journaled the values of links.
         links = [FACT, DOCUMENT] * await facts.owners.is_upgraded()
         self.found = await person.find(
@@ -178,13 +186,13 @@ class JournalErasure:
 
     async def _mention_of_ids(self, trace: Trace, names: set[str]) -> int:
         """Return the certainty that a coordination concerns the person's ids, or their keys."""
-        note, metadata = self._note, trace.metadata
+        leftovers, metadata = self._leftovers, trace.metadata
         # The draft itself may have been deleted.
         drafted = names.intersection(metadata.get(DRAFT_NAMES, ()))
         noted = (id for id, _ in metadata.get(NOTED_IDS, ()))
-        if not (all(map(is_short_number, drafted)) and note.journal_ids.isdisjoint(noted)):
+        if not (all(map(is_short_number, drafted)) and leftovers.journal_ids.isdisjoint(noted)):
             return CERTAIN
-        mentions = [await self._ids.in_change(it, note.journal_ids) for it in trace.changes]
+        mentions = [await self._ids.in_change(it, leftovers.journal_ids) for it in trace.changes]
         if CERTAIN in mentions:
             return CERTAIN
         if NOTED_IDS in metadata or CHECKPOINT_NOTE in metadata:
@@ -193,32 +201,34 @@ class JournalErasure:
             return POSSIBLE * self._person.has_id_in(added)
         if any(mentions):
             # The other ids in the journal may be those of other people's rows.
-            mentions = [await self._ids.in_change(it, note.deleted_ids) for it in trace.changes]
+            mentions = [
+                await self._ids.in_change(it, leftovers.deleted_ids) for it in trace.changes
+            ]
         return POSSIBLE * bool(drafted or trace.has_id or any(mentions))
 
     @property
     def is_uncertain_by_id(self) -> bool:
         """Whether something that is reported can only be found again by the person's ids."""
         is_any = any(it.id in self._found_by_id for it in self._uncertain)
-        return is_any or self._streams.is_uncertain_by_id
-
-    def _names_of(self, ids: Collection[str]) -> Iterator[str]:
-        """Yield the ids, and the keys derived from them, as they appear in operations."""
-        yield from ids
-        for store in self._stores:
-            if isinstance(store, KeyValueKeys):
-                yield from map(store.key_of, ids)
+        return is_any or any(it.has_id for it in self._streams.uncertain)
 
     async def review_leftovers(self) -> None:
         """Sort the events, and the runs that the person's transactions have passed values to."""
-        person, leftovers = self._person, self._note.leftovers
-        await self._find_events()
+        person, leftovers = self._person, self._leftovers
+        await self._streams.find()
+        # The journal has a second copy of an event, in the request that appended it.
+        appended = {(it.coordination_id, it.stream) for it in self._streams.events}
+        for trace in await person.read({id for id, _ in appended} - {it.id for it in self.traces}):
+            if any((trace.id, it.stream) in appended for it in trace.changes):
+                self.traces.append(trace)
         if self._streams.events:
             for name, store in self._service.stores.items():
                 if own_method(store, "apply_event") is not None:
                     leftovers.add(Location("projection", name, "projection"))
         own = {it.id for it in self.traces}
-        for id in await self._senders_to({it.id for it in self.traces if _can_be_joined(it)}):
+        # Debounced runs cannot have joined a run without options.
+        joinable = {it.id for it in self.traces if it.is_run and OPTIONS_KEY in it.metadata}
+        for id in await self._senders_to(joinable):
             leftovers.add(Location("run", "", id))
         runs = leftovers.of_kind("run") | await linked_to_parents(person, self.traces)
         # A message to a debounced run ends up in the last run of the chain that it has joined.
@@ -248,17 +258,6 @@ class JournalErasure:
             senders |= level
         return senders
 
-    async def _find_events(self) -> None:
-        await self._streams.find()
-        # The journal has a second copy of an event, in the request that appended it.
-        appended = {(it.coordination_id, it.stream) for it in self._streams.events}
-        appending = {id for id, _ in appended} - {it.id for it in self.traces}
-        self.traces += [
-            trace
-            for trace in await self._person.read(appending)
-            if any((trace.id, it.stream) in appended for it in trace.changes)
-        ]
-
     @property
     def has_work(self) -> bool:
         """Whether `remove` would remove anything."""
@@ -277,7 +276,7 @@ class JournalErasure:
         kept: list[str] = []
         try:
             receipt.journal, kept = await self.remove_coordinations(sorted(finished))
-            leftovers, removed = self._note.leftovers, finished.keys() - kept
+            leftovers, removed = self._leftovers, finished.keys() - kept
             leftovers.keep_only("run", leftovers.of_kind("run") - removed)
             await self._streams.clear(receipt)
         except UnanimityError as error:
@@ -304,7 +303,7 @@ class JournalErasure:
         for attempt in range(_ATTEMPTS_MAX if kept else 0):
             # A transaction stays until its end is recorded and its locks are released.
             await asyncio.sleep(_POLL_SECONDS * attempt)
-            more, kept = await Internals(self._service).call_engine(partial(_remove, kept))
+            more, kept = await Internals(self._service).call_engine(Coordinator.remove, kept)
             removed += more
             if wholes.issuperset(kept):
                 break
@@ -379,38 +378,29 @@ def _is_doubtful(trace: Trace) -> bool:
     return bool(values & {FACT, DOCUMENT} or (trace.mention and not is_of_known_people(trace)))
 
 
-def _can_be_joined(trace: Trace) -> bool:
-    """Whether it is a run that debounced runs may have joined. A run without options is not."""
-    return trace.is_run and OPTIONS_KEY in trace.metadata
-
-
 def _has_own_statements(trace: Trace) -> bool:
     """Whether a coordination has written to tables, and is not one of a memory or an erasure."""
     is_ours = not trace.metadata.keys().isdisjoint((NOTED_IDS, CHECKPOINT_NOTE))
     return not is_ours and any(it.tables for it in trace.changes)
 
 
-def _remove(ids: list[str], engine: Coordinator, future: asyncio.Future[Any]) -> None:
-    engine.remove(ids, future)
-
-
 class StreamErasure:
     """The events and snapshots of one person."""
 
-    def __init__(self, scope: Scope, note: Note) -> None:
+    def __init__(self, scope: Scope, leftovers: Leftovers) -> None:
         """Start without findings."""
-        self._service, self._person, self._note = scope.service, scope.person, note
+        self._service, self._person, self._leftovers = scope.service, scope.person, leftovers
         self.events: list[TracedEvent] = []
         """The events to clear."""
         self.snapshots: list[str] = []
         """The streams whose snapshots must be cleared."""
-        self._uncertain: list[TracedEvent] = []
+        self.uncertain: list[TracedEvent] = []
         self._named: list[str] = []
 
     async def find(self) -> None:
         """Sort the matches, and the other events of their streams."""
-        person, note = self._person, self._note
-        streams = note.leftovers.of_kind("stream") | note.journal_ids
+        person, leftovers = self._person, self._leftovers
+        streams = leftovers.of_kind("stream") | leftovers.journal_ids
         found = await person.find_events(streams)
         self._named = sorted({it.stream for it in found if it.part == "names"})
         # The other events of an aggregate do not repeat whose it is.
@@ -434,33 +424,26 @@ class StreamErasure:
                 else:
                     self.events.append(it)
             elif not person.is_checked(*it.path, is_exact=is_exact):
-                self._uncertain.append(it)
+                self.uncertain.append(it)
         # The snapshot of a stream is deleted with any of its events.
         cleared = {it.stream for it in self.events}
-        self._uncertain = [
-            it for it in self._uncertain if it.part == "data" or it.stream not in cleared
+        self.uncertain = [
+            it for it in self.uncertain if it.part == "data" or it.stream not in cleared
         ]
         linked = streams.union(cleared, self.snapshots)
-        note.leftovers.keep_only("stream", {it.stream for it in self._uncertain} & linked)
+        leftovers.keep_only("stream", {it.stream for it in self.uncertain} & linked)
 
     def _is_own(self, event: TracedEvent) -> bool:
         if event.owner is not None:
             return str(event.owner) in self._person.spellings
-        is_row = event.stream in self._note.deleted_ids and not is_short_number(event.stream)
+        is_row = event.stream in self._leftovers.deleted_ids and not is_short_number(event.stream)
         return is_row or self._person.mention_in(event.stream) == CERTAIN
-
-    @property
-    def is_uncertain_by_id(self) -> bool:
-        """Whether a reported event or snapshot can only be found again by the person's ids."""
-        return any(it.has_id for it in self._uncertain)
 
     async def clear(self, receipt: Erasure) -> None:
         """Remove the data of the person's events and snapshots."""
         call_engine = Internals(self._service).call_engine
         if positions := sorted(it.position for it in self.events):
-            receipt.events = await call_engine(
-                lambda engine, future: engine.remove_event_data(positions, future)
-            )
+            receipt.events = await call_engine(Coordinator.remove_event_data, positions)
         if self.snapshots and (
             count := await call_engine(partial(erase_snapshots, self.snapshots))
         ):
@@ -471,7 +454,7 @@ class StreamErasure:
     def report(self, receipt: Erasure) -> None:
         """Report what may or may not be the person's, and the names that cannot be removed."""
         person, parts = self._person, defaultdict(list)
-        for it in self._uncertain:
+        for it in self.uncertain:
             parts[person.location("events", it.stream)].append(it.path[-1])
         if parts:
             receipt.left.append(

@@ -55,8 +55,6 @@ class StoredContent:
         # Compare digests, because `==` on numpy arrays returns an array.
         return isinstance(other, StoredContent) and self.digest() == other.digest()
 
-    __hash__ = None  # type: ignore[assignment]
-
     def digest(self) -> bytes | None:
         """Return a digest that is the same whether a store returns the content as str or bytes."""
         if self.value is None:
@@ -71,6 +69,9 @@ class StoredContent:
 
 class StoreKeys(ABC):
     """The ids in one store."""
+
+    locks_gaps = False
+    """Whether locking a missing id also locks its neighbours, so that two repairs deadlock."""
 
     def __init__(self, name: str, content: str | None) -> None:
         """`content` names what to compare in addition to the ids. None compares only the ids."""
@@ -101,24 +102,19 @@ class StoreKeys(ABC):
     def check(self, id: str, found: StoredContent | None) -> Operation:
         """Return an operation that aborts the coordination if the content has changed."""
 
-    def lock(self, id: str, found: StoredContent | None) -> list[Operation]:
-        """Like `check`, and keep others from changing the content until the coordination ends."""
-        return [self.check(id, found)]
-
-    @property
-    def locks_gaps(self) -> bool:
-        """Whether locking a missing id also locks its neighbours, so that two repairs deadlock."""
-        return False
+    def key_of(self, id: str) -> str:
+        """Return the name under which operations and drafts list an id."""
+        return id
 
     async def guarded(
         self, id: str, found: StoredContent | None, write: Operation
     ) -> list[Operation]:
         """Return operations that make a user's write, unless the content has changed."""
-        return [*self.lock(id, found), write]
+        return [self.check(id, found), write]
 
-    @abstractmethod
     def delete(self, id: str, found: StoredContent) -> list[Operation]:
-        """Return the operations that delete this content."""
+        """Return the operations that delete an id, unless its content has changed."""
+        return [self.check(id, found), *self.delete_all([id])]
 
     @abstractmethod
     def delete_all(self, ids: list[str]) -> list[Operation]:
@@ -207,18 +203,11 @@ class TableKeys(StoreKeys):
         super().__init__(name, content)
         self._table = Table(store, location, f"the keys of '{name}'")
         self._content = None if content is None else self._table.quoted(content)
+        columns = ", ".join(filter(None, (self._table.id, self._content)))
+        self._select = f"SELECT {columns} FROM {self._table.name} WHERE {self._table.id}"
+        self.locks_gaps = isinstance(store, MySqlStore)
         # Whether the column contains integers. None until the first row has been read.
         self._has_numbers: bool | None = None
-
-    @property
-    def _select(self) -> str:
-        content = "" if self._content is None else f", {self._content}"
-        return f"SELECT {self._table.id}{content} FROM {self._table.name} WHERE {self._table.id}"
-
-    @property
-    def _select_with_version(self) -> str:
-        table, columns = self._table, f"{self._content} AS c, {self._version} AS v"
-        return f"SELECT {table.id} AS i, {columns} FROM {table.name} WHERE {table.name}.{table.id}"
 
     @property
     def _version(self) -> str:
@@ -266,7 +255,10 @@ class TableKeys(StoreKeys):
         native_ids = self._native_ids(ids)
         if self._has_numbers is None or not native_ids:
             return {}
-        select = self._select if self._content is None else self._select_with_version
+        table, select = self._table, self._select
+        if self._content is not None:
+            columns = f"{table.id} AS i, {self._content} AS c, {self._version} AS v"
+            select = f"SELECT {columns} FROM {table.name} WHERE {table.name}.{table.id}"
         rows = await self._rows(f"{select} IN ({marks(native_ids)})", native_ids)
         return {str(id): found for id, found in rows}
 
@@ -337,11 +329,6 @@ class TableKeys(StoreKeys):
         select = "SELECT DISTINCT 1 FROM (SELECT 1 AS one FROM {} WHERE {} FOR UPDATE) AS locked"
         return [self._check(select, id, found)]
 
-    @property
-    def locks_gaps(self) -> bool:
-        """MySQL locks the gap in the index where a missing row would be."""
-        return isinstance(self._table.store, MySqlStore)
-
     async def guarded(
         self, id: str, found: StoredContent | None, write: Operation
     ) -> list[Operation]:
@@ -350,7 +337,7 @@ class TableKeys(StoreKeys):
             levels = await self._table.fetch("SHOW VARIABLES LIKE 't%_isolation'")
             if any(it["Value"].startswith("READ") for it in levels):
                 write = {"expect_rows": 1, **write}
-        return await super().guarded(id, found, write)
+        return [*self.lock(id, found), write]
 
     def _check(self, select: str, id: str, found: StoredContent | None) -> Operation:
         condition, parameters = self._condition(id, found)
@@ -437,16 +424,14 @@ def keys_of(
     _check_names(stores, keys, "stores")
     _check_names(keys, contents, "contents")
     # Imported here, because they import this module.
-    from .graph_keys import FactKeys, GraphKeys, LadybugKeys
+    from .graph_keys import FactKeys, GraphKeys
 
     def kind_of(store: Any, location: str) -> Callable[[str, Any, str, str | None], StoreKeys]:
         if isinstance(store, SqlStore):
             return TableKeys
         if is_graph_store(store) and location == LOCATION:
             return FactKeys
-        if isinstance(store, LadybugStore):
-            return LadybugKeys
-        return GraphKeys if isinstance(store, FalkorStore) else KeyValueKeys
+        return GraphKeys if isinstance(store, (FalkorStore, LadybugStore)) else KeyValueKeys
 
     return [
         kind_of(stores[name], location)(name, stores[name], location, contents.get(name))

@@ -15,20 +15,19 @@ import sys
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from functools import partial
-from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .._base.batches import batches
 from .._base.formatting import count_of
 from .._base.ids import mint
 from .._base.log import logger
+from .._base.timeouts import awaited
 from .._coordination.internals import Internals
 from .._engine import ERASURE_NOTE_KEY, record_empty
 from .._exceptions import StoreError
 from .._stores import own_method
 from ..stores import SqlStore
-from .keys import KeyValueKeys
-from .written_rows import Mark, Scan, WrittenRows
+from .written_rows import Scan, WrittenRows
 
 if TYPE_CHECKING:
     from .._engine import Change, Trace
@@ -40,10 +39,26 @@ REVIEW = "Add the person's to confirmed=, and the others to checked=, and erase 
 _LOG = logger("unanimity.audit")
 _IDS_PER_BATCH = 200
 _NAMED_MAX = 10
-_FOUND = {
-    "match": "the subject, or an id of the person's, occurs in {}. Delete the person's rows there",
-    "unread": "{} could not be searched. Make sure that the store can read its tables",
-    "shared": "facts that may hold the person's data, but lack their subject: {}. Forget them",
+# What a receipt says about each kind of location in a store.
+_DESCRIPTIONS = {
+    "match": "{data}: the subject, or an id of the person's, occurs in {names}. Delete the "
+    "person's rows there",
+    "unread": "{data}: {names} could not be searched. Make sure that the store can read its tables",
+    "shared": "{data}: facts that may hold the person's data, but lack their subject: {names}. "
+    "Forget them",
+    "row": "{count} in store '{store}', {together}, but without a subject: {names}. Set the "
+    "subject of each",
+    "id": "{count} in store '{store}', {together}, but without a row in '{rows}': {names}. Delete "
+    "the person's",
+    "projection": "{data}: its projection has received the person's events. Delete what it has "
+    "built from them, or clear and rebuild it",
+    "unknown": "{data}: operations whose effect is not known, such as procedure calls, custom "
+    "steps or statements on an enlisted connection, were {together}. Delete the person's data "
+    "there",
+    "table": "{data}: {count} that keys= does not cover, {together}: {names}. Delete the person's "
+    "entire rows there",
+    "key": "{data}: {count} that keys= does not cover, {together}: {names}. Delete the person's "
+    "data there",
 }
 _FORMAT = 1
 
@@ -63,15 +78,19 @@ class Location(NamedTuple):
 
 
 class Leftovers:
-    """The locations of one person."""
+    """The ids and the locations that the erasures of one person have found."""
 
     def __init__(self, scope: Scope) -> None:
         """Start without locations."""
         self._service, self._person = scope.service, scope.person
         self._keys = {store.name: store for store in scope.stores}
         self._table, self._column = scope.table, scope.column
-        self.ids: Collection[str] = ()
-        """The person's ids."""
+        self.deleted_ids: set[str] = set()
+        """The ids to delete from the stores."""
+        self.journal_ids: set[str] = set()
+        """The ids whose coordinations are removed from the journal."""
+        self.notes: list[str] = []
+        """The coordinations that have the notes about this person."""
         self.locations: set[Location] = set()
         self._rows: dict[Location, WrittenRows] = {}
         self._errors: dict[str, str] = {}
@@ -82,22 +101,52 @@ class Leftovers:
         if location.kind != "table" or change is None:
             return
         values = set(change.values)
-        links = values.intersection(self._person.spellings) or values.intersection(self.ids)
+        links = values.intersection(self._person.spellings) or values & self.deleted_ids
         rows = self._rows.setdefault(location, WrittenRows())
         rows.add((id, change.operation_id, *change.values), change, links)
 
-    def restore(self, location: Location, links: set[str], marks: dict[Mark, int]) -> None:
-        """Add a location that an earlier erasure has listed, with the result of `seen_in`."""
-        self.locations.add(location)
-        known = self._rows.setdefault(location, WrittenRows(seen=sys.maxsize))
-        # An interrupted erasure leaves several notes.
-        known.links = known.links | links if links and known.links is not None else None
-        known.marks |= marks
+    def read_note(self, trace: Trace) -> None:
+        """Add the note in a coordination, if it is about this person."""
+        note, name = trace.metadata[ERASURE_NOTE_KEY], self._person.with_subject
+        if note["subject"] != self._person.digest:
+            return
+        if note["format"] > _FORMAT:
+            raise StoreError(
+                f"the erasure {trace.id} has format {note['format']}, but this release reads only "
+                f"format {_FORMAT}; upgrade unanimity"
+            )
+        self.notes.append(trace.id)
+        self.deleted_ids.update(map(name, note["deleted_ids"]))
+        self.journal_ids.update(map(name, note["journal_ids"]))
+        for kind, store, own, table, links, marks in note["locations"]:
+            self.add(location := Location(kind, store, name(own), tuple(map(name, table))))
+            # An interrupted erasure leaves several notes.
+            known = self._rows.setdefault(location, WrittenRows(seen=sys.maxsize))
+            links = set(map(name, links))
+            known.links = known.links | links if links and known.links is not None else None
+            known.marks |= {(column, digest): count for column, digest, count in marks}
 
-    def seen_in(self, location: Location) -> tuple[list[str], dict[Mark, int]]:
-        """Return the values by which the person's rows in a table were found, and their marks."""
-        rows = self._rows.get(location)
-        return (sorted(rows.links), rows.marks) if rows and rows.links and rows.seen else ([], {})
+    async def write_note(self, *, with_ids: bool) -> None:
+        """Store the note in a new coordination, which makes the others obsolete."""
+        stored, locations = self._person.without_subject, list[Any]()
+        for it in sorted(self.locations):
+            rows = self._rows.get(it, WrittenRows())
+            links, marks = (
+                (sorted(rows.links), rows.marks) if rows.links and rows.seen else ([], {})
+            )
+            names = [stored(it.name), [*map(stored, it.table)], [*map(stored, links)]]
+            counts = [[*mark, count] for mark, count in sorted(marks.items())]
+            locations.append([it.kind, it.store, *names, counts])
+        ids = {"deleted_ids": self.deleted_ids, "journal_ids": self.journal_ids - self.deleted_ids}
+        note = {
+            "format": _FORMAT,
+            "subject": self._person.digest,
+            **{name: [*map(stored, sorted(it) * with_ids)] for name, it in ids.items()},
+            "locations": locations,
+        }
+        record = (mint(), self._table.name, {ERASURE_NOTE_KEY: note})
+        await Internals(self._service).call_engine(partial(record_empty, *record))
+        self.notes.append(record[0])
 
     async def find_rows(self) -> None:
         """Find the person's rows in other tables, before a foreign key's action unlinks them."""
@@ -139,22 +188,15 @@ class Leftovers:
                 self._errors[store] = type(error).__name__
 
     async def _present(self, kind: str, name: str, some: list[Location]) -> Collection[str]:
-        store, keys, names = (
-            self._service.stores[name],
-            self._keys.get(name),
-            [it.name for it in some],
-        )
+        store, keys = self._service.stores[name], self._keys.get(name)
+        names = [it.name for it in some]
         if kind == "row" and keys is self._table:
             return await self._table.present(names, null_column=self._column)
         if kind == "id" and keys is not None:
             found = list(await keys.present(names))
             return set(found) - (set(await self._table.present(found)) - self.of_kind("row"))
         if kind == "key" and own_method(store, "get") is not None:
-            present = []
-            for key in names:
-                value = store.get(key)
-                present += [key] * ((await value if isawaitable(value) else value) is not None)
-            return present
+            return [key for key in names if await awaited(store.get(key)) is not None]
         if kind == "table" and isinstance(store, SqlStore):
             return names if await self._has_rows(store, some[0]) else ()
         return () if kind == "deleted" else names
@@ -163,7 +205,7 @@ class Leftovers:
         """Whether a table may still have a row that the person's statements wrote."""
         scan = Scan(store, location.table, self._person.digest)
         if await self._is_first_table(location):
-            scan.only_without(self._column, is_explained=bool(self.ids))
+            scan.only_without(self._column, is_explained=bool(self.deleted_ids))
         return await self._rows[location].may_remain(scan)
 
     async def _is_first_table(self, location: Location) -> bool:
@@ -171,9 +213,7 @@ class Leftovers:
 
     def _name_of(self, location: Location) -> str:
         keys = self._keys.get(location.store)
-        if location.kind == "id" and isinstance(keys, KeyValueKeys):
-            return keys.key_of(location.name)
-        return location.name
+        return keys.key_of(location.name) if keys and location.kind == "id" else location.name
 
     def report(self, found: set[Location], left: list[str], locations: list[str]) -> None:
         """Add the locations in stores to a receipt, and those that a search has `found`."""
@@ -189,51 +229,22 @@ class Leftovers:
             groups[it.kind not in ("id", "row"), it.store, it.kind].append(self._name_of(it))
         for (_, store, kind), names in sorted(groups.items()):
             own = [self._person.location("store", store, name) for name in names]
-            shown = listed(map(self._person.masked, names))
-            error = self._errors.get(store)
-            left.append(
-                f"{self._describe(kind, store, len(names), shown)}, and erase again. "
-                + (
+            text = _DESCRIPTIONS[kind].format(
+                data=f"{'other data' if store in self._keys else 'data'} in store '{store}'",
+                count=count_of(len(names), "key" if kind == "id" else kind),
+                names=listed(map(self._person.masked, names)),
+                store=store,
+                rows=self._table.name,
+                together="written together with the person's data",
+            )
+            advice = "If a location has none of the person's data, add it to checked="
+            if error := self._errors.get(store):
+                advice = (
                     f"It could not be checked, because a read failed with {error}; it may have "
-                    "been renamed or dropped. "
-                    if error
-                    else ""
+                    f"been renamed or dropped. {advice}"
                 )
-                + f"If a location has none of the person's data, add it to checked=: {listed(own)}"
-            )
+            left.append(f"{text}, and erase again. {advice}: {listed(own)}")
             locations += own
-
-    def _describe(self, kind: str, store: str, count: int, names: str) -> str:
-        together = "written together with the person's data"
-        data = f"{'other data' if store in self._keys else 'data'} in store '{store}'"
-        if kind in _FOUND:
-            return f"{data}: {_FOUND[kind].format(names)}"
-        if kind == "row":
-            return (
-                f"{count_of(count, 'row')} in store '{store}', {together}, but without a subject: "
-                f"{names}. Set the subject of each"
-            )
-        if kind == "id":
-            return (
-                f"{count_of(count, 'key')} in store '{store}', {together}, but without a row in "
-                f"'{self._table.name}': {names}. Delete the person's"
-            )
-        if kind == "projection":
-            return (
-                f"{data}: its projection has received the person's events. Delete what it has "
-                "built from them, or clear and rebuild it"
-            )
-        if kind == "unknown":
-            return (
-                f"{data}: operations whose effect is not known, such as procedure calls, custom "
-                f"steps or statements on an enlisted connection, were {together}. Delete the "
-                "person's data there"
-            )
-        advice = "entire rows" if kind == "table" else "data"
-        return (
-            f"{data}: {count_of(count, kind)} that keys= does not cover, {together}: {names}. "
-            f"Delete the person's {advice} there"
-        )
 
 
 def listed(names: Iterable[str]) -> str:
@@ -241,57 +252,3 @@ def listed(names: Iterable[str]) -> str:
     names = list(names)
     more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
     return ", ".join(map(repr, names[:_NAMED_MAX])) + more
-
-
-class Note:
-    """What the erasures of one person know."""
-
-    def __init__(self, scope: Scope, leftovers: Leftovers) -> None:
-        """Start without ids."""
-        self._scope, self._person, self.leftovers = scope, scope.person, leftovers
-        self.deleted_ids: set[str] = set()
-        """The ids to delete from the stores."""
-        self.journal_ids: set[str] = set()
-        """The ids whose coordinations are removed from the journal."""
-        self.stored: list[str] = []
-        """The coordinations that have the notes about this person."""
-        leftovers.ids = self.deleted_ids
-
-    def read(self, trace: Trace) -> None:
-        """Add the note in a coordination, if it is about this person."""
-        note, name = trace.metadata[ERASURE_NOTE_KEY], self._person.with_subject
-        if note["subject"] != self._person.digest:
-            return
-        if note["format"] > _FORMAT:
-            raise StoreError(
-                f"the erasure {trace.id} has format {note['format']}, but this release reads only "
-                f"format {_FORMAT}; upgrade unanimity"
-            )
-        self.stored.append(trace.id)
-        self.deleted_ids.update(map(name, note["deleted_ids"]))
-        self.journal_ids.update(map(name, note["journal_ids"]))
-        for kind, store, own, table, links, marks in note["locations"]:
-            location = Location(kind, store, name(own), tuple(map(name, table)))
-            counts = {(column, digest): count for column, digest, count in marks}
-            self.leftovers.restore(location, set(map(name, links)), counts)
-
-    async def write(self, *, with_ids: bool) -> None:
-        """Store the note in a new coordination, which makes the others obsolete."""
-        stored, locations = self._person.without_subject, list[Any]()
-        for it in sorted(self.leftovers.locations):
-            links, marks = self.leftovers.seen_in(it)
-            names = [stored(it.name), [*map(stored, it.table)], [*map(stored, links)]]
-            counts = [[*mark, count] for mark, count in sorted(marks.items())]
-            locations.append([it.kind, it.store, *names, counts])
-        note = {
-            "format": _FORMAT,
-            "subject": self._person.digest,
-            "deleted_ids": list(map(stored, sorted(self.deleted_ids) * with_ids)),
-            "journal_ids": list(
-                map(stored, sorted(self.journal_ids - self.deleted_ids) * with_ids)
-            ),
-            "locations": locations,
-        }
-        record = (mint(), self._scope.table.name, {ERASURE_NOTE_KEY: note})
-        await Internals(self._scope.service).call_engine(partial(record_empty, *record))
-        self.stored.append(record[0])

@@ -37,11 +37,6 @@ class OpenCoordinations:
             waited_for &= await self._open_ids()
         self.stuck = (self.stuck & open_now) | waited_for
 
-    async def operations(self) -> list[dict[str, Any]]:
-        """Return the operations of the `stuck` coordinations."""
-        records = [await self._service.describe(coordination_id) for coordination_id in self.stuck]
-        return [operation for record in records if record for operation in record.operations]
-
     async def all_ids(self) -> set[str]:
         """Return the ids of all open coordinations, including those on other stores."""
         return {row["coordination_id"] for row in await self._open_rows()}
@@ -51,22 +46,13 @@ class OpenCoordinations:
         return await Internals(self._service).history_rows(chosen)
 
     async def _open_ids(self) -> set[str]:
-        open_ids = await self._active_ids()
-        rows = await self._open_rows()
-        open_ids.difference_update(row["coordination_id"] for row in rows)
-        return open_ids | {
-            row["coordination_id"]
-            for row in rows
-            if not self._stores.isdisjoint(row["participating_stores"])
-        }
-
-    async def _active_ids(self) -> set[str]:
-        """Return the ids of this process's coordinations, which may not be in the journal yet."""
         known = self._service.active_coordinations
-        return {
-            coordination_id
-            for coordination_id in await self._service.list_active_coordinations()
+        # This process's coordinations may not be in the journal yet.
+        stores = {
             # If the caller was cancelled, the coordination's stores are unknown, so include it.
-            if coordination_id not in known
-            or not self._stores.isdisjoint(known[coordination_id].participating_stores)
+            id: known[id].participating_stores if id in known else None
+            for id in await self._service.list_active_coordinations()
         }
+        for row in await self._open_rows():
+            stores[row["coordination_id"]] = row["participating_stores"]
+        return {id for id, it in stores.items() if it is None or not self._stores.isdisjoint(it)}

@@ -120,7 +120,7 @@ class Person:
 
     async def find(self, names: Iterable[str] = ()) -> list[Trace]:
         """Find the coordinations that mention the person, or one of these ids, keys or tables."""
-        return await self._rows(partial(self._search.find, list(names)))
+        return await self._rows(self._search.find, list(names))
 
     async def find_continued(self) -> list[Trace]:
         """Find the continued runs without a subject label, and their earlier generations' parts."""
@@ -128,15 +128,14 @@ class Person:
 
     async def read(self, ids: Iterable[str]) -> list[Trace]:
         """Read these coordinations, and the parts of the finished ones."""
-        return await self._rows(partial(self._search.read, list(ids)))
+        return await self._rows(self._search.read, list(ids))
 
     async def find_events(self, streams: set[str]) -> list[TracedEvent]:
         """Find the parts of streams that may be the person's, and the events of these streams."""
-        rows = await self._rows(partial(self._search.find_events, streams))
-        return [TracedEvent(*row) for row in rows]
+        return [TracedEvent(*row) for row in await self._rows(self._search.find_events, streams)]
 
-    async def _rows(self, call: Callable[..., None]) -> list[Any]:
-        rows: Any = await Internals(self._service).call_engine(call)
+    async def _rows(self, call: Callable[..., None], *arguments: object) -> list[Any]:
+        rows: Any = await Internals(self._service).call_engine(partial(call, *arguments))
         return await taken(rows, lambda row: row)
 
     def masked(self, name: str) -> str:
@@ -165,14 +164,11 @@ class Person:
 
     def _depth(self, names: set[str], path: tuple[str, ...]) -> int:
         """Return the length of the longest start of a path that is named, or 0."""
-        shown = [*path]
         for length in range(len(path) if names else 0, 0, -1):
+            shown = self.location(*path[:length])
             if path[0] == "events" and length > 2:
-                shown[1] = self.masked(path[1])
-                is_named = "/".join(shown) in names
-            else:
-                is_named = self.location(*path[:length]) in names
-            if is_named or "/".join(path[:length]) in names:
+                shown = f"{self.location(*path[:2])}/{path[2]}"
+            if shown in names or "/".join(path[:length]) in names:
                 return length
         return 0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from .._base.formatting import count_of
-from .._views.model import Facts, Section, Table, View
+from .._views.model import Facts, Table, View
 from .._views.viewed import Printed
 
 KINDS = ("missing", "orphaned", "different")
@@ -86,14 +86,6 @@ class Comparison(Printed):
             for name, count in self.keys.items()
         ]
         rows = [(one.id, one.store, one.kind, _outcome(one)) for one in self.differences]
-        sections: list[Section] = [
-            Table("stores", ("store", "keys", *KINDS), stores),
-            Table("differences", ("id", "store", "difference", "repair"), rows),
-            Facts(self._facts()),
-        ]
-        return View("", {**vars(self), "total": self.total, "is_same": self.is_same}, sections)
-
-    def _facts(self) -> list[tuple[str, object]]:
         facts: list[tuple[str, object]] = [("source of truth", self.truth)]
         facts.append(("differences", self.total))
         if self.total > len(self.differences):
@@ -106,7 +98,12 @@ class Comparison(Printed):
             )
         if self.still_open:
             facts.append(("still open", ", ".join(self.still_open[:5])))
-        return facts
+        sections = (
+            Table("stores", ("store", "keys", *KINDS), stores),
+            Table("differences", ("id", "store", "difference", "repair"), rows),
+            Facts(facts),
+        )
+        return View("", {**vars(self), "total": self.total, "is_same": self.is_same}, sections)
 
     def __repr__(self) -> str:
         return f"Comparison({self.total} differences, {self.repaired} repaired)"

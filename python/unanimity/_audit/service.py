@@ -60,19 +60,13 @@ class AuditedService(ServiceCore):
         those that have not finished by then. The report counts all differences, and lists the first
         `limit`.
         """
-        from .comparison import compare
+        from .comparison import Comparer, check_arguments
+        from .keys import keys_of
 
-        return await compare(
-            self,
-            self._keys(keys)[0],
-            truth=truth,
-            contents=contents,
-            repair=repair,
-            rebuild=rebuild,
-            limit=limit,
-            patience=patience,
-            whole=None,
-        )
+        keys = self._keys(keys)[0]
+        truth = check_arguments(keys, truth, repair)
+        stores = keys_of(self.stores, dict(keys), dict(contents or {}))
+        return await Comparer(self, stores, truth, patience, None).run(rebuild or {}, repair, limit)
 
     async def erase(
         self,

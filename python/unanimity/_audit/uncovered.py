@@ -73,13 +73,14 @@ class UncoveredChanges:
 
     async def _locations(self, trace: Trace, change: Change) -> AsyncIterator[Location]:
         store, keys = change.store, self._keys.get(change.store)
+        is_of_draft = (change.listed_as or "").startswith(DRAFT_PREFIX)
         if trace.kind == "event_sourcing":
             yield Location("stream", "", change.stream or "")
             yield Location("projection", store, "projection")
         elif store == INBOX_STORE and change.run is not None:
             if change.has_payload:
                 yield Location("run", "", change.run)
-        elif change.stores_nothing or workflows_in([store]) or _is_of_draft(change):
+        elif change.stores_nothing or workflows_in([store]) or is_of_draft:
             pass
         elif change.has_statement:
             async for location in self._of_statement(trace, change, keys):
@@ -94,7 +95,8 @@ class UncoveredChanges:
     async def _of_statement(
         self, trace: Trace, change: Change, keys: StoreKeys | None
     ) -> AsyncIterator[Location]:
-        fact = _fact_of(trace, change) if keys is not None else None
+        # A `Memory` tags each of its statements with the name of a fact.
+        fact = (change.listed_as or change.key) if keys and NOTED_IDS in trace.metadata else None
         if not change.is_understood and fact is None:
             yield Location("unknown", change.store, "unknown")
         for table in change.tables:
@@ -136,18 +138,9 @@ def is_of_known_people(trace: Trace) -> bool:
     return NOTED_IDS in trace.metadata and is_owned and not has_other_keys
 
 
-def _fact_of(trace: Trace, change: Change) -> str | None:
-    """Return the name with which a `Memory` has tagged its statement, or None for any other."""
-    return change.listed_as or change.key if NOTED_IDS in trace.metadata else None
-
-
 def _has_sources(trace: Trace, fact: str) -> bool:
     values = (it for change in trace.changes if change.listed_as == fact for it in change.values)
     return bool(document_of(fact)) or not {FACT, DOCUMENT}.isdisjoint(values)
-
-
-def _is_of_draft(change: Change) -> bool:
-    return (change.listed_as or "").startswith(DRAFT_PREFIX)
 
 
 def _is_companion(keys: StoreKeys | None, table: str) -> bool:

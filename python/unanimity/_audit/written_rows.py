@@ -82,7 +82,7 @@ class WrittenRows:
         if self.links is None:
             return True
         texts = _searchable(self.values or ()) - self.links
-        if rows := await scan.linked_rows(self.links):
+        if rows := await scan.matching("*", "{} = ?", self.links, _ROWS_MAX + 1):
             shown = "\n".join(str(it) for row in rows for it in row.values()).lower()
             missing = {it for it in texts if it.lower() not in shown}
             if len(rows) > _ROWS_MAX or await scan.has_like(missing):
@@ -153,7 +153,7 @@ class Scan:
         self._texts = {it: as_text(table, table.quoted(it)) for row in rows for it in row}
         return bool(rows)
 
-    async def _matching(
+    async def matching(
         self, what: str, test: str, values: Collection[str], limit: int
     ) -> list[dict[str, Any]]:
         """Select from the rows in which some column passes a test with some value."""
@@ -166,17 +166,13 @@ class Scan:
                 break
         return rows
 
-    async def linked_rows(self, links: Collection[str]) -> list[dict[str, Any]]:
-        """Return the rows that have one of these values."""
-        return await self._matching("*", "{} = ?", links, _ROWS_MAX + 1)
-
     async def has_like(self, texts: Collection[str]) -> bool:
         """Whether a value contains one of these strings, in any case and with any escapes."""
         # SQLite changes only the case of ASCII letters.
         forms = ((it.lower(), it.encode().lower().decode(), json.dumps(it).lower()) for it in texts)
         patterns = {f"%{_ESCAPABLE.sub('%', it)}%" for some in forms for it in some}
         patterns = {re.sub("%+", "%", it) for it in patterns}
-        return bool(await self._matching("1 AS found", "lower({}) LIKE ?", patterns, 1))
+        return bool(await self.matching("1 AS found", "lower({}) LIKE ?", patterns, 1))
 
     async def marks_of(self, links: Collection[str]) -> dict[Mark, int]:
         """Return the values that best tell the linked rows from all others."""
@@ -184,7 +180,7 @@ class Scan:
         of_links = {_digest(self._salt, it.encode()) for it in links}
         rows = [
             [(column, it) for column, it in row.items() if it is not None and it not in of_links]
-            for row in await self._matching(digests, "{} = ?", links, 2 * _ROWS_MAX)
+            for row in await self.matching(digests, "{} = ?", links, 2 * _ROWS_MAX)
         ]
         own = Counter(mark for row in rows for mark in row)
         counts, marks = await self._count(own), dict[Mark, int]()

@@ -11,9 +11,9 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .._audit.comparison import Comparer, Rebuild, Repair, compare
+from .._audit.comparison import Comparer, Rebuild, Repair, check_arguments
 from .._audit.graph_keys import LINKS, FactKeys, content_of
-from .._audit.keys import StoredContent, TableKeys
+from .._audit.keys import StoredContent, TableKeys, keys_of
 from .._audit.records import records_of
 from .._audit.report import Comparison, Difference
 from .._base.batches import batches
@@ -84,18 +84,11 @@ class MemoryComparison:
             rebuild[self._stores.names["cache"]] = self._rebuild_cached
         if self._stores.vectors is not None and embed is not None:
             rebuild[self._stores.names["vectors"]] = partial(self._rebuild_vector, embed)
-        truth = self._stores.names["rows"]
-        return await compare(
-            self._stores.service,
-            self._keys,
-            truth=truth,
-            contents=None,
-            limit=_LISTED_MAX,
-            patience=10.0,
-            repair=repair,
-            rebuild=rebuild,
-            whole=self._read_compared,
-        )
+        service = self._stores.service
+        truth = check_arguments(self._keys, self._stores.names["rows"], repair)
+        stores = keys_of(service.stores, self._keys, {})
+        comparer = Comparer(service, stores, truth, _PATIENCE_SECONDS, self._read_compared)
+        return await comparer.run(rebuild, repair, _LISTED_MAX)
 
     async def _read_compared(
         self,

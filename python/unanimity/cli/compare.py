@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from dataclasses import asdict
+from operator import methodcaller
+from typing import Any
 
+from .._audit.report import Comparison, Difference
 from .journal import existing_journal
-from .output import UsageError, print_json, say
+from .output import UsageError, report, say
 from .recover import check_paths, stores_of
 from .services import all_in_cluster, call_service, is_in_cluster, service_with
-
-if TYPE_CHECKING:
-    from .._audit.report import Comparison
 
 __all__ = ["by_name", "call_service", "compare_verb"]
 
@@ -30,23 +30,15 @@ def compare_verb(arguments: Namespace) -> int:
         "repair": arguments.repair,
         "limit": arguments.limit,
     }
-    if is_in_cluster(arguments.journal):
-        comparison = _compare_in_cluster(arguments, options)
-    else:
-        journal, stores = existing_journal(arguments.journal), stores_of(arguments)
-        check_paths(stores, [name for name in keys if name in stores])
-        comparison = call_service(
-            journal, stores, arguments.settings, lambda service: service.compare(**options)
+    found = audit(arguments, "compare", options)
+    differences = [Difference(**one) for one in found.pop("differences")]
+    comparison = Comparison(**found, differences=differences)
+    report(arguments, comparison.to_dict(), comparison.to_text())
+    if not (arguments.json or comparison.is_same or arguments.repair):
+        say(
+            "nothing was changed; use --truth NAME --repair to perform the actions listed "
+            "in the last column"
         )
-    if arguments.json:
-        print_json(comparison.to_dict())
-    else:
-        say(comparison.to_text())
-        if not comparison.is_same and not arguments.repair:
-            say(
-                "nothing was changed; use --truth NAME --repair to perform the actions listed "
-                "in the last column"
-            )
     return 0 if comparison.is_same else 1
 
 
@@ -62,10 +54,12 @@ def by_name(texts: Iterable[str], what: str, example: str) -> dict[str, str]:
     return {name: value for name, _, value in pairs}
 
 
-def _compare_in_cluster(arguments: Namespace, options: dict[str, Any]) -> Comparison:
-    from .._audit.report import Comparison, Difference
-
-    service = service_with(options["keys"], all_in_cluster(arguments.journal, arguments))
-    found = service.work("compare", **options)
-    differences = [Difference(**one) for one in found.pop("differences")]
-    return Comparison(**found, differences=differences)
+def audit(arguments: Namespace, method: str, options: dict[str, Any]) -> Any:
+    """Call `compare` or `erase` in a service that has the stores. Returns the result's fields."""
+    if is_in_cluster(arguments.journal):
+        services = all_in_cluster(arguments.journal, arguments)
+        return service_with(options["keys"], services).work(method, **options)
+    journal, stores = existing_journal(arguments.journal), stores_of(arguments)
+    check_paths(stores, stores if method == "erase" else options["keys"])
+    call = methodcaller(method, **options)
+    return asdict(call_service(journal, stores, arguments.settings, call))

@@ -3,25 +3,20 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from typing import TYPE_CHECKING, Any
 
+from .._audit.erasure import Erasure, StoreErasure
+from .._audit.table_search import progress
 from .._base.workflow_names import INBOX_STORE, workflows_in
 from .._exceptions import JournalError
-from .compare import by_name
-from .journal import existing_journal, open_reader
+from .compare import audit, by_name
+from .journal import open_reader
 from .output import UsageError, report, warn
-from .recover import check_paths, stores_of
-from .services import all_in_cluster, call_service, is_in_cluster, service_with
-
-if TYPE_CHECKING:
-    from .._audit.erasure import Erasure
 
 _SAMPLED = 1000
 
 
 def erase_verb(arguments: Namespace) -> int:
     """Erase the subject and print the receipt. Returns 1 if any data remains."""
-    from .._audit.table_search import progress
 
     if not arguments.keys:
         _check_only_workflows(arguments)
@@ -29,15 +24,9 @@ def erase_verb(arguments: Namespace) -> int:
     options = {"subject": arguments.subject, "keys": keys, "column": arguments.column}
     # A service of an earlier release does not know these arguments.
     options |= {name: it for name in ("checked", "confirmed") if (it := getattr(arguments, name))}
-    if is_in_cluster(arguments.journal):
-        erasure = _erase_in_cluster(arguments, options)
-    else:
-        journal, stores = existing_journal(arguments.journal), stores_of(arguments)
-        check_paths(stores, stores)
-        progress.set(warn)
-        erasure = call_service(
-            journal, stores, arguments.settings, lambda service: service.erase(**options)
-        )
+    progress.set(warn)
+    found = audit(arguments, "erase", options)
+    erasure = Erasure(**{**found, "stores": [StoreErasure(**one) for one in found["stores"]]})
     report(arguments, erasure.to_dict(), erasure.to_text())
     return 0 if erasure.is_complete else 1
 
@@ -53,11 +42,3 @@ def _check_only_workflows(arguments: Namespace) -> None:
     stores = {name for row in rows for name in row["participating_stores"]} - {INBOX_STORE}
     if not rows or arguments.store or arguments.stores or len(workflows_in(stores)) < len(stores):
         raise UsageError(required)
-
-
-def _erase_in_cluster(arguments: Namespace, options: dict[str, Any]) -> Erasure:
-    from .._audit.erasure import Erasure, StoreErasure
-
-    service = service_with(options["keys"], all_in_cluster(arguments.journal, arguments))
-    found = service.work("erase", **options)
-    return Erasure(**{**found, "stores": [StoreErasure(**one) for one in found["stores"]]})

@@ -132,9 +132,9 @@ async def test_a_tombstone_has_only_a_digest_and_stops_other_services(tmp_path):
 async def test_an_interrupted_erasure_of_labelled_runs_keeps_their_ids(monkeypatch, is_resumed):
     call_engine = Internals.call_engine
 
-    async def interrupt(self, call):
-        result = await call_engine(self, call)
-        if getattr(call, "func", None) is journal_erasure._remove:
+    async def interrupt(self, call, *arguments):
+        result = await call_engine(self, call, *arguments)
+        if call is journal_erasure.Coordinator.remove:
             raise InterruptedError
         return result
 
