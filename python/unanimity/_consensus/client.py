@@ -55,7 +55,7 @@ class RaftClient:
         if tls is not None and (secret is not None or secret_file is not None):
             raise ConfigError(
                 "tls and secret are mutually exclusive",
-                hint=("pass only one of them; tls also encrypts the traffic"),
+                hint="pass only one of them; tls also encrypts the traffic",
             )
         if secret is not None and secret_file is not None:
             raise ConfigError("secret and secret_file are mutually exclusive")
@@ -71,15 +71,15 @@ class RaftClient:
 
     async def add_node(self, node: str) -> None:
         """Add a node, given as "id=host:port". It must be running, with an empty data directory."""
-        await self._change("add", checked_text(node, "node"))
+        await self._call(self._native.change, ("add", checked_text(node, "node")))
 
     async def remove_node(self, node_id: str) -> None:
         """Remove a node permanently. Its id can never be reused."""
-        await self._change("remove", checked_text(node_id, "node_id"))
+        await self._call(self._native.change, ("remove", checked_text(node_id, "node_id")))
 
     async def transfer_leadership(self, node_id: str) -> None:
         """Transfer leadership to another node, and return once that node is the leader."""
-        await self._change("transfer", checked_text(node_id, "node_id"))
+        await self._call(self._native.change, ("transfer", checked_text(node_id, "node_id")))
 
     async def backup(self) -> bytes:
         """Back up the cluster's state, for `unanimity restore`. The cluster stays available."""
@@ -88,9 +88,6 @@ class RaftClient:
     async def _backup(self, file: str | None) -> bytes:
         """Return the backup, or write it to an existing file without keeping it in memory."""
         return await self._call(self._native.backup, file)
-
-    async def _change(self, verb: str, node: str) -> None:
-        await self._call(self._native.change, (verb, node))
 
     async def _call(
         self,

@@ -282,12 +282,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     @property
     def log_entries(self) -> list[LogEntry]:
         """The most recent decisions in the log, oldest first."""
-        return [
-            LogEntry(term, index, coordination_id, decision, evidence, utc_time(decided_at))
-            for term, index, coordination_id, decision, evidence, decided_at in (
-                self._native.recent_decisions()
-            )
-        ]
+        return [LogEntry(*it[:5], utc_time(it[5])) for it in self._native.recent_decisions()]
 
     def __repr__(self) -> str:
         return f"RaftConsensusService({self.node_id!r}, {self.state})"

@@ -24,13 +24,13 @@ from http.cookies import CookieError, SimpleCookie
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, quote, urlsplit
 
+from .._control.api import is_reading
 from .._runtime.http_server import Pending, Request, Response
 from .frame import HEADERS, HTML, document
 from .markup import tag
 
 if TYPE_CHECKING:
     from .._base.secrets import Secrets
-    from .._control.handler import Handler
 
 # The last two are the stylesheet and the script of the login page.
 OPEN_PATHS = ("/live", "/ready", "/metrics", "/console.css", "/console.js")
@@ -83,7 +83,7 @@ class Access:
         ]
 
     def answer(
-        self, request: Request, handler: Handler | Callable[[Request], Response | Pending]
+        self, request: Request, handler: Callable[[Request], Response | Pending]
     ) -> Response | Pending:
         """Pass a request to its handler, or reject it."""
         folder = _SESSION_PREFIX.fullmatch(request.path)
@@ -111,17 +111,18 @@ class Access:
             token = _bearer_token(request, tokens)
         else:
             token = _token_of_session(request, tokens) if request.base == base else None
-        if token is not None:
-            return _handle_authenticated(request, handler, token)
-        return _reject(request, base)
+        if token is None:
+            return _reject(request, base)
+        if not (token.can_change or request.method in ("GET", "HEAD") or is_reading(request)):
+            return Response(403, _READ_ONLY)
+        return handler(replace(request, can_change=token.can_change))
 
     def _is_expected_host(self, request: Request) -> bool:
         """Whether `Host` is an IP address or one of the configured names."""
-        host = _host_of(f"//{request.headers.get('host', '')}")
-        if host in self._names:
-            return True
         try:
-            ipaddress.ip_address(host)
+            host = (urlsplit(f"//{request.headers.get('host', '')}").hostname or "").lower()
+            if host not in self._names:
+                ipaddress.ip_address(host)
         except ValueError:
             return False
         return True
@@ -164,22 +165,12 @@ def _token_of_session(request: Request, tokens: Iterable[_Token]) -> _Token | No
     token = _matching(given, {token: token.derived(b"console") for token in tokens})
     if token is None or request.method in ("GET", "HEAD"):
         return token
-    key = _fields(request.body).get("key", "").encode("utf-8", "replace")
+    key = form_fields(request.body).get("key", "").encode("utf-8", "replace")
     return _matching(key, {token: token.derived(b"forms")})
 
 
 def _cookie_name(base: str) -> str:
     return f"unanimity_{base.rpartition('/')[2]}"
-
-
-def _handle_authenticated(
-    request: Request, handler: Callable[[Request], Response | Pending], token: _Token
-) -> Response | Pending:
-    from .._control.api import is_reading
-
-    if not token.can_change and request.method not in ("GET", "HEAD") and not is_reading(request):
-        return Response(403, _READ_ONLY)
-    return handler(replace(request, can_change=token.can_change))
 
 
 def _reject(request: Request, base: str) -> Response:
@@ -197,7 +188,7 @@ def _reject(request: Request, base: str) -> Response:
 
 def _log_in(request: Request, tokens: list[_Token], base: str) -> Response:
     """Log a browser in: check the token from the form or link, and start the session."""
-    fields = _fields(request.query.encode() if request.method == "GET" else request.body)
+    fields = form_fields(request.query.encode() if request.method == "GET" else request.body)
     given, to = fields.get("token", "").encode("utf-8", "replace"), fields.get("to", "/")
     path, _, query = to.partition("?")
     to = _local_path(path) + (f"?{quote(query, safe=_QUERY)}" if query else "")
@@ -230,19 +221,12 @@ def _local_path(path: str) -> str:
     return quote("/" + path.lstrip("/"))
 
 
-def _fields(form: bytes) -> dict[str, str]:
+def form_fields(form: bytes) -> dict[str, str]:
     return {name: given[-1] for name, given in parse_qs(form.decode("latin-1")).items()}
 
 
 _TOKEN_REQUIRED = "authentication required; send the token as Authorization: Bearer TOKEN\n"
 _CHALLENGE = ("WWW-Authenticate", 'Bearer realm="unanimity"')
-
-
-def _host_of(address: str) -> str:
-    try:
-        return (urlsplit(address).hostname or "").lower()
-    except ValueError:
-        return ""
 
 
 def _matching(given: bytes, known: dict[_Token, bytes]) -> _Token | None:

@@ -308,66 +308,48 @@ def resolve_step(step_id: str) -> list[Markup]:
 
 def for_record(record: CoordinationRecord) -> list[Markup]:
     """Create the buttons that apply to a coordination in its current state."""
-    if record.completed_at is not None:
-        return []
-    coordination_id = record.coordination_id
-    if record.state is TransactionState.FAILED:
+    if record.completed_at is None and record.state is TransactionState.FAILED:
         return _resolutions(record)
-    if record.decision is not None:
+    if record.completed_at is not None or record.decision is not None:
         return []
-    return [
-        action(
-            "Abort",
-            "Undoes the changes made so far in every store.",
-            "abort",
-            "risky",
-            id=coordination_id,
-        )
-    ]
+    explanation = "Undoes the changes made so far in every store."
+    return [action("Abort", explanation, "abort", "risky", id=record.coordination_id)]
 
 
 def _resolutions(record: CoordinationRecord) -> list[Markup]:
-    coordination_id = record.coordination_id
-    if record.coordination_type is CoordinationType.SAGA_ORCHESTRATION and record.decision:
+    def resolve(outcome: str, words: str, explanation: str, kind: str = "") -> Markup:
+        return action(
+            words, explanation, "resolve", kind, id=record.coordination_id, outcome=outcome
+        )
+
+    is_saga = record.coordination_type is CoordinationType.SAGA_ORCHESTRATION
+    if is_saga and record.decision:
         # The decision is final: an operator can only report on the parked steps.
         did = "completed" if record.decision == "COMMIT" else "undid"
         explanation = f"Records that you {did} the parked steps manually. The saga then continues."
-        outcome = record.decision.lower()
-        return [
-            action("Done manually", explanation, "resolve", id=coordination_id, outcome=outcome)
-        ]
+        return [resolve(record.decision.lower(), "Done manually", explanation)]
     if record.coordination_type in _STEPS:
         done = (
             "Records that you completed the parked steps manually. The remaining steps then "
             "continue."
         )
-        is_undone = record.coordination_type is CoordinationType.SAGA_ORCHESTRATION
-        rest = (
-            "The other steps are compensated." if is_undone else ("The other steps remain applied.")
-        )
-        undone = f"The parked steps are abandoned. {rest}"
-        words = ("Done manually", done), ("Give up", undone)
+        rest = "are compensated" if is_saga else "remain applied"
+        undone = f"The parked steps are abandoned. The other steps {rest}."
+        commit, abort = "Done manually", "Give up"
     else:
         begin = "Records that you repaired the data manually, so that"
         done = f"{begin} every store has the change. The coordination finishes as committed."
         undone = f"{begin} no store has the change. The coordination finishes as aborted."
-        words = ("Mark as committed", done), ("Mark as aborted", undone)
-    (commit, commits), (abort, aborts) = words
-    again = []
+        commit, abort = "Mark as committed", "Mark as aborted"
+    buttons = [resolve("commit", commit, done), resolve("abort", abort, undone, "risky")]
     if record.coordination_type is CoordinationType.TWO_PHASE_COMMIT:
         asked = ", ".join(it.store for it in record.stores if not it.acknowledged_at)
         explanation = (
             f"Resends the decision to {asked or 'the store'}, which rejected it. Fix the cause "
             "first. If the retry succeeds, all stores agree and no further action is needed."
         )
-        again = [
-            action("Retry", explanation, "resolve", "first", id=coordination_id, outcome="retry")
-        ]
-    return [
-        *again,
-        action(commit, commits, "resolve", id=coordination_id, outcome="commit"),
-        action(abort, aborts, "resolve", "risky", id=coordination_id, outcome="abort"),
-    ]
+        buttons.insert(0, resolve("retry", "Retry", explanation, "first"))
+    return buttons
 
 
 class FormError(Exception):

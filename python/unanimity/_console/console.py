@@ -34,6 +34,7 @@ from . import (
     stores,
     workflows,
 )
+from .access import form_fields
 from .actions import WITHOUT_REASON, FormError, limits_in, message_in
 from .frame import Frame, asset, notice, page
 from .markup import Visit, here, tag, url_of, visit
@@ -203,9 +204,7 @@ class Console:
     def _act(self, request: Request) -> Response:
         """Run a form's action and redirect to the page that shows its result."""
         # Hidden values are encoded twice; see `actions`.
-        fields = {
-            name: given[-1] for name, given in parse_qs(request.body.decode("latin-1")).items()
-        }
+        fields = form_fields(request.body)
         reason = fields.get("reason", "").strip()[:_REASON_CHARACTERS_MAX]
         by = fields.get("by", "").strip() or "the console"
         act = self._actions.get(request.path)

@@ -226,7 +226,7 @@ def _search(
     chosen = search.filter(outline=not search.text)
     batch = _SEARCH_BATCH if search.text else _ROWS
     end = time.monotonic() + _SEARCH_SECONDS
-    found: list[dict[str, Any]] = []
+    found: list[CoordinationRecord] = []
     read = 0
     while True:
         if until is not None:
@@ -234,15 +234,15 @@ def _search(
         rows = context.reader.history({**chosen, "limit": batch + skip + 1})[skip:]
         for at, row in enumerate(rows[:batch], 1):
             if matching(row, search.text):
-                found.append(row)
+                found.append(CoordinationRecord.from_engine(row))
             if len(found) == _ROWS and at < len(rows):
-                return _records(found), _cursor_after(rows[:at], until, skip), read + at
+                return found, _cursor_after(rows[:at], until, skip), read + at
         read += len(rows[:batch])
         if len(rows) <= batch:
-            return _records(found), None, read
+            return found, None, read
         start = _cursor_after(rows[:batch], until, skip)
         if time.monotonic() > end:
-            return _records(found), start, read
+            return found, start, read
         until, skip = _parse_cursor(start)
 
 
@@ -263,20 +263,12 @@ def _rejections(context: PageContext, search: Search, next_page: str | None) -> 
     ]
 
 
-def _records(rows: list[dict[str, Any]]) -> list[CoordinationRecord]:
-    return [CoordinationRecord.from_engine(row) for row in rows]
-
-
 def matching(row: dict[str, Any], text: str) -> bool:
     """Whether the id, the message or a value of a coordination contains the text."""
-    return not text or text.casefold() in _searchable_text(row)
-
-
-def _searchable_text(row: dict[str, Any]) -> str:
     parts = (row["coordination_id"], row["error_message"], row["operations"], row["metadata"])
     # The error of an open run is only in the run's own row.
     of_run = [row["run"]["message"]] if row.get("run", {}).get("message") else []
-    return as_json([*parts, *of_run]).casefold()
+    return not text or text.casefold() in as_json([*parts, *of_run]).casefold()
 
 
 def _parse_cursor(given: str) -> tuple[int | None, int]:
@@ -314,6 +306,9 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
     if record._run is not None:
         return page_of_run(context, frame, record)
     run_id = record.metadata.get(RUN_KEY)
+    is_open = record.completed_at is None
+    parked = [it.operation_id for it in record.steps if is_open and it.state == "parked"]
+    retries = [redrive(record.coordination_id, it, it) for it in parked[:_RETRY_BUTTONS_MAX]]
     parts: list[object] = [
         tag(
             "p",
@@ -324,7 +319,7 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
             (", in the run ", link_to_run(run_id)) if isinstance(run_id, str) else None,
         ),
         _error_notice(record),
-        actions([*_steps_to_redrive(record), *for_record(record)]),
+        actions([*retries, *for_record(record)]),
     ]
     main = record._traceback if record.error_message else None
     found = [it for it in record._view().sections if not (isinstance(it, Code) and it.text == main)]
@@ -338,7 +333,6 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
         parts.append(
             section("Metadata", facts((k, as_json(v)) for k, v in record.metadata.items()))
         )
-    is_open = record.completed_at is None
     return page(frame, "/coordinations", record.coordination_id, parts, is_live=is_open)
 
 
@@ -379,13 +373,6 @@ def _error_notice(record: CoordinationRecord) -> Markup | None:
     if (traceback := record._traceback) is None:
         return notice(message, is_bad=is_bad)
     return failure_card("A step has failed", message, traceback)
-
-
-def _steps_to_redrive(record: CoordinationRecord) -> list[Markup]:
-    if record.completed_at is not None:
-        return []
-    parked = [step.operation_id for step in record.steps if step.state == "parked"]
-    return [redrive(record.coordination_id, step, step) for step in parked[:_RETRY_BUTTONS_MAX]]
 
 
 def _part(part: Section) -> Markup | None:

@@ -58,6 +58,7 @@ def page(
     frame: Frame, path: str, title: str, *content: object, status: int = 200, is_live: bool = True
 ) -> Response:
     """Build a complete page."""
+    log_out = tag("form", tag("button", "Log out"), method="post", action="/leave")
     return Response(
         status,
         document(
@@ -70,7 +71,7 @@ def page(
                     "span",
                     tag("span", frame.location, class_="place", title=frame.location),
                     tag("span", id="clock"),
-                    _log_out(),
+                    log_out if visit.get().base else None,
                     class_="about",
                 ),
                 tag("nav", _links(frame, path), aria_label="Pages"),
@@ -90,13 +91,6 @@ def page(
         HTML,
         HEADERS,
     )
-
-
-def _log_out() -> Markup | None:
-    """Create the button that ends the browser's session."""
-    if not visit.get().base:
-        return None
-    return tag("form", tag("button", "Log out"), method="post", action="/leave")
 
 
 def document(title: str, *body: object) -> Markup:

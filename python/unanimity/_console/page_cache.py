@@ -58,7 +58,9 @@ class PageCache:
         with entry.lock:
             response = entry.response if entry.is_fresh else None
             response = response or self._render(entry, make)
-        tag = _etag_of(response)
+        body = response.body
+        digest = hashlib.sha256(body.encode("utf-8", "replace") if isinstance(body, str) else body)
+        tag = f'"{digest.hexdigest()[:16]}"'
         if request.headers.get("if-none-match") == tag:
             return Response(304, "", headers=(("ETag", tag),))
         return replace(response, headers=(*response.headers, ("ETag", tag)))
@@ -76,12 +78,3 @@ class PageCache:
         entry.response = response
         entry.until = end + min(max(_FRESH_SECONDS, (end - begin) / _SHARE_MAX), _STALE_SECONDS_MAX)
         return response
-
-
-def _etag_of(response: Response) -> str:
-    body = (
-        response.body.encode("utf-8", "replace")
-        if isinstance(response.body, str)
-        else response.body
-    )
-    return f'"{hashlib.sha256(body).hexdigest()[:16]}"'

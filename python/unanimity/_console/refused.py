@@ -61,7 +61,6 @@ class RejectionCause:
 
     last: Rejection
     count: int
-    first_at: datetime
 
     @property
     def is_lock_timeout(self) -> bool:
@@ -99,16 +98,12 @@ class RecentRejections:
         )
         causes: dict[str, RejectionCause] = {}
         for row in (row for one in reports for row in one["causes"]):
-            last, first_at, count = (
-                Rejection.from_service(row),
-                utc_time(row["first_at"]),
-                row["count"],
-            )
+            last, count = Rejection.from_service(row), row["count"]
             known = causes.get(last.cause)
             if known is not None:
                 last = max(last, known.last, key=lambda refusal: refusal.at)
-                count, first_at = count + known.count, min(first_at, known.first_at)
-            causes[last.cause] = RejectionCause(last, count, first_at)
+                count += known.count
+            causes[last.cause] = RejectionCause(last, count)
         self.causes = sorted(causes.values(), key=lambda cause: cause.last.at, reverse=True)
 
     def find(self, coordination_id: str) -> Rejection | None:

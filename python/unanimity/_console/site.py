@@ -31,6 +31,6 @@ class ConsoleSite:
 
     def node_pages(self, node: RaftConsensusService, loop: AbstractEventLoop) -> Pages:
         """Return the pages of a node that runs without a service."""
-        from .stores import NodePage
+        from .stores import node_page
 
-        return NodePage(node, loop)
+        return lambda request: node_page(node, loop, request)

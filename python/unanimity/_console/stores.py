@@ -7,7 +7,7 @@ import concurrent.futures
 from typing import TYPE_CHECKING, Any
 
 from .._base.workflow_names import INBOX_STORE, workflows_in
-from .._consensus.views import cluster_view
+from .._consensus.views import ClusterStatus
 from .._exceptions import UnanimityError
 from .._runtime.http_server import Request, Response
 from .._views.model import Facts, Table
@@ -67,19 +67,14 @@ def _of_service(
             (
                 tag("b", one["store"]),
                 one["kind"],
-                pill("paused" if reason else "in use") if reason else "in use",
+                pill("paused") if reason else "in use",
                 one["calls"],
                 one["failures"],
-                _milliseconds(one["mean_ms"]),
-                _milliseconds(one["p99_ms"]),
+                *("-" if it is None else f"{it:.3g} ms" for it in (one["mean_ms"], one["p99_ms"])),
             )
         )
     process = context.status["processes"].get(owner, f"instance {owner}")
     return section(process.capitalize(), table(_HEADERS, rows, "This service has no stores."))
-
-
-def _milliseconds(value: float | None) -> str:
-    return "-" if value is None else f"{value:.3g} ms"
 
 
 def nodes(context: PageContext, frame: Frame) -> Response:
@@ -101,7 +96,7 @@ def nodes(context: PageContext, frame: Frame) -> Response:
 def cluster(status: dict[str, Any]) -> list[Markup]:
     """Render a cluster as seen by one of its nodes."""
     parts = []
-    for part in cluster_view(status).sections:
+    for part in ClusterStatus(status)._view().sections:
         if isinstance(part, Facts):
             parts.append(section("This node", facts(part.rows)))
         elif isinstance(part, Table):
@@ -110,26 +105,19 @@ def cluster(status: dict[str, Any]) -> list[Markup]:
     return parts
 
 
-class NodePage:
-    """A node's only page, which shows its view of the cluster."""
-
-    def __init__(self, node: RaftConsensusService, loop: asyncio.AbstractEventLoop) -> None:
-        """Serve this node. Nothing is queried yet."""
-        self._node = node
-        self._loop = loop
-
-    def __call__(self, request: Request) -> Response:
-        """Respond to a request."""
-        found = asset(request.path)
-        if found is not None:
-            return found
-        if request.path != "/" or request.method not in ("GET", "HEAD"):
-            return Response(404, "a node serves only one page, at /\n")
-        result = asyncio.run_coroutine_threadsafe(self._node.status(), self._loop)
-        try:
-            parts: list[object] = list(cluster(dict(result.result(_TIMEOUT_SECONDS))))
-        except (UnanimityError, concurrent.futures.TimeoutError) as error:
-            parts = [notice(str(error) or "the node is not responding", is_bad=True)]
-        title = f"Node {self._node.node_id}"
-        body = tag("main", tag("h1", title), parts, id="main", data_live=True)
-        return Response(200, document(title, body), HTML, HEADERS)
+def node_page(
+    node: RaftConsensusService, loop: asyncio.AbstractEventLoop, request: Request
+) -> Response:
+    """Serve a node's only page, which shows its view of the cluster."""
+    if (found := asset(request.path)) is not None:
+        return found
+    if request.path != "/" or request.method not in ("GET", "HEAD"):
+        return Response(404, "a node serves only one page, at /\n")
+    result = asyncio.run_coroutine_threadsafe(node.status(), loop)
+    try:
+        parts = cluster(dict(result.result(_TIMEOUT_SECONDS)))
+    except (UnanimityError, concurrent.futures.TimeoutError) as error:
+        parts = [notice(str(error) or "the node is not responding", is_bad=True)]
+    title = f"Node {node.node_id}"
+    body = tag("main", tag("h1", title), parts, id="main", data_live=True)
+    return Response(200, document(title, body), HTML, HEADERS)

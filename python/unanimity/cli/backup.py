@@ -77,10 +77,10 @@ def _write(arguments: Namespace, draft: Path) -> tuple[str, Summary]:
         return _backup_cluster(arguments, draft)
     refuse_node_folder(journal)
     with open_journal(journal) as reader:
-        if not is_postgres_journal(journal):
+        if not is_postgres_journal(journal) and exists(bus := f"{Path(journal).resolve()}{BUS}"):
             # Copy the bus first: the journal recognizes events that the older copy redelivers.
             # Events published between the two copies are not published again.
-            _copy_bus(Path(f"{Path(journal).resolve()}{BUS}"), Path(f"{draft}{BUS}"))
+            copy_database(Path(bus), Path(f"{draft}{BUS}"))
         return shown_journal(journal), Summary(*reader.backup(str(draft)))
 
 
@@ -91,11 +91,6 @@ def refuse_node_folder(journal: str) -> None:
             f"{journal} is the data folder of a cluster node; use --config FILE with this node's "
             "configuration, which lists the other nodes"
         )
-
-
-def _copy_bus(bus: Path, to: Path) -> None:
-    if exists(bus):
-        copy_database(bus, to)
 
 
 def copy_database(file: Path, to: Path) -> None:

@@ -44,19 +44,13 @@ async def status_of_all(
 async def _statuses_of(
     client_of: Callable[[str], RaftClient], addresses: dict[str, str]
 ) -> Answers:
-    async def status_of(node: str, address: str) -> ClusterStatus | ConsensusError:
+    async def status_of(node: str) -> tuple[str, ClusterStatus | ConsensusError]:
         try:
-            return await client_of(f"{node}={address}").status()
+            return node, await client_of(f"{node}={addresses[node]}").status()
         except ConsensusError as error:
-            return error
+            return node, error
 
-    return dict(
-        zip(
-            addresses,
-            await asyncio.gather(*(status_of(*one) for one in addresses.items())),
-            strict=True,
-        )
-    )
+    return dict(await asyncio.gather(*map(status_of, addresses)))
 
 
 def _merge(responses: Answers, own: str | None) -> ClusterStatus:

@@ -92,7 +92,7 @@ def _words(name: str, parser: argparse.ArgumentParser) -> Iterator[Word]:
                 values = list(STATES[name.removesuffix("-all")])
         yield Word(
             options=list(action.option_strings),
-            about=(action.help or "").replace("%(default)g", str(action.default)),
+            about=(action.help or "").replace("%(default)s", str(action.default)),
             takes_value=action.nargs != 0,
             values=values,
             is_file=action.metavar in _FILES,

@@ -61,11 +61,11 @@ def _check(arguments: Namespace) -> int:
         if not error.problems:
             raise
         if arguments.json:
-            problems = [asdict(problem) for problem in error.problems]
-            print_json({"file": arguments.file, "problems": problems, "notes": []})
+            print_json(
+                {"file": arguments.file, "problems": [*map(asdict, error.problems)], "notes": []}
+            )
         else:
-            for problem in error.problems:
-                print(plain(problem))
+            print(*map(plain, error.problems), sep="\n")
         return 1
     notes = notes_on(config)
     warnings = [f"warning: {what}; {remedy}" for what, remedy in durability_warnings(config)]

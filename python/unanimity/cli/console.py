@@ -11,8 +11,8 @@ import signal
 import sys
 import threading
 from argparse import Namespace
+from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING
 
 from .._base.formatting import journal_options
 from .._base.secrets import Secrets
@@ -26,11 +26,8 @@ from .._runtime.system import wait_interruptibly
 from .._runtime.threads import Threads
 from .journal import open_reader
 from .output import report
-from .services import is_in_cluster, services_of
+from .services import is_in_cluster, services_by_owner
 from .workflows import in_own_service
-
-if TYPE_CHECKING:
-    from .._control.source import Service
 
 _HOST = "127.0.0.1"
 _THREADS = 4
@@ -40,9 +37,7 @@ def console_verb(arguments: Namespace) -> int:
     """Serve the console until Ctrl-C or SIGTERM."""
     journal = arguments.journal
     with open_reader(journal) as reader:
-
-        def services() -> dict[str, Service]:
-            return {one.owner: one for one in services_of(reader, journal)}
+        services = partial(services_by_owner, reader, journal)
 
         options = journal_options.get()
         own = partial(in_own_service, journal, settings=arguments.settings)
@@ -75,12 +70,7 @@ def console_verb(arguments: Namespace) -> int:
 
 def _wait_for_end() -> None:
     stopped = threading.Event()
-    before = {
-        number: signal.signal(number, lambda *_: stopped.set())
-        for number in (signal.SIGINT, signal.SIGTERM)
-    }
-    try:
+    with ExitStack() as stack:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            stack.callback(signal.signal, number, signal.signal(number, lambda *_: stopped.set()))
         wait_interruptibly(stopped)
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)

@@ -32,12 +32,8 @@ def dead_letters_verb(arguments: Namespace) -> int:
     """List the parked steps. Returns 1 if there are any."""
     with open_reader(arguments.journal) as reader:
         letters = [DeadLetter.from_engine(row) for row in reader.dead_letters()]
-    if arguments.json:
-        print_json(letters)
-    elif letters:
-        say(text_table(_HEADERS, [_row(letter) for letter in letters], None))
-    else:
-        say("no steps are parked")
+    table = text_table(_HEADERS, [_row(letter) for letter in letters], None) if letters else None
+    report(arguments, letters, table or "no steps are parked")
     return 1 if letters else 0
 
 

@@ -138,8 +138,11 @@ def _run(arguments: Namespace, work: Path, say: Callable[[str], None]) -> Story:
         "documents."
     )
     before, after = asyncio.run(_recover(work / "killed"))
-    say(f"After the crash ({_describe_torn(before)}):\n{_table(before)}")
-    say(f"Open transactions in the journal: {_describe_open(before)}.\n")
+    keys = torn(before.holdings)
+    damage = f"{len(keys)} torn, such as {keys[0]}" if keys else "no document is torn"
+    states = ", ".join(f"{n} {state}" for state, n in before.open_states.items())
+    say(f"After the crash ({damage}):\n{_table(before)}")
+    say(f"Open transactions in the journal: {states or 'nothing'}.\n")
     say(f"After recovery:\n{_table(after)}\n")
     story = Story(documents, seconds, whole, killed, before, after, skipped)
     say("\n".join(story.faults()) or _verdict(after, killed))
@@ -234,15 +237,6 @@ def _faults(snapshot: Seen, promised: list[str]) -> list[str]:
 
 def _table(snapshot: Seen) -> str:
     return text_table(("store", "documents", "digest", "prepared"), snapshot.rows())
-
-
-def _describe_torn(snapshot: Seen) -> str:
-    keys = torn(snapshot.holdings)
-    return f"{len(keys)} torn, such as {keys[0]}" if keys else "no document is torn"
-
-
-def _describe_open(snapshot: Seen) -> str:
-    return ", ".join(f"{n} {state}" for state, n in snapshot.open_states.items()) or "nothing"
 
 
 def _verdict(after: Seen, killed: Killed) -> str:

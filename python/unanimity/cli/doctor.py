@@ -23,6 +23,13 @@ from .._control.stuck import AFTER_SECONDS, causes_of, find_open_work
 from .._exceptions import UnanimityError
 from .._history.records import ALL, CoordinationRecord, history_filter
 from .._views.text import text_table
+from .config import notes_on
+from .doctor_certificates import certificate_findings
+from .doctor_cluster import cluster_findings, quorum_findings
+from .doctor_file import file_findings
+from .doctor_servers import journal_findings
+from .doctor_stores import store_findings
+from .doctor_upgrade import upgrade_findings
 from .findings import Finding, bad, note, ok, warning, worst_first
 from .journal import existing_journal, open_journal
 from .output import report, size
@@ -41,10 +48,7 @@ _FREE_BYTES = 64 * 1024 * 1024
 
 def doctor_verb(arguments: Namespace) -> int:
     """Run all checks and print the findings, most severe first."""
-    if arguments.before_upgrade:
-        from .doctor_upgrade import upgrade_findings as find
-    else:
-        find = _findings
+    find = upgrade_findings if arguments.before_upgrade else _findings
     findings = worst_first(list(find(arguments)))
     rows = [finding.row() for finding in findings]
     report(arguments, findings, text_table(_HEADERS, rows, characters_max=None))
@@ -60,16 +64,10 @@ def _findings(arguments: Namespace) -> Iterator[Finding]:
     else:
         yield from _file_and_journal(arguments, path)
     if has_cluster and config.consensus.algorithm != "local":
-        from .doctor_cluster import cluster_findings
-
         yield from cluster_findings(config)
     if config is not None:
-        from .config import notes_on
-
         yield from (warning("durability", *found) for found in durability_warnings(config))
         yield from (note("configuration", text) for text in notes_on(config))
-    from .doctor_certificates import certificate_findings
-
     yield from certificate_findings()
 
 
@@ -88,8 +86,6 @@ def _cluster_journal_findings(arguments: Namespace, path: str) -> Iterator[Findi
         yield bad("journal", str(error), "start a majority of the nodes; see `unanimity stuck`")
         return
     if nodes is not None:
-        from .doctor_cluster import quorum_findings
-
         yield from quorum_findings(nodes)
 
 
@@ -99,8 +95,6 @@ def _file_and_journal(arguments: Namespace, path: str) -> Iterator[Finding]:
         existing_journal(path)
         if not is_postgres_journal(path):
             # Run this before SQLite opens the file: closing a second descriptor releases its locks.
-            from .doctor_file import file_findings
-
             yield from file_findings(path)
         with open_journal(path) as reader:
             yield from _journal_findings(reader, arguments)
@@ -112,16 +106,16 @@ def _journal_findings(reader: JournalReader, arguments: Namespace) -> Iterator[F
     status = reader.status()
     yield ok("schema", f"{status['engine']}, schema version {status['schema']}")
     if facts := dict(reader.server_facts()):
-        from .doctor_servers import journal_findings
-
         yield from journal_findings(facts)
     yield from _clock_findings(reader)
-    yield from _process_findings(status)
+    # No other process can take over the coordinations and locks of a stopped one.
+    for process in status["processes"].values():
+        if process.endswith("is stopped"):
+            what = f"{process}: its locks are blocking other processes"
+            yield warning("processes", what, "resume it with `kill -CONT`, or terminate it")
     yield from _open_work_findings(reader, arguments, status)
     yield from _retention_findings(reader, arguments, status)
     if arguments.store or arguments.stores is not None:
-        from .doctor_stores import store_findings
-
         yield from store_findings(reader, arguments)
 
 
@@ -145,14 +139,6 @@ def _clock_findings(reader: JournalReader) -> Iterator[Finding]:
         )
     else:
         yield ok("clock", f"{now:%Y-%m-%d %H:%M:%S}Z, later than every recorded time")
-
-
-def _process_findings(status: dict[str, Any]) -> Iterator[Finding]:
-    """Find stopped processes, whose coordinations and locks no other process can take over."""
-    for process in status["processes"].values():
-        if process.endswith("is stopped"):
-            what = f"{process}: its locks are blocking other processes"
-            yield warning("processes", what, "resume it with `kill -CONT`, or terminate it")
 
 
 def _open_work_findings(

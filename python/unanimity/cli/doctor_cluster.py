@@ -18,6 +18,7 @@ from .._config.node import data_dir_of
 from .._exceptions import UnanimityError
 from .doctor_file import room_findings
 from .findings import Finding, bad, note, ok, warning
+from .raft import configured_status, default_arguments
 
 # On Windows, the mode does not say who has access.
 _OF_OTHERS = 0 if os.name == "nt" else 0o077
@@ -25,8 +26,6 @@ _OF_OTHERS = 0 if os.name == "nt" else 0o077
 
 def cluster_findings(config: CoordinationConfig) -> Iterator[Finding]:
     """Check that the cluster has a majority and a leader, and check this node's data folder."""
-    from .raft import configured_status, default_arguments
-
     if (data_dir := data_dir_of(config)) is not None:
         yield from _node_folder(Path(data_dir))
     secret = config.setting("secret").through

@@ -17,9 +17,12 @@ from urllib.parse import quote, unquote
 
 from .._base.formatting import command, count_of
 from .._base.paths import is_dir, is_file
+from .._base.timeouts import awaited
 from .._engine import files_prepared
 from .._exceptions import StoreError, UnanimityError
 from .._history.records import CoordinationRecord
+from ..stores import SqliteStore
+from .doctor_servers import store_server_findings
 from .findings import Finding, bad, note, ok, warning
 from .queries import query
 from .recover import addresses_of, stores_of_module
@@ -46,8 +49,6 @@ def store_findings(reader: JournalReader, arguments: Namespace) -> Iterator[Find
     for name, (kind, where) in addresses_of(arguments.store).items():
         check = f"store {name}"
         if kind == "postgres":
-            from .doctor_servers import store_server_findings
-
             yield from store_server_findings(check, where)
         if kind not in _READABLE:
             message = f"only a running service can list the prepared transactions of a {kind} store"
@@ -86,7 +87,9 @@ def store_findings(reader: JournalReader, arguments: Namespace) -> Iterator[Find
 
 def _prepared_at(kind: str, where: str, name: str, cluster: str) -> _Prepared:
     if kind == "files":
-        return _staged_files(Path(where), name, cluster)
+        if not is_dir(root := Path(where)):
+            raise StoreError(f"the folder {root} does not exist; check the store's path")
+        return files_prepared(str(root), cluster, name)
     if kind == "sqlite":
         if not is_file(where):
             raise StoreError(f"the file {where} does not exist; check the store's path")
@@ -94,15 +97,7 @@ def _prepared_at(kind: str, where: str, name: str, cluster: str) -> _Prepared:
     return _gids(where, name, cluster)
 
 
-def _staged_files(root: Path, name: str, cluster: str) -> _Prepared:
-    if not is_dir(root):
-        raise StoreError(f"the folder {root} does not exist; check the store's path")
-    return files_prepared(str(root), cluster, name)
-
-
 async def _staged_rows(path: str, name: str, cluster: str) -> _Prepared:
-    from ..stores import SqliteStore
-
     store = SqliteStore(path, name="doctor")
     try:
         has_table = await store.fetch(_HAS_STAGED)
@@ -150,7 +145,7 @@ def _object_findings(check: str, store: Any, reader: JournalReader) -> Iterator[
         return
     try:
         found = method()
-        ids = asyncio.run(_awaited(found)) if inspect.isawaitable(found) else found
+        ids = asyncio.run(awaited(found)) if inspect.isawaitable(found) else found
     except Exception as error:
         yield bad(
             check,
@@ -159,10 +154,6 @@ def _object_findings(check: str, store: Any, reader: JournalReader) -> Iterator[
         )
         return
     yield from _prepared_findings(check, list(ids), reader)
-
-
-async def _awaited(found: Any) -> Any:
-    return await found
 
 
 def _prepared_findings(check: str, ids: list[str], reader: JournalReader) -> Iterator[Finding]:

@@ -137,7 +137,8 @@ def _database_findings(database: Database) -> Iterator[Finding]:
     rights = database.ask(_PRIVILEGES)[0]
     if not rights["may_create"]:
         what = f"'{rights['own']}' is not allowed to create tables in the schema {rights['schema']}"
-        yield warning(name, what, f"have the schema's owner run {_print_sql_command(database)}")
+        sql = f"{command('migrate')} --print-sql" + " --tables stores" * (database.part == "store")
+        yield warning(name, what, f"have the schema's owner run `{sql} | psql ...`")
     yield from _connection_findings(name, database.ask(_CONNECTIONS)[0])
     for row in database.ask(_LONG_TRANSACTIONS.format(names=names, long=_LONG_SECONDS)):
         program = f" ({row['program']})" if row["program"] else ""
@@ -170,11 +171,6 @@ def _owner_findings(name: str, rows: list[dict[str, Any]]) -> Iterator[Finding]:
                 "user will keep using the old schema",
                 f"have '{row['owner']}' run `{command('migrate')} --print-sql | psql ...`",
             )
-
-
-def _print_sql_command(database: Database) -> str:
-    option = "--print-sql --tables stores" if database.part == "store" else "--print-sql"
-    return f"`{command('migrate')} {option} | psql ...`"
 
 
 def _connection_findings(name: str, row: dict[str, Any]) -> Iterator[Finding]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from argparse import Namespace
 from collections.abc import Iterator
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from .._base.formatting import moment, plain
@@ -98,13 +99,9 @@ def events_verb(arguments: Namespace) -> int:
 def _selected(source: _Events, arguments: Namespace) -> Iterator[Event]:
     """Yield the latest events, or those from a given position. --follow lifts the limit."""
     if arguments.position is None:
-        yield from source.latest(arguments.limit)
-        return
+        return iter(source.latest(arguments.limit))
     found = source.between(arguments.position - 1, source.last())
-    for number, event in enumerate(found):
-        if number == arguments.limit and not arguments.follow:
-            return
-        yield event
+    return islice(found, None if arguments.follow else arguments.limit)
 
 
 def _line(event: Event) -> str:

@@ -10,7 +10,6 @@ import asyncio
 import csv
 import sys
 from argparse import Namespace
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from .._base.times import utc_time, utc_time_or_none
@@ -47,7 +46,8 @@ def export_verb(arguments: Namespace) -> int:
     with open_reader(arguments.journal) as reader:
         outlines = pages(reader, {**chosen, "outline": True})
         if arguments.format == "csv":
-            _print_csv(map(CoordinationRecord.from_engine, outlines))
+            rows = csv_rows(map(CoordinationRecord.from_engine, outlines))
+            csv.writer(sys.stdout, lineterminator="\n").writerows(rows)
             return 0
         records = (
             _exported(reader, record, is_short=arguments.short)
@@ -93,7 +93,3 @@ def _step_of(call: RecordedCall, run_id: str) -> dict[str, Any]:
         "traceback": call.traceback or next((it[3] for it in call.errors()[::-1] if it[3]), None),
         "errors": [error for _, _, error, _ in call.errors()[-20:]],
     }
-
-
-def _print_csv(records: Iterator[CoordinationRecord]) -> None:
-    csv.writer(sys.stdout, lineterminator="\n").writerows(csv_rows(records))

@@ -57,11 +57,7 @@ def gc_verb(arguments: Namespace) -> int:
     """Remove old coordinations, or count them with --dry-run."""
     age = _age(arguments)
     is_clustered = is_in_cluster(arguments.journal)
-    removal = (
-        _remove_from_cluster(arguments, age)
-        if is_clustered
-        else _remove_from_journal(arguments, age)
-    )
+    removal = (_remove_from_cluster if is_clustered else _remove_from_journal)(arguments, age)
     status, given_back = removal.status, removal.bytes_given_back
     results = {
         "older_than_seconds": age,
@@ -76,8 +72,9 @@ def gc_verb(arguments: Namespace) -> int:
     if arguments.json:
         print_json(results)
         return 0
+    older = f"{age / _DAY:g} days" if age >= _DAY or age == 0 else f"{age:g} s"
     verb = "would remove" if arguments.dry_run else "removed"
-    say(pairs({"finished, older than": _format_age(age), verb: removal.removed_count}))
+    say(pairs({"finished, older than": older, verb: removal.removed_count}))
     if removal.kept > removal.notes:
         _print_kept(removal.kept - removal.notes, is_clustered=is_clustered)
     if removal.notes:
@@ -217,7 +214,3 @@ def _print_space(total: int | None, free: int | None, given_back: int) -> None:
         say(f"released {size(given_back)} of disk space")
     elif free > total // 4:
         say("unused space is reused before the file grows; use --shrink to release it")
-
-
-def _format_age(age: float) -> str:
-    return f"{age / _DAY:g} days" if age >= _DAY or age == 0 else f"{age:g} s"

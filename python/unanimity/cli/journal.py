@@ -21,7 +21,7 @@ from .._base.paths import is_file
 from .._base.workflow_names import WORKFLOW_KEY, call_in
 from .._control.client import ServiceClient
 from .._control.store_states import StoreState, one_per_store, states_of
-from .._engine import without_secrets
+from .._engine import JournalReader, version, without_secrets
 from .._exceptions import InvalidRequest, JournalError
 from .._history.census import RUN_STATES, UNLIMITED, Census
 from .._history.disk_space import full_disk
@@ -39,7 +39,6 @@ from .store_states import print_states
 
 if TYPE_CHECKING:
     from .._control.source import Reader
-    from .._engine import JournalReader
 
 
 # Stands in for the path when the journal is in a cluster.
@@ -65,8 +64,6 @@ def open_reader(path: str) -> Iterator[Reader]:
 @contextmanager
 def open_journal(path: str) -> Iterator[JournalReader]:
     """Open an existing journal, and close it at the end of the block."""
-    from .._engine import JournalReader
-
     full = full_disk(existing_journal(path))
     if full is not None:
         warn(full)
@@ -396,8 +393,6 @@ def migrate_verb(arguments: Namespace) -> int:
 
 def version_verb(arguments: Namespace) -> int:
     """Print the version."""
-    from .._engine import version
-
     facts = {
         "unanimity": version(),
         "python": platform.python_version(),

@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING
 from .._coordination.builders import is_shared, lock_manager_of
 from .._exceptions import JournalError
 from .._locks import LockInfo
+from .._locks.managers import PostgresLockManager, ZooKeeperLockManager
 from .._locks.views import LockTable, WaitGraph
 from .journal import open_reader
-from .output import UsageError, print_json, say
+from .output import UsageError, print_json, report
 from .services import services_of
 
 if TYPE_CHECKING:
@@ -33,12 +34,8 @@ def locks_verb(arguments: Namespace) -> int:
             infos = reader.locks()
     wanted = arguments.resource
     chosen = [info for info in infos if wanted is None or info.resource_id == wanted]
-    if arguments.json:
-        print_json(chosen)
-    elif chosen:
-        say(str(LockTable(chosen)))
-    else:
-        say("no locks are held" if wanted is None else f"no lock is held on {wanted}")
+    empty = "no locks are held" if wanted is None else f"no lock is held on {wanted}"
+    report(arguments, chosen, str(LockTable(chosen)) if chosen else empty)
     return 0 if chosen or wanted is None else 1
 
 
@@ -91,8 +88,6 @@ def _has_server(arguments: Namespace) -> bool:
 
 async def _read_locks(arguments: Namespace) -> tuple[list[LockInfo], dict[str, list[str]]]:
     """Read the locks and the wait-for graph from the server."""
-    from .._locks.managers import PostgresLockManager, ZooKeeperLockManager
-
     manager: NativeLockManager
     if arguments.postgres is not None:
         manager = PostgresLockManager(arguments.postgres)

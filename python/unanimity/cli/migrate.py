@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from .._base.journal_address import is_postgres_journal, shown_journal
+from .._engine import make_operations_view, migrate_postgres, postgres_ddl
 from .._exceptions import ConfigError, UnanimityError
 from .._views.text import text_table
 from .databases import databases_of
@@ -51,8 +52,6 @@ def migrate_verb(arguments: Namespace) -> int:
 
 
 def _make_operations_view(journal: str) -> None:
-    from .._engine import make_operations_view
-
     if is_postgres_journal(journal) or is_in_cluster(journal):
         raise ConfigError("--operations-view applies only to a journal in a file; omit it")
     # Opening rejects a path that is not a journal.
@@ -61,8 +60,6 @@ def _make_operations_view(journal: str) -> None:
 
 
 def _print_sql(arguments: Namespace) -> int:
-    from .._engine import postgres_ddl
-
     parts = ["journal", "bus"] if arguments.tables == "journal" else ["store"]
     sql = postgres_ddl(parts)
     report(arguments, {"sql": sql}, sql.rstrip("\n"))
@@ -71,8 +68,6 @@ def _print_sql(arguments: Namespace) -> int:
 
 def _changes(arguments: Namespace) -> Iterator[dict[str, Any]]:
     """Migrate the tables in each database, and yield the result for each table."""
-    from .._engine import migrate_postgres
-
     for database in databases_of(arguments):
         where = shown_journal(database.dsn)
         common = {"part": database.name, "database": where}

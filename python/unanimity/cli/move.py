@@ -18,7 +18,7 @@ from .._base.workflow_names import without_dispatchers
 from .._engine import JournalMove
 from .._exceptions import ConfigError, JournalError
 from .journal import existing_journal, open_reader
-from .output import UsageError, pairs, print_json, report, say, warn
+from .output import UsageError, pairs, report, warn
 from .progress import Progress
 from .raft import client_of, default_arguments
 from .services import CLUSTER, is_in_cluster
@@ -52,13 +52,11 @@ def move_verb(arguments: Namespace) -> int:
     move.end_old()
     _wait_for_others(move, old)
     still_open = without_dispatchers(move.hand_over())
-    if arguments.json:
-        print_json({**facts, "state": "moved", "open": still_open})
-    else:
-        say(pairs({**facts, "open": len(still_open)}))
-        say("the journal has moved; start the services with the new address")
-        if arguments.leave_bus:
-            say(f"the event bus stays in its file; start the services with {_bus_argument(old)}")
+    table = pairs({**facts, "open": len(still_open)})
+    words = "the journal has moved; start the services with the new address"
+    if arguments.leave_bus:
+        words += f"\nthe event bus stays in its file; start the services with {_bus_argument(old)}"
+    report(arguments, {**facts, "state": "moved", "open": still_open}, table, words)
     return 0
 
 

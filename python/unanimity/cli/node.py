@@ -55,28 +55,19 @@ async def _run(
     try:
         await node.start()
         with endpoint_of_node(node, config, ConsoleSite()) as endpoint:
-            _print_start(node, config.cluster, (address, endpoint.url), as_json=as_json)
+            facts = {"node_id": node.node_id, "cluster": config.cluster, "listens": address}
+            if as_json:
+                print_json(facts if endpoint.url is None else {**facts, "control": endpoint.url})
+            else:
+                name = f"node {plain(node.node_id)} of the cluster {plain(config.cluster)}"
+                print(f"{name} is listening on {address}")
+                if endpoint.url is not None:
+                    print(f"its console, /live, /ready and /metrics are at {endpoint.url}")
+            sys.stdout.flush()
             async with watched(node, config):
                 return await _wait_until_stopped(node, stopped)
     finally:
         await node.close()
-
-
-def _print_start(
-    node: RaftConsensusService, cluster: str, addresses: tuple[str, str | None], *, as_json: bool
-) -> None:
-    """Print that the node is running, and its addresses."""
-    address, url = addresses
-    if as_json:
-        facts = {"node_id": node.node_id, "cluster": cluster, "listens": address}
-        print_json(facts if url is None else {**facts, "control": url})
-    else:
-        print(
-            f"node {plain(node.node_id)} of the cluster {plain(cluster)} is listening on {address}"
-        )
-        if url is not None:
-            print(f"its console, /live, /ready and /metrics are at {url}")
-    sys.stdout.flush()
 
 
 async def _wait_until_stopped(node: RaftConsensusService, stopped: asyncio.Event) -> int:

@@ -8,6 +8,7 @@ runnable example, and a command has `--json` if its output is useful to programs
 from __future__ import annotations
 
 import argparse
+from collections.abc import Callable
 from typing import TypeAlias
 
 from .values import address, age, count, interval, port, reason, seconds
@@ -148,9 +149,20 @@ def _add_flag(verb: argparse._ActionsContainer, name: str, about: str) -> None:
     verb.add_argument(name, action="store_true", help=about)
 
 
+def _add_number(
+    verb: argparse.ArgumentParser,
+    name: str,
+    kind: Callable[[str], float],
+    default: float,
+    about: str,
+) -> argparse.Action:
+    """Add a count or a duration, and state its default."""
+    unit, about = "N" if kind is count else "SECONDS", f"{about} (default: {default:g})"
+    return verb.add_argument(name, type=kind, default=default, metavar=unit, help=about)
+
+
 def _add_limit(verb: argparse.ArgumentParser, default: int, what: str = "rows") -> None:
-    about = f"maximum number of {what} (default: {default})"
-    verb.add_argument("--limit", type=count, default=default, metavar="N", help=about)
+    _add_number(verb, "--limit", count, default, f"maximum number of {what}")
 
 
 def _add_label(verb: argparse._ActionsContainer, prefix: str = "") -> None:
@@ -179,16 +191,8 @@ def _add_filter(verb: argparse.ArgumentParser) -> None:
 
 
 def _add_after(verb: argparse.ArgumentParser) -> None:
-    verb.add_argument(
-        "--after",
-        type=seconds,
-        default=30.0,
-        metavar="SECONDS",
-        help=(
-            "time without progress after which a coordination counts as waiting (default: "
-            "%(default)g)"
-        ),
-    )
+    about = "time without progress after which a coordination counts as waiting"
+    _add_number(verb, "--after", seconds, 30.0, about)
 
 
 def _add_top(verbs: Verbs) -> None:
@@ -201,13 +205,7 @@ def _add_top(verbs: Verbs) -> None:
     )
     _add_after(top)
     _add_flag(top, "--once", "print once and exit")
-    top.add_argument(
-        "--interval",
-        type=interval,
-        default=2.0,
-        metavar="SECONDS",
-        help="time between refreshes (default: %(default)g)",
-    )
+    _add_number(top, "--interval", interval, 2.0, "time between refreshes")
     _add_limit(top, 20)
 
 
@@ -297,7 +295,11 @@ def _add_repair(verbs: Verbs) -> None:
         "--store shop=sqlite:shop.db --store blobs=files:blobs",
     )
     _add_stores(recover)
-    _add_dry_run(recover, "print what would happen to each coordination, without changing anything")
+    _add_flag(
+        recover,
+        "--dry-run",
+        "print what would happen to each coordination, without changing anything",
+    )
     _add_compare(verbs)
     _add_erase(verbs)
     _add_adopt(verbs)
@@ -314,7 +316,7 @@ def _add_repair(verbs: Verbs) -> None:
         help="retry: ask a running service to resend the decision to the stores that rejected it",
     )
     _add_reason(resolve)
-    _add_dry_run(resolve, "print what would be recorded, without recording it")
+    _add_flag(resolve, "--dry-run", "print what would be recorded, without recording it")
     abort = _add_journal_command(
         verbs,
         "abort",
@@ -400,8 +402,10 @@ def _add_reruns_and_bulk_actions(verbs: Verbs) -> None:
     rerun.add_argument("run", metavar="RUN", help="the id of the finished run")
     rerun.add_argument("--id", metavar="ID", help="the id of the new run (default: from RUN)")
     _add_answers(rerun)
-    _add_dry_run(
-        rerun, "print which steps would be reused and which would run, without starting the rerun"
+    _add_flag(
+        rerun,
+        "--dry-run",
+        "print which steps would be reused and which would run, without starting the rerun",
     )
     for action, which, example in (
         ("cancel", "open", "--workflow ingest --state queued --label tenant=acme"),
@@ -440,11 +444,7 @@ def _add_run_filter(verb: argparse.ArgumentParser) -> None:
     for name, when in (("--since", "at or after"), ("--until", "before")):
         about = f"only runs that finished, or if still open started, {when} this time"
         verb.add_argument(name, metavar="TIME", help=about)
-    _add_dry_run(verb, "print how many runs would change, and change none")
-
-
-def _add_dry_run(verb: argparse.ArgumentParser, about: str) -> None:
-    _add_flag(verb, "--dry-run", about)
+    _add_flag(verb, "--dry-run", "print how many runs would change, and change none")
 
 
 def _add_service(verb: argparse.ArgumentParser) -> None:
@@ -484,7 +484,7 @@ def _add_redrive(verbs: Verbs) -> None:
     every.add_argument("--coordination", metavar="ID", help="only steps of this coordination")
     for verb in (one, every):
         _add_reason(verb, is_needed=False)
-        _add_dry_run(verb, "print how many steps would be retried, without retrying them")
+        _add_flag(verb, "--dry-run", "print how many steps would be retried, without retrying them")
 
 
 def _add_compare(verbs: Verbs) -> None:
@@ -645,12 +645,8 @@ def _add_maintenance(verbs: Verbs) -> None:
         "--operations-view",
         "make a journal file faster for random ids; outer joins on its operations get slower",
     )
-    migrate.add_argument(
-        "--wait",
-        type=seconds,
-        default=60.0,
-        metavar="SECONDS",
-        help="how long to keep retrying a table that is in use (default: %(default)g)",
+    _add_number(
+        migrate, "--wait", seconds, 60.0, "how long to keep retrying a table that is in use"
     )
     gc = _add_journal_command(
         verbs,
@@ -668,13 +664,9 @@ def _add_maintenance(verbs: Verbs) -> None:
         ),
     )
     _add_stores(gc)
-    _add_dry_run(gc, "print how many would be removed, without removing them")
-    gc.add_argument(
-        "--batch",
-        type=count,
-        default=500,
-        metavar="N",
-        help="number of coordinations to remove per database transaction (default: %(default)s)",
+    _add_flag(gc, "--dry-run", "print how many would be removed, without removing them")
+    _add_number(
+        gc, "--batch", count, 500, "number of coordinations to remove per database transaction"
     )
     _add_flag(gc, "--shrink", "rewrite the file afterwards to release its unused space")
     export = _add_journal_command(
@@ -779,13 +771,7 @@ def _add_raft(verbs: Verbs) -> None:
             f"--tls-{name}", metavar="FILE", help=(f"the TLS {name} file, in PEM format")
         )
     _add_flag(verb, "--insecure", "connect to other machines without a secret and without TLS")
-    verb.add_argument(
-        "--timeout",
-        type=float,
-        default=120.0,
-        metavar="SECONDS",
-        help="how long to wait for the cluster (default: %(default)g)",
-    )
+    _add_number(verb, "--timeout", float, 120.0, "how long to wait for the cluster")
     _add_flag(
         verb,
         "--accept-loss",
@@ -805,13 +791,7 @@ def _add_worker(verbs: Verbs) -> None:
         metavar="NAME",
         help="execute only the workflows that use this queue, or whose steps do; can be repeated",
     )
-    verb.add_argument(
-        "--processes",
-        type=count,
-        default=1,
-        metavar="N",
-        help="the number of processes (default: 1)",
-    )
+    _add_number(verb, "--processes", count, 1, "the number of processes")
     verb.add_argument(
         "--listen", metavar="HOST:PORT", help="serve /live, /ready and /metrics at this address"
     )
@@ -887,18 +867,8 @@ def _add_utilities(verbs: Verbs) -> None:
         metavar="FOLDER",
         help="a folder on the disk to measure (default: the system's temporary folder)",
     )
-    bench.add_argument(
-        "--seconds",
-        type=interval,
-        default=2.0,
-        help="duration of the measurement (default: %(default)g)",
-    )
-    bench.add_argument(
-        "--callers",
-        type=count,
-        default=16,
-        help="number of concurrent callers (default: %(default)s)",
-    )
+    _add_number(bench, "--seconds", interval, 2.0, "duration of the measurement")
+    _add_number(bench, "--callers", count, 16, "number of concurrent callers").metavar = None
     bench.add_argument(
         "--stores",
         choices=("memory", "files", "sqlite"),

@@ -10,6 +10,7 @@ from typing import Any
 from .._base.journal_address import shown_journal
 from .._base.timeouts import with_timeout
 from .._exceptions import StoreError
+from ..stores import PostgresStore
 
 __all__ = ["query"]
 
@@ -22,8 +23,6 @@ def query(dsn: str, statement: str) -> list[dict[str, Any]]:
 
 
 async def _query(dsn: str, statement: str) -> list[dict[str, Any]]:
-    from ..stores import PostgresStore
-
     store = PostgresStore(dsn, name="doctor", min_connections=1, max_connections=2)
     store._native.skip_set_up()
     try:

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import asyncio
 from argparse import Namespace
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from .._base.formatting import journal_options, plain, quoted
 from .._base.secrets import text_of
@@ -21,16 +23,16 @@ from .._consensus.raft import checked_secret
 from .._consensus.views import ClusterStatus
 from .._exceptions import ConfigError
 from .cluster import status_of_all
-from .output import UsageError, print_json, report, say
+from .output import UsageError, report
 
 # A node that takes longer to respond is considered unhealthy.
 _STATUS_SECONDS_MAX = 10.0
 _SECONDS_MAX = 120.0
 _TLS = ("certificate", "key", "authority")
-_DONE = {
-    "add-node": "{} is now a voting node",
-    "remove-node": "{} is no longer a member",
-    "transfer": "{} is now the leader",
+_CHANGES: dict[str, tuple[Callable[[RaftClient, str], Any], str]] = {
+    "add-node": (RaftClient.add_node, "{} is now a voting node"),
+    "remove-node": (RaftClient.remove_node, "{} is no longer a member"),
+    "transfer": (RaftClient.transfer_leadership, "{} is now the leader"),
 }
 
 
@@ -39,11 +41,7 @@ def raft_verb(arguments: Namespace) -> int:
     what, subject = arguments.what, arguments.subject
     takes_none = what in ("status", "recover")
     if takes_none != (subject is None):
-        raise UsageError(
-            f"{what} does not take a NODE argument"
-            if takes_none
-            else (f"{what} requires a NODE argument")
-        )
+        raise UsageError(f"{what} {'does not take' if takes_none else 'requires'} a NODE argument")
     if what == "recover":
         from .raft_recover import recover
 
@@ -51,9 +49,15 @@ def raft_verb(arguments: Namespace) -> int:
     if arguments.node is None and arguments.settings is None:
         raise UsageError("specify a node with --node HOST:PORT or --config FILE")
     if what == "status":
-        return _status(asyncio.run(_read_status(arguments)), arguments.json)
-    asyncio.run(_change(client_of(arguments), what, subject))
-    report(arguments, {"done": what, "node": subject}, _DONE[what].format(plain(subject)))
+        text = str(status := asyncio.run(_read_status(arguments)))
+        # The node does not know the path of this configuration file, so fill it in here.
+        if file := dict(journal_options.get()).get("config"):
+            text = text.replace("--config FILE", f"--config {quoted(file)}")
+        report(arguments, status, text)
+        return 0 if status.is_well else 1
+    change, done = _CHANGES[what]
+    asyncio.run(change(client_of(arguments), subject))
+    report(arguments, {"done": what, "node": subject}, done.format(plain(subject)))
     return 0
 
 
@@ -77,15 +81,6 @@ def default_arguments(config: CoordinationConfig) -> Namespace:
     """Return arguments for `client_of` that specify only the configuration."""
     nothing = dict.fromkeys(["node", "secret_file", *(f"tls_{name}" for name in _TLS)])
     return Namespace(**nothing, settings=config, insecure=False, timeout=_SECONDS_MAX)
-
-
-async def _change(client: RaftClient, what: str, node: str) -> None:
-    changes = {
-        "add-node": client.add_node,
-        "remove-node": client.remove_node,
-        "transfer": client.transfer_leadership,
-    }
-    await changes[what](node)
 
 
 def client_of(arguments: Namespace) -> RaftClient:
@@ -125,14 +120,3 @@ def _nodes_local_first(config: CoordinationConfig) -> list[str]:
         )
     own = config.node_id
     return sorted(nodes, key=lambda node: node != own and not node.startswith(f"{own}="))
-
-
-def _status(status: ClusterStatus, as_json: bool) -> int:
-    if as_json:
-        print_json(status)
-    else:
-        # The node does not know the path of this configuration file, so fill it in here.
-        file = dict(journal_options.get()).get("config")
-        text = str(status)
-        say(text.replace("--config FILE", f"--config {quoted(file)}") if file else text)
-    return 0 if status.is_well else 1

@@ -21,6 +21,7 @@ from .._exceptions import ConfigError
 from .._history.missing_stores import find_missing_stores
 from .._history.records import ALL, CoordinationRecord, RecoveryReport
 from .._types import TransactionState
+from ..stores import classes_by_kind
 from .journal import existing_journal, open_reader
 from .output import pairs, print_json, say
 from .services import all_in_cluster, call_service, is_in_cluster
@@ -91,12 +92,13 @@ def _preview(open_now: list[CoordinationRecord], stores: dict[str, Any], *, as_j
     """Print what would happen to each coordination, without changing anything."""
     outcomes = {}
     for record in open_now:
-        missing = sorted(set(record.participating_stores) - stores.keys())
-        outcomes[record.coordination_id] = (
-            f"it stays open because the stores {', '.join(missing)} were not specified"
-            if missing
-            else _expected_outcome(record)
-        )
+        if missing := sorted(set(record.participating_stores) - stores.keys()):
+            outcome = f"it stays open because the stores {', '.join(missing)} were not specified"
+        elif record.state is TransactionState.FAILED:
+            outcome = f"it stays open because it needs an operator; see `{command('stuck')}`"
+        else:
+            outcome = future_of(record)
+        outcomes[record.coordination_id] = outcome
     if as_json:
         print_json({"would": outcomes})
     else:
@@ -108,12 +110,6 @@ def _preview(open_now: list[CoordinationRecord], stores: dict[str, Any], *, as_j
     return 0
 
 
-def _expected_outcome(record: CoordinationRecord) -> str:
-    if record.state is TransactionState.FAILED:
-        return f"it stays open because it needs an operator; see `{command('stuck')}`"
-    return future_of(record)
-
-
 def _orphaned_coordinations(journal: str) -> list[CoordinationRecord]:
     """Return the open coordinations that are not owned by a live process."""
     with open_reader(journal) as reader:
@@ -123,7 +119,9 @@ def _orphaned_coordinations(journal: str) -> list[CoordinationRecord]:
 
 def stores_of(arguments: Namespace) -> dict[str, Any]:
     """Create the stores given on the command line."""
-    return {**stores_of_module(arguments.stores), **_from_addresses(arguments.store)}
+    classes: dict[str, Callable[..., Any]] = {**classes_by_kind()}
+    stores, found = stores_of_module(arguments.stores), addresses_of(arguments.store)
+    return {**stores, **{it: classes[kind](where, name=it) for it, (kind, where) in found.items()}}
 
 
 def check_paths(stores: dict[str, Any], used: Collection[str]) -> None:
@@ -156,36 +154,22 @@ def _recover_in_cluster(services: list[ServiceClient]) -> RecoveryReport:
     return report
 
 
-def _from_addresses(texts: list[str]) -> dict[str, Any]:
-    from ..stores import classes_by_kind
-
-    classes: dict[str, Callable[..., Any]] = {**classes_by_kind()}
-    found = addresses_of(texts)
-    return {name: classes[kind](where, name=name) for name, (kind, where) in found.items()}
-
-
 def addresses_of(texts: list[str]) -> dict[str, tuple[str, str]]:
     """Return the kind and the address of each store, by name."""
-    return dict(map(_address_of, texts))
-
-
-def _address_of(text: str) -> tuple[str, tuple[str, str]]:
-    from ..stores import classes_by_kind
-
-    classes = classes_by_kind()
-    name, equals, address = text.partition("=")
-    kind, colon, where = address.partition(":")
-    if not (name and equals and colon and where) or kind not in classes:
-        raise ConfigError(
-            "--store must have the form NAME=KIND:WHERE, such as metadata=sqlite:metadata.db, "
-            f"got {without_secrets(text)!r}; KIND is one of {', '.join(classes)}"
-        )
-    if classes[kind]._kind.has_server:
+    classes, found = classes_by_kind(), {}
+    for text in texts:
+        name, equals, address = text.partition("=")
+        kind, colon, where = address.partition(":")
+        if not (name and equals and colon and where) or kind not in classes:
+            raise ConfigError(
+                "--store must have the form NAME=KIND:WHERE, such as metadata=sqlite:metadata.db, "
+                f"got {without_secrets(text)!r}; KIND is one of {', '.join(classes)}"
+            )
         try:
-            where = address_from(where)
+            found[name] = kind, address_from(where) if classes[kind]._kind.has_server else where
         except ArgumentTypeError as error:
             raise ConfigError(f"--store {name}={kind}: {error}") from None
-    return name, (kind, where)
+    return found
 
 
 def object_of_module(text: str, what: str) -> Any:

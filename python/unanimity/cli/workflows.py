@@ -6,6 +6,7 @@ import asyncio
 import json
 from argparse import Namespace
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -107,13 +108,8 @@ def send_verb(arguments: Namespace) -> int:
         raise UsageError(
             f"VALUE is not valid JSON: {error}; a string needs quotes, as in '\"yes\"'"
         ) from None
-    if is_in_cluster(arguments.journal):
-        is_sent = _send_in_cluster(arguments, value)
-    else:
-        is_sent = in_own_service(
-            arguments.journal,
-            lambda it: it.send(arguments.id, arguments.topic, value, id=arguments.message_id),
-        )
+    message = {"run_id": arguments.id, "topic": arguments.topic, "value": value}
+    is_sent = _send(arguments.journal, **message, id=arguments.message_id)
     text = "sent" if is_sent else f"the run {arguments.id} has finished; nothing was sent"
     report(arguments, {"sent": is_sent}, text)
     return 0 if is_sent else 1
@@ -133,21 +129,14 @@ def in_own_service(
     return call_service(journal, {}, config, call, workflows=[])
 
 
-def _send_in_cluster(arguments: Namespace, value: Any) -> bool:
-    """Send the message through a running service that has workflows."""
-    reader = reader_in_cluster(arguments.journal)
-    message = {
-        "run_id": arguments.id,
-        "topic": arguments.topic,
-        "value": value,
-        "id": arguments.message_id,
-    }
-    for service in services_of(reader, arguments.journal):
-        try:
+def _send(journal: str, **message: Any) -> bool:
+    """Send a message. In a cluster, this needs a running service that has workflows."""
+    if not is_in_cluster(journal):
+        return in_own_service(journal, lambda it: it.send(**message))
+    for service in services_of(reader_in_cluster(journal), journal):
+        # A service that was created without workflows cannot do this.
+        with suppress(InvalidUse):
             return bool(service.work("send", **message))
-        except InvalidUse:
-            # This service was created without workflows; try the next one.
-            continue
     raise JournalError(
         "this journal is in a cluster, and no running service on this machine has workflows; "
         "start one with CoordinationService(..., workflows=[...])"
@@ -166,20 +155,16 @@ def check_workflows_verb(arguments: Namespace) -> int:
         )
     workflows = Internals(service).required_workflows().known
 
-    async def check() -> list[tuple[str, str | None]]:
-        with open_reader(journal) as reader:
-            found = check_open_runs(
-                reader,
-                workflows,
-                service.stores,
-                ignores_others=arguments.ignore_others,
-            )
-            return [one async for one in found]
+    async def check(reader: Reader) -> list[tuple[str, str | None]]:
+        found = check_open_runs(
+            reader, workflows, service.stores, ignores_others=arguments.ignore_others
+        )
+        return [one async for one in found]
 
-    checked = asyncio.run(check())
-    bad = [(run, problem) for run, problem in checked if problem is not None]
     with open_reader(journal) as reader:
+        checked = asyncio.run(check(reader))
         schedules = list(check_schedules(reader, workflows, ignores_others=arguments.ignore_others))
+    bad = [(run, problem) for run, problem in checked if problem is not None]
     stopped = {id: problem for id, problem in schedules if problem is not None}
     if arguments.json:
         more = {"schedules": len(schedules), "schedule_misfits": stopped} if schedules else {}

@@ -132,19 +132,15 @@ class DutyBroken(AssertionError):
         """Build the message, including the calls that demonstrate each violation."""
         self.report = report
         self.result = report.broken[0]
-        super().__init__(_message(report))
-
-
-def _message(report: StoreReport) -> str:
-    lines = []
-    for result in report.broken:
-        lines += [
-            f"store '{report.store_name}' violates the duty {result.duty}: {result.promise}",
-            f"  {result.note}",
-            "  calls and responses:",
-            *(f"    {number}. {call}" for number, call in enumerate(result.history, 1)),
-        ]
-    return "\n".join([*lines, "", report.table()])
+        lines = []
+        for result in report.broken:
+            lines += [
+                f"store '{report.store_name}' violates the duty {result.duty}: {result.promise}",
+                f"  {result.note}",
+                "  calls and responses:",
+                *(f"    {number}. {call}" for number, call in enumerate(result.history, 1)),
+            ]
+        super().__init__("\n".join([*lines, "", report.table()]))
 
 
 def check_store(

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import importlib
 import importlib.util
-import inspect
 import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from .._base.timeouts import awaited
 from .._engine import values_from_json, values_to_json
 from .._stores import OperationRequest
 from ._recorded_store import RecordedStore
@@ -44,19 +44,14 @@ def load(name: str) -> Callable[..., Any]:
 
 async def work(order: dict[str, Any], write: Callable[[dict[str, Any]], None]) -> None:
     """Run the script."""
-    store = load(order["make"])(*order["arguments"])
-    if inspect.isawaitable(store):
-        store = await store
-    store = RecordedStore(store, order["seconds"])
+    store = RecordedStore(await awaited(load(order["make"])(*order["arguments"])), order["seconds"])
     for number, (what, arguments) in enumerate(order["script"]):
         write({"begun": number})
-        if what in ("execute", "compensate"):
-            done = await getattr(store, what)(OperationRequest(**arguments))
+        if what == "execute":
+            done = await store.execute(OperationRequest(**arguments))
             answer: Any = {"status": done.status, "result": done.result}
-        elif what == "list":
-            answer = await store.listed(arguments)
         else:
-            answer = await getattr(store, what)(arguments[0], *arguments[1:])
+            answer = await getattr(store, "listed" if what == "list" else what)(*arguments)
         write({"ended": number, "answer": answer, "history": str(store.history[-1])})
     write({"all": True})
     # stdin closes when the parent exits, so no child is left behind.

@@ -7,13 +7,13 @@ duty cannot break another.
 
 from __future__ import annotations
 
-import inspect
 import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+from .._base.timeouts import awaited
 from .._stores import OperationRequest
 from ._recorded_store import RecordedStore
 from ._words import Operation, StoreWords
@@ -93,9 +93,7 @@ class DutyFixture:
 
     async def open(self) -> None:
         """Open the store, as a new process would."""
-        store = self.make(*self.arguments)
-        if inspect.isawaitable(store):
-            store = await store
+        store = await awaited(self.make(*self.arguments))
         history = self.store.history if hasattr(self, "store") else []
         self.store = RecordedStore(store, self.seconds)
         self.store.history = history
@@ -148,6 +146,12 @@ class DutyFixture:
         vote = await self.store.prepare(transaction_id, self.put(key, value))
         message = f"expected a COMMIT vote for one valid operation, got {vote}"
         expect(vote == "COMMIT", message, transaction_id)
+
+    async def prepared(self) -> tuple[str, str]:
+        """Prepare a transaction that sets a new key to "one". Returns its id and the key."""
+        transaction_id, key = self.transaction(), self.key()
+        await self.prepare(transaction_id, key, "one")
+        return transaction_id, key
 
     async def commit(self, key: str, value: str) -> str:
         """Set a key in a new transaction, and return its id."""

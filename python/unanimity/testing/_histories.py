@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from .._exceptions import InvalidRequest
@@ -18,7 +18,7 @@ from .._stores.operations import AddOperation, Operations
 from .._values.compare import is_same
 from .._values.untyped import for_stores
 from .._workflows.check import missing_workflow, problem_in_history
-from .._workflows.history_files import RecordedRun, read_histories
+from .._workflows.history_files import read_histories
 from .._workflows.runtime import workflows_by_name
 
 if TYPE_CHECKING:
@@ -86,22 +86,15 @@ def replay_histories(
             replayed.append(run.id)
             if workflow is None:
                 problems[run.id] = missing_workflow(run.workflow)
-            elif problem := thread.submit(_problem, workflow, run, history, stores).result():
+                continue
+            replay = workflow, run, history, stores or _RecordedStores(history)
+            if problem := thread.submit(problem_in_history, *replay).result():
                 problems[run.id] = problem
     if problems:
         raise HistoryMismatch(problems)
     if not replayed:
         raise InvalidRequest(f"{path} has no run that can be replayed with these workflows")
     return replayed
-
-
-def _problem(
-    workflow: WorkflowFunction[..., Any],
-    run: RecordedRun,
-    history: RunHistory,
-    stores: Mapping[str, Any] | None,
-) -> str | None:
-    return problem_in_history(workflow, run, history, stores or _RecordedStores(history))
 
 
 class _RecordedStores(Mapping[str, Any]):
@@ -112,8 +105,9 @@ class _RecordedStores(Mapping[str, Any]):
         lists = [it for call in blocks for it in (call.arguments(), call.undoing())]
         self._operations = [one for it in lists if isinstance(it, list) for one in it]
 
-    def __getitem__(self, name: str) -> _RecordedStore:
-        return _RecordedStore([it for it in self._operations if it["store"] == name])
+    def __getitem__(self, name: str) -> SimpleNamespace:
+        recorded = [it for it in self._operations if it["store"] == name]
+        return SimpleNamespace(operations_for=lambda add: _AnyOperations(recorded, add))
 
     def __iter__(self) -> Iterator[str]:
         return iter(())
@@ -127,17 +121,9 @@ class _RecordedStores(Mapping[str, Any]):
         return str(names.pop()) if len(names) == 1 else str(StoreName.of(store))
 
 
-@dataclass
-class _RecordedStore:
-    """A store of unknown kind. Each of its methods is that of the kind which fits the history."""
-
-    recorded: list[dict[str, Any]]
-
-    def operations_for(self, add: AddOperation) -> Any:
-        return _AnyOperations(self.recorded, add)
-
-
 class _AnyOperations:
+    """Each method is that of the kind of store which fits the history."""
+
     def __init__(self, recorded: list[dict[str, Any]], add: AddOperation) -> None:
         self._recorded, self._add = recorded, add
 

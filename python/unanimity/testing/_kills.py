@@ -12,7 +12,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-from dataclasses import dataclass
 from typing import Any
 
 from .._base.timeouts import with_timeout
@@ -29,25 +28,11 @@ _CHILD_SECONDS = 60.0
 DUTIES = Duties(*TWO_PHASE, is_durable=True)
 
 Script = list[tuple[str, Any]]
+Answers = dict[int, Any]
+"""The result of each call that a child has started, by number. None if it did not finish."""
 
 
-@dataclass
-class ChildOutput:
-    """The output that a child wrote before it was killed."""
-
-    lines: list[dict[str, Any]]
-
-    def begun(self, number: int) -> bool:
-        """Whether the call with this number had started."""
-        return any(line.get("begun") == number for line in self.lines)
-
-    def answer(self, number: int) -> Any:
-        """Return the result of a call, or None if it did not finish."""
-        found = (line["answer"] for line in self.lines if line.get("ended") == number)
-        return next(found, None)
-
-
-async def run_and_kill(bench: DutyFixture, script: Script, lines: int | None = None) -> ChildOutput:
+async def run_and_kill(bench: DutyFixture, script: Script, lines: int | None = None) -> Answers:
     """Run a script in a child, and kill the child at the end or after `lines` lines of output.
 
     The store is closed in this process while the child runs.
@@ -69,7 +54,8 @@ async def run_and_kill(bench: DutyFixture, script: Script, lines: int | None = N
     finally:
         await bench.open()
     _record_history(bench, script, lines_read)
-    return ChildOutput(lines_read)
+    answers: Answers = {line["begun"]: None for line in lines_read if "begun" in line}
+    return answers | {line["ended"]: line["answer"] for line in lines_read if "ended" in line}
 
 
 async def _run(order: bytes, lines: int | None) -> list[dict[str, Any]]:
@@ -117,43 +103,26 @@ async def _read_lines(
 
 
 def _record_history(bench: DutyFixture, script: Script, lines_read: list[dict[str, Any]]) -> None:
-    answered = {line["ended"] for line in lines_read if "ended" in line}
-    for line in lines_read:
-        if "ended" in line:
-            request, _, answer = str(line["history"]).rpartition(" -> ")
-            bench.store.history.append(
-                Call(transaction_of(script, line["ended"]), f"in a child: {request}", answer)
-            )
-        elif line.get("begun") is not None and line["begun"] not in answered:
-            what, number = script[line["begun"]][0], line["begun"]
-            bench.store.history.append(
-                Call(
-                    transaction_of(script, number),
-                    f"in a child: {what}",
-                    "killed before it responded",
-                )
-            )
+    answered = {line["ended"]: line["history"] for line in lines_read if "ended" in line}
+    for number in (line["begun"] for line in lines_read if "begun" in line):
+        what, arguments = script[number]
+        transaction = arguments["transaction_id" if what == "execute" else 0]
+        text = answered.get(number, f"{what} -> killed before it responded")
+        request, _, answer = text.rpartition(" -> ")
+        bench.store.history.append(Call(transaction, f"in a child: {request}", answer))
     bench.store.history.append(Call("", "kill the child and reopen the store", "open"))
-
-
-def transaction_of(script: Script, number: int) -> str:
-    """Return the transaction of a call in a script."""
-    what, arguments = script[number]
-    if what in ("execute", "compensate"):
-        return str(arguments["transaction_id"])
-    return str(arguments if what == "list" else arguments[0])
 
 
 async def prepared_in_child(bench: DutyFixture) -> tuple[str, str]:
     """Prepare in a child, and kill it after its vote. Returns the transaction and its key."""
     transaction, key = bench.transaction(), bench.key()
-    script: Script = [("prepare", [transaction, bench.put(key, "one")]), ("list", transaction)]
+    script: Script = [("prepare", [transaction, bench.put(key, "one")]), ("list", [transaction])]
     output = await run_and_kill(bench, script)
-    vote = output.answer(0)
+    vote = output.get(0)
     expect(
         vote == "COMMIT", f"expected a COMMIT vote for one valid operation, got {vote}", transaction
     )
-    if output.answer(1):
+    if output.get(1):
         message = "the transaction was listed as prepared before the kill, but not after it"
         expect(await bench.is_listed(transaction) is True, message, transaction)
     await bench.expect_value(
@@ -165,8 +134,7 @@ async def prepared_in_child(bench: DutyFixture) -> tuple[str, str]:
 @DUTIES.add("close-keeps", "prepared transactions stay prepared when the store is closed")
 async def kept_by_close(bench: DutyFixture) -> None:
     """Prepared transactions survive closing the store."""
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
+    transaction, key = await bench.prepared()
     await bench.close()
     await bench.open()
     await bench.end("commit", transaction)
@@ -213,8 +181,8 @@ async def committed_stays(bench: DutyFixture) -> None:
     transaction, key = bench.transaction(), bench.key()
     script: Script = [("prepare", [transaction, bench.put(key, "one")]), ("commit", [transaction])]
     output = await run_and_kill(bench, script)
-    message = f"expected commit to return SUCCESS, got {output.answer(1)}"
-    expect(output.answer(1) == "SUCCESS", message, transaction)
+    message = f"expected commit to return SUCCESS, got {output.get(1)}"
+    expect(output.get(1) == "SUCCESS", message, transaction)
     await bench.expect_value(key, "one", "the commit was acknowledged before the kill", transaction)
     after = await bench.commit(key, "two")
     await bench.end("commit", transaction)
@@ -238,10 +206,10 @@ async def kills_anywhere(bench: DutyFixture) -> None:
         # Each call writes two lines of output. The child keeps running until the signal arrives.
         output = await run_and_kill(bench, script, bench.random.randint(1, 4 * TRANSACTIONS - 1))
         for number, (transaction, one, two) in enumerate(work):
-            if not output.begun(2 * number):
+            if 2 * number not in output:
                 break
             # The transaction was decided if and only if its commit had started.
-            is_decided = output.begun(2 * number + 1) and output.answer(2 * number) == "COMMIT"
+            is_decided = 2 * number + 1 in output and output.get(2 * number) == "COMMIT"
             await bench.end("commit" if is_decided else "abort", transaction)
             values = ("one", "two") if is_decided else (None, None)
             why = f"the transaction was {'committed' if is_decided else 'aborted'} after the kill"
@@ -261,7 +229,7 @@ async def step_stays(bench: DutyFixture) -> None:
     key = bench.key()
     request, other = bench.step(key, "one"), bench.step(key, "two")
     output = await run_and_kill(bench, [("execute", vars(request))])
-    answer = output.answer(0)
+    answer: Any = output.get(0)
     message = f"expected execute to return SUCCESS, got {answer}"
     expect(answer is not None and answer["status"] == "SUCCESS", message, request.transaction_id)
     await bench.expect_value(

@@ -7,12 +7,11 @@ an invalid response from the store is recorded as the call's result.
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from .._base.timeouts import with_timeout
+from .._base.timeouts import awaited, with_timeout
 from .._engine import values_to_json
 from .._exceptions import Permanent
 from .._stores import AbortResult, OperationRequest, PrepareRequest, is_async, own_method
@@ -123,9 +122,7 @@ class RecordedStore:
     async def look(self, reader: Callable[[Any, str], Any], key: str) -> str | None:
         """Like `read`, but without recording the call."""
         try:
-            value = reader(self.wrapped, key)
-            if inspect.isawaitable(value):
-                value = await with_timeout(_awaited(value), self.seconds)
+            value = await awaited(reader(self.wrapped, key), self.seconds)
         except Exception as error:
             value = f"<{type(error).__name__}: {error}>"
         return None if value is None else str(value)
@@ -162,14 +159,9 @@ class RecordedStore:
             self._record(about, call, f"the store has no {method}()")
             return _NoResponse(None)
         try:
-            if is_async(found):
-                answer = await with_timeout(found(*arguments), self.seconds)
-            else:
-                # A service also runs sync methods in threads.
-                started = asyncio.to_thread(found, *arguments)
-                answer = await with_timeout(started, self.seconds)
-            if inspect.isawaitable(answer):
-                answer = await with_timeout(_awaited(answer), self.seconds)
+            # A service also runs sync methods in threads.
+            started = found(*arguments) if is_async(found) else asyncio.to_thread(found, *arguments)
+            answer = await awaited(await with_timeout(started, self.seconds), self.seconds)
         except asyncio.TimeoutError:
             self._record(about, call, f"no response within {self.seconds:g} s")
             return _NoResponse(None)
@@ -199,10 +191,6 @@ class RecordedStore:
 @dataclass(frozen=True)
 class _NoResponse:
     error: Exception | None
-
-
-async def _awaited(answer: Any) -> Any:
-    return await answer
 
 
 def plain(operation: dict[str, Any]) -> str:

@@ -8,11 +8,11 @@ workflows.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import json
 import sys
 from typing import Any
 
+from .._base.timeouts import awaited
 from .._base.workflow_names import workflows_in
 from .._service import CoordinationService
 from .._types import CoordinationType
@@ -29,17 +29,13 @@ _TYPES_WITH_STEPS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.EVENT
 
 async def act(order: dict[str, Any], kind: str) -> list[str]:
     """Run the scenario or the check, and return the scenario's crash points."""
-    service = load(order["make"])(order["folder"])
-    if inspect.isawaitable(service):
-        service = await service
+    service = await awaited(load(order["make"])(order["folder"]))
     if not isinstance(service, CoordinationService):
         raise TypeError(f"{order['make']} must return a CoordinationService, got {service!r}")
     async with service:
         if kind == "check":
             await wait_for_open(service)
-        done = load(order["act"])(service)
-        if inspect.isawaitable(done):
-            await done
+        await awaited(load(order["act"])(service))
         return await points_of(service) if kind == "scenario" else []
 
 

@@ -31,8 +31,7 @@ async def commit_shows(bench: DutyFixture) -> None:
 @DUTIES.add("hidden", "prepared changes cannot be read before the commit")
 async def prepared_is_hidden(bench: DutyFixture) -> None:
     """Prepared changes are not visible."""
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
+    transaction, key = await bench.prepared()
     await bench.expect_value(
         key, None, "the transaction is prepared but not committed", transaction
     )
@@ -55,8 +54,7 @@ async def all_or_nothing(bench: DutyFixture) -> None:
 @DUTIES.add("abort", "an abort leaves no changes and no locks")
 async def abort_leaves_nothing(bench: DutyFixture) -> None:
     """An abort leaves no changes and no locks."""
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
+    transaction, key = await bench.prepared()
     await bench.end("abort", transaction)
     await bench.expect_value(key, None, "the transaction was aborted", transaction)
     await bench.expect_free_key(key, transaction)
@@ -103,8 +101,7 @@ async def commit_again(bench: DutyFixture) -> None:
 @DUTIES.add("abort-again", "a repeated abort is acknowledged and has no further effect")
 async def abort_again(bench: DutyFixture) -> None:
     """Abort twice."""
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
+    transaction, key = await bench.prepared()
     await bench.end("abort", transaction)
     await bench.end("abort", transaction)
     await bench.expect_value(key, None, "the transaction was aborted", transaction)
@@ -136,8 +133,7 @@ async def prepare_twice(bench: DutyFixture) -> None:
 
     An ABORT vote would mean that nothing is prepared.
     """
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
+    transaction, key = await bench.prepared()
     # A store may wait for the lock that the first call holds, so use a short timeout.
     seconds = min(bench.seconds, REPEAT_TIMEOUT_SECONDS)
     vote = await bench.store.prepare(transaction, bench.put(key, "one"), seconds=seconds)
@@ -153,8 +149,7 @@ async def prepare_twice(bench: DutyFixture) -> None:
 @DUTIES.add("commit-after-abort", "aborted changes never appear")
 async def commit_after_abort(bench: DutyFixture) -> None:
     """A commit after an abort has no effect, whatever it returns."""
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
+    transaction, key = await bench.prepared()
     await bench.end("abort", transaction)
     await bench.store.commit(transaction)
     await bench.expect_value(
@@ -273,11 +268,7 @@ async def concurrent_transactions(bench: DutyFixture) -> None:
     ends = await asyncio.gather(*map(one, range(CONCURRENCY)))
     for number, (transaction, key) in enumerate(work):
         value = f"v{number}" if ends[number] else None
-        why = (
-            "the transaction was committed concurrently with others"
-            if ends[number]
-            else ("the transaction was aborted concurrently with others")
-        )
+        why = f"the transaction was {'committed' if value else 'aborted'} concurrently with others"
         await bench.expect_value(key, value, why, transaction)
         await bench.expect_not_listed(transaction, "the transaction has finished")
     expect(any(ends), "none of the concurrent transactions on separate keys was committed")
@@ -311,8 +302,7 @@ async def concurrent_commits(bench: DutyFixture) -> None:
 
     The other calls may raise, but must not return FAILED.
     """
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
+    transaction, key = await bench.prepared()
     answers = await asyncio.gather(*(bench.store.commit(transaction) for _ in range(4)))
     message = f"four concurrent calls for the same commit returned {answers}"
     is_right = "SUCCESS" in answers and set(answers) <= {"SUCCESS", "UNKNOWN"}

@@ -6,10 +6,11 @@ so that every store can hold them.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
+
+from .._base.timeouts import awaited
 
 Operation = dict[str, Any]
 
@@ -26,9 +27,7 @@ def delete_value(key: str) -> Operation:
 
 async def read_value(store: Any, key: str) -> str | None:
     """Read a value with the store's `get(key)`, which may be async or sync. Bytes are decoded."""
-    value = store.get(key)
-    if inspect.isawaitable(value):
-        value = await value
+    value = await awaited(store.get(key))
     if value is None:
         return None
     return value.decode() if isinstance(value, bytes) else str(value)
