@@ -532,8 +532,7 @@ def _add_erase(verbs: Verbs) -> None:
         metavar="SUBJECT",
         help=("the value that identifies the person in the first table (see --column)"),
     )
-    # With nargs="*", argparse would reject an option between the subject and the keys.
-    _add_keys(erase).required = False
+    _add_keys(erase)
     erase.add_argument(
         "--column",
         default="subject",
@@ -575,9 +574,9 @@ def _add_adopt(verbs: Verbs) -> None:
     _add_flag(adopt, "--apply", "make the changes; by default, only show what would be done")
 
 
-def _add_keys(verb: argparse.ArgumentParser) -> argparse.Action:
+def _add_keys(verb: argparse.ArgumentParser) -> None:
     about = "where a store keeps the ids: TABLE.COLUMN, or a key pattern with {} for the id"
-    return verb.add_argument("keys", metavar="NAME=KEYS", nargs="+", help=about)
+    verb.add_argument("keys", metavar="NAME=KEYS", nargs="+", help=about)
 
 
 def _add_stores(verb: argparse.ArgumentParser) -> None:

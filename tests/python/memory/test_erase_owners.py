@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sqlite3
 from contextlib import closing, suppress
 from datetime import datetime, timezone
@@ -24,7 +23,6 @@ from unanimity import (
 )
 from unanimity._audit import journal_erasure, table_search
 from unanimity._coordination.internals import Internals
-from unanimity.cli import main
 from unanimity.memory import Memory
 
 USER = UUID("0f8fad5b-d9cb-469f-a165-70867728950e")
@@ -251,25 +249,3 @@ async def test_a_role_that_cannot_create_tables_gets_true_receipts(postgres, his
         assert (await memory.erase("ann")).is_complete
         assert not history or [it.text for it in await memory.history("menu")] == ["Soup"]
         assert (await memory.get("b")).text == "secret of b"
-
-
-async def test_the_command_needs_no_keys_only_for_a_journal_of_workflows(tmp_path, capsys):
-    def run(*words):
-        return asyncio.to_thread(main, [*words, "--journal", str(journal)])
-
-    journal = tmp_path / "j.db"
-    assert await run("erase", "ann") == 2
-    async with CoordinationService({}, journal=journal, workflows=[chat]) as service:
-        for who in ("ann", "bob"):
-            labelled = chat.options(labels={"subject": who})
-            await (await service.start_workflow(labelled, "Hi", id=f"chat-{who}")).result()
-    assert await run("erase", "ann") == 0
-    capsys.readouterr()
-    assert await run("list", "--json") == 0
-    assert [it["coordination_id"] for it in json.loads(capsys.readouterr().out)] == ["chat-bob"]
-    service = CoordinationService({"rows": SqliteStore(tmp_path / "rows.db")}, journal=journal)
-    async with service, service.transaction() as tx:
-        tx.on("rows").execute("CREATE TABLE facts (id TEXT PRIMARY KEY, subject)")
-    assert await run("erase", "bob") == 2
-    store = f"rows=sqlite:{tmp_path / 'rows.db'}"
-    assert await run("erase", "bob", "--store", store, "rows=facts.id") == 0
