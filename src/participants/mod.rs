@@ -83,6 +83,7 @@ mod memory_test;
 #[path = "../../tests/engine/support/pool.rs"]
 mod pool;
 #[cfg(test)]
+use crate::base::port;
 #[cfg(test)]
 #[path = "../../tests/engine/support/redis.rs"]
 mod redis_server_test;

@@ -151,10 +151,12 @@ pub(super) async fn execute_each(
     let (slots, strings, zones) = contexts(session, statement, rows).await?;
     // MariaDB can evaluate a variable next to `IN (SELECT ...)` as a number, which fails a write.
     let needs_literal = is_mariadb
-        && !zones.is_empty()
+        && zones.iter().any(|it| matches!(it, Some(Cast::Zone)))
         && words(statement).skip(1).any(|it| it.eq_ignore_ascii_case("select"));
-    let zone = if needs_literal { session.zone_literal.as_str() } else { "@@time_zone" };
     let conn = &mut session.conn;
+    let literal: Option<String> =
+        if needs_literal { conn.query_first("SELECT QUOTE(@@time_zone)").await? } else { None };
+    let zone = literal.as_deref().unwrap_or("@@time_zone");
     let (kinds, mut unused) = if is_mariadb {
         (slots.iter().map(|it| if it.is_limit { Kind::Text } else { it.kind }).collect(), None)
     } else {

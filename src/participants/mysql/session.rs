@@ -14,7 +14,7 @@ use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, DriverError, Error, OptsBuilder};
 use tokio::time::timeout;
 
-use crate::participants::sql::hex;
+use crate::model::ids::hex;
 use crate::participants::sql::pool::Connector;
 
 use super::one_phase::PREFIX;
@@ -58,8 +58,6 @@ pub(crate) struct Session {
     /// Whether the current one-phase transaction is an XA transaction.
     pub(super) is_in_xa: bool,
     pub(super) zone: Zone,
-    /// The time zone as an SQL string.
-    pub(super) zone_literal: String,
     pub(super) is_mariadb: bool,
     pub(super) quoting: Quoting,
 }
@@ -179,7 +177,6 @@ impl MySqlConnector {
             packet_max: value("max_allowed_packet").parse().unwrap_or(usize::MAX),
             is_in_xa: false,
             zone,
-            zone_literal: format!("'{}'", value("time_zone")),
             is_mariadb,
             quoting: Quoting::of(value("sql_mode")),
         })

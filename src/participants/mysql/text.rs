@@ -4,10 +4,9 @@
 //! and values encoded with [`literal`]. Invariant: if a statement in a batch fails, the server
 //! skips the rest.
 
+use crate::model::ids::hex;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, Row, Value};
-
-use crate::participants::sql::hex;
 
 /// A row has changed since the transaction's snapshot, under `innodb_snapshot_isolation`.
 pub(super) const ROW_CHANGED: u16 = 1020;

@@ -58,7 +58,7 @@ pub(super) async fn run(
                 return Err(rolled_back(lease, late).await);
             }
             failpoint::hit("store_deciding", store);
-            answers.before.close(&lease.session().client, &closing.text()).await
+            answers.before.close(lease.session(), &closing.text()).await
         }
     };
     match closed {

@@ -21,8 +21,8 @@ use super::declarations::{Declarations, infer_or_declare, is_inference_error};
 use super::descriptions::{Description, deallocate_type_queries, leaves_type_queries};
 use super::executions::{bind, with_types};
 use super::fencing::{self, Flush};
-use super::prepared::{BEGIN_READ_ONLY, FORGET_IDS, ROLLBACK, ROLLBACK_AND_RELEASE};
-use super::session::{Request, pipeline, rounded};
+use super::prepared::{BEGIN_READ_ONLY, FORGET_IDS, ROLLBACK, ROLLBACK_AND_UNLOCK};
+use super::session::{Request, Session, pipeline, rounded};
 use super::transaction::{Closing, Transaction, failed, roll_back};
 use super::values::{Read, base, is_readable};
 use super::{Attempt, Lease};
@@ -37,7 +37,7 @@ pub(super) struct QueryWrapper {
 /// Runs the query in a separate transaction.
 pub(super) const STANDALONE: QueryWrapper = QueryWrapper {
     begin: ["BEGIN READ ONLY", "BEGIN READ ONLY;DISCARD SEQUENCES"],
-    end: ROLLBACK_AND_RELEASE,
+    end: ROLLBACK_AND_UNLOCK,
 };
 
 /// Runs the query in a savepoint, so that an error does not abort the current transaction.
@@ -75,7 +75,8 @@ pub(super) async fn rows(
     }
     let (bound, description) = bound?;
     let casting = casting(text, &description);
-    let client = &lease.session().client;
+    let session: &Session = lease.session();
+    let client = &session.client;
     let styles = casting.as_ref().map(|_| styles(&description)).unwrap_or_default();
     let values = with_types(&bound, &description.declared);
     let requests: Vec<Request<'_, Vec<Row>>> = vec![
@@ -87,7 +88,7 @@ pub(super) async fn rows(
         }),
         Box::pin(client.query_typed(casting.as_deref().unwrap_or(text), &values)),
         // This runs even if the query fails.
-        Box::pin(async { client.batch_execute(around.end).await.map(|()| Vec::new()) }),
+        Box::pin(async { session.clean_up(around.end).await.map(|_| Vec::new()) }),
     ];
     let mut answers = pipeline(requests).await;
     if answers.pop().is_some_and(|ended| ended.is_ok()) {

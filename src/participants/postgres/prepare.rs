@@ -18,7 +18,7 @@ use crate::participants::sql::AttemptError;
 use super::delivery::is_unencodable;
 use super::gid::Gid;
 use super::marker;
-use super::prepared::RELEASE;
+use super::prepared::UNLOCK;
 use super::statement::literal;
 use super::step::not_kept;
 use super::transaction::{Closing, Transaction, failed, is_fatal, is_stale_plan};
@@ -65,7 +65,7 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), 
     }
     let closed = match answers.closed {
         Some(closed) => closed,
-        None => answers.before.close(&lease.session().client, &closing.text()).await,
+        None => answers.before.close(lease.session(), &closing.text()).await,
     };
     if let Err(error) = closed {
         if error.code() == Some(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE) {
@@ -137,19 +137,18 @@ async fn undo(
     let text = if is_prepared {
         format!("ROLLBACK PREPARED {gid}")
     } else {
-        format!("ROLLBACK;{RELEASE};SELECT gid FROM pg_prepared_xacts WHERE gid = {gid}")
+        format!("ROLLBACK;{UNLOCK};SELECT gid FROM pg_prepared_xacts WHERE gid = {gid}")
     };
-    let client = &lease.session().client;
-    let mut found = marker::last_row(client, &text).await;
+    let mut found = lease.session().clean_up(&text).await;
     let is_cancelled = |error: &Error| error.code() == Some(&SqlState::QUERY_CANCELED);
     if !is_prepared && found.as_ref().is_err_and(is_cancelled) {
         // A late cancel request hit the rollback, which is safe to retry.
-        found = marker::last_row(client, &text).await;
+        found = lease.session().clean_up(&text).await;
     }
     match found {
         Ok(prepared) => {
             lease.mark_clean();
-            if prepared.is_empty() {
+            if prepared == 0 {
                 refusal
             } else {
                 AttemptError::Unknown(attempt.call.describe_prepared())

@@ -25,16 +25,12 @@ pub(super) const RESET_SETTINGS: &str = "RESET ALL";
 /// statement need not name them, because a trigger or a stored function may call them.
 pub(super) const FORGET_IDS: &str = "DISCARD SEQUENCES";
 /// Even a rollback keeps session-level locks, and the statements that stored code has prepared.
-/// `DEALLOCATE ALL` would also remove our own.
-pub(super) const ROLLBACK_AND_RELEASE: &str = "ROLLBACK;DO $$ DECLARE it text; BEGIN \
-    PERFORM pg_catalog.pg_advisory_unlock_all(); \
-    FOR it IN SELECT name FROM pg_catalog.pg_prepared_statement() WHERE from_sql LOOP \
-    EXECUTE pg_catalog.format('DEALLOCATE %I', it); END LOOP; END $$";
-pub(super) const RELEASE: &str = ROLLBACK_AND_RELEASE.split_at("ROLLBACK;".len()).1;
-/// A form of [`RELEASE`] that can be planned once. It returns a row if there are such statements,
-/// and the connection must then be closed.
-pub(super) const UNLOCK: &str = "SELECT WHERE pg_catalog.pg_advisory_unlock_all() IS NULL \
+/// This releases the locks, and returns an empty row if there are such statements. The connection
+/// must then be closed.
+pub(super) const ROLLBACK_AND_UNLOCK: &str = "ROLLBACK;\
+    SELECT WHERE pg_catalog.pg_advisory_unlock_all() IS NULL \
     OR EXISTS (SELECT FROM pg_catalog.pg_prepared_statement() WHERE from_sql)";
+pub(super) const UNLOCK: &str = ROLLBACK_AND_UNLOCK.split_at("ROLLBACK;".len()).1;
 /// Removes what a commit would leave in the session. A transaction with any of it cannot prepare.
 pub(super) const BEFORE_COMMIT: [&str; 3] = ["CLOSE ALL", "DISCARD TEMP", "UNLISTEN *"];
 pub(super) const BEGIN: &str = "BEGIN";

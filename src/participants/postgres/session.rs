@@ -16,7 +16,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error, Row};
 
 use crate::base::tasks::spawn_boxed;
-use crate::db::postgres::{Canceller, Server, describe, drive};
+use crate::db::postgres::{Canceller, Server, describe, drive, rows_of};
 use crate::participants::sql::generated_ids;
 use crate::participants::sql::pool::{Connector, Pool, Purpose};
 
@@ -82,7 +82,11 @@ impl Connector for PostgresConnector {
     }
 
     async fn is_alive(&self, session: &mut Session, idle: Duration) -> bool {
-        if session.client.is_closed() || session.is_replaceable() || session.is_outdated() {
+        if session.client.is_closed()
+            || *session.is_tainted.get_mut()
+            || session.is_replaceable()
+            || session.is_outdated()
+        {
             return false;
         }
         let ping = session.client.simple_query("");
@@ -99,6 +103,8 @@ pub(crate) struct Session {
     /// use it between our transactions.
     pub(super) is_direct: bool,
     is_standby: bool,
+    /// Whether stored code has left a prepared statement in the session.
+    is_tainted: AtomicBool,
     opened: Instant,
     limits: Limits,
     /// Whether the session is using its login role.
@@ -149,6 +155,15 @@ pub(super) async fn supports_prepare(pool: &Arc<Pool<PostgresConnector>>) -> Res
 }
 
 impl Session {
+    /// Runs SQL that may include `UNLOCK`, and returns the number of its other rows.
+    pub(super) async fn clean_up(&self, text: &str) -> Result<u64, Error> {
+        let answers = self.client.simple_query(text).await?;
+        if rows_of(&answers).any(tokio_postgres::SimpleQueryRow::is_empty) {
+            self.is_tainted.store(true, Ordering::Relaxed);
+        }
+        Ok(rows_of(&answers).map(|row| u64::from(!row.is_empty())).sum())
+    }
+
     /// Whether a transaction with these statements begins with `FORGET_IDS`. That also discards the
     /// values that a sequence has cached, so that an `integer` key would run out many times sooner.
     pub(super) fn forgets_ids<'a>(&self, mut statements: impl Iterator<Item = &'a str>) -> bool {
@@ -173,6 +188,7 @@ impl Session {
             canceller,
             is_direct,
             is_standby,
+            is_tainted: AtomicBool::new(false),
             opened: Instant::now(),
             limits,
             has_login_role,

@@ -147,7 +147,7 @@ impl StepDialect<Self> for Postgres {
         rows: &[String],
     ) -> Result<(), StepError> {
         let text = format!("{};{DURABLY};{};COMMIT", BEFORE_COMMIT.join(";"), rows.join(";"));
-        let closed = before.close(&lease.session().client, &text).await;
+        let closed = before.close(lease.session(), &text).await;
         let Err(error) = closed else {
             lease.mark_clean();
             return Ok(());

@@ -41,7 +41,7 @@ use super::executions::{Executions, value_rows};
 use super::fencing::{self, Flush};
 use super::gid::Gid;
 use super::prepared::{
-    COMMON_STATEMENTS, FORGET_IDS, INSERT_MARKER, RELEASE, RESET_SETTINGS, ROLLBACK_AND_RELEASE,
+    COMMON_STATEMENTS, FORGET_IDS, INSERT_MARKER, RESET_SETTINGS, ROLLBACK_AND_UNLOCK,
     SET_TIMEOUTS, UNLOCK,
 };
 use super::returning::{self, ReadError};
@@ -333,15 +333,16 @@ impl<'a> Transaction<'a> {
                 deallocated.map_err(|error| AttemptError::Disconnected(describe(&error)))?;
             }
             self.check_time()?;
-            let client = &lease.session().client;
+            let session: &Session = lease.session();
+            let client = &session.client;
             let all: Vec<_> = part.iter().zip(&bound).collect();
             let has_lone = all.iter().any(|one| self.runs_alone(one));
             if let Some(closing) = closing.filter(|_| is_last && !has_lone) {
                 let restore = before.text();
                 let closing = closing.text();
                 let mut requests = requests(client, &all);
-                requests
-                    .extend([internal_batch(client, &restore), internal_batch(client, &closing)]);
+                requests.push(Box::pin(session.clean_up(&restore)));
+                requests.push(internal_batch(client, &closing));
                 rows.extend(pipeline(requests).await);
                 return Ok(StatementResults::of(rows, self.statements.len(), before));
             }
@@ -578,10 +579,10 @@ impl SessionSnapshot {
     }
 
     /// Restores the settings and runs the closing batch, in one round trip.
-    pub(super) async fn close(&self, client: &Client, closing: &str) -> Result<(), Error> {
+    pub(super) async fn close(&self, session: &Session, closing: &str) -> Result<(), Error> {
         let restore = self.text();
         let (restore, closed) =
-            join(client.batch_execute(&restore), client.batch_execute(closing)).await;
+            join(session.clean_up(&restore), session.client.batch_execute(closing)).await;
         restore.and(closed)
     }
 
@@ -600,7 +601,7 @@ impl SessionSnapshot {
         };
         format!(
             "SET CONSTRAINTS ALL IMMEDIATE;SET SESSION AUTHORIZATION DEFAULT;SET ROLE {role};\
-             {settings};{RELEASE};{}",
+             {settings};{UNLOCK};{}",
             self.timeouts
         )
     }
@@ -613,7 +614,7 @@ fn begin_failed(error: &Error) -> AttemptError {
 
 /// Rolls back, and marks the lease clean if that succeeds.
 pub(super) async fn roll_back(lease: &mut Lease) {
-    if lease.session().client.batch_execute(ROLLBACK_AND_RELEASE).await.is_ok() {
+    if lease.session().clean_up(ROLLBACK_AND_UNLOCK).await.is_ok() {
         lease.mark_clean();
     }
 }

@@ -13,8 +13,8 @@ use std::sync::LazyLock;
 use bytes::BytesMut;
 use tokio_postgres::types::{Format, FromSql, IsNull, Kind, ToSql, Type, to_sql_checked};
 
+use crate::model::ids::hex;
 use crate::model::value::{Typed, Value};
-use crate::participants::sql::hex;
 
 /// A value that is ready to bind.
 #[derive(Debug, PartialEq)]

@@ -36,7 +36,7 @@ use crate::base::failpoint;
 use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
-use crate::model::ids::{ClusterId, CoordinationId, StoreName};
+use crate::model::ids::{ClusterId, CoordinationId, StoreName, hex};
 use crate::model::operation::Operation;
 use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::model::request::CoordinationType;
@@ -68,7 +68,6 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Keeps deadlines from overflowing the clock.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400 * 365);
 
-const DIGITS: &[u8; 16] = b"0123456789abcdef";
 /// The prefix of a [`creation_note`]. It is followed by the time in microseconds since 1970.
 const CREATED: &str = "created by unanimity at ";
 
@@ -121,16 +120,6 @@ pub(super) fn creation_note() -> String {
 /// Parses a comment written by [`creation_note`].
 pub(super) fn created_at(comment: &str) -> Option<Timestamp> {
     comment.strip_prefix(CREATED)?.parse().ok().map(Timestamp)
-}
-
-/// Encodes bytes as hexadecimal.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    let mut digits = String::with_capacity(2 * bytes.len());
-    for byte in bytes {
-        digits.push(char::from(DIGITS[usize::from(byte >> 4)]));
-        digits.push(char::from(DIGITS[usize::from(byte & 15)]));
-    }
-    digits
 }
 
 /// Applies the default timeout to a call that does not specify one.

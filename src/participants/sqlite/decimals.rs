@@ -86,6 +86,13 @@ pub(super) fn with_casts<'a>(
             && origins.any(|it| values.decimal(it).is_some_and(|it| it != "Infinity"));
         let computes = is_extreme || calls("+ - * / abs");
         let orders = matches!(relation, Relation::Ordered | Relation::Sorted);
+        // JSON holds a decimal as text, and the reader does not follow it out again.
+        let unpacked = operands.first().filter(|_| calls("json_each json_tree json_extract ->>"));
+        for source in unpacked.iter().flat_map(|it| &it.inputs) {
+            if let Source::Parameter(at) = source {
+                needs[*at] |= BOTH;
+            }
+        }
         if is_extreme {
             casts.extend(operands.iter().map(|it| (it.span.clone(), " AS NUMERIC)".to_owned())));
         }

@@ -4,7 +4,7 @@
 //! [`StoreName`] is 1 to 128 characters long and contains no NUL.
 
 use std::borrow::Borrow;
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -117,9 +117,11 @@ id_type! {
 
 /// The lowercase hexadecimal digits of a digest.
 pub fn hex(bytes: &[u8]) -> String {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut digits = String::with_capacity(2 * bytes.len());
     for byte in bytes {
-        let _ = write!(digits, "{byte:02x}");
+        digits.push(char::from(DIGITS[usize::from(byte >> 4)]));
+        digits.push(char::from(DIGITS[usize::from(byte & 15)]));
     }
     digits
 }

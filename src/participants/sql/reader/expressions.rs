@@ -210,7 +210,7 @@ impl<T: Copy + Default + Ord> Reader<'_, T> {
         let keeps_type = if self.is_mysql {
             !is_among(&name, MEASURES)
         } else {
-            is_among(&name, "+ - * % abs sum min max")
+            is_among(&name, "+ - * % abs sum min max ->") || name.starts_with("json")
         };
         let inputs = operands.iter().filter(|_| keeps_type).flat_map(Operand::origins);
         Operand { inputs: inputs.cloned().collect(), ..Operand::of(Source::Result(name)) }

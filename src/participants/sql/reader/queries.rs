@@ -284,7 +284,10 @@ impl<T: Copy + Default + Ord> Reader<'_, T> {
             self.named_table()
         };
         if self.eat("partition") || !is_inserted {
-            self.list();
+            let arguments = self.list().concat();
+            if !self.is_mysql {
+                self.note(Relation::Arguments(name.clone()), &arguments);
+            }
         }
         if self.is(1, "system_time portion") && self.eat("for") {
             // The bounds of a period are compared with some of the table's columns.
