@@ -118,14 +118,12 @@ impl EngineState {
     }
 
     fn delivery_of(&self, id: &CoordinationId) -> OwnDelivery {
-        if let Some(number) = self.ended_here.numbers.get(id) {
-            return OwnDelivery::Ended(*number);
-        }
         let entry = self.table.recorded(id).and_then(|key| self.table.get(key));
-        if entry.is_some_and(|entry| entry.is_commit_unsent) {
-            OwnDelivery::CommitNotSent
-        } else {
-            OwnDelivery::Unknown
+        match (self.ended_here.numbers.get(id), entry) {
+            (Some(number), None) => OwnDelivery::Ended(*number),
+            (None, Some(entry)) if entry.is_commit_unsent => OwnDelivery::CommitNotSent,
+            // If both exist, the id was removed and reused, and the conflict may be with either.
+            _ => OwnDelivery::Unknown,
         }
     }
 }

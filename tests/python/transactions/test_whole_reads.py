@@ -30,6 +30,7 @@ from unanimity import (
     UnanimityError,
     sync,
 )
+from unanimity._coordination.internals import Internals
 from unanimity.memory import Fact, Memory
 from unanimity.stores import (
     FileStore,
@@ -119,6 +120,21 @@ async def test_a_read_timeout_names_the_transaction_and_the_store() -> None:
         error = caught.value
         assert (error.code, error.coordination_id) == ("lock.being_delivered", "the-change")
         assert (error.store, error.retryable) == ("held", True)
+        world.held.may_commit.set()
+        await writing
+
+
+@on_a_loop
+async def test_a_read_waits_for_a_transaction_that_reuses_an_id() -> None:
+    world = World()
+    async with world.service as service:
+        await service.read(world.look)
+        async with service.transaction("the-change") as tx:
+            tx.add("free", "put", key="other", value="old")
+        await Internals(service).call_engine(lambda it, done: it.remove(["the-change"], done))
+        writing = await world.half_written()
+        with pytest.raises(LockTimeout):
+            await service.read(world.look, timeout_seconds=0.05)
         world.held.may_commit.set()
         await writing
 
