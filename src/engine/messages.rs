@@ -65,7 +65,7 @@ impl Senders {
                         && run.request.metadata.get(SCHEDULE_KEY).is_some())
                 }
                 Answer::Failed(error) => Err(error.into()),
-                Answer::Unconfirmed(error) => Err(unavailable(format!("{UNCONFIRMED} ({error})"))),
+                Answer::Unconfirmed(error) => Err(unconfirmed(&error)),
                 Answer::Skipped => Err(unavailable("its sender was rejected".to_owned())),
                 _ => Ok(false),
             });
@@ -87,6 +87,10 @@ impl Senders {
 
 pub(super) fn unavailable(reason: String) -> EngineError {
     JournalError::Unavailable { path: "of this service".to_owned(), reason }.into()
+}
+
+pub(super) fn unconfirmed(error: &JournalError) -> EngineError {
+    unavailable(format!("{UNCONFIRMED} ({error})"))
 }
 
 /// The append for a message.

@@ -27,7 +27,7 @@ use crate::protocol::two_phase::{contradicted_outcome, is_held};
 use super::commands::{already_finished, cannot_resolve};
 use super::dead_letters::{choose, dead_letters, dead_letters_of, work_of};
 use super::error::EngineError;
-use super::messages::{ONLY_ABORT, append_of, unavailable};
+use super::messages::{ONLY_ABORT, append_of, unavailable, unconfirmed};
 use super::projections::is_projection;
 use super::runs::no_runs;
 
@@ -432,6 +432,7 @@ impl Writer {
         for _ in 0..count {
             match self.answers.recv_timeout(WRITE_WAIT) {
                 Ok(Answer::Failed(error)) => return Err(error.into()),
+                Ok(Answer::Unconfirmed(error)) => return Err(unconfirmed(&error)),
                 Ok(answer) => answers.push(answer),
                 Err(_) => {
                     let reason = format!(
@@ -444,5 +445,23 @@ impl Writer {
             }
         }
         Ok(answers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::memory::MemoryCluster;
+    use crate::journal::ReplicatedJournal;
+
+    #[test]
+    fn an_unconfirmed_message_is_an_error() {
+        let journal = Arc::new(ReplicatedJournal::open(MemoryCluster::new().node("a")).unwrap());
+        let (sender, answers) = mpsc::channel();
+        sender.send(Answer::Unconfirmed(JournalError::Closed)).unwrap();
+        let body = MessageBody::Retry { call: None, reason: None };
+        let message = message_for(&CoordinationId::new("run").unwrap(), Text::default(), body);
+        let error = Writer { journal, answers }.write(vec![message]).unwrap_err();
+        assert!(error.to_string().contains("may still be delivered"), "{error}");
     }
 }
