@@ -137,6 +137,14 @@ impl Append {
             }
     }
 
+    /// Whether this is a request that takes effect once it is written. Recovery aborts a two-phase
+    /// commit instead.
+    fn runs_if_written(&self) -> bool {
+        self.is_request()
+            && !matches!(&self.record, Record::Begin { request, .. }
+                if request.kind == CoordinationType::TwoPhaseCommit)
+    }
+
     /// Whether it is a caller's new request, which fails if the journal stays unavailable.
     fn is_request(&self) -> bool {
         match self.record {

@@ -11,8 +11,6 @@ use std::time::Instant;
 
 use super::{Answer, AnswerSink, Append, Durability, JournalError};
 use crate::db::segments::PreparedSegment;
-use crate::model::record::Record;
-use crate::model::request::CoordinationType;
 
 /// A record that is being written, possibly over several attempts.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
@@ -50,14 +48,6 @@ impl Pending {
 
     pub(super) fn is_awaited(&self) -> bool {
         !self.has_response && self.append.durability != Durability::Lazy
-    }
-
-    /// Whether this is a request that takes effect once it is written. Recovery aborts a two-phase
-    /// commit instead.
-    pub(super) fn runs_if_written(&self) -> bool {
-        self.append.is_request()
-            && !matches!(&self.append.record, Record::Begin { request, .. }
-                if request.kind == CoordinationType::TwoPhaseCommit)
     }
 }
 

@@ -142,7 +142,7 @@ impl<'a> Writer<'a> {
             let rest = self.batch.split_off(count);
             let mut first = std::mem::replace(&mut self.batch, rest);
             let awaited = first.iter().filter(|pending| pending.is_awaited());
-            self.in_flight.extend(awaited.map(|it| (it.append.token, it.runs_if_written())));
+            self.in_flight.extend(awaited.map(|it| (it.append.token, it.append.runs_if_written())));
             self.may_have_written = false;
             let attempted = self.attempt(&first).await;
             self.in_flight.clear();
@@ -650,7 +650,7 @@ impl Drop for Writer<'_> {
 
 /// The response to a record that is not retried any more.
 fn failure_of(pending: &Pending, error: &JournalError) -> (u64, Answer) {
-    let may_run = pending.is_unconfirmed && pending.runs_if_written();
+    let may_run = pending.is_unconfirmed && pending.append.runs_if_written();
     let answer = if may_run { Answer::Unconfirmed } else { Answer::Failed };
     (pending.append.token, answer(error.clone()))
 }

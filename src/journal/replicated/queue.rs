@@ -164,6 +164,9 @@ impl Inner {
             Err(error) => {
                 let is_unknown = matches!(error, ClusterError::Unknown { .. });
                 self.put_back(batch, is_unknown, &self.journal_error(error));
+                if self.is_shut() {
+                    self.end(Vec::new(), &JournalError::Closed);
+                }
             }
         }
     }
@@ -278,7 +281,13 @@ impl Inner {
         let waiting = std::mem::take(&mut state.waiting);
         let queries = std::mem::take(&mut state.queries);
         drop(state);
-        self.listener.fail(batch.into_iter().chain(waiting).map(|it| it.append), error);
+        let all = batch.into_iter().chain(waiting);
+        let failures = all.filter(|it| it.append.durability != Durability::Lazy).map(|it| {
+            let may_run = it.may_be_written && it.append.runs_if_written();
+            let answer = if may_run { Answer::Unconfirmed } else { Answer::Failed };
+            (it.append.token, answer(error.clone()))
+        });
+        self.listener.answer(failures.collect());
         for (_, query) in queries {
             query(Err(error.clone()));
         }

@@ -7,7 +7,7 @@ use crate::cluster::memory::{MemoryCluster, MemoryNode};
 use crate::journal::test_kit::{PATIENCE, wait};
 use crate::journal::{Answer as Told, Durability};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
-use crate::model::request::{CoordinationRequest, RequestParts};
+use crate::model::request::{CoordinationRequest, RequestParts, CoordinationType};
 use crate::model::value::Value;
 
 enum Heard {
@@ -155,6 +155,20 @@ fn a_record_whose_answer_was_lost_is_answered_and_stands_once() {
     assert_eq!(records, 3);
     cluster.restart();
     assert_eq!(client.find("x").unwrap().state, TransactionState::Committed);
+}
+
+#[test]
+fn closing_reports_a_request_in_doubt_as_unconfirmed() {
+    let cluster = MemoryCluster::new();
+    let client = Client::of(&cluster, "one");
+    let mut begin = client.begin("x");
+    if let Record::Begin { request, .. } = &mut begin {
+        Arc::get_mut(request).unwrap().kind = CoordinationType::EventualConsistency;
+    }
+    cluster.lose_answers(usize::MAX);
+    client.append(1, "x", begin);
+    client.journal.close();
+    assert!(matches!(client.answer(), (1, Told::Unconfirmed(_))));
 }
 
 #[test]

@@ -481,7 +481,7 @@ impl Writer {
     pub(super) fn fail_batch(&mut self, error: &JournalError) {
         let awaited = self.batch.drain(..).filter(Pending::is_awaited);
         let answers = awaited.map(|pending| {
-            let may_run = pending.runs_if_written() && may_be_written(&pending, self.log.as_ref());
+            let may_run = pending.append.runs_if_written() && may_be_written(&pending, self.log.as_ref());
             let answer = if may_run { Answer::Unconfirmed } else { Answer::Failed };
             (pending.append.token, answer(error.clone()))
         });
