@@ -96,10 +96,13 @@ fn password_range(text: &str) -> Option<(usize, usize)> {
         return before[begin..].find(':').map(|colon| (begin + colon + 1, end));
     };
     let begin = scheme + 3;
-    match before[begin..].find(':') {
-        Some(colon) => Some((begin + colon + 1, end)),
-        None if before.trim_start().starts_with("postgres") => None,
-        None => Some((begin, end)),
+    let is_postgres = before.trim_start().starts_with("postgres");
+    match before[begin..].split_once(':') {
+        // In a list of servers, the first colon may belong to the port after a token.
+        Some((user, _)) if is_postgres || !user.contains('@') => {
+            Some((begin + user.len() + 1, end))
+        }
+        _ => (!is_postgres).then_some((begin, end)),
     }
 }
 
@@ -179,6 +182,7 @@ mod tests {
             ("password='unclosed", "password=***"),
             ("nats://user:pw@a:1,nats://user:pw2@b:2", "nats://user:***@b:2"),
             ("nats://token@a:1", "nats://***@a:1"),
+            ("nats://token@a:1,nats://token@b:2", "nats://***@b:2"),
             ("postgresql:/user:pw@host/db", "postgresql:/user:***@host/db"),
             ("postgresql//user:pw@host/db", "postgresql//user:***@host/db"),
             ("give user:pw@host:1", "give user:***@host:1"),
