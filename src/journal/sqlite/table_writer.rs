@@ -164,8 +164,7 @@ impl Tables {
                     file.display()
                 );
             } else {
-                self.connection.execute_batch("VACUUM")?;
-                log::OVERWRITTEN.set(&self.connection, "1")?;
+                self.vacuum()?;
             }
         }
         // If another process is reading old pages right now, they survive until the next erasure.
@@ -175,16 +174,20 @@ impl Tables {
         Ok(!is_busy)
     }
 
+    fn vacuum(&self) -> Result<()> {
+        // SQLite first writes the new database to temporary storage, which must not be memory.
+        self.connection.execute_batch("PRAGMA temp_store=FILE")?;
+        let done = self.connection.execute_batch("VACUUM");
+        self.connection.execute_batch("PRAGMA temp_store=MEMORY")?;
+        done?;
+        log::OVERWRITTEN.set(&self.connection, "1")
+    }
+
     /// Rewrites the file without its free space. Returns the number of bytes freed.
     pub(super) fn shrink(&mut self) -> Result<u64> {
         self.attempt(|tables| {
             let before = query::space(&tables.connection)?;
-            // SQLite first writes the new database to temporary storage, which must not be memory.
-            tables.connection.execute_batch("PRAGMA temp_store=FILE")?;
-            let done = tables.connection.execute_batch("VACUUM");
-            tables.connection.execute_batch("PRAGMA temp_store=MEMORY")?;
-            done?;
-            log::OVERWRITTEN.set(&tables.connection, "1")?;
+            tables.vacuum()?;
             // If other processes are reading old pages, the file shrinks a little later.
             tables.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()))?;
             let after = query::space(&tables.connection)?;
