@@ -40,7 +40,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::base::clock;
 use crate::base::reply::Reply;
-use crate::base::tasks::{SpawnBoxed, spawn_boxed};
+use crate::base::tasks::{SpawnBoxed};
 use crate::model::lock::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockMode, RequesterId, ResourceId,
 };
@@ -283,12 +283,11 @@ impl LockManager for ZooKeeperLockManager {
             locks.iter().filter_map(|id| table::take(state, id, requester)).collect()
         });
         self.shared.release_orphaned(requester);
-        let shared = self.shared.clone();
+        // Count the releases before returning, so that closing waits for them.
+        let release = |held| self.shared.handle.spawn_boxed(self.shared.release(held));
+        let releases: Vec<_> = held.into_iter().map(release).collect();
         self.shared.handle.spawn_boxed(async move {
-            let count = held.len();
-            let releases: Vec<_> =
-                held.into_iter().map(|held| spawn_boxed(shared.release(held))).collect();
-            let mut answer = Ok(count);
+            let mut answer = Ok(releases.len());
             for release in releases {
                 if let Ok(Err(error)) = release.await {
                     answer = Err(error);
