@@ -39,6 +39,22 @@ impl<T: Lost> Reply<T> {
     }
 }
 
+impl<T: 'static, E: 'static> Reply<Result<T, E>>
+where
+    Result<T, E>: Lost,
+{
+    /// Returns a reply for a preceding call. Its error is forwarded, and its value goes to `next`.
+    pub fn after<U>(self, next: impl FnOnce(U, Self) + Send + 'static) -> Reply<Result<U, E>>
+    where
+        Result<U, E>: Lost,
+    {
+        Reply::new(move |answer: Result<U, E>| match answer {
+            Ok(value) => next(value, self),
+            Err(error) => self.send(Err(error)),
+        })
+    }
+}
+
 impl<T: Lost> Drop for Reply<T> {
     fn drop(&mut self) {
         if let Some(callback) = self.0.take() {

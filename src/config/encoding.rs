@@ -3,32 +3,18 @@
 //! YAML 1.2.2 (section 5.2) allows UTF-8, UTF-16 and UTF-32, each with or without a byte order
 //! mark. Windows PowerShell writes UTF-16 by default.
 
-use std::borrow::Cow;
-
 /// Returns the text without its byte order mark. `Err` holds the number of the first invalid line.
-pub(super) fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, usize> {
+pub(super) fn decode(bytes: &[u8]) -> Result<String, usize> {
     let text = match *bytes {
-        [0, 0, 0xFE, 0xFF, ..] | [0, 0, 0, _, ..] => {
-            decode_utf32(bytes, u32::from_be_bytes)?.into()
-        }
-        [0xFF, 0xFE, 0, 0, ..] | [_, 0, 0, 0, ..] => {
-            decode_utf32(bytes, u32::from_le_bytes)?.into()
-        }
-        [0xFE, 0xFF, ..] | [0, _, ..] => decode_utf16_units(bytes, u16::from_be_bytes)?.into(),
-        [0xFF, 0xFE, ..] | [_, 0, ..] => decode_utf16_units(bytes, u16::from_le_bytes)?.into(),
-        _ => decode_utf8(bytes)?.into(),
-    };
-    Ok(match text {
-        Cow::Borrowed(text) => text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text).into(),
-        Cow::Owned(text) => text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text).to_owned().into(),
-    })
-}
-
-const BYTE_ORDER_MARK: char = '\u{feff}';
-
-fn decode_utf8(bytes: &[u8]) -> Result<&str, usize> {
-    std::str::from_utf8(bytes)
-        .map_err(|error| bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count())
+        [0, 0, 0xFE, 0xFF, ..] | [0, 0, 0, _, ..] => decode_utf32(bytes, u32::from_be_bytes),
+        [0xFF, 0xFE, 0, 0, ..] | [_, 0, 0, 0, ..] => decode_utf32(bytes, u32::from_le_bytes),
+        [0xFE, 0xFF, ..] | [0, _, ..] => decode_utf16_units(bytes, u16::from_be_bytes),
+        [0xFF, 0xFE, ..] | [_, 0, ..] => decode_utf16_units(bytes, u16::from_le_bytes),
+        _ => std::str::from_utf8(bytes)
+            .map(str::to_owned)
+            .map_err(|error| bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count()),
+    }?;
+    Ok(text.strip_prefix('\u{feff}').unwrap_or(&text).to_owned())
 }
 
 fn decode_utf16_units(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, usize> {
@@ -83,6 +69,6 @@ mod tests {
         assert_eq!(decode(b"a\nb\xff"), Err(2));
         assert_eq!(decode(b"\xff\xfea\0\n\0\x00\xd8"), Err(2));
         assert_eq!(decode(b"\xff\xfea\0\n"), Err(1));
-        assert_eq!(decode(b""), Ok("".into()));
+        assert_eq!(decode(b""), Ok(String::new()));
     }
 }

@@ -5,7 +5,6 @@
 //! first occurrence wins; aliases are expanded to copies, whose total size is limited; anything
 //! other than a single document with plain keys is rejected, with its line number.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
@@ -101,7 +100,7 @@ pub fn read_file(
     (root.map_err(report).ok(), tree.problems)
 }
 
-fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, FatalProblem> {
+fn text_of(bytes: &[u8]) -> Result<String, FatalProblem> {
     if bytes.len() > BYTES_MAX {
         let message = format!("is larger than {BYTES_MAX} bytes");
         return Err(fatal(0, message, "the file should contain only the configuration"));

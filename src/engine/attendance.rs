@@ -25,7 +25,7 @@ use crate::protocol::workflow::{Role, RunMachine};
 
 use super::core::{Core, Message};
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::reports::Collector;
 
 /// The time between two passes, in recovery intervals.
@@ -103,7 +103,7 @@ impl Core {
         // The transactions of these runs also name the service's own stores.
         stores.extend(own.into_iter().filter(|store| workflow_of(store).is_none()));
         // A task that is dropped at shutdown must not lose coordinations that were adopted.
-        let adopt = |done: Reply<Result<(), EngineError>>| {
+        let adopt = |done: EngineReply<()>| {
             let reply = self.reply(|core, open: Result<_, crate::journal::JournalError>| {
                 let adopted =
                     |open| core.post(Message::Adopted { open, report: Collector::new(None) });

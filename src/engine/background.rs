@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::base::tasks::SpawnBoxed;
 use crate::model::time::Timestamp;
 
-use super::core::{Core, Message};
+use super::core::Core;
 use super::drive::EngineState;
 use super::forget::remove_old_coordinations;
 use super::reports::Collector;
@@ -39,11 +39,11 @@ async fn run_timer(core: Weak<Core>) {
         let timer_at = core.timer_at.load(Ordering::SeqCst);
         let wait = match timer_at {
             i64::MAX => Duration::from_secs(3_600),
-            at => core.clock.until(Timestamp(at)),
+            at => Timestamp(at).since(core.clock.now()),
         };
         if wait.is_zero() {
             core.timer_at.store(i64::MAX, Ordering::SeqCst);
-            core.post(Message::TimerFired);
+            core.post_work(EngineState::timer_fired);
             continue;
         }
         tokio::select! {

@@ -10,19 +10,19 @@ use std::time::Duration;
 use crate::base::failpoint;
 use crate::consensus::Proposal;
 use crate::model::ids::CoordinationId;
+use crate::model::operation::Operation;
 use crate::model::outcome::{Acknowledgement, Vote};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::size::shortened;
-use crate::model::step::{StepAnswer, StepResults, TransientCause, Work};
+use crate::model::step::{StepAnswer, TransientCause, Work};
 use crate::model::value::Value;
-use crate::observe::{Alert, Severity};
+use crate::observe::{Activity, Alert, Severity};
 use crate::participants::{DeliveryCall, ExecuteCall, PrepareCall};
 use crate::protocol::{Effect, Input, TwoPhaseCall};
 
 use super::core::Core;
 use super::drive::EngineState;
-use super::last_resource::RowDelivery;
-use super::observing::ObservedCall;
+use super::observing::two_phase_call;
 use super::table::{Entry, SlotKey};
 
 /// The journal can store this many maximum-size results in addition to the request.
@@ -40,7 +40,7 @@ impl EngineState {
         let Some(entry) = self.table.get_mut(key) else { return };
         let request = entry.machine.request();
         let store = request.stores[participant].clone();
-        failpoint::hit("before_ask", &call_subject(call, store.as_str()));
+        failpoint::hit("before_ask", &failpoint_subject(call.as_str(), store.as_str()));
         let Some(adapter) = core.ports.store(&store) else {
             let message = format!("this service has no store named '{store}'");
             let answer = Acknowledgement::Unknown { message };
@@ -67,8 +67,7 @@ impl EngineState {
         if call != TwoPhaseCall::Prepare
             && entry.machine.last_resource().is_some_and(|(last, _)| last == participant)
         {
-            let delivery = RowDelivery { key, participant, call, timeout };
-            return self.deliver_to_last_resource(core, delivery, adapter);
+            return self.deliver_to_last_resource(core, key, (participant, call), timeout, adapter);
         }
         let attachment = entry.attachment.clone();
         if call == TwoPhaseCall::Prepare {
@@ -76,8 +75,8 @@ impl EngineState {
             let point = store.clone();
             let reply = core.reply(move |core, vote: Vote| {
                 let vote = shorten_vote(vote);
-                failpoint::hit("after_ask", &call_subject(call, point.as_str()));
-                core.observe_call(stopwatch.as_ref(), ObservedCall::by_vote(call, &point), &vote);
+                failpoint::hit("after_ask", &failpoint_subject(call.as_str(), point.as_str()));
+                core.observe(stopwatch.as_ref(), two_phase_call(call, &point), (&vote).into());
                 core.post_input(key, Input::Voted { participant, vote });
             });
             let fences = core.fences(entry, participant);
@@ -88,8 +87,8 @@ impl EngineState {
         let delivery = DeliveryCall { id: request.id.clone(), timeout, attachment, receipt };
         let reply = core.reply(move |core, answer: Acknowledgement| {
             let answer = shorten_acknowledgement(answer);
-            failpoint::hit("after_ask", &call_subject(call, store.as_str()));
-            core.observe_call(stopwatch.as_ref(), ObservedCall::by_vote(call, &store), &answer);
+            failpoint::hit("after_ask", &failpoint_subject(call.as_str(), store.as_str()));
+            core.observe(stopwatch.as_ref(), two_phase_call(call, &store), (&answer).into());
             core.post_input(key, Input::Acknowledged { participant, answer });
         });
         match call {
@@ -99,13 +98,13 @@ impl EngineState {
     }
 
     /// Calls a store to execute or compensate one operation.
-    pub(super) fn call_step(&mut self, core: &Core, key: SlotKey, call: StepCall) {
+    pub(super) fn call_step(&mut self, core: &Core, key: SlotKey, effect: Effect) {
         let Some(entry) = self.table.get_mut(key) else { return };
-        let StepCall { step, work, attempt, context, timeout } = call;
+        let Effect::Execute { step, work, attempt, context, timeout } = effect else { return };
         let request = Arc::clone(entry.machine.request());
         let store_work = work_at_store(&request, work);
         let store = request.operations[step].store.clone();
-        let point = step_subject(work, &request.operations[step].id);
+        let point = failpoint_subject(work.as_str(), &request.operations[step].id);
         failpoint::hit("before_ask", &point);
         let stopwatch = core.stopwatch(&request);
         let result_max = core.ports.journal.request_bytes_max() / RESULTS_MIN;
@@ -116,8 +115,10 @@ impl EngineState {
             let answer = shorten_step_answer(answer, result_max, is_needed);
             failpoint::hit("after_ask", &point);
             if let Some(stopwatch) = &stopwatch {
-                let call = ObservedCall::by_step(stopwatch.request(), step, store_work, attempt);
-                core.observe_call(Some(stopwatch), call, &answer);
+                let Operation { id, store, .. } = &stopwatch.request.operations[step];
+                let (operation, attempt) = (Some(id.as_str()), Some(attempt));
+                let call = Activity::Call { call: store_work.into(), store, operation, attempt };
+                core.observe(Some(stopwatch), call, (&answer).into());
             }
             core.post_input(key, Input::StepAnswered { step, work, attempt, answer });
         });
@@ -271,15 +272,6 @@ fn shorten_step_answer(answer: StepAnswer, result_max: usize, is_needed: bool) -
     }
 }
 
-/// A call for one step of a coordination.
-pub(super) struct StepCall {
-    pub(super) step: usize,
-    pub(super) work: Work,
-    pub(super) attempt: u32,
-    pub(super) context: StepResults,
-    pub(super) timeout: Duration,
-}
-
 /// Returns the work from the store's point of view. When a choreographed saga is compensating, the
 /// hop's own operation is the compensation.
 fn work_at_store(request: &CoordinationRequest, work: Work) -> Work {
@@ -288,16 +280,7 @@ fn work_at_store(request: &CoordinationRequest, work: Work) -> Work {
     if is_compensating { Work::Compensate } else { work }
 }
 
-/// The subject of a failpoint, such as `compensate:charge`. Empty unless a failpoint is armed.
-fn step_subject(work: Work, operation: &str) -> String {
-    if failpoint::is_armed() { format!("{}:{operation}", work.as_str()) } else { String::new() }
-}
-
 /// The subject of a failpoint, such as `prepare:payments`. Empty unless a failpoint is armed.
-fn call_subject(call: TwoPhaseCall, store: &str) -> String {
-    failpoint_subject(call.as_str(), store)
-}
-
 pub(super) fn failpoint_subject(call: &str, store: &str) -> String {
     if failpoint::is_armed() { format!("{call}:{store}") } else { String::new() }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: it is monotonic within a process, even if the system clock is changed.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::base::clock;
 use crate::model::time::Timestamp;
@@ -20,10 +20,5 @@ impl Clock {
 
     pub(super) fn now(&self) -> Timestamp {
         self.wall + clock::monotonic().saturating_duration_since(self.started)
-    }
-
-    /// The time remaining until `at`, or zero if it has passed.
-    pub(super) fn until(&self, at: Timestamp) -> Duration {
-        at.since(self.now())
     }
 }

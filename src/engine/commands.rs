@@ -4,14 +4,13 @@
 //! If the coordination leaves this process first, the command is handled again from the start, and
 //! its response comes from the journal.
 
-use crate::base::reply::Reply;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Decision, Outcome};
 use crate::protocol::{Input, ProtocolError};
 
 use super::core::{Core, Message};
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::operator::redrive_reason;
 use super::planted::Bug;
 use super::postponed::Task;
@@ -22,14 +21,11 @@ use super::{Coordinator, Waiter};
 pub(super) const NOT_WAITING: &str =
     "it is not waiting for an operator; wait for it to finish, or abort it";
 
-/// Reports whether a command took effect.
-pub(super) type CommandReply = Reply<Result<bool, EngineError>>;
-
 /// A command for one coordination.
 pub(super) enum Command {
-    Abort { reason: String, reply: CommandReply },
+    Abort { reason: String, reply: EngineReply<bool> },
     Resolve { decision: Decision, reason: String, waiter: Waiter },
-    Redrive { operation_id: String, reason: Option<String>, reply: CommandReply },
+    Redrive { operation_id: String, reason: Option<String>, reply: EngineReply<bool> },
 }
 
 impl Command {
@@ -73,13 +69,11 @@ impl Entry {
 impl Coordinator {
     /// Aborts a saga of this process, because a store cannot end a step that has used up its time.
     pub fn fail_step(&self, id: CoordinationId, reason: String) {
-        self.core.post(Message::Work(Box::new(move |state, core| {
-            if let Ok(state) = state
-                && let Lookup::Beginning(key) | Lookup::Recorded(key) = state.table.lookup(&id)
-            {
+        self.core.post_work(move |state, core| {
+            if let Lookup::Beginning(key) | Lookup::Recorded(key) = state.table.lookup(&id) {
                 core.post_input(key, Input::AbortRequested { is_for_step: true, reason });
             }
-        })));
+        });
     }
 }
 

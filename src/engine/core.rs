@@ -40,7 +40,7 @@ use super::choreography::Subscriptions;
 use super::clock::Clock;
 use super::commands::Command;
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::followers::Follower;
 use super::journal_health::JournalHealth;
 use super::late_stores::LateStores;
@@ -85,7 +85,6 @@ pub(super) enum Message {
         key: SlotKey,
         input: Input,
     },
-    TimerFired,
     Command {
         id: CoordinationId,
         command: Command,
@@ -100,11 +99,7 @@ pub(super) enum Message {
         open: Vec<crate::journal::OpenCoordination>,
         report: super::reports::Collector,
     },
-    Follow {
-        id: CoordinationId,
-        follower: Follower,
-    },
-    Close(Reply<Result<(), EngineError>>),
+    Close(EngineReply<()>),
     /// Anything else, at the cost of an allocation.
     Work(Work),
 }
@@ -116,10 +111,8 @@ impl Message {
     /// Responds to a command's caller with the error from a panic. Events are dropped.
     fn refuse(self, core: &Core, error: &EngineError) {
         match self {
-            Self::Submit(Submission { waiter, .. })
-            | Self::Wait { waiter, .. }
-            | Self::Follow { follower: Follower { waiter, .. }, .. } => {
-                waiter.send(Err(error.clone()));
+            Self::Submit(Submission { waiter, .. }) | Self::Wait { waiter, .. } => {
+                waiter.send(Err(error.clone()))
             }
             Self::Command { command, .. } => command.fail(error.clone()),
             Self::Send(_, reply) => reply.send(Err(error.clone())),
@@ -136,7 +129,7 @@ pub(super) struct Core {
     inbox: Mutex<Vec<Message>>,
     state: Mutex<EngineState>,
     /// The error from a panic. Once it is set, the engine handles no more messages.
-    broken: OnceLock<EngineError>,
+    pub(super) broken: OnceLock<EngineError>,
     /// When the timer task wakes next, or `i64::MAX` for never.
     pub(super) timer_at: AtomicI64,
     pub(super) timer: Notify,
@@ -204,11 +197,6 @@ impl Core {
         })
     }
 
-    /// The error from a panic, if any.
-    pub(super) fn broken(&self) -> Option<&EngineError> {
-        self.broken.get()
-    }
-
     /// Queues a message, and drains the queue unless another thread is already doing so.
     pub(super) fn post(&self, message: Message) {
         lock(&self.inbox).push(message);
@@ -227,13 +215,20 @@ impl Core {
     /// Queues a caller's request. After a panic, the caller receives the error instead.
     pub(super) fn post_request<T: 'static>(
         &self,
-        reply: Reply<Result<T, EngineError>>,
-        serve: impl FnOnce(&mut EngineState, &Self, Reply<Result<T, EngineError>>) + Send + 'static,
+        reply: EngineReply<T>,
+        serve: impl FnOnce(&mut EngineState, &Self, EngineReply<T>) + Send + 'static,
     ) {
         self.post(Message::Work(Box::new(move |state, core| match state {
             Ok(state) => serve(state, core, reply),
             Err(error) => reply.send(Err(error.clone())),
         })));
+    }
+
+    /// Lets a caller wait for another process's coordination.
+    pub(super) fn post_follow(&self, id: CoordinationId, Follower { waiter, until }: Follower) {
+        self.post_request(waiter, move |state, _, waiter| {
+            state.followers.add(&id, vec![Follower { waiter, until }]);
+        });
     }
 
     /// Queues an input for a state machine, to be handled after the current step.

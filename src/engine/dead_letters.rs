@@ -23,7 +23,7 @@ use super::Coordinator;
 use super::commands::Command;
 use super::core::Core;
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::projections::list_parked;
 use super::table::Entry;
 
@@ -160,31 +160,25 @@ fn with_letters(
     })
 }
 
-/// Lists all of a journal's parked steps and projections, newest coordination first.
-pub fn dead_letters(journal: &Arc<dyn Journal>, reply: Reply<Letters>) {
-    latest_dead_letters(journal, usize::MAX, reply);
-}
-
-/// Lists the parked steps of one coordination.
-pub fn dead_letters_of(journal: &Arc<dyn Journal>, id: CoordinationId, reply: Reply<Letters>) {
-    // The id may be that of a step of a workflow.
-    let run = id.as_str().rsplit_once("//").and_then(|(run, _)| CoordinationId::new(run).ok());
-    let ids = run.into_iter().chain([id.clone()]).collect();
-    let own = move |all: Letters| Ok(all?.into_iter().filter(|it| it.belongs_to(&id)).collect());
-    journal.find_all(ids, with_letters(journal, reply.from_answer(own)));
-}
-
-/// Lists the parked projections, and the parked steps of the most recent coordinations that have
-/// any.
-pub fn latest_dead_letters(
+/// Lists the parked steps of one coordination. Without one, lists the parked projections, and the
+/// parked steps of the `limit` most recent coordinations that have any.
+pub fn dead_letters(
     journal: &Arc<dyn Journal>,
-    coordinations_max: usize,
+    coordination: Option<CoordinationId>,
+    limit: usize,
     reply: Reply<Letters>,
 ) {
+    if let Some(id) = coordination {
+        // The id may be that of a step of a workflow.
+        let run = id.as_str().rsplit_once("//").and_then(|(run, _)| CoordinationId::new(run).ok());
+        let ids = run.into_iter().chain([id.clone()]).collect();
+        let own =
+            move |all: Letters| Ok(all?.into_iter().filter(|it| it.belongs_to(&id)).collect());
+        return journal.find_all(ids, with_letters(journal, reply.from_answer(own)));
+    }
     let mut part = in_parts(reply);
     let (of_steps, of_projections) = (part(), part());
-    let (states, limit) = (vec![RunState::Parked], coordinations_max);
-    let filter = RunFilter { states, limit, ..RunFilter::default() };
+    let filter = RunFilter { states: vec![RunState::Parked], limit, ..RunFilter::default() };
     if let Some(runs) = journal.runs() {
         runs.list_runs(filter, with_letters(journal, part()));
     }
@@ -230,7 +224,7 @@ impl EngineState {
         core: &Core,
         operation_id: String,
         (coordination, reason): (Option<CoordinationId>, Option<String>),
-        reply: Reply<Result<bool, EngineError>>,
+        reply: EngineReply<bool>,
     ) {
         let mut ids: Vec<CoordinationId> = match coordination {
             Some(id) => vec![id],
@@ -255,7 +249,7 @@ impl Core {
         &self,
         operation_id: &str,
         (coordination, reason): (Option<&CoordinationId>, Option<String>),
-        reply: Reply<Result<bool, EngineError>>,
+        reply: EngineReply<bool>,
     ) {
         let (operation, coordination) = (operation_id.to_owned(), coordination.cloned());
         let found = self.reply(move |core, letters: Letters| {
@@ -279,27 +273,13 @@ impl Core {
                 Err(error) => Err(error),
             });
         });
-        dead_letters(&self.ports.journal, found);
+        dead_letters(&self.ports.journal, None, usize::MAX, found);
     }
 }
 
 impl Coordinator {
-    /// Lists the steps that are waiting for an operator.
-    pub fn dead_letters(&self, reply: Reply<Letters>) {
-        dead_letters(&self.core.ports.journal, reply);
-    }
-
-    /// Lists the dead letters of one coordination, or of the most recent coordinations.
-    pub fn some_dead_letters(
-        &self,
-        coordination: Option<CoordinationId>,
-        coordinations_max: usize,
-        reply: Reply<Letters>,
-    ) {
-        let journal = &self.core.ports.journal;
-        match coordination {
-            Some(id) => dead_letters_of(journal, id, reply),
-            None => latest_dead_letters(journal, coordinations_max, reply),
-        }
+    /// Lists the steps that are waiting for an operator. See [`dead_letters`].
+    pub fn dead_letters(&self, of: Option<CoordinationId>, limit: usize, reply: Reply<Letters>) {
+        dead_letters(&self.core.ports.journal, of, limit, reply);
     }
 }

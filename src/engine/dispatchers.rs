@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::model::dispatcher::{queue_id, schedule_id};
 use crate::model::ids::CoordinationId;
@@ -18,7 +17,7 @@ use crate::protocol::workflow::{Capacity, Reserver, RunInput};
 use super::Coordinator;
 use super::core::Core;
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::table::SlotKey;
 
 impl Core {
@@ -92,7 +91,7 @@ impl EngineState {
 impl Coordinator {
     /// Starts an additional run of a schedule, which does not affect its times. Responds with the
     /// id of the run.
-    pub fn run_schedule_now(&self, name: &str, reply: Reply<Result<CoordinationId, EngineError>>) {
+    pub fn run_schedule_now(&self, name: &str, reply: EngineReply<CoordinationId>) {
         let missing = EngineError::NotFound { id: name.to_owned() };
         let start = self.core.reply(|core, log: Result<Option<RunLog>, EngineError>| {
             let now = core.run_time();

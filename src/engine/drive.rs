@@ -8,7 +8,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::base::reply::Reply;
 use crate::journal::{Answer, Append, OpenCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Decision, Outcome};
@@ -18,10 +17,9 @@ use crate::model::time::Timestamp;
 use crate::protocol::workflow::{Capacity, RunInput};
 use crate::protocol::{Effect, Input, RouteEnd};
 
-use super::calls::StepCall;
 use super::chains::Link;
 use super::core::{Core, Message, can_block};
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::followers::Followers;
 use super::forget::{MarkerCleanup, Markers};
 use super::handover::Handover;
@@ -75,7 +73,7 @@ pub(super) struct EngineState {
     pub(super) ended_here: EndedHere,
     pub(super) orphans: Orphans,
     pub(super) reports: Reports,
-    pub(super) closing: Option<Reply<Result<(), EngineError>>>,
+    pub(super) closing: Option<EngineReply<()>>,
     /// Remains true after `closing` has been responded to.
     pub(super) is_closing: bool,
     /// Whether the drain is over.
@@ -116,7 +114,6 @@ impl EngineState {
             Message::LocksAnswered { key, requester, result } => {
                 self.locks_answered(core, key, &requester, result);
             }
-            Message::TimerFired => self.timer_fired(core),
             Message::Command { id, command } => self.command(core, id, command),
             Message::Wait { id, waiter } => self.wait(core, id, waiter),
             Message::Send(append, reply) => {
@@ -127,7 +124,6 @@ impl EngineState {
                 self.adopt(core, open, report);
                 self.open_admission(core);
             }
-            Message::Follow { id, follower } => self.followers.add(&id, vec![follower]),
             Message::Close(reply) => self.close(core, reply),
             Message::RunInput(id, input) => self.step_run(core, &id, input),
             Message::Work(work) => work(Ok(self), core),
@@ -318,9 +314,7 @@ impl EngineState {
             Effect::Call { participant, call, timeout } => {
                 self.call_store(core, key, participant, call, timeout);
             }
-            Effect::Execute { step, work, attempt, context, timeout } => {
-                self.call_step(core, key, StepCall { step, work, attempt, context, timeout });
-            }
+            Effect::Execute { .. } => self.call_step(core, key, effect),
             Effect::Cancel { step } => self.cancel_step(core, key, step),
             Effect::EnterTurns { turns } => {
                 self.key_order.enter(core, &mut self.table, key, &turns);
@@ -445,7 +439,7 @@ impl EngineState {
         }
     }
 
-    fn timer_fired(&mut self, core: &Core) {
+    pub(super) fn timer_fired(&mut self, core: &Core) {
         let now = core.clock.now();
         while let Some(key) = self.table.pop_due(now) {
             self.expire_postponed(core, key, now);

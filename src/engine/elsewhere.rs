@@ -6,7 +6,6 @@
 //! this way, because its process reports no outcome before the decision is recorded. An existing
 //! decision is never contradicted.
 
-use crate::base::reply::Reply;
 use crate::journal::{Append, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Decision, TransactionState};
@@ -15,7 +14,7 @@ use crate::model::request::CoordinationType;
 
 use super::commands::{Command, already_finished, cannot_resolve};
 use super::core::Core;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::queries::found_result;
 use super::{Found, Waiter};
 
@@ -25,15 +24,11 @@ impl Core {
         &self,
         id: &CoordinationId,
         reason: String,
-        reply: Reply<Result<bool, EngineError>>,
+        reply: EngineReply<bool>,
     ) {
         let (this, same_id) = (self.this.clone(), id.clone());
-        let found = Reply::new(move |found: Result<Option<Found>, EngineError>| {
-            let stored = match found {
-                Ok(Some(found)) => found.stored,
-                Ok(None) => return reply.send(Ok(false)),
-                Err(error) => return reply.send(Err(error)),
-            };
+        let found = reply.after(move |found: Option<Found>, reply| {
+            let Some(Found { stored, .. }) = found else { return reply.send(Ok(false)) };
             match this.upgrade() {
                 Some(core) if is_open_run(&stored) => {
                     core.command_run(same_id, Command::Abort { reason, reply });
@@ -56,12 +51,8 @@ impl Core {
         waiter: Waiter,
     ) {
         let (same_id, this) = (id.clone(), self.this.clone());
-        let reply = Reply::new(move |found: Result<Option<Found>, EngineError>| {
-            let stored = match found {
-                Ok(Some(found)) => found.stored,
-                Ok(None) => return waiter.send(Err(if_unknown)),
-                Err(error) => return waiter.send(Err(error)),
-            };
+        let reply = waiter.after(move |found: Option<Found>, waiter| {
+            let Some(Found { stored, .. }) = found else { return waiter.send(Err(if_unknown)) };
             if let Some(core) = this.upgrade().filter(|_| is_open_run(&stored)) {
                 return core.command_run(same_id, Command::Resolve { decision, reason, waiter });
             }
@@ -89,12 +80,7 @@ impl Core {
     }
 
     /// Records the decision and reads it back, because another process may have decided first.
-    fn decide_abort(
-        &self,
-        stored: &StoredCoordination,
-        reason: String,
-        reply: Reply<Result<bool, EngineError>>,
-    ) {
+    fn decide_abort(&self, stored: &StoredCoordination, reason: String, reply: EngineReply<bool>) {
         let message = format!("aborted on request: {reason}");
         let recorded = Some(Reason::new("transaction.aborted.requested", message));
         let record = Record::decision(Decision::Abort, recorded);

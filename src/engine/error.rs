@@ -1,7 +1,7 @@
 //! Errors from the engine itself. The failure of a store or a request is reported as an outcome
 //! instead.
 
-use crate::base::reply::Lost;
+use crate::base::reply::{Lost, Reply};
 use crate::journal::JournalError;
 use crate::participants::ParticipantError;
 
@@ -65,6 +65,9 @@ pub enum EngineError {
         message: String,
     },
 }
+
+/// Receives the engine's response.
+pub type EngineReply<T> = Reply<Result<T, EngineError>>;
 
 impl<T> Lost for Result<T, EngineError> {
     fn lost() -> Self {

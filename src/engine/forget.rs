@@ -41,7 +41,7 @@ use crate::participants::{EndedCoordination, ParticipantError};
 
 use super::clock::Clock;
 use super::core::{Core, Message};
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::{Coordinator, NamedStore};
 
 const BATCH: usize = 64;
@@ -183,12 +183,7 @@ impl Coordinator {
     /// Clears coordinations that finished more than `age` ago from the stores. If `removes` is set,
     /// also removes them from the journal, unless another service has one of their stores and
     /// remembers their steps.
-    pub fn clear_stores(
-        &self,
-        age: Duration,
-        removes: bool,
-        reply: Reply<Result<(), EngineError>>,
-    ) {
+    pub fn clear_stores(&self, age: Duration, removes: bool, reply: EngineReply<()>) {
         let (history, until) = (History::of(&self.core), Clock::start().now() - age);
         self.core.ports.runtime.spawn_boxed(async move {
             let removal = removes.then_some(Policy { longer: Duration::ZERO, is_on_demand: true });
@@ -211,11 +206,7 @@ impl Coordinator {
     }
 
     /// Durably records a request without operations as finished, unless its id is taken.
-    pub fn record_empty(
-        &self,
-        request: CoordinationRequest,
-        reply: Reply<Result<(), EngineError>>,
-    ) {
+    pub fn record_empty(&self, request: CoordinationRequest, reply: EngineReply<()>) {
         let core = Arc::clone(&self.core);
         self.core.ports.runtime.spawn_boxed(async move {
             reply.send(core.record_empty(request).await);
@@ -224,7 +215,7 @@ impl Coordinator {
 
     /// Overwrites the removed and dropped records in the journal's files. SQLite leaves copies of
     /// rows that it has moved between pages, which only go away if `rewrites` is set.
-    pub fn purge(&self, rewrites: bool, reply: Reply<Result<u64, EngineError>>) {
+    pub fn purge(&self, rewrites: bool, reply: EngineReply<u64>) {
         let journal = Arc::clone(&self.core.ports.journal);
         let purge = async move {
             if rewrites {

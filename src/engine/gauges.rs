@@ -24,7 +24,7 @@ use crate::protocol::workflow::RunMachine;
 use super::Coordinator;
 use super::core::Core;
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::table::Entry;
 
 /// The states that a run can have while a process drives it.
@@ -55,65 +55,33 @@ pub(super) struct Gauges {
     runs: [u64; RUN_STATES.len()],
 }
 
-/// The state in which an open coordination is counted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Progress {
-    Queued,
-    /// The caller is still waiting.
-    PendingRecord,
-    Parked,
-    Delivering,
-    /// A workflow run, which may take years.
-    Run,
-    /// The caller is no longer waiting, but the decision or a store's response is outstanding.
-    Unfinished,
-}
-
-fn progress_of(entry: &Entry) -> Progress {
-    use CoordinationType::{EventSourcing, EventualConsistency};
-    let machine = &entry.machine;
-    let status = machine.run().map(RunMachine::status);
-    if entry.is_queued() {
-        Progress::Queued
-    } else if machine.is_parked() || status.is_some_and(|it| it.state == RunState::Parked) {
-        Progress::Parked
-    } else if machine.awaits_response() || !entry.is_recorded() {
-        Progress::PendingRecord
-    } else if machine.run().is_some() {
-        Progress::Run
-    } else if matches!(machine.request().kind, EventSourcing | EventualConsistency) {
-        // Their callers received a response long ago or need none, and no store has prepared
-        // anything.
-        Progress::Delivering
-    } else {
-        Progress::Unfinished
-    }
-}
-
 impl Gauges {
     fn count(&mut self, entry: &Entry) {
-        if entry.machine.is_dispatcher() {
+        use CoordinationType::{EventSourcing, EventualConsistency};
+        let machine = &entry.machine;
+        if machine.is_dispatcher() {
             return;
         }
-        match progress_of(entry) {
-            Progress::Queued => self.queued += 1,
-            Progress::PendingRecord | Progress::Run => {}
-            Progress::Delivering => self.delivering += 1,
-            Progress::Parked => {
-                self.parked += 1;
-                let steps = entry.machine.view().steps;
-                let parked = steps.iter().filter(|step| step.state == StepState::Parked);
-                let calls = entry
-                    .machine
-                    .run()
-                    .map_or(0, |run| run.status().parked.len() + run.status().more_parked);
-                self.parked_operations += (parked.count() + calls) as u64;
-            }
-            Progress::Unfinished => {
-                self.unfinished += 1;
-                let began_at = entry.machine.began_at();
-                self.oldest = Some(self.oldest.map_or(began_at, |oldest| oldest.min(began_at)));
-            }
+        let status = machine.run().map(RunMachine::status);
+        if entry.is_queued() {
+            self.queued += 1;
+        } else if machine.is_parked() || status.is_some_and(|it| it.state == RunState::Parked) {
+            self.parked += 1;
+            let steps = machine.view().steps;
+            let parked = steps.iter().filter(|step| step.state == StepState::Parked);
+            let calls = status.map_or(0, |status| status.parked.len() + status.more_parked);
+            self.parked_operations += (parked.count() + calls) as u64;
+        } else if machine.awaits_response() || !entry.is_recorded() || status.is_some() {
+            // The caller is still waiting, or this is a workflow run, which may take years.
+        } else if matches!(machine.request().kind, EventSourcing | EventualConsistency) {
+            // Their callers received a response long ago or need none, and no store has prepared
+            // anything.
+            self.delivering += 1;
+        } else {
+            // The caller has left, but the decision or a store's response is outstanding.
+            self.unfinished += 1;
+            let began_at = machine.began_at();
+            self.oldest = Some(self.oldest.map_or(began_at, |oldest| oldest.min(began_at)));
         }
         self.lock_waiting += u64::from(entry.locks.wait.is_some());
         self.locks_held += entry.locks.grants.len() as u64;
@@ -192,7 +160,7 @@ async fn take_census(journal: Arc<dyn Journal>, query: CensusQuery) -> Result<Ce
 
 impl Coordinator {
     /// Counts the runs and the parked work of all processes.
-    pub fn census(&self, query: CensusQuery, reply: Reply<Result<Census, EngineError>>) {
+    pub fn census(&self, query: CensusQuery, reply: EngineReply<Census>) {
         self.after_records(move |core| {
             let census = take_census(Arc::clone(&core.ports.journal), query);
             core.ports.runtime.spawn_boxed(async move { reply.send(census.await) });
@@ -203,13 +171,13 @@ impl Coordinator {
     pub fn find_recorded(
         &self,
         ids: Vec<CoordinationId>,
-        reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
+        reply: EngineReply<Vec<StoredCoordination>>,
     ) {
         self.core.ports.journal.find_all(ids, reply.from_answer(|found| Ok(found?)));
     }
 
     /// Reads the gauges. A closed or failed engine reports only that it is down.
-    pub fn gauges(&self, reply: Reply<Result<Vec<Sample>, EngineError>>) {
+    pub fn gauges(&self, reply: EngineReply<Vec<Sample>>) {
         let core = &self.core;
         let mut all = journal_samples(core.ports.journal.as_ref());
         let stalled = core.waits.count_long() + core.store_waits.count_long();

@@ -5,7 +5,7 @@
 //! not listed. Invariant: the list is derived from the begin records, using the same lock plan as
 //! the engine.
 
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use crate::journal::{HistoryFilter, Journal, StoredCoordination};
 use crate::model::lock::{LockId, LockInfo, RequesterId};
@@ -13,11 +13,10 @@ use crate::protocol::lock_plan::locks_of;
 
 use super::error::EngineError;
 use super::operator::query;
-use crate::base::reply::Reply;
 
 /// The maximum number of coordinations to list.
 const OPEN_MAX: usize = 100_000;
-/// The number of coordinations to query concurrently.
+/// The number of coordinations per query.
 const QUERIES_MAX: usize = 256;
 
 /// Lists the held locks by resource and mode. This call blocks.
@@ -26,19 +25,10 @@ pub fn held_locks(journal: &Arc<dyn Journal>) -> Result<Vec<LockInfo>, EngineErr
     let filter = HistoryFilter { open, limit, outline, ..HistoryFilter::default() };
     let known: Vec<StoredCoordination> = query(|reply| journal.history(filter, reply))?;
     let mut infos = Vec::new();
-    // The history has no fencing tokens, so read each coordination separately.
+    // The history has no fencing tokens, so read the coordinations again.
     for chunk in known.chunks(QUERIES_MAX) {
-        let (sender, answers) = mpsc::channel();
-        for open in chunk {
-            let sender = sender.clone();
-            let answered =
-                move |found: Result<Option<StoredCoordination>, _>| drop(sender.send(found));
-            journal.find(open.request.id.clone(), Reply::new(answered));
-        }
-        drop(sender);
-        for found in answers {
-            infos.extend(found?.iter().flat_map(locks_held_by));
-        }
+        let ids = chunk.iter().map(|open| open.request.id.clone()).collect();
+        infos.extend(query(|reply| journal.find_all(ids, reply))?.iter().flat_map(locks_held_by));
     }
     infos.sort_by(|a, b| (&a.resource, a.mode, a.since).cmp(&(&b.resource, b.mode, b.since)));
     for index in 1..infos.len() {

@@ -53,7 +53,7 @@ impl Coordinator {
 
     /// The reason why the process must be restarted, if any.
     pub fn needs_restart(&self) -> Option<String> {
-        if let Some(error) = self.core.broken() {
+        if let Some(error) = self.core.broken.get() {
             return Some(error.to_string());
         }
         let has_ended = self.core.ports.journal.has_ended();

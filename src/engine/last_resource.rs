@@ -26,14 +26,6 @@ use super::observing::Stopwatch;
 use super::plan::Refusal;
 use super::table::SlotKey;
 
-/// A delivery to the last resource, which reads or writes its decision row.
-pub(super) struct RowDelivery {
-    pub(super) key: SlotKey,
-    pub(super) participant: usize,
-    pub(super) call: TwoPhaseCall,
-    pub(super) timeout: Duration,
-}
-
 /// The chosen last resource, if any, and the reason for the choice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Choice {
@@ -313,10 +305,11 @@ impl EngineState {
     pub(super) fn deliver_to_last_resource(
         &self,
         core: &Core,
-        delivery: RowDelivery,
+        key: SlotKey,
+        (participant, call): (usize, TwoPhaseCall),
+        timeout: Duration,
         adapter: &Arc<dyn Participant>,
     ) {
-        let RowDelivery { key, participant, call, timeout } = delivery;
         let Some(entry) = self.table.get(key) else { return };
         let request = entry.machine.request();
         let store = request.stores[participant].clone();

@@ -307,7 +307,8 @@ impl EngineState {
                 if !entry.locks.is_resumed {
                     self.first_starts.remember(id, began);
                 }
-                self.step(core, key, Input::LockRefused { reason: reason_of(&error) });
+                let reason = Reason::new(code, format!("not started: {error}"));
+                self.step(core, key, Input::LockRefused { reason });
             }
         }
     }
@@ -526,18 +527,6 @@ impl Core {
         held.collect()
     }
 
-    /// Starts admitting new coordinations after a delay, even if the journal cannot report which
-    /// ones were left open.
-    pub(super) fn open_admission_later(&self) {
-        let (this, wait) = (self.this.clone(), self.ports.options.recovery_wait);
-        self.ports.runtime.spawn_boxed(async move {
-            tokio::time::sleep(wait).await;
-            if let Some(core) = this.upgrade() {
-                core.post_work(EngineState::open_admission);
-            }
-        });
-    }
-
     /// Responds to the callers of a request that finished without a record.
     pub(super) fn respond_unrecorded(&self, entry: &mut Entry, outcome: &Outcome) {
         let callers = Follower::of_entry(entry);
@@ -557,7 +546,7 @@ impl Core {
     ) {
         let Some(core) = self.this.upgrade().filter(|_| !callers.is_empty()) else { return };
         self.ports.runtime.spawn_boxed(async move {
-            let follow = |follower| core.post(Message::Follow { id: request.id.clone(), follower });
+            let follow = |follower| core.post_follow(request.id.clone(), follower);
             let found = answer_of(|reply| core.find_stored(&request.id, reply));
             match tokio::time::timeout(LOOKUP_MAX, found).await {
                 Ok(Ok(Some(Found { stored, .. }))) => {
@@ -639,8 +628,4 @@ pub(super) fn code_of(error: &LockError) -> &'static str {
         LockError::Deadlock(_) => "transaction.aborted.deadlock",
         _ => LOCKS_UNAVAILABLE,
     }
-}
-
-fn reason_of(error: &LockError) -> Reason {
-    Reason::new(code_of(error), format!("not started: {error}"))
 }

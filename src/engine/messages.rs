@@ -23,7 +23,7 @@ use super::commands::{Command, already_finished, cannot_resolve};
 use super::core::{Core, Message};
 use super::drive::EngineState;
 use super::elsewhere::is_aborting;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::queries::found_result;
 use super::runs::no_runs;
 use super::{Coordinator, Found};
@@ -36,7 +36,7 @@ const UNCONFIRMED: &str = "it has not confirmed the message, which may still be 
 const FIRST_TOKEN: u64 = 1 << 63;
 
 /// Receives false if the run has finished.
-pub(super) type SendReply = Reply<Result<bool, EngineError>>;
+pub(super) type SendReply = EngineReply<bool>;
 
 /// The senders that are waiting for the journal.
 #[derive(Default)]
@@ -201,11 +201,7 @@ impl Coordinator {
     }
 
     /// Wakes a suspended run for an older release, which has stored a message in its own format.
-    pub fn wake_for_older_release(
-        &self,
-        id: CoordinationId,
-        reply: Reply<Result<(), EngineError>>,
-    ) {
+    pub fn wake_for_older_release(&self, id: CoordinationId, reply: EngineReply<()>) {
         let (this, run) = (self.clone(), id.clone());
         let wake = Reply::new(move |found: Result<Option<Found>, EngineError>| match found {
             Ok(Some(Found { stored, .. })) if stored.is_asleep() && stored.run.is_none() => {

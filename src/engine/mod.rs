@@ -97,7 +97,7 @@ pub mod whole_reads;
 mod withdrawal;
 
 pub use admission::too_large;
-pub use error::EngineError;
+pub use error::{EngineError, EngineReply};
 pub use options::Options;
 pub use projections::ProjectionStatus;
 #[cfg(test)]
@@ -106,7 +106,6 @@ pub use runs::RunsAtRest;
 
 use std::sync::Arc;
 
-use crate::base::reply::Reply;
 use crate::base::tasks::SpawnBoxed;
 use crate::consensus::Consensus;
 use crate::events::{EventBus, EventSink};
@@ -126,7 +125,7 @@ use self::drive::EngineState;
 use reports::Collector;
 
 /// The reply channel of a caller that is waiting for a result.
-pub type Waiter = Reply<Result<CoordinationResult, EngineError>>;
+pub type Waiter = EngineReply<CoordinationResult>;
 
 /// A store with its name, and whether it can distinguish this journal's prepared transactions from
 /// those of other journals.
@@ -216,10 +215,7 @@ impl Coordinator {
     /// Attaches the stores, adopts the coordinations of dead processes, and starts the background
     /// tasks. This blocks while stores open, so it must not be called from a runtime task. `reply`
     /// receives the result of the first recovery, which does not wait for steps.
-    pub fn start(
-        ports: Ports,
-        reply: Reply<Result<RecoveryReport, EngineError>>,
-    ) -> Result<Self, EngineError> {
+    pub fn start(ports: Ports, reply: EngineReply<RecoveryReport>) -> Result<Self, EngineError> {
         let late_stores = late_stores::attach_all(&ports)?;
         let core = Core::new(ports, late_stores);
         core.ports.journal.attach(Arc::new(JournalListener(Arc::downgrade(&core))));
@@ -228,7 +224,9 @@ impl Coordinator {
         }
         let coordinator = Self { core };
         coordinator.recover_into(Collector::for_start(coordinator.core.once_registered(reply)));
-        coordinator.core.open_admission_later();
+        let wait = coordinator.core.ports.options.recovery_wait;
+        // Admit new coordinations even if the journal cannot report which ones were left open.
+        coordinator.core.after(wait, |core| core.post_work(EngineState::open_admission));
         background::start(&coordinator.core);
         choreography::subscribe_to_sagas(&coordinator.core);
         projections::start(&coordinator.core);
@@ -238,44 +236,33 @@ impl Coordinator {
 
     /// Validates and runs a request. `waiter` receives the initial response.
     pub fn coordinate(&self, parts: RequestParts, attachment: Option<Attachment>, waiter: Waiter) {
-        self.coordinate_from(parts, attachment, waiter, false);
+        self.coordinate_from(parts, None, attachment, waiter, false);
     }
 
     /// Like [`Coordinator::coordinate`]. `is_nested` indicates that a step of another coordination
-    /// is waiting for this one.
+    /// is waiting for this one. `enlisted` is the caller's open transaction. It decides on behalf
+    /// of the store, which uses the same database and reads the decision row afterwards.
     pub fn coordinate_from(
         &self,
-        parts: RequestParts,
+        mut parts: RequestParts,
+        enlisted: Option<(StoreName, Arc<dyn Enlisted>)>,
         attachment: Option<Attachment>,
         waiter: Waiter,
         is_nested: bool,
     ) {
-        match checked(parts) {
-            Ok(request) => {
-                self.core.submit(Arc::new(request), (attachment, None), waiter, is_nested);
-            }
-            Err(refused) => waiter.send(Ok(*refused)),
-        }
-    }
-
-    /// Like [`Coordinator::coordinate`], but enlists the caller's open transaction. That
-    /// transaction decides on behalf of `store`, which uses the same database and reads the
-    /// decision row afterwards.
-    pub fn coordinate_enlisted(
-        &self,
-        parts: RequestParts,
-        (store, enlisted): (&StoreName, Arc<dyn Enlisted>),
-        attachment: Option<Attachment>,
-        waiter: Waiter,
-        is_nested: bool,
-    ) {
-        match checked(parts) {
+        let count = parts.operations.len();
+        match CoordinationRequest::take(&mut parts) {
             Ok(mut request) => {
-                request.set_last_resource(store);
-                let open = (attachment, Some(enlisted));
-                self.core.submit(Arc::new(request), open, waiter, is_nested);
+                let (store, enlisted) = enlisted.unzip();
+                if let Some(store) = &store {
+                    request.set_last_resource(store);
+                }
+                self.core.submit(Arc::new(request), (attachment, enlisted), waiter, is_nested);
             }
-            Err(refused) => waiter.send(Ok(*refused)),
+            Err(error) => {
+                let outcome = Outcome::refused("request.invalid", error.to_string(), count);
+                waiter.send(Ok(refused_result(&parts, outcome)));
+            }
         }
     }
 
@@ -301,12 +288,7 @@ impl Coordinator {
 
     /// Requests an abort. Responds with true once the abort decision is recorded, or if the request
     /// was withdrawn before its begin record.
-    pub fn abort(
-        &self,
-        id: CoordinationId,
-        reason: String,
-        reply: Reply<Result<bool, EngineError>>,
-    ) {
+    pub fn abort(&self, id: CoordinationId, reason: String, reply: EngineReply<bool>) {
         self.core.post(Message::Command { id, command: Command::Abort { reason, reply } });
     }
 
@@ -318,7 +300,7 @@ impl Coordinator {
 
     /// Adopts the coordinations of dead processes, resolves orphans, and reports the results. The
     /// first report also covers the coordinations whose steps startup did not wait for.
-    pub fn recover(&self, reply: Reply<Result<RecoveryReport, EngineError>>) {
+    pub fn recover(&self, reply: EngineReply<RecoveryReport>) {
         if let Some(locks) = &self.core.ports.locks {
             locks.find_orphaned();
         }
@@ -337,23 +319,14 @@ impl Coordinator {
 
     /// The ids of the coordinations that this process drives, and of its requests that are about to
     /// start. The latter require a journal query.
-    pub fn active(&self, reply: Reply<Result<Vec<CoordinationId>, EngineError>>) {
+    pub fn active(&self, reply: EngineReply<Vec<CoordinationId>>) {
         self.core.post_request(reply, EngineState::list_active);
     }
 
     /// The ids of the coordinations that this process drives. Served from memory.
-    pub fn driven(&self, reply: Reply<Result<Vec<CoordinationId>, EngineError>>) {
+    pub fn driven(&self, reply: EngineReply<Vec<CoordinationId>>) {
         self.core.post_request(reply, |state, _, reply| reply.send(Ok(state.driven_ids())));
     }
-}
-
-/// Validates a request, returning the rejection result on failure.
-fn checked(mut parts: RequestParts) -> Result<CoordinationRequest, Box<CoordinationResult>> {
-    let count = parts.operations.len();
-    CoordinationRequest::take(&mut parts).map_err(|error| {
-        let outcome = Outcome::refused("request.invalid", error.to_string(), count);
-        Box::new(refused_result(&parts, outcome))
-    })
 }
 
 /// Builds a result for request parts that may not even have a valid id.

@@ -13,7 +13,7 @@ use crate::model::history::Completion;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::request::{CoordinationRequest, CoordinationType};
-use crate::model::step::{StepAnswer, Work};
+use crate::model::step::StepAnswer;
 use crate::model::stream::StreamEvent;
 use crate::model::time::Timestamp;
 use crate::observe::{Activity, Call, Ending, FinishedRun, Observation};
@@ -26,17 +26,8 @@ use super::table::{Entry, PendingRecord};
 
 /// The start time of a call, used to measure its duration.
 pub(super) struct Stopwatch {
-    request: Arc<CoordinationRequest>,
+    pub(super) request: Arc<CoordinationRequest>,
     started_at: Timestamp,
-}
-
-/// A store call, as reported to observers.
-#[derive(Clone, Copy)]
-pub(super) struct ObservedCall<'a> {
-    pub(super) call: Call,
-    pub(super) store: &'a StoreName,
-    pub(super) operation: Option<&'a str>,
-    pub(super) attempt: Option<u32>,
 }
 
 impl Core {
@@ -51,20 +42,9 @@ impl Core {
     }
 
     /// Reports an activity and its duration.
-    pub(super) fn observe(&self, stopwatch: &Stopwatch, act: Activity<'_>, ending: Ending<'_>) {
-        let (id, kind) = (&stopwatch.request.id, stopwatch.request.kind);
-        self.observe_since(id, kind, act, stopwatch.started_at, ending);
-    }
-
-    /// Reports a store's response.
-    pub(super) fn observe_call<'a>(
-        &self,
-        stopwatch: Option<&Stopwatch>,
-        call: ObservedCall<'_>,
-        answer: impl Into<Ending<'a>>,
-    ) {
-        if let Some(stopwatch) = stopwatch {
-            self.observe(stopwatch, call.act(), answer.into());
+    pub(super) fn observe(&self, watch: Option<&Stopwatch>, act: Activity<'_>, ending: Ending<'_>) {
+        if let Some(Stopwatch { request, started_at }) = watch {
+            self.observe_since(&request.id, request.kind, act, *started_at, ending);
         }
     }
 
@@ -78,7 +58,7 @@ impl Core {
             _ => return,
         };
         let ending = Ending::Refused { code: "store.refused", message };
-        self.observe(stopwatch, Activity::AttemptFailed { cause }, ending);
+        self.observe(Some(stopwatch), Activity::AttemptFailed { cause }, ending);
     }
 
     /// The start time of a call to apply an event, or `None` if there is no observer.
@@ -112,10 +92,8 @@ impl Core {
             code: "consensus.not_taken",
             message: "the proposal was not accepted",
         };
-        if let Some(stopwatch) = stopwatch {
-            let ending = if taken { Ending::Done } else { not_taken };
-            self.observe(stopwatch, Activity::Propose { decision }, ending);
-        }
+        let ending = if taken { Ending::Done } else { not_taken };
+        self.observe(stopwatch, Activity::Propose { decision }, ending);
     }
 
     /// Reports a read of the decision from the consensus service.
@@ -126,10 +104,8 @@ impl Core {
     ) {
         let unanswered =
             Ending::Unknown { code: "consensus.unknown", message: "no response was received" };
-        if let Some(stopwatch) = stopwatch {
-            let ending = if *status == DecisionStatus::Unknown { unanswered } else { Ending::Done };
-            self.observe(stopwatch, Activity::ReadDecision, ending);
-        }
+        let ending = if *status == DecisionStatus::Unknown { unanswered } else { Ending::Done };
+        self.observe(stopwatch, Activity::ReadDecision, ending);
     }
 
     /// Reports the lock manager's response.
@@ -139,8 +115,8 @@ impl Core {
         count: usize,
         result: &Result<Vec<Grant>, LockError>,
     ) {
-        let Some(stopwatch) = stopwatch else { return };
-        let refusal = result.as_ref().err().map(|error| (code_of(error), error.to_string()));
+        let error = stopwatch.and(result.as_ref().err());
+        let refusal = error.map(|error| (code_of(error), error.to_string()));
         let ending = match &refusal {
             None => Ending::Done,
             Some((code, message)) => Ending::Refused { code, message },
@@ -208,40 +184,14 @@ impl Core {
     }
 }
 
-impl Stopwatch {
-    pub(super) fn request(&self) -> &CoordinationRequest {
-        &self.request
-    }
-}
-
-impl<'a> ObservedCall<'a> {
-    /// A two-phase commit call. Only prepare has an attempt number, because it is called exactly
-    /// once.
-    pub(super) fn by_vote(call: TwoPhaseCall, store: &'a StoreName) -> Self {
-        let (call, attempt) = match call {
-            TwoPhaseCall::Prepare => (Call::Prepare, Some(1)),
-            TwoPhaseCall::Commit => (Call::Commit, None),
-            TwoPhaseCall::Abort => (Call::Abort, None),
-        };
-        Self { call, store, operation: None, attempt }
-    }
-
-    /// A call of a step-based coordination.
-    pub(super) fn by_step(
-        request: &'a CoordinationRequest,
-        step: usize,
-        work: Work,
-        attempt: u32,
-    ) -> Self {
-        let operation = &request.operations[step];
-        let (call, attempt) = (work.into(), Some(attempt));
-        Self { call, store: &operation.store, operation: Some(&operation.id), attempt }
-    }
-
-    pub(super) fn act(self) -> Activity<'a> {
-        let Self { call, store, operation, attempt } = self;
-        Activity::Call { call, store, operation, attempt }
-    }
+/// A two-phase commit call. Only prepare has an attempt number, because it is called exactly once.
+pub(super) fn two_phase_call(call: TwoPhaseCall, store: &StoreName) -> Activity<'_> {
+    let (call, attempt) = match call {
+        TwoPhaseCall::Prepare => (Call::Prepare, Some(1)),
+        TwoPhaseCall::Commit => (Call::Commit, None),
+        TwoPhaseCall::Abort => (Call::Abort, None),
+    };
+    Activity::Call { call, store, operation: None, attempt }
 }
 
 fn answer_message(answer: &Answer) -> String {

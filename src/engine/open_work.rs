@@ -15,7 +15,7 @@ use crate::model::time::Timestamp;
 use super::Coordinator;
 use super::core::Core;
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::EngineReply;
 use super::standing::Standing;
 use super::table::Entry;
 
@@ -118,7 +118,7 @@ impl EngineState {
 impl Coordinator {
     /// Lists parked coordinations, and others that have been open for longer than `age`. Also
     /// starts a journal probe, whose result the next call reports.
-    pub fn open_work(&self, age: Duration, reply: Reply<Result<OpenWork, EngineError>>) {
+    pub fn open_work(&self, age: Duration, reply: EngineReply<OpenWork>) {
         let journal_error = self.journal_error();
         self.probe_journal(Reply::new(drop));
         self.core.post_request(reply, move |state, core, reply| {

@@ -5,12 +5,11 @@
 //! coordination follows them. Invariants: a live process's coordination is left to that process. An
 //! existing decision is never contradicted, unless a store has already contradicted it.
 
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use crate::base::clock::now;
-use crate::base::reply::{Lost, Reply};
-use crate::base::sync::lock;
+use crate::base::reply::{Lost, Reply, channel};
 use crate::journal::runs::RunSupport;
 use crate::journal::{
     Answer, AnswerSink, Append, Journal, JournalError, JournalStatus, StoredCoordination,
@@ -25,7 +24,7 @@ use crate::model::value::Text;
 use crate::protocol::two_phase::{contradicted_outcome, is_held};
 
 use super::commands::{already_finished, cannot_resolve};
-use super::dead_letters::{choose, dead_letters, dead_letters_of, work_of};
+use super::dead_letters::{choose, dead_letters, work_of};
 use super::error::EngineError;
 use super::messages::{ONLY_ABORT, append_of, unavailable, unconfirmed};
 use super::projections::is_projection;
@@ -256,15 +255,11 @@ pub fn redrive(
     coordination: Option<&CoordinationId>,
     reason: Option<String>,
 ) -> Result<bool, EngineError> {
-    let letters = query(|reply| dead_letters(journal, reply))?;
+    let letters = query(|reply| dead_letters(journal, None, usize::MAX, reply))?;
     let Some(letter) = choose(letters, operation_id, coordination)? else { return Ok(false) };
     if let Some((run, call)) = &letter.call {
-        return send(
-            journal,
-            run,
-            Text::default(),
-            MessageBody::Retry { call: Some(*call), reason },
-        );
+        let body = MessageBody::Retry { call: Some(*call), reason };
+        return send(journal, run, Text::default(), body);
     }
     if let Some(streams) = journal.streams().filter(|_| is_projection(&letter)) {
         // The process that runs the projection notices the restart.
@@ -302,7 +297,7 @@ pub fn redrive_all(
         for (operation_id, id) in chunk {
             let found: Option<StoredCoordination> = query(|reply| journal.find(id.clone(), reply))?;
             if found.is_none() {
-                let letters = query(|reply| dead_letters_of(journal, id.clone(), reply))?;
+                let letters = query(|reply| dead_letters(journal, Some(id.clone()), 1, reply))?;
                 let letters = letters.into_iter().filter(|it| it.operation_id == *operation_id);
                 batch.extend(letters.filter_map(|letter| letter.call).map(|(run, call)| {
                     let (call, reason) = (Some(call), reason.map(str::to_owned));
@@ -364,19 +359,15 @@ pub(super) fn query<T, E>(send: impl FnOnce(Reply<Result<T, E>>)) -> Result<T, E
 where
     Result<T, E>: Lost + Send + 'static,
 {
-    let (sender, receiver) = mpsc::channel();
-    send(Reply::new(move |answer| drop(sender.send(answer))));
+    let (reply, receiver) = channel();
+    send(reply);
     receiver.recv().unwrap_or_else(|_| Lost::lost())
 }
 
-/// Forwards the journal's responses to a [`Writer`].
-struct Listener(Mutex<mpsc::Sender<Answer>>);
-
-impl AnswerSink for Listener {
+impl AnswerSink for mpsc::Sender<Answer> {
     fn answered(&self, answers: Vec<(u64, Answer)>) {
-        let sender = lock(&self.0);
         for (_, answer) in answers {
-            let _ = sender.send(answer);
+            let _ = self.send(answer);
         }
     }
 
@@ -420,7 +411,7 @@ impl Writer {
     /// Attaches to the journal, which accepts only one listener each time it is opened.
     fn attach(journal: &Arc<dyn Journal>) -> Self {
         let (sender, answers) = mpsc::channel();
-        journal.attach(Arc::new(Listener(Mutex::new(sender))));
+        journal.attach(Arc::new(sender));
         Self { journal: Arc::clone(journal), answers }
     }
 
@@ -439,8 +430,7 @@ impl Writer {
                         "the record was not written within {WRITE_WAIT:?}; check the \
                          coordination's state before you retry"
                     );
-                    let path = String::new();
-                    return Err(EngineError::Journal(JournalError::Unavailable { path, reason }));
+                    return Err(JournalError::unavailable("", reason).into());
                 }
             }
         }

@@ -16,7 +16,6 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::reply::Reply;
 use crate::base::waits::{RETRIED, Waits};
 use crate::model::ids::StoreName;
 use crate::model::outcome::{Acknowledgement, Vote};
@@ -28,7 +27,7 @@ use crate::protocol::Input;
 use super::Coordinator;
 use super::core::Core;
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::EngineReply;
 use super::table::SlotKey;
 
 /// How often an unresponsive store is probed.
@@ -268,7 +267,7 @@ impl Coordinator {
     }
 
     /// Lists the stores that did not respond to their last call.
-    pub fn outages(&self, reply: Reply<Result<Vec<Outage>, EngineError>>) {
+    pub fn outages(&self, reply: EngineReply<Vec<Outage>>) {
         self.core.post_request(reply, |state, _, reply| reply.send(Ok(state.outages.list())));
     }
 }

@@ -29,27 +29,18 @@ pub(crate) enum Bug {
     KeepsLatePrepare,
 }
 
-#[cfg(not(test))]
-impl Bug {
-    #[expect(clippy::unused_self, reason = "the signature matches the test version")]
-    pub(super) const fn is_planted(self) -> bool {
-        false
-    }
-}
-
-#[cfg(test)]
 thread_local! {
     static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
-#[cfg(test)]
 impl Bug {
     /// Injects this bug into the engines that run on the current thread.
+    #[cfg(test)]
     pub(crate) fn plant(self) {
         PLANTED.set(Some(self));
     }
 
     pub(super) fn is_planted(self) -> bool {
-        PLANTED.get() == Some(self)
+        cfg!(test) && PLANTED.get() == Some(self)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::reply::{Reply, answer_of};
+use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::{
     HistoryFilter, Journal, JournalError, JournalStatus, Removable, StoredCoordination,
@@ -17,9 +17,9 @@ use crate::model::time::Timestamp;
 use crate::protocol::{Effect, Input};
 
 use super::commands::not_resolvable;
-use super::core::{Core, Message};
+use super::core::Core;
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::followers::Follower;
 use super::operator::describe;
 use super::planted::Bug;
@@ -221,7 +221,7 @@ impl EngineState {
         &mut self,
         core: &Core,
         id: &CoordinationId,
-        reply: Reply<Result<Option<Found>, EngineError>>,
+        reply: EngineReply<Option<Found>>,
     ) {
         let key = match self.table.lookup(id) {
             Lookup::Beginning(key) if Bug::FindsUnrecorded.is_planted() => {
@@ -245,7 +245,7 @@ impl EngineState {
         &mut self,
         core: &Core,
         id: &CoordinationId,
-        reply: Reply<Result<Option<CoordinationResult>, EngineError>>,
+        reply: EngineReply<Option<CoordinationResult>>,
     ) {
         let result_of = |entry: &Entry| found_result(&entry.found(core).stored);
         let if_unknown = match self.table.lookup(id) {
@@ -278,11 +278,7 @@ impl EngineState {
     /// Lists the coordinations that this process drives, and its requests that are not repeats of
     /// another coordination. If the journal does not respond, the requests are omitted. A
     /// coordination whose end record is in flight is listed unless the journal reports its end.
-    pub(super) fn list_active(
-        &mut self,
-        core: &Core,
-        reply: Reply<Result<Vec<CoordinationId>, EngineError>>,
-    ) {
+    pub(super) fn list_active(&mut self, core: &Core, reply: EngineReply<Vec<CoordinationId>>) {
         let mut active = self.driven_ids();
         let requests = self
             .table
@@ -322,22 +318,17 @@ impl EngineState {
             return;
         }
         self.flush(core);
-        let this = core.this.clone();
-        let same_id = id.clone();
-        let reply = Reply::new(move |found: Result<Option<Found>, EngineError>| match found {
-            Ok(Some(found)) if is_settled(&found.stored) => {
-                waiter.send(Ok(found_result(&found.stored)));
-            }
-            Ok(Some(_)) => {
-                if let Some(core) = this.upgrade() {
-                    let follower = Follower { waiter, until: None };
-                    core.post(Message::Follow { id: same_id, follower });
+        let wanted = id.clone();
+        let reply =
+            core.reply(move |core, found: Result<Option<Found>, EngineError>| match found {
+                Ok(Some(found)) if is_settled(&found.stored) => {
+                    waiter.send(Ok(found_result(&found.stored)));
                 }
-            }
-            Ok(None) => waiter.send(Err(EngineError::NotFound { id: same_id.to_string() })),
-            Err(error) => waiter.send(Err(error)),
-        });
-        core.find_stored(&id, reply);
+                Ok(Some(_)) => core.post_follow(id, Follower { waiter, until: None }),
+                Ok(None) => waiter.send(Err(EngineError::NotFound { id: id.to_string() })),
+                Err(error) => waiter.send(Err(error)),
+            });
+        core.find_stored(&wanted, reply);
     }
 
     /// Describes what an operator's decision would record for one of this process's coordinations,
@@ -367,19 +358,11 @@ impl EngineState {
 
 impl Core {
     /// Looks up a coordination, in memory if possible.
-    pub(super) fn describe(
-        &self,
-        id: CoordinationId,
-        reply: Reply<Result<Option<Found>, EngineError>>,
-    ) {
+    pub(super) fn describe(&self, id: CoordinationId, reply: EngineReply<Option<Found>>) {
         self.post_request(reply, move |state, core, reply| state.find(core, &id, reply));
     }
 
-    pub(super) fn find_stored(
-        &self,
-        id: &CoordinationId,
-        reply: Reply<Result<Option<Found>, EngineError>>,
-    ) {
+    pub(super) fn find_stored(&self, id: &CoordinationId, reply: EngineReply<Option<Found>>) {
         let own = self.ports.journal.instance().clone();
         let found = move |stored: Option<StoredCoordination>| {
             stored.map(|stored| Found { active: is_driven_by(&stored, &own), stored })
@@ -391,16 +374,12 @@ impl Core {
 
 impl Coordinator {
     /// Looks up one coordination, running or finished.
-    pub fn describe(&self, id: CoordinationId, reply: Reply<Result<Option<Found>, EngineError>>) {
+    pub fn describe(&self, id: CoordinationId, reply: EngineReply<Option<Found>>) {
         self.core.describe(id, reply);
     }
 
     /// The current result of a coordination, running or finished.
-    pub fn status(
-        &self,
-        id: CoordinationId,
-        reply: Reply<Result<Option<CoordinationResult>, EngineError>>,
-    ) {
+    pub fn status(&self, id: CoordinationId, reply: EngineReply<Option<CoordinationResult>>) {
         self.core.post_request(reply, move |state, core, reply| state.status(core, &id, reply));
     }
 
@@ -410,7 +389,7 @@ impl Coordinator {
         &self,
         id: CoordinationId,
         decision: Decision,
-        reply: Reply<Result<Option<Vec<String>>, EngineError>>,
+        reply: EngineReply<Option<Vec<String>>>,
     ) {
         self.core.post_request(reply, move |state, core, reply| {
             reply.send(state.preview(core, &id, decision));
@@ -418,41 +397,32 @@ impl Coordinator {
     }
 
     /// Lists past and current coordinations, newest first.
-    pub fn history(
-        &self,
-        filter: HistoryFilter,
-        reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
-    ) {
+    pub fn history(&self, filter: HistoryFilter, reply: EngineReply<Vec<StoredCoordination>>) {
         self.core.ports.journal.history(filter, reply.from_answer(|found| Ok(found?)));
     }
 
     /// Erases the data of the events at these positions. Responds with the count, once the
     /// journal's files contain no trace of it.
-    pub fn remove_event_data(&self, positions: Vec<u64>, reply: Reply<Result<u64, EngineError>>) {
+    pub fn remove_event_data(&self, positions: Vec<u64>, reply: EngineReply<u64>) {
         let data = Removable::EventData(positions.into());
         let reply = reply.from_answer(|count| Ok(count?));
         self.core.ports.journal.retain_some(Duration::ZERO, data, u64::MAX, reply);
     }
 
     /// Counts the coordinations in `removable` that finished more than `age` ago.
-    pub fn count_ended(
-        &self,
-        age: Duration,
-        removable: Removable,
-        reply: Reply<Result<u64, EngineError>>,
-    ) {
+    pub fn count_ended(&self, age: Duration, removable: Removable, reply: EngineReply<u64>) {
         self.core.ports.journal.count_ended(age, removable, reply.from_answer(|count| Ok(count?)));
     }
 
     /// Reads the journal's status.
-    pub fn journal_status(&self, reply: Reply<Result<JournalStatus, EngineError>>) {
+    pub fn journal_status(&self, reply: EngineReply<JournalStatus>) {
         self.core.ports.journal.status(reply.from_answer(|status| Ok(status?)));
     }
 
     /// Runs a search of an erasure, which sees the records that the engine has already produced.
     pub fn search<T: Send + 'static, Work>(
         &self,
-        reply: Reply<Result<Vec<T>, EngineError>>,
+        reply: EngineReply<Vec<T>>,
         start: impl FnOnce(Arc<dyn Journal>) -> Work + Send + 'static,
     ) where
         Work: Future<Output = Result<Vec<T>, JournalError>> + Send + 'static,

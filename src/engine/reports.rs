@@ -5,12 +5,11 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
-use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::model::outcome::{OutcomeKind, TransactionState};
 
 use super::RecoveryReport;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::table::{Entry, SlotKey, Table};
 
 /// The reports that are still waiting for coordinations.
@@ -67,31 +66,25 @@ impl Reports {
 #[derive(Clone)]
 pub(super) struct Collector(Arc<Mutex<Collecting>>);
 
-/// Receives a recovery report.
-type ReportReply = Reply<Result<RecoveryReport, EngineError>>;
-
+#[derive(Default)]
 struct Collecting {
     waiting: HashSet<SlotKey>,
     report: RecoveryReport,
-    reply: Option<ReportReply>,
+    reply: Option<EngineReply<RecoveryReport>>,
     /// Whether service startup is waiting for the report.
     is_start: bool,
 }
 
 impl Collector {
-    pub(super) fn new(reply: Option<ReportReply>) -> Self {
-        Self::with(reply, false)
+    pub(super) fn new(reply: Option<EngineReply<RecoveryReport>>) -> Self {
+        Self(Arc::new(Mutex::new(Collecting { reply, ..Collecting::default() })))
     }
 
     /// The collector for the first recovery, which service startup waits for. It excludes
     /// step-based coordinations, because a step may take an hour or depend on the started service.
-    pub(super) fn for_start(reply: ReportReply) -> Self {
-        Self::with(Some(reply), true)
-    }
-
-    fn with(reply: Option<ReportReply>, is_start: bool) -> Self {
-        let (waiting, report) = (HashSet::new(), RecoveryReport::default());
-        Self(Arc::new(Mutex::new(Collecting { waiting, report, reply, is_start })))
+    pub(super) fn for_start(reply: EngineReply<RecoveryReport>) -> Self {
+        let collecting = Collecting { reply: Some(reply), is_start: true, ..Collecting::default() };
+        Self(Arc::new(Mutex::new(collecting)))
     }
 
     fn with_state<T>(&self, change: impl FnOnce(&mut Collecting) -> T) -> T {
@@ -100,23 +93,17 @@ impl Collector {
 
     /// Sends the report if it is complete or `is_due` is set. Returns whether it was sent.
     pub(super) fn send_if_complete(&self, is_due: bool) -> bool {
-        let complete = self.with_state(|collecting| {
-            if !is_due && !collecting.waiting.is_empty() {
-                return None;
-            }
-            let reply = collecting.reply.take();
-            // Without a caller, the report is kept for `take_over`.
-            Some(reply.map(|reply| (reply, std::mem::take(&mut collecting.report))))
-        });
-        match complete {
-            None => false,
-            Some(answer) => {
-                if let Some((reply, report)) = answer {
-                    reply.send(Ok(report));
-                }
-                true
-            }
+        let mut collecting = lock(&self.0);
+        if !is_due && !collecting.waiting.is_empty() {
+            return false;
         }
+        // Without a caller, the report is kept for `take_over`.
+        if let Some(reply) = collecting.reply.take() {
+            let report = std::mem::take(&mut collecting.report);
+            drop(collecting);
+            reply.send(Ok(report));
+        }
+        true
     }
 
     /// Takes over another collector's results and pending coordinations, and returns the pending

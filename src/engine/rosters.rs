@@ -23,7 +23,7 @@ use crate::protocol::workflow::dispatch::Roster;
 
 use super::Coordinator;
 use super::core::Core;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::messages::append_of;
 
 /// How often a workflow without a process is logged.
@@ -31,7 +31,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Startup waits for the registration this many times, for this long.
 const REGISTRATION_WAIT: (u32, Duration) = (500, Duration::from_millis(2));
 
-type RosterReply = Reply<Result<Arc<Roster>, EngineError>>;
+type RosterReply = EngineReply<Arc<Roster>>;
 
 #[derive(Default)]
 pub(super) struct Rosters {
@@ -113,8 +113,8 @@ impl Core {
     /// Delays a reply briefly, so that a process that has started is on the roster.
     pub(super) fn once_registered<T: Send + 'static>(
         &self,
-        reply: Reply<Result<T, EngineError>>,
-    ) -> Reply<Result<T, EngineError>> {
+        reply: EngineReply<T>,
+    ) -> EngineReply<T> {
         let this = self.this.clone();
         Reply::new(move |answer| {
             let is_registering =
@@ -214,12 +214,7 @@ impl Core {
 
 impl Coordinator {
     /// Responds with whether a live process may have this workflow. With `warns`, logs if none has.
-    pub fn has_worker(
-        &self,
-        workflow: String,
-        warns: bool,
-        reply: Reply<Result<bool, EngineError>>,
-    ) {
+    pub fn has_worker(&self, workflow: String, warns: bool, reply: EngineReply<bool>) {
         self.core.read_roster(self.core.reply(move |core, roster: Result<Arc<Roster>, _>| {
             reply.send(roster.map(|roster| {
                 let has_worker = roster.has(&workflow);

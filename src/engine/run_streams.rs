@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::Mutex;
 
-use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::journal::runs::RunQuery;
 use crate::model::history::CallNumber;
@@ -14,14 +13,12 @@ use crate::protocol::Input;
 use crate::protocol::workflow::RunInput;
 
 use super::Coordinator;
-use super::error::EngineError;
+use super::error::EngineReply;
 use super::table::SlotKey;
-
-type Watcher = Reply<Result<(), EngineError>>;
 
 /// The readers that are waiting for the next value of each run.
 #[derive(Default)]
-pub(super) struct Watchers(Mutex<HashMap<CoordinationId, Vec<Watcher>>>);
+pub(super) struct Watchers(Mutex<HashMap<CoordinationId, Vec<EngineReply<()>>>>);
 
 impl Watchers {
     pub(super) fn wake(&self, run: &CoordinationId) {
@@ -42,7 +39,7 @@ impl Coordinator {
         &self,
         id: CoordinationId,
         (batches_from, messages_from): (u64, u64),
-        reply: Reply<Result<Option<RunLog>, EngineError>>,
+        reply: EngineReply<Option<RunLog>>,
     ) {
         let query = RunQuery { messages_from, with_history: true, batches_from };
         self.after_records(move |core| match core.runs_port() {
@@ -53,7 +50,7 @@ impl Coordinator {
 
     /// Responds when the run may have published a value. A notification can be lost, so a reader
     /// must also poll.
-    pub fn watch_run(&self, id: CoordinationId, watcher: Watcher) {
+    pub fn watch_run(&self, id: CoordinationId, watcher: EngineReply<()>) {
         lock(&self.core.runs.watchers.0).entry(id).or_default().push(watcher);
     }
 

@@ -33,7 +33,7 @@ use super::Coordinator;
 use super::calls::failpoint_subject;
 use super::core::{Core, Message};
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::reports::Collector;
 use super::run_streams::Watchers;
 use super::standing::{Lookup, Standing};
@@ -492,7 +492,7 @@ impl Coordinator {
     }
 
     /// Upgrades the journal for workflow runs, if that is possible now.
-    pub fn enable_runs(&self, reply: Reply<Result<RunSupport, EngineError>>) {
+    pub fn enable_runs(&self, reply: EngineReply<RunSupport>) {
         match self.core.runs_port() {
             Ok(runs) => runs.enable(reply.from_answer(|support| Ok(support?))),
             Err(error) => reply.send(Err(error)),
@@ -500,19 +500,12 @@ impl Coordinator {
     }
 
     /// Reads the history and the messages of a run. `None` if there is no such coordination.
-    pub fn read_run(&self, id: CoordinationId, reply: Reply<Result<Option<RunLog>, EngineError>>) {
-        self.after_records(move |core| match core.runs_port() {
-            Ok(runs) => runs.read_run(id, RunQuery::ALL, reply.from_answer(|log| Ok(log?))),
-            Err(error) => reply.send(Err(error)),
-        });
+    pub fn read_run(&self, id: CoordinationId, reply: EngineReply<Option<RunLog>>) {
+        self.read_batches(id, (0, 0), reply);
     }
 
     /// Lists workflow runs, newest first.
-    pub fn list_runs(
-        &self,
-        filter: RunFilter,
-        reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
-    ) {
+    pub fn list_runs(&self, filter: RunFilter, reply: EngineReply<Vec<StoredCoordination>>) {
         self.after_records(move |core| match core.runs_port() {
             Ok(runs) => runs.list_runs(filter, reply.from_answer(|found| Ok(found?))),
             Err(error) => reply.send(Err(error)),
@@ -544,7 +537,7 @@ impl Coordinator {
 
     /// When a transaction that this process is committing was decided, in the time of runs. Such
     /// times order transactions like their changes to the same data.
-    pub fn commit_time(&self, id: CoordinationId, reply: Reply<Result<Timestamp, EngineError>>) {
+    pub fn commit_time(&self, id: CoordinationId, reply: EngineReply<Timestamp>) {
         self.core.post_work(move |state, core| {
             let decided_at =
                 state.table.recorded(&id).and_then(|it| state.table.get(it)?.decided_at);
@@ -554,7 +547,7 @@ impl Coordinator {
     }
 
     /// Whether all runs in this process are waiting. For tests that skip time.
-    pub fn runs_at_rest(&self, reply: Reply<Result<RunsAtRest, EngineError>>) {
+    pub fn runs_at_rest(&self, reply: EngineReply<RunsAtRest>) {
         self.core.post_work(|state, core| reply.send(Ok(state.runs_at_rest(core))));
     }
 

@@ -12,7 +12,6 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::base::reply::Reply;
 use crate::model::outcome::Acknowledgement;
 use crate::model::request::CoordinationType;
 use crate::model::step::{StepAnswer, TransientCause};
@@ -22,7 +21,7 @@ use crate::protocol::{Effect, Input};
 use super::Coordinator;
 use super::core::{Core, Message};
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 use super::table::{Entry, SlotKey};
 
 impl Core {
@@ -78,7 +77,7 @@ impl EngineState {
         is_certain || !core.gives_up(entry)
     }
 
-    pub(super) fn close(&mut self, core: &Core, reply: Reply<Result<(), EngineError>>) {
+    pub(super) fn close(&mut self, core: &Core, reply: EngineReply<()>) {
         for key in self.queued_keys() {
             if self.table.get(key).is_some_and(|entry| core.is_drained(entry)) {
                 continue;
@@ -167,7 +166,7 @@ impl Coordinator {
     /// Rejects new requests and responds once the engine is idle. The caller must limit the wait,
     /// and [`Coordinator::shut_down`] stops the engine regardless. After [`Coordinator::stop`], it
     /// waits only for the journal to record the last outcomes.
-    pub fn close(&self, reply: Reply<Result<(), EngineError>>) {
+    pub fn close(&self, reply: EngineReply<()>) {
         self.core.post(Message::Close(reply));
     }
 

@@ -10,7 +10,6 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use crate::base::reply::Reply;
 use crate::journal::{JournalError, WatchedRead};
 use crate::model::ids::CoordinationId;
 use crate::protocol::whole_reads::{Conflict, OwnDelivery, ReadSet};
@@ -18,14 +17,14 @@ use crate::protocol::whole_reads::{Conflict, OwnDelivery, ReadSet};
 use super::Coordinator;
 use super::core::Core;
 use super::drive::EngineState;
-use super::error::EngineError;
+use super::error::{EngineError, EngineReply};
 
 /// The number of finished coordinations to remember. A reader waits slightly longer for an older
 /// one.
 const ENDED_MAX: usize = 4_096;
 
 /// Receives a conflict that requires the caller to retry, or `None` if the read is consistent.
-pub type ConflictReply = Reply<Result<Option<Conflict>, EngineError>>;
+pub type ConflictReply = EngineReply<Option<Conflict>>;
 
 /// Counts the coordinations that have finished in this process, starting with the first read.
 #[derive(Default)]
@@ -50,7 +49,7 @@ pub struct WholeRead {
 
 impl Coordinator {
     /// Starts a read. Anything read after the response can be validated with [`WholeRead::check`].
-    pub fn begin_read(&self, reply: Reply<Result<WholeRead, EngineError>>) {
+    pub fn begin_read(&self, reply: EngineReply<WholeRead>) {
         self.core.read_marks.has_readers.store(true, Ordering::SeqCst);
         let answered = self.core.reply(|core, journal: Result<_, JournalError>| {
             let mark = core.read_marks.ended.load(Ordering::SeqCst);

@@ -9,11 +9,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::runtime::Handle;
 
 use super::claims::{Claims, Park, Report, StreamBatch};
-use super::relay::{Offer, Relay, RelaySettings, ResumeGuard, Settle};
+use super::relay::{BACKOFF, Consumer, Offer, Relay, ResumeGuard, Settle};
 use super::{Delivery, EventHandler, Handled, SubscribeRequest, SubscriptionId};
 use crate::base::clock;
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::protocol::retry::Backoff;
 
 /// Called when a member has results to store. Must not block.
 pub(super) type Wake = Arc<dyn Fn() + Send + Sync>;
@@ -59,9 +60,10 @@ impl Member {
         // The claims already bound the number of events. Each member of a group gets a different
         // seed.
         let seed = id.0 ^ (u64::from(std::process::id()) << 32);
-        let settings = RelaySettings::of(request, usize::MAX, seed);
         let filter = ClaimedOnly { member: member.clone(), handler: request.handler.clone() };
-        let relay = Relay::new(settings, Arc::new(filter), member.clone(), runtime);
+        let relay =
+            Relay::<()>::new(usize::MAX, Backoff { seed, ..BACKOFF }, member.clone(), runtime);
+        relay.join(Consumer { kind: None, handler: Arc::new(filter), ..Consumer::of(request) });
         *lock(&member.relay) = Some(relay);
         member
     }

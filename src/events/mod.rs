@@ -35,7 +35,6 @@ pub mod on_demand;
 pub mod postgres;
 pub mod relay;
 mod request;
-mod shutdown;
 
 use std::sync::Arc;
 use std::time::Duration;

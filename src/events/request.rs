@@ -1,4 +1,4 @@
-//! The queue between a durable bus's callers and the thread or tasks that work on its store.
+//! The front of a durable bus, and its queue for the thread or tasks that work on its store.
 //!
 //! Invariants: events are stored in publish order, and at most [`PUBLISHES_MAX`] can be queued;
 //! after [`BusQueue::close`], only leave requests from members are accepted; no reply is sent
@@ -13,7 +13,8 @@ use tokio::runtime::Handle;
 use super::check::{check_event, check_subscription};
 use super::member::{Member, Wake};
 use super::{
-    BusEvent, BusReply, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId, Unclaimed,
+    BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId,
+    Unclaimed,
 };
 
 const PUBLISHES_MAX: usize = 65_536;
@@ -98,45 +99,6 @@ pub(super) trait BusQueue: Send + Sync + 'static {
 
     /// Signals any other work.
     fn notify_work(&self);
-
-    /// Queues an event, or replies with the reason it was rejected.
-    fn publish(&self, event: BusEvent, reply: BusReply<()>) {
-        if let Err(refusal) = check_event(self.label(), &event) {
-            return reply.send(Err(refusal));
-        }
-        let mut backlog = self.backlog();
-        let refusal = if backlog.is_closed {
-            EventBusError::Closed
-        } else if backlog.publishes.len() >= PUBLISHES_MAX {
-            let reason = format!(
-                "{PUBLISHES_MAX} events are already waiting {}; publish again once some of them \
-                 are acknowledged",
-                Self::WAITING
-            );
-            EventBusError::Refused { bus: self.label().to_owned(), reason }
-        } else {
-            backlog.publishes.push_back(Publish { event, reply, queued_at: Instant::now() });
-            drop(backlog);
-            return self.notify_publish();
-        };
-        drop(backlog);
-        reply.send(Err(refusal));
-    }
-
-    fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {
-        match check_subscription(self.label(), &request) {
-            Ok(()) => self.request(Request::Subscribe(request, reply)),
-            Err(refusal) => reply.send(Err(refusal)),
-        }
-    }
-
-    fn unsubscribe(self: &Arc<Self>, id: SubscriptionId, reply: BusReply<bool>) {
-        let member = self.backlog().members.get(&id).cloned();
-        match member {
-            Some(member) => self.leave(&member, reply),
-            None => reply.send(Ok(false)),
-        }
-    }
 
     /// Stops a member, and removes it once its handlers have responded.
     fn leave(self: &Arc<Self>, member: &Arc<Member>, reply: BusReply<bool>) {
@@ -228,5 +190,90 @@ pub(super) trait BusQueue: Send + Sync + 'static {
         let mut backlog = self.backlog();
         backlog.is_closed = true;
         backlog.members.values().cloned().collect()
+    }
+}
+
+/// A bus that keeps its events in a database.
+pub struct DurableBus<Q> {
+    pub(super) queue: Arc<Q>,
+    /// Closes the bus. It blocks, and may be called repeatedly.
+    pub(super) end: Arc<dyn Fn() + Send + Sync>,
+}
+
+impl<Q: BusQueue> EventBus for DurableBus<Q> {
+    fn is_durable(&self) -> bool {
+        true
+    }
+
+    fn publish(&self, event: BusEvent, reply: BusReply<()>) {
+        if let Err(refusal) = check_event(self.queue.label(), &event) {
+            return reply.send(Err(refusal));
+        }
+        let mut backlog = self.queue.backlog();
+        let refusal = if backlog.is_closed {
+            EventBusError::Closed
+        } else if backlog.publishes.len() >= PUBLISHES_MAX {
+            let reason = format!(
+                "{PUBLISHES_MAX} events are already waiting {}; publish again once some of them \
+                 are acknowledged",
+                Q::WAITING
+            );
+            EventBusError::Refused { bus: self.queue.label().to_owned(), reason }
+        } else {
+            backlog.publishes.push_back(Publish { event, reply, queued_at: Instant::now() });
+            drop(backlog);
+            return self.queue.notify_publish();
+        };
+        drop(backlog);
+        reply.send(Err(refusal));
+    }
+
+    fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {
+        match check_subscription(self.queue.label(), &request) {
+            Ok(()) => self.queue.request(Request::Subscribe(request, reply)),
+            Err(refusal) => reply.send(Err(refusal)),
+        }
+    }
+
+    fn unsubscribe(&self, id: SubscriptionId, reply: BusReply<bool>) {
+        let member = self.queue.backlog().members.get(&id).cloned();
+        match member {
+            Some(member) => self.queue.leave(&member, reply),
+            None => reply.send(Ok(false)),
+        }
+    }
+
+    fn parked(&self, limit: usize, reply: BusReply<Vec<ParkedEvent>>) {
+        self.queue.request(Request::Parked(limit, reply));
+    }
+
+    fn unclaimed(&self, reply: BusReply<Vec<Unclaimed>>) {
+        self.queue.request(Request::Unclaimed(reply));
+    }
+
+    fn redrive(&self, event_id: String, group: String, reply: BusReply<bool>) {
+        self.queue.request(Request::Redrive { event_id, group, reply });
+    }
+
+    fn close(&self) {
+        (self.end)();
+    }
+}
+
+impl<Q> Drop for DurableBus<Q> {
+    /// Does not block a runtime thread, because the handlers that closing waits for may need it.
+    fn drop(&mut self) {
+        let end = Arc::clone(&self.end);
+        if Handle::try_current().is_err() {
+            return end();
+        }
+        let thread = std::thread::Builder::new().name("unanimity-close".to_owned());
+        if let Err(error) = thread.spawn(move || end()) {
+            tracing::warn!(
+                %error,
+                "could not start a thread to close an event bus, so the bus was stopped without a \
+                 clean shutdown"
+            );
+        }
     }
 }

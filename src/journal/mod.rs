@@ -447,10 +447,23 @@ pub enum JournalError {
     Closed,
 }
 
+impl JournalError {
+    pub(crate) fn open(path: &str, reason: impl ToString) -> Self {
+        Self::Open { path: path.to_owned(), reason: reason.to_string() }
+    }
+
+    pub(crate) fn unavailable(path: &str, reason: impl ToString) -> Self {
+        Self::Unavailable { path: path.to_owned(), reason: reason.to_string() }
+    }
+
+    fn no_thread(path: &str, error: &std::io::Error) -> Self {
+        Self::open(path, format!("{error}; this process must be able to start threads"))
+    }
+}
+
 impl<T> Lost for Result<T, JournalError> {
     fn lost() -> Self {
-        let reason = LOST.to_owned();
-        Err(JournalError::Unavailable { path: String::new(), reason })
+        Err(JournalError::unavailable("", LOST))
     }
 }
 
@@ -611,10 +624,8 @@ pub trait Journal: Send + Sync {
 
     /// Starts tracking a read of stores that other coordinations may change concurrently.
     fn begin_read(&self, reply: JournalReply<Box<dyn WatchedRead>>) {
-        reply.send(Err(JournalError::Unavailable {
-            path: "this journal".to_owned(),
-            reason: "it does not track which commits are being delivered".to_owned(),
-        }));
+        let reason = "it does not track which commits are being delivered";
+        reply.send(Err(JournalError::unavailable("this journal", reason)));
     }
 
     /// Returns the ids that are not in the journal.
@@ -699,10 +710,8 @@ pub trait Journal: Send + Sync {
     /// Copies the journal to a new file, including all earlier appends. The journal stays available
     /// during the copy.
     fn backup(&self, _file: PathBuf, reply: JournalReply<BackupSummary>) {
-        reply.send(Err(JournalError::Unavailable {
-            path: "the cluster".to_owned(),
-            reason: "use `unanimity backup --config FILE` to back it up".to_owned(),
-        }));
+        let reason = "use `unanimity backup --config FILE` to back it up";
+        reply.send(Err(JournalError::unavailable("the cluster", reason)));
     }
 
     /// Describes the missing records, if the journal was copied without all of its files.

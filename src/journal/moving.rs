@@ -44,7 +44,7 @@ pub(super) fn is_arriving(label: &str) -> JournalError {
     let reason = "a journal is being moved here and cannot be used until the move finishes; if \
          `unanimity move` is no longer running, run it again with the same arguments"
         .to_owned();
-    JournalError::Open { path: label.to_owned(), reason }
+    JournalError::open(label, reason)
 }
 
 /// A coordination that is being moved.

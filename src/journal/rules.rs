@@ -53,7 +53,7 @@ pub(super) fn response_if_skipped(
             append.record.kind(),
             append.id
         );
-        return Some(Answer::Failed(JournalError::Unavailable { path: path.to_owned(), reason }));
+        return Some(Answer::Failed(JournalError::unavailable(path, reason)));
     };
     // A failed attempt may have written the record, if this process is still the owner.
     let may_be_written = pending.is_retry && stored.owner == *own && stored.epoch == append.epoch;
@@ -85,7 +85,7 @@ pub(super) fn response_if_skipped(
             Admission::Gap => {
                 let reason =
                     format!("an earlier part of the history of '{}' was not written", append.id);
-                Some(Answer::Failed(JournalError::Unavailable { path: path.to_owned(), reason }))
+                Some(Answer::Failed(JournalError::unavailable(path, reason)))
             }
         },
     }

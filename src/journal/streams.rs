@@ -57,7 +57,9 @@ pub trait Streams: Send + Sync {
     fn progress(&self, reply: JournalReply<(u64, Vec<Projection>)>);
 
     /// Every projection that has ever been claimed, ordered by store name.
-    fn projections(&self, reply: JournalReply<Vec<Projection>>);
+    fn projections(&self, reply: JournalReply<Vec<Projection>>) {
+        self.progress(reply.from_answer(|found: Result<(u64, _), _>| found.map(|it| it.1)));
+    }
 
     /// Makes this process the projection's owner, and returns its progress. Returns `None` while
     /// another live process owns it.

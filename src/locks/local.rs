@@ -21,7 +21,7 @@ use super::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockReply,
     LockRequest, RequesterId, ResourceId, WaitForGraph, WaitId,
 };
-use crate::base::sync::lock;
+use crate::base::sync::{join_unless_current, lock};
 use crate::model::lock::LockMode;
 use crate::model::time::Timestamp;
 use crate::protocol::lock_table::{AcquireRequest, Answer, Effect, LockTable};
@@ -73,20 +73,17 @@ struct ManagerState {
 impl LocalLockManager {
     /// Creates a manager with the default limit on waiting requests.
     pub fn new() -> Self {
-        Self::with_table(|first| LockTable::new(WAITS_MAX, first))
+        Self::with_detection(true)
     }
 
-    /// Creates a manager without deadlock detection. A deadlock lasts until a waiter times out.
-    pub fn without_detection() -> Self {
-        Self::with_table(|first| LockTable::new(WAITS_MAX, first).without_detection())
-    }
-
-    fn with_table(table: impl FnOnce(u64) -> LockTable) -> Self {
+    /// Creates a manager. Unless it `detects` deadlocks, they last until a waiter times out.
+    pub fn with_detection(detects: bool) -> Self {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let wall = Timestamp(0) + since_epoch;
         let first_token = u64::try_from(wall.0).unwrap_or(0).max(1);
+        let table = LockTable::new(WAITS_MAX, first_token);
         let state = ManagerState {
-            table: table(first_token),
+            table: if detects { table } else { table.without_detection() },
             replies: HashMap::new(),
             listeners: Vec::new(),
             deadlocks: VecDeque::new(),
@@ -278,11 +275,8 @@ impl SharedManager {
             state.timer.take()
         });
         self.alarm.notify_one();
-        // A reply that runs on the timer thread may close the manager, and a thread cannot join
-        // itself.
-        if let Some(timer) = timer.filter(|timer| timer.thread().id() != thread::current().id()) {
-            // If the thread panicked, the panic has already been reported.
-            drop(timer.join());
+        if let Some(timer) = timer {
+            join_unless_current(timer);
         }
     }
 }

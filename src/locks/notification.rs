@@ -37,16 +37,8 @@ pub(super) fn notify(notifications: Vec<Notification>) {
     if notifications.is_empty() {
         return;
     }
-    let is_notifying = PENDING.with_borrow_mut(|pending| match pending {
-        Some(waiting) => {
-            waiting.extend(notifications);
-            true
-        }
-        None => {
-            *pending = Some(VecDeque::from(notifications));
-            false
-        }
-    });
+    let is_notifying = PENDING.with_borrow(Option::is_some);
+    PENDING.with_borrow_mut(|pending| pending.get_or_insert_default().extend(notifications));
     if is_notifying {
         return;
     }

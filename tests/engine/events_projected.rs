@@ -352,7 +352,7 @@ fn a_parked_projection_holds_up_only_itself_and_goes_on_when_it_is_redriven() {
         // The caller's response came from a timeout, and parking is not signalled, so poll.
         let until = Instant::now() + LONG;
         let letters = loop {
-            let letters = wait(|reply| stage.engine.dead_letters(reply)).unwrap();
+            let letters = wait(|reply| stage.engine.dead_letters(None, usize::MAX, reply)).unwrap();
             if !letters.is_empty() {
                 break letters;
             }
@@ -373,7 +373,7 @@ fn a_parked_projection_holds_up_only_itself_and_goes_on_when_it_is_redriven() {
         assert_committed(&stage.wait_for("c2"));
         assert_committed(&stage.coordinate("c4", Events::on(&["a"])));
         assert_eq!(stage.left.positions(), [1, 2, 3, 4]);
-        assert_eq!(wait(|reply| stage.engine.dead_letters(reply)).unwrap(), []);
+        assert_eq!(wait(|reply| stage.engine.dead_letters(None, usize::MAX, reply)).unwrap(), []);
     });
 }
 
@@ -411,7 +411,7 @@ fn a_stores_final_word_parks_at_once() {
     let outcome = stage.coordinate("c1", Events { seconds: 0.1, ..Events::on(&["a"]) }).outcome;
     assert_eq!(outcome.state, TransactionState::Committing);
     let until = Instant::now() + LONG;
-    while wait(|reply| stage.engine.dead_letters(reply)).unwrap().is_empty() {
+    while wait(|reply| stage.engine.dead_letters(None, usize::MAX, reply)).unwrap().is_empty() {
         assert!(Instant::now() < until, "it is not parked");
     }
     assert_eq!(*stage.left.attempts.lock().unwrap(), [1]);

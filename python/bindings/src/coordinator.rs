@@ -388,7 +388,7 @@ impl Coordinator {
         let make = |py: Python<'_>, letters| Rows::of(py, letters, records::dead_letter);
         let most = most.unwrap_or(usize::MAX);
         self.engine.ask(py, future, make, |engine, reply| {
-            engine.some_dead_letters(coordination, most, reply);
+            engine.dead_letters(coordination, most, reply);
         })
     }
 
@@ -602,17 +602,14 @@ impl Coordinator {
         let is_nested = is_in_step(context.bind(py))?;
         let attachment: Attachment = Arc::new(Caller::new(context, operations));
         let waiter = self.counted(future, Some(Arc::clone(&attachment)));
-        let Some((store, callable)) = enlisted else {
-            budget.without_python(py, || {
-                engine.coordinate_from(parts, Some(attachment), waiter, is_nested);
-            });
-            return Ok(None);
-        };
-        let store = StoreName::new(&store).map_err(|error| errors::invalid(py, error))?;
-        let enlisted = EnlistedTransaction::new(&self.engine.bridge, callable, &store);
-        let deciding = (&store, Arc::new(enlisted) as _);
+        let mut deciding = None;
+        if let Some((store, callable)) = enlisted {
+            let store = StoreName::new(&store).map_err(|error| errors::invalid(py, error))?;
+            let enlisted = EnlistedTransaction::new(&self.engine.bridge, callable, &store);
+            deciding = Some((store, Arc::new(enlisted) as _));
+        }
         budget.without_python(py, || {
-            engine.coordinate_enlisted(parts, deciding, Some(attachment), waiter, is_nested);
+            engine.coordinate_from(parts, deciding, Some(attachment), waiter, is_nested);
         });
         Ok(None)
     }

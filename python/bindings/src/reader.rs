@@ -14,7 +14,7 @@ use pyo3::types::PyDict;
 use unanimity::base::reply::Reply;
 use unanimity::db::postgres::Server;
 use unanimity::db::postgres::migration::{self, BUS, Change, JOURNAL, LOCKS};
-use unanimity::engine::dead_letters::{dead_letters_of, latest_dead_letters};
+use unanimity::engine::dead_letters::dead_letters;
 use unanimity::engine::held_locks::held_locks;
 use unanimity::engine::operator;
 use unanimity::journal::runs::RunQuery;
@@ -277,10 +277,8 @@ impl JournalReader {
         coordination_id: Option<&str>,
     ) -> PyResult<Py<PyAny>> {
         let coordination = coordination_id.map(|id| coordinator::checked_id(py, id)).transpose()?;
-        let letters = wait_for(py, |reply| match coordination {
-            Some(id) => dead_letters_of(&self.journal, id, reply),
-            None => latest_dead_letters(&self.journal, most.unwrap_or(usize::MAX), reply),
-        })?;
+        let most = most.unwrap_or(usize::MAX);
+        let letters = wait_for(py, |reply| dead_letters(&self.journal, coordination, most, reply))?;
         list_of(py, &letters, records::dead_letter)
     }
 

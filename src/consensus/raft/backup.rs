@@ -7,9 +7,6 @@
 //! Invariant: the new cluster's log resumes far beyond the end of the backup's log. Its entries
 //! therefore win over those of an old node that comes back, and its fencing tokens, which are
 //! derived from the log, are higher than any issued before.
-//!
-//! A restored cluster continues at a log index far beyond the old log, so that an old node cannot
-//! win an election and fencing tokens keep growing.
 
 mod file;
 mod stream;

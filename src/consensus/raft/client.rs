@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use super::backup;
 use super::error::RaftError;
-use super::membership;
+use super::membership::{self, Change};
 use super::message::{self, MembershipError, Request};
 use super::moves::{self, Part, PartResponse};
 use super::node::Inner;
-use super::status::{self, MemberStatus};
+use super::status::{self, RaftStatus};
 use super::transport::{Client, PeerAddress, Security, SetupError, TransportError};
 use super::types::Member;
 
@@ -38,7 +38,7 @@ enum ClientRequest {
 
 #[derive(Debug, Serialize, Deserialize)]
 enum ClientResponse {
-    Status(StatusMessage),
+    Status(Box<StatusMessage>),
     /// The part's bytes follow the JSON. `total` is `usize::MAX` until the size is known.
     Backup {
         number: u64,
@@ -51,41 +51,11 @@ enum ClientResponse {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct StatusMessage {
-    node_id: String,
-    state: String,
-    term: u64,
-    voted_for: Option<String>,
-    leader: Option<String>,
-    commit_index: u64,
-    last_applied: u64,
-    members: Vec<(Member, bool, Option<u64>)>,
-    trouble: Option<String>,
+    #[serde(flatten)]
+    status: RaftStatus,
     /// Keyed by member. Not sent by version 0.1.0.
     #[serde(default)]
     refused: BTreeMap<String, String>,
-}
-
-/// The status that a node reports.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeReport {
-    /// The node's id.
-    pub node_id: String,
-    /// `follower`, `candidate`, `leader`, `learner` or `shutdown`.
-    pub state: String,
-    /// The latest term that the node has seen.
-    pub term: u64,
-    /// The node that it voted for in this term.
-    pub voted_for: Option<String>,
-    /// The leader, as far as the node knows.
-    pub leader: Option<String>,
-    /// The last entry that the node knows to be committed.
-    pub commit_index: u64,
-    /// The last entry that the node has applied.
-    pub last_applied: u64,
-    /// The cluster's members.
-    pub members: Vec<MemberStatus>,
-    /// Why the node cannot reach a majority or has stopped, if that is the case.
-    pub trouble: Option<String>,
 }
 
 /// A client for a cluster's nodes.
@@ -103,41 +73,16 @@ impl RaftClient {
         &self,
         at: &PeerAddress,
         timeout: Duration,
-    ) -> Result<NodeReport, ClientError> {
+    ) -> Result<RaftStatus, ClientError> {
         match self.call(at, (&ClientRequest::Status, &[]), timeout).await? {
-            ClientResponse::Status(status) => Ok(status.into()),
+            ClientResponse::Status(mut message) => {
+                for member in &mut message.status.members {
+                    member.trouble = message.refused.remove(&member.node.id);
+                }
+                Ok(message.status)
+            }
             other => Err(unexpected_response(&other)),
         }
-    }
-
-    /// Adds a node. See [`super::RaftNode::add_node`].
-    pub async fn add_node(
-        &self,
-        at: &PeerAddress,
-        node: &PeerAddress,
-        timeout: Duration,
-    ) -> Result<(), ClientError> {
-        self.change(at, &ClientRequest::Add(Member::from(node)), timeout).await
-    }
-
-    /// Removes a node. See [`super::RaftNode::remove_node`].
-    pub async fn remove_node(
-        &self,
-        at: &PeerAddress,
-        node_id: &str,
-        timeout: Duration,
-    ) -> Result<(), ClientError> {
-        self.change(at, &ClientRequest::Remove(node_id.to_owned()), timeout).await
-    }
-
-    /// Makes another node the leader. See [`super::RaftNode::transfer_leadership`].
-    pub async fn transfer_leadership(
-        &self,
-        at: &PeerAddress,
-        node_id: &str,
-        timeout: Duration,
-    ) -> Result<(), ClientError> {
-        self.change(at, &ClientRequest::Transfer(node_id.to_owned()), timeout).await
     }
 
     /// Copies the cluster's state to `out`, in the format of [`super::ClusterBackup::write`].
@@ -184,13 +129,19 @@ impl RaftClient {
         }
     }
 
-    async fn change(
+    /// Changes the cluster's membership or its leader.
+    pub async fn change(
         &self,
         at: &PeerAddress,
-        request: &ClientRequest,
+        change: Change,
         timeout: Duration,
     ) -> Result<(), ClientError> {
-        match self.call(at, (request, &[]), timeout).await? {
+        let request = match change {
+            Change::Add(node) => ClientRequest::Add(Member::from(&node)),
+            Change::Remove(id) => ClientRequest::Remove(id),
+            Change::Transfer(id) => ClientRequest::Transfer(id),
+        };
+        match self.call(at, (&request, &[]), timeout).await? {
             ClientResponse::Changed(Ok(())) => Ok(()),
             ClientResponse::Changed(Err(MembershipError::Impossible(reason))) => {
                 Err(RaftError::Membership(reason).into())
@@ -235,30 +186,6 @@ pub enum ClientError {
 
 fn unexpected_response(answer: &ClientResponse) -> ClientError {
     TransportError::Refused(format!("unexpected response: {answer:?}")).into()
-}
-
-impl From<StatusMessage> for NodeReport {
-    fn from(mut status: StatusMessage) -> Self {
-        let mut refused = std::mem::take(&mut status.refused);
-        let member = |(member, is_voter, lag): (Member, bool, Option<u64>)| MemberStatus {
-            node: PeerAddress::from(&member),
-            is_voter,
-            lag,
-            trouble: refused.remove(&member.id),
-            has_failed: false,
-        };
-        Self {
-            node_id: status.node_id,
-            state: status.state,
-            term: status.term,
-            voted_for: status.voted_for,
-            leader: status.leader,
-            commit_index: status.commit_index,
-            last_applied: status.last_applied,
-            members: status.members.into_iter().map(member).collect(),
-            trouble: status.trouble,
-        }
-    }
 }
 
 pub(super) fn refused(reason: &str) -> Vec<u8> {
@@ -311,22 +238,10 @@ async fn change_members(
     }))
 }
 
-async fn status_message(inner: &Inner) -> StatusMessage {
+async fn status_message(inner: &Inner) -> Box<StatusMessage> {
     let status = status::status(inner).await;
     let refused = status.members.iter();
     let refused =
         refused.filter_map(|one| Some((one.node.id.clone(), one.trouble.clone()?))).collect();
-    let member = |one: MemberStatus| (Member::from(&one.node), one.is_voter, one.lag);
-    StatusMessage {
-        node_id: status.node_id,
-        state: status.state.to_owned(),
-        term: status.term,
-        voted_for: status.voted_for,
-        leader: status.leader,
-        commit_index: status.commit_index,
-        last_applied: status.last_applied,
-        members: status.members.into_iter().map(member).collect(),
-        trouble: status.trouble,
-        refused,
-    }
+    Box::new(StatusMessage { status, refused })
 }

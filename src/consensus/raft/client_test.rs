@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::test_kit::BOUND;
 use super::transport::{Network, PeerAddress, Secrets, Security, TransportError, TransportOptions};
-use super::{ClientError, RaftClient, RaftError, RaftNode, RaftOptions};
+use super::{Change, ClientError, RaftClient, RaftError, RaftNode, RaftOptions};
 use crate::model::ids::ClusterId;
 
 fn security() -> Security {
@@ -51,17 +51,18 @@ async fn a_request_to_any_node_is_carried_out_by_the_leader() {
     let client = RaftClient::new(None, security()).unwrap();
     for at in &begin {
         // Works through both the leader and a follower, and is idempotent.
-        client.add_node(at, joining, BOUND).await.unwrap();
+        client.change(at, Change::Add(joining.clone()), BOUND).await.unwrap();
         let report = client.status(at, BOUND).await.unwrap();
         assert_eq!((report.node_id.as_str(), report.members.len()), (at.id.as_str(), 3));
         assert!(report.members.iter().all(|member| member.is_voter) && report.trouble.is_none());
     }
-    client.transfer_leadership(&begin[0], "c", BOUND).await.unwrap();
+    client.change(&begin[0], Change::Transfer("c".into()), BOUND).await.unwrap();
     assert_eq!(client.status(joining, BOUND).await.unwrap().state, "leader");
-    let refused = client.remove_node(&begin[1], "nobody", BOUND).await.unwrap_err();
+    let refused =
+        client.change(&begin[1], Change::Remove("nobody".into()), BOUND).await.unwrap_err();
     assert!(matches!(&refused, ClientError::Cluster(RaftError::Membership(reason))
         if reason.contains("not a member of the cluster")));
-    client.remove_node(&begin[0], "b", BOUND).await.unwrap();
+    client.change(&begin[0], Change::Remove("b".into()), BOUND).await.unwrap();
     assert_eq!(client.status(joining, BOUND).await.unwrap().members.len(), 2);
     for one in served {
         one.node.end().await;
@@ -77,7 +78,7 @@ async fn a_client_request_is_completed_after_the_client_disconnects() {
     let client = RaftClient::new(None, security()).unwrap();
     // Wait until it is the leader, so that it handles the request itself.
     super::test_kit::wait(&first.node, |metrics| metrics.current_leader.is_some()).await;
-    let gone = client.add_node(&all[0], &all[1], Duration::from_millis(1)).await;
+    let gone = client.change(&all[0], Change::Add(all[1].clone()), Duration::from_millis(1)).await;
     // On a fast machine, this may already have finished.
     let is_gone = matches!(gone, Err(ClientError::Transport(TransportError::Timeout(_))));
     assert!(is_gone || gone.is_ok(), "{gone:?}");

@@ -34,16 +34,26 @@ use super::types::{Member, Metrics, Number, Payload, number};
 /// The lower bound of [`catch_up_max`].
 const CATCH_UP_MIN: Duration = Duration::from_secs(30);
 
-impl RaftNode {
+/// A change of membership or leadership.
+pub enum Change {
     /// Adds a running node that has an empty data directory, first as a learner and then, once it
     /// has caught up, as a voter. Succeeds if the node is already a member.
-    pub async fn add_node(&self, node: &PeerAddress) -> Result<(), RaftError> {
-        change(&self.inner, &|| Request::Add(Member::from(node))).await
-    }
-
+    Add(PeerAddress),
     /// Removes a node. Its id can never be reused. Succeeds if the node has already been removed.
-    pub async fn remove_node(&self, node_id: &str) -> Result<(), RaftError> {
-        change(&self.inner, &|| Request::Remove(node_id.to_owned())).await
+    Remove(String),
+    /// Makes another node the leader. Proposals are delayed by about one election timeout.
+    Transfer(String),
+}
+
+impl RaftNode {
+    /// Has the leader make a change.
+    pub async fn change(&self, wanted: Change) -> Result<(), RaftError> {
+        let request = || match &wanted {
+            Change::Add(node) => Request::Add(Member::from(node)),
+            Change::Remove(id) => Request::Remove(id.clone()),
+            Change::Transfer(id) => Request::Transfer(id.clone()),
+        };
+        change(&self.inner, &request).await
     }
 
     /// If the other nodes have already formed a cluster, waits until this node is added to it.
@@ -80,11 +90,6 @@ impl RaftNode {
             "this node is waiting to be added to the cluster; run `unanimity raft add-node \
              {own} --config FILE` with the configuration of an existing member"
         );
-    }
-
-    /// Makes another node the leader. Proposals are delayed by about one election timeout.
-    pub async fn transfer_leadership(&self, node_id: &str) -> Result<(), RaftError> {
-        change(&self.inner, &|| Request::Transfer(node_id.to_owned())).await
     }
 }
 
@@ -182,10 +187,8 @@ fn members(metrics: &Metrics) -> BTreeMap<Number, Member> {
 
 /// Whether any other node already belongs to a cluster.
 async fn cluster_exists(inner: &Inner) -> bool {
-    let (others, timeout) = (inner.others(), inner.options.election_timeout);
-    let calls = others.iter().map(|other| inner.peers.call(other, Request::Hello, timeout));
-    let answers = futures_util::future::join_all(calls).await;
-    answers.iter().any(|answer| matches!(answer, Ok(Answer::Hello { is_initialized: true, .. })))
+    let answers = inner.greet(&inner.others(), inner.options.election_timeout).await;
+    answers.iter().any(|answer| matches!(answer, Some(Answer::Hello { is_initialized: true, .. })))
 }
 
 /// Describes the required majority, such as "2 of a, b, c". During a membership change, two

@@ -49,8 +49,9 @@ pub mod transport;
 mod types;
 
 pub use backup::{BackupFacts, BackupFile, ClusterBackup};
-pub use client::{ClientError, NodeReport, RaftClient};
+pub use client::{ClientError, RaftClient};
 pub use error::RaftError;
+pub use membership::Change;
 pub use moves::ClusterNodes;
 pub use node::RaftNode;
 pub use options::RaftOptions;

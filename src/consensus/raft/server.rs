@@ -9,14 +9,13 @@ use std::sync::{Arc, Mutex};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use openraft::raft::AppendEntriesResponse;
-use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::client;
 use super::membership;
-use super::message::{Answer, ProposalError, Request, Route};
-use super::node::leader::{SubmittedProposal, check};
+use super::message::{Answer, Request, Route};
+use super::node::leader::check;
 use super::node::{Inner, State, read_index};
 use super::state_machine::{needs_archive, run_blocking};
 use super::transport::Handler;
@@ -120,7 +119,10 @@ async fn answer(inner: &Arc<Inner>, from: &str, route: Route, request: Request) 
             }
             Answer::Snapshot(inner.raft.install_snapshot(rpc).await)
         }
-        Request::Propose(proposal) => Answer::Proposed(submit(inner, proposal).await),
+        Request::Propose(proposal) => Answer::Proposed(match check(&proposal) {
+            Ok(()) => inner.submit(proposal).await,
+            Err(error) => Err(error),
+        }),
         Request::ReadIndex => Answer::ReadIndex(read_index(inner).await),
         Request::Add(member) => Answer::Changed(membership::add(inner, member).await),
         Request::Remove(id) => Answer::Changed(membership::remove(inner, &id).await),
@@ -141,13 +143,4 @@ async fn answer(inner: &Arc<Inner>, from: &str, route: Route, request: Request) 
             Answer::ArchiveRows(received.await)
         }
     }
-}
-
-async fn submit(inner: &Inner, proposal: Arc<RawValue>) -> Result<(), ProposalError> {
-    check(&proposal)?;
-    let (reply, answer) = oneshot::channel();
-    let ended = || ProposalError::Refused("the node has stopped".to_owned());
-    inner.submissions.send(SubmittedProposal { proposal, reply }).await.map_err(|_| ended())?;
-    // The leader task exited without responding, so the proposal may be in the log.
-    answer.await.unwrap_or(Err(ProposalError::Lost))
 }

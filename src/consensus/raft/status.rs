@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use openraft::{LogIdOptionExt, LogIndexOptionExt, ServerState};
+use serde::{Deserialize, Serialize};
 
 use super::error::RaftError;
 use super::node::{Inner, RaftNode, State};
@@ -15,13 +16,13 @@ use super::types::{Member, Metrics, Number};
 use crate::model::ids::CoordinationId;
 use crate::protocol::replica::StandingDecision;
 
-/// A node's status.
-#[derive(Clone, Debug)]
+/// A node's status. A client gets defaults for the fields that are not sent.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RaftStatus {
     /// The node's id.
     pub node_id: String,
     /// `follower`, `candidate`, `leader`, `learner` or `shutdown`.
-    pub state: &'static str,
+    pub state: String,
     /// The latest term that the node has seen.
     pub term: u64,
     /// The id of the node that it voted for in this term, or that node's number if it is not a
@@ -34,19 +35,23 @@ pub struct RaftStatus {
     /// The last entry that the node has applied.
     pub last_applied: u64,
     /// The last entry in the node's log.
+    #[serde(skip)]
     pub last_log: u64,
     /// The cluster's members.
     pub members: Vec<MemberStatus>,
     /// The most recent 1000 decisions, oldest first.
+    #[serde(skip)]
     pub decisions: Vec<(CoordinationId, Arc<StandingDecision>)>,
     /// Why the node cannot reach a majority or has stopped, if that is the case.
     pub trouble: Option<String>,
     /// The number of malformed frames that the transport dropped.
+    #[serde(skip)]
     pub frames_dropped: u64,
 }
 
 /// A member's status, as seen by another node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "SentMember", into = "SentMember")]
 pub struct MemberStatus {
     /// The member's id and address.
     pub node: PeerAddress,
@@ -58,6 +63,20 @@ pub struct MemberStatus {
     pub trouble: Option<String>,
     /// Whether this node's last call to the member failed. A leader calls all members continuously.
     pub has_failed: bool,
+}
+
+type SentMember = (Member, bool, Option<u64>);
+
+impl From<SentMember> for MemberStatus {
+    fn from((member, is_voter, lag): SentMember) -> Self {
+        Self { node: PeerAddress::from(&member), is_voter, lag, trouble: None, has_failed: false }
+    }
+}
+
+impl From<MemberStatus> for SentMember {
+    fn from(status: MemberStatus) -> Self {
+        (Member::from(&status.node), status.is_voter, status.lag)
+    }
 }
 
 impl RaftStatus {
@@ -95,7 +114,7 @@ fn status_now(inner: &Inner) -> RaftStatus {
     let name = |number| name(&metrics, number);
     RaftStatus {
         node_id: inner.options.node_id.clone(),
-        state: state_name(&metrics, &state),
+        state: state_name(&metrics, &state).to_owned(),
         term: metrics.current_term,
         voted_for: metrics
             .vote

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::transport::{Handler, PeerAddress, Transport, TransportError};
 use super::types::Metrics;
-use super::{RaftNode, RaftOptions};
+use super::{Change, RaftError, RaftNode, RaftOptions};
 use crate::base::reply::answer_of;
 use crate::cluster::{ClusterError, ReplicatedLog};
 use crate::model::ids::{ClusterId, CoordinationId};
@@ -269,4 +269,18 @@ pub(super) async fn read(
     });
     ReplicatedLog::read(node, look);
     timeout(BOUND, seen).await.expect("it hangs").expect("answered")
+}
+
+impl RaftNode {
+    pub(super) async fn add_node(&self, node: &PeerAddress) -> Result<(), RaftError> {
+        self.change(Change::Add(node.clone())).await
+    }
+
+    pub(super) async fn remove_node(&self, id: &str) -> Result<(), RaftError> {
+        self.change(Change::Remove(id.to_owned())).await
+    }
+
+    pub(super) async fn transfer_leadership(&self, id: &str) -> Result<(), RaftError> {
+        self.change(Change::Transfer(id.to_owned())).await
+    }
 }

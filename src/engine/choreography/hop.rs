@@ -6,14 +6,13 @@
 //! acknowledged only once the next message is on the bus. It reverses direction only once the
 //! operation's failure is in the journal.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 
 use crate::base::reply::Reply;
 use crate::events::{BusEvent, EventBusError, Handled};
-use crate::model::ids::{CoordinationId, ID_CHARACTERS_MAX};
+use crate::model::ids::{CoordinationId, ID_CHARACTERS_MAX, hex};
 use crate::model::operation::Operation;
 use crate::model::outcome::{CoordinationResult, OutcomeKind, TransactionState};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, HOP_KEY};
@@ -232,10 +231,7 @@ fn hop_id(saga: &CoordinationId, hop: &str, has_hash: bool) -> Result<Coordinati
     if has_hash {
         let digest = Sha256::digest(format!("{saga}\0{hop}").as_bytes());
         tail.push('~');
-        for byte in &digest[..8] {
-            // Writing to a `String` cannot fail.
-            let _ = write!(tail, "{byte:02x}");
-        }
+        tail.push_str(&hex(&digest[..8]));
     }
     let room = ID_CHARACTERS_MAX - tail.len();
     // The hash keeps a truncated id unique.

@@ -13,7 +13,7 @@ mod hop;
 mod slip;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
@@ -55,12 +55,6 @@ pub(super) struct Subscriptions {
 struct FirstSlips {
     receives_ends: bool,
     unsent: Vec<BusEvent>,
-}
-
-impl Subscriptions {
-    fn ids(&self) -> MutexGuard<'_, Vec<SubscriptionId>> {
-        lock(&self.ids)
-    }
 }
 
 /// Handles slips for one of this process's stores.
@@ -181,7 +175,7 @@ async fn subscribe(core: Weak<Core>, bus: Arc<dyn EventBus>, request: SubscribeR
         };
         match answer {
             Ok(id) => {
-                core.subscriptions.ids().push(id);
+                lock(&core.subscriptions.ids).push(id);
                 return true;
             }
             Err(EventBusError::Closed) => return false,
@@ -251,7 +245,7 @@ impl Core {
     /// Cancels the subscriptions.
     pub(super) fn unsubscribe_from_sagas(&self) {
         let Some(bus) = &self.ports.event_bus else { return };
-        for id in self.subscriptions.ids().drain(..) {
+        for id in lock(&self.subscriptions.ids).drain(..) {
             bus.unsubscribe(id, Reply::new(drop));
         }
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
+use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::JournalError;
 use crate::journal::JournalReply;
@@ -14,12 +15,9 @@ use crate::model::stream::{Snapshot, StreamEvent};
 
 use super::super::Coordinator;
 use super::super::core::Core;
-use super::super::error::EngineError;
+use super::super::error::{EngineError, EngineReply};
 use super::parked::PREFIX;
 use super::{POLL_INTERVAL, ProjectionStatus};
-
-/// Receives the engine's response.
-pub(super) type EngineReply<T> = Reply<Result<T, EngineError>>;
 
 impl Coordinator {
     /// Reads a stream's events in order, starting at version `from`. Empty if the stream does not
@@ -62,7 +60,7 @@ impl Coordinator {
     pub fn projections(&self, reply: EngineReply<Vec<ProjectionStatus>>) {
         let signals = Arc::clone(&self.core.signals);
         let status = move |projection: Projection| {
-            let trouble = signals.error_of(&projection.store);
+            let trouble = lock(&signals.errors).get(&projection.store).cloned();
             ProjectionStatus { projection, trouble }
         };
         let reply = reply.from_answer(move |rows: Result<Vec<Projection>, EngineError>| {

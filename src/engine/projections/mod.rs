@@ -67,21 +67,6 @@ impl Signals {
         lock(&self.parked).len()
     }
 
-    /// A store's last error, if its current event is being retried.
-    fn error_of(&self, store: &StoreName) -> Option<String> {
-        lock(&self.errors).get(store).cloned()
-    }
-
-    /// Saves a store's last error. Returns whether it is the first error for this event.
-    fn note_error(&self, store: &StoreName, message: &str) -> bool {
-        lock(&self.errors).insert(store.clone(), message.to_owned()).is_none()
-    }
-
-    /// Clears a store's error, because the event was applied or is no longer being retried.
-    fn clear_error(&self, store: &StoreName) {
-        lock(&self.errors).remove(store);
-    }
-
     /// Sets whether a store's projection is parked.
     fn set_parked(&self, store: &StoreName, is_parked: bool) {
         if is_parked {

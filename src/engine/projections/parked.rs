@@ -12,8 +12,7 @@ use crate::model::step::Work;
 use super::super::Coordinator;
 use super::super::core::Core;
 use super::super::dead_letters::DeadLetter;
-use super::super::error::EngineError;
-use super::handle::EngineReply;
+use super::super::error::{EngineError, EngineReply};
 
 /// A parked projection's operation id is this prefix followed by the store's name.
 pub(super) const PREFIX: &str = "projection:";

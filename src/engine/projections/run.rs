@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::base::failpoint;
 use crate::base::reply::answer_of;
+use crate::base::sync::lock;
 use crate::base::waits::{RETRIED, UNTIL_RETRY, Waits};
 use crate::journal::streams::{ParkedProjection, Projection, Streams};
 use crate::journal::{Journal, JournalError};
@@ -32,17 +33,6 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const CLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a paused store's projection checks whether it may continue.
 const PAUSE_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The result of applying one event.
-enum Applied {
-    Done,
-    Parked {
-        attempts: u32,
-        message: String,
-    },
-    /// The engine is closing.
-    Ended,
-}
 
 /// The task's state.
 pub(super) struct Projector {
@@ -130,10 +120,8 @@ impl Projector {
     /// Claims the projection if possible and applies the next events. Returns true if there may be
     /// more.
     async fn poll(&mut self) -> Result<bool, JournalError> {
-        let rows = answer_of(|reply| match self.streams() {
-            Ok(streams) => streams.projections(reply),
-            Err(error) => reply.send(Err(error)),
-        });
+        let streams = self.streams()?;
+        let rows = answer_of(|reply| streams.projections(reply));
         let row = rows.await?.into_iter().find(|row| row.store == self.store);
         if !self.is_owner(row).await? {
             return Ok(false);
@@ -215,21 +203,19 @@ impl Projector {
             let event = Arc::new(event);
             let applied = self.apply(&event).await;
             let Some(projection) = &mut self.owned else { return Ok(()) };
-            match applied {
-                Applied::Ended => return self.write().await.and(Err(JournalError::Closed)),
-                Applied::Done => {
-                    projection.position = event.position;
-                    self.owned.iter().for_each(|projection| self.notify_moved(projection));
-                    if Instant::now() >= self.write_at {
-                        self.write().await?;
-                    }
-                    if self.owned.is_none() {
-                        return Ok(());
-                    }
-                }
-                Applied::Parked { attempts, message } => {
-                    return self.park(&event, attempts, message).await;
-                }
+            let Some(applied) = applied else {
+                return self.write().await.and(Err(JournalError::Closed));
+            };
+            if let NextDelivery::Park { attempts, message } = applied {
+                return self.park(&event, attempts, message).await;
+            }
+            projection.position = event.position;
+            self.owned.iter().for_each(|projection| self.notify_moved(projection));
+            if Instant::now() >= self.write_at {
+                self.write().await?;
+            }
+            if self.owned.is_none() {
+                return Ok(());
             }
         }
         self.write().await
@@ -295,14 +281,15 @@ impl Projector {
         Ok(())
     }
 
-    /// Calls the store until it has applied the event or the projection must be parked.
-    async fn apply(&self, event: &Arc<StreamEvent>) -> Applied {
+    /// Calls the store until it has applied the event or the projection must be parked. Returns
+    /// `None` if the engine is closing.
+    async fn apply(&self, event: &Arc<StreamEvent>) -> Option<NextDelivery> {
         let mut delivery = EventDelivery::new(self.attempts_max, self.backoff);
         let mut attempt = 0;
         let subject = || format!("the projection of store '{}'", self.store);
         loop {
             if !self.is_running() {
-                return Applied::Ended;
+                return None;
             }
             if self.core.upgrade().is_some_and(|core| core.pauses.of(&self.store).is_some()) {
                 tokio::time::sleep(PAUSE_INTERVAL).await;
@@ -311,21 +298,16 @@ impl Projector {
             attempt += 1;
             let next = delivery.answered(self.call_store(event, attempt).await);
             let NextDelivery::Again { pause, message, is_passing } = next else {
-                self.signals.clear_error(&self.store);
+                lock(&self.signals.errors).remove(&self.store);
                 if attempt > 1 {
                     self.waits.clear(&subject());
                 }
-                return match next {
-                    NextDelivery::Park { .. } if !self.is_running() => Applied::Ended,
-                    NextDelivery::Park { attempts, message } => {
-                        Applied::Parked { attempts, message }
-                    }
-                    _ => Applied::Done,
-                };
+                let is_parked = matches!(next, NextDelivery::Park { .. });
+                return (!is_parked || self.is_running()).then_some(next);
             };
             self.waits.note(&subject(), &message, RETRIED, UNTIL_RETRY);
-            let is_first = self.signals.note_error(&self.store, &message);
-            if is_passing && is_first {
+            let earlier = lock(&self.signals.errors).insert(self.store.clone(), message.clone());
+            if is_passing && earlier.is_none() {
                 tracing::warn!(
                     store = %self.store,
                     trouble = message,
@@ -352,7 +334,7 @@ impl Projector {
         } else {
             // Only the store can end the call, and another must not overlap it.
             let message = format!("the store did not respond within {:?}", self.timeout);
-            self.signals.note_error(&self.store, &message);
+            lock(&self.signals.errors).insert(self.store.clone(), message);
             applied.await
         };
         failpoint::hit("after_apply", self.store.as_str());

@@ -17,9 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use tokio::runtime::Handle;
 
 use super::check::{PRIVATE_GROUP_PREFIX, check_event, check_subscription};
-use super::relay::{
-    BACKOFF_BASE, BACKOFF_CAP, Consumer, ConsumerId, Offer, Relay, ResumeGuard, Settle,
-};
+use super::relay::{BACKOFF, Consumer, ConsumerId, Offer, Relay, ResumeGuard, Settle};
 use super::{
     BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId,
 };
@@ -31,6 +29,9 @@ const BUS: &str = "of this process";
 
 /// The default limit on the events queued per group, including those in flight.
 pub const QUEUE_MAX: usize = 10_000;
+const PARKED_MAX: usize = 10_000;
+
+type Parked = Mutex<VecDeque<ParkedEvent>>;
 
 /// Delivers events to subscribers within one process.
 pub struct InProcessEventBus {
@@ -69,7 +70,15 @@ impl Settle<()> for GroupSettler {
     fn done(&self, _offer: Offer<()>, _next: ResumeGuard<()>) {}
 
     fn park(&self, offer: Offer<()>, message: String, _next: ResumeGuard<()>) {
-        self.parked.add(&self.group, &offer.event, offer.attempts, message);
+        let (event, group, attempts) = ((*offer.event).clone(), self.group.clone(), offer.attempts);
+        let mut events = lock(&self.parked);
+        events.push_back(ParkedEvent { event, group, attempts, message, parked_at: clock::now() });
+        let dropped = if events.len() > PARKED_MAX { events.pop_front() } else { None };
+        drop(events);
+        if let Some(ParkedEvent { event, group, message, .. }) = dropped {
+            let id = event.id;
+            tracing::warn!(id, group, "too many parked events, dropping the oldest: {message}");
+        }
     }
 }
 
@@ -137,10 +146,10 @@ impl InProcessEventBus {
     }
 
     fn new_group(&self, name: &str, id: SubscriptionId) -> Group {
-        let backoff = Backoff { base: BACKOFF_BASE, cap: BACKOFF_CAP, seed: id.0 };
+        let backoff = Backoff { seed: id.0, ..BACKOFF };
         let settler =
             Arc::new(GroupSettler { group: name.to_owned(), parked: Arc::clone(&self.parked) });
-        let relay = Relay::without_consumers(self.queue_max, backoff, settler, &self.runtime);
+        let relay = Relay::new(self.queue_max, backoff, settler, &self.runtime);
         Group { relay, consumers: Vec::new() }
     }
 
@@ -159,7 +168,7 @@ impl InProcessEventBus {
             state.groups.remove(&name);
         }
         if name.starts_with(PRIVATE_GROUP_PREFIX) {
-            self.parked.forget(&name);
+            lock(&self.parked).retain(|parked| parked.group != name);
         }
         Ok(Some((relay, consumer, is_last)))
     }
@@ -170,7 +179,10 @@ impl InProcessEventBus {
         group: &str,
     ) -> Result<Option<Relay<()>>, EventBusError> {
         let state = self.open()?;
-        let Some(parked) = self.parked.find(event_id, group) else { return Ok(None) };
+        let mut events = lock(&self.parked);
+        let index = events.iter().position(|it| it.event.id == event_id && it.group == group);
+        let Some(index) = index else { return Ok(None) };
+        let parked = events[index].event.clone();
         let interested = state.groups.get(group).filter(|group| group.wants(&parked.kind));
         let Some(interested) = interested else {
             let kind = &parked.kind;
@@ -181,7 +193,7 @@ impl InProcessEventBus {
         };
         let offer = Offer { event: Arc::new(parked), attempts: 0, ticket: () };
         interested.relay.put(offer).map_err(|_| self.queue_full(group))?;
-        self.parked.remove(event_id, group);
+        events.remove(index);
         Ok(Some(interested.relay.clone()))
     }
 }
@@ -217,7 +229,7 @@ impl EventBus for InProcessEventBus {
     }
 
     fn parked(&self, limit: usize, reply: BusReply<Vec<ParkedEvent>>) {
-        reply.send(self.open().map(|_| self.parked.list(limit)));
+        reply.send(self.open().map(|_| lock(&self.parked).iter().take(limit).cloned().collect()));
     }
 
     fn redrive(&self, event_id: String, group: String, reply: BusReply<bool>) {
@@ -250,49 +262,5 @@ impl EventBus for InProcessEventBus {
         drop(sender);
         // Returns when every relay has dropped its sender.
         let _ = ended.recv();
-    }
-}
-
-const PARKED_MAX: usize = 10_000;
-
-#[derive(Default)]
-pub(super) struct Parked(Mutex<VecDeque<ParkedEvent>>);
-
-impl Parked {
-    pub(super) fn add(&self, group: &str, event: &BusEvent, attempts: u32, message: String) {
-        let (event, group) = (event.clone(), group.to_owned());
-        let parked = ParkedEvent { event, group, attempts, message, parked_at: clock::now() };
-        let mut events = lock(&self.0);
-        events.push_back(parked);
-        let dropped = if events.len() > PARKED_MAX { events.pop_front() } else { None };
-        drop(events);
-        if let Some(ParkedEvent { event, group, message, .. }) = dropped {
-            let id = event.id;
-            tracing::warn!(id, group, "too many parked events, dropping the oldest: {message}");
-        }
-    }
-
-    pub(super) fn list(&self, limit: usize) -> Vec<ParkedEvent> {
-        lock(&self.0).iter().take(limit).cloned().collect()
-    }
-
-    pub(super) fn find(&self, event_id: &str, group: &str) -> Option<BusEvent> {
-        let events = lock(&self.0);
-        let mut found =
-            events.iter().filter(|parked| parked.event.id == event_id && parked.group == group);
-        found.next().map(|parked| parked.event.clone())
-    }
-
-    pub(super) fn remove(&self, event_id: &str, group: &str) {
-        let mut events = lock(&self.0);
-        let index =
-            events.iter().position(|parked| parked.event.id == event_id && parked.group == group);
-        if let Some(index) = index {
-            events.remove(index);
-        }
-    }
-
-    pub(super) fn forget(&self, group: &str) {
-        lock(&self.0).retain(|parked| parked.group != group);
     }
 }

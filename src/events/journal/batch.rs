@@ -8,6 +8,7 @@ use rusqlite::Connection;
 
 use super::store::{self, Claim, JoinGroup, Publication};
 use crate::events::EventBusError;
+use crate::events::check::PRIVATE_GROUP_PREFIX;
 use crate::events::claims::{Report, StreamBatch};
 use crate::events::member::Member;
 use crate::events::request::{Publish, Request, RequestResult};
@@ -112,7 +113,7 @@ impl Batch {
         let last = store::last_position(&rows)?;
         // If an older file was restored, the recorded position may not exist yet.
         let behind = member.ack_floor().filter(|ack_floor| *ack_floor <= last);
-        let own = format!("{}{owner}/{}/{}", super::PRIVATE_GROUP_PREFIX, self.at.0, member.id.0);
+        let own = format!("{PRIVATE_GROUP_PREFIX}{owner}/{}/{}", self.at.0, member.id.0);
         let join = JoinGroup {
             name: member.name.as_deref().unwrap_or(&own),
             owner: member.is_own().then_some(owner),
@@ -172,7 +173,7 @@ impl Batch {
         Ok(match request {
             Request::Subscribe(request, _) => {
                 let (kind, at) = (request.kind.as_deref(), self.at);
-                let own = format!("{}{owner}/{}/{index}", super::PRIVATE_GROUP_PREFIX, self.at.0);
+                let own = format!("{PRIVATE_GROUP_PREFIX}{owner}/{}/{index}", self.at.0);
                 let join = match &request.group {
                     Some(name) => {
                         let earlier_max = self.earlier_max;

@@ -29,11 +29,8 @@ pub use self::departure::BusDeparture;
 
 use self::queue::Queue;
 use self::writer::Writer;
-use super::request::{BusQueue, Request};
-use super::shutdown::shut_down_off_runtime;
-use super::{
-    BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId,
-};
+use super::EventBusError;
+use super::request::{BusQueue, DurableBus};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::system;
@@ -43,7 +40,6 @@ use crate::db::private;
 
 /// The suffix of the bus's file name.
 const SUFFIX: &str = "-bus";
-const PRIVATE_GROUP_PREFIX: &str = super::check::PRIVATE_GROUP_PREFIX;
 
 /// The options of a bus.
 #[derive(Clone, Debug)]
@@ -63,11 +59,7 @@ impl Default for JournalBusOptions {
 }
 
 /// A bus in one SQLite file.
-pub struct JournalEventBus {
-    queue: Arc<Queue>,
-    instances: Arc<Instances>,
-    writer: Mutex<Option<JoinHandle<()>>>,
-}
+pub type JournalEventBus = DurableBus<Queue>;
 
 impl JournalEventBus {
     /// Opens the bus in the file `path`, creating it if it is missing. Handler timers run on
@@ -104,7 +96,8 @@ impl JournalEventBus {
         let spawned = thread.spawn(move || writer.run()).map_err(|error| {
             unavailable(format!("{error}; this process must be able to start threads"))
         })?;
-        Ok(Self { queue, instances, writer: Mutex::new(Some(spawned)) })
+        let (closing, writer) = (queue.clone(), Mutex::new(Some(spawned)));
+        Ok(Self { queue, end: Arc::new(move || Self::end(&closing, &instances, &writer)) })
     }
 
     /// Returns the path of a journal's bus file. Version 0.1.0 created it next to a symbolic link
@@ -126,69 +119,21 @@ impl JournalEventBus {
         }
     }
 
-    fn take_writer(&self) -> Option<JoinHandle<()>> {
-        lock(&self.writer).take()
-    }
-
-    fn end(queue: &Arc<Queue>, instances: &Instances, writer: Option<JoinHandle<()>>) {
-        let (sender, ended) = mpsc::channel();
+    fn end(queue: &Arc<Queue>, instances: &Instances, writer: &Mutex<Option<JoinHandle<()>>>) {
+        let writer = lock(writer).take();
+        let (sender, ended) = mpsc::channel::<()>();
         for member in queue.close() {
             let sender = sender.clone();
-            let reply = Reply::new(move |_| {
-                let _ = sender.send(());
-            });
-            queue.leave(&member, reply);
+            queue.leave(&member, Reply::new(move |_| drop(sender)));
         }
         drop(sender);
         // Returns once every member has stopped, which is bounded by the handler timeouts.
-        while ended.recv().is_ok() {}
+        let _ = ended.recv();
         queue.finish();
         if let Some(writer) = writer {
             // Any panic in the writer has already been reported.
             let _ = writer.join();
             instances.leave();
         }
-    }
-}
-
-impl EventBus for JournalEventBus {
-    fn is_durable(&self) -> bool {
-        true
-    }
-
-    fn publish(&self, event: BusEvent, reply: BusReply<()>) {
-        self.queue.publish(event, reply);
-    }
-
-    fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {
-        self.queue.subscribe(request, reply);
-    }
-
-    fn unsubscribe(&self, id: SubscriptionId, reply: BusReply<bool>) {
-        self.queue.unsubscribe(id, reply);
-    }
-
-    fn parked(&self, limit: usize, reply: BusReply<Vec<ParkedEvent>>) {
-        self.queue.request(Request::Parked(limit, reply));
-    }
-
-    fn unclaimed(&self, reply: BusReply<Vec<super::Unclaimed>>) {
-        self.queue.request(Request::Unclaimed(reply));
-    }
-
-    fn redrive(&self, event_id: String, group: String, reply: BusReply<bool>) {
-        self.queue.request(Request::Redrive { event_id, group, reply });
-    }
-
-    fn close(&self) {
-        Self::end(&self.queue, &self.instances, self.take_writer());
-    }
-}
-
-impl Drop for JournalEventBus {
-    fn drop(&mut self) {
-        let (queue, instances) = (self.queue.clone(), self.instances.clone());
-        let writer = self.take_writer();
-        shut_down_off_runtime(move || Self::end(&queue, &instances, writer));
     }
 }

@@ -24,7 +24,8 @@ impl Work {
     }
 }
 
-pub(super) struct Queue {
+/// The queue of a bus in a file.
+pub struct Queue {
     label: String,
     // Never held across a commit.
     state: Mutex<Backlog>,

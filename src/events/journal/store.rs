@@ -241,32 +241,19 @@ pub(super) fn release(connection: &Connection, group: i64, stream: &str) -> Sql<
                  ORDER BY e.position LIMIT 1)\
              ) ORDER BY position LIMIT 1"
         ))?
-        .query_row(params![group, stream], |row| Ok((row.get(0)?, row.get(1)?)))
+        .query_row(params![group, stream], |row| <(i64, String)>::try_from(row))
         .optional()?;
     match next {
-        Some((head, kind)) => update_free_line(connection, group, stream, head, kind),
-        None => {
-            connection
-                .prepare_cached("DELETE FROM bus_lines WHERE group_id = ?1 AND stream = ?2")?
-                .execute(params![group, stream])?;
-            Ok(())
-        }
-    }
-}
-
-fn update_free_line(
-    connection: &Connection,
-    group: i64,
-    stream: &str,
-    head: i64,
-    kind: String,
-) -> Sql<()> {
-    connection
-        .prepare_cached(
-            "UPDATE bus_lines SET head = ?3, kind = ?4, owner = NULL \
-             WHERE group_id = ?1 AND stream = ?2",
-        )?
-        .execute(params![group, stream, head, kind])?;
+        Some((head, kind)) => connection
+            .prepare_cached(
+                "UPDATE bus_lines SET head = ?3, kind = ?4, owner = NULL \
+                 WHERE group_id = ?1 AND stream = ?2",
+            )?
+            .execute(params![group, stream, head, kind])?,
+        None => connection
+            .prepare_cached("DELETE FROM bus_lines WHERE group_id = ?1 AND stream = ?2")?
+            .execute(params![group, stream])?,
+    };
     Ok(())
 }
 

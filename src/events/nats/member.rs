@@ -270,23 +270,17 @@ impl Member {
     }
 }
 
-/// Sends the acknowledgements in order.
+/// Sends the acknowledgements in order. A stream resumes after that of its event.
 async fn run_settlements(
     member: Arc<Member>,
     mut settlements: mpsc::UnboundedReceiver<Settlement>,
 ) {
     while let Some(settlement) = settlements.recv().await {
         match settlement {
-            Settlement::Ack(sequence, guard) => {
-                member.answer(sequence, AckKind::Ack).await;
-                drop(guard);
-            }
-            Settlement::Park(sequence, record, guard) => {
-                member.park(sequence, &record).await;
-                drop(guard);
-            }
+            Settlement::Ack(sequence, _guard) => member.answer(sequence, AckKind::Ack).await,
+            Settlement::Park(sequence, record, _guard) => member.park(sequence, &record).await,
             Settlement::Return(sequence, delay) => {
-                member.answer(sequence, AckKind::Nak(delay)).await;
+                member.answer(sequence, AckKind::Nak(delay)).await
             }
         }
     }

@@ -24,7 +24,6 @@ mod publish;
 mod server;
 
 use std::collections::HashMap;
-use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc as blocking};
 use std::time::Duration;
@@ -36,14 +35,15 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
 use super::check::{PRIVATE_GROUP_PREFIX, check_event, check_subscription};
-use super::relay::{Relay, RelaySettings};
+use super::relay::{BACKOFF, Consumer, Relay};
 use super::{
     BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId,
 };
 use crate::base::clock;
-use crate::base::reply::Lost;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
+use crate::model::ids::hex;
+use crate::protocol::retry::Backoff;
 
 use member::{Member, Subscriber};
 use names::Names;
@@ -154,7 +154,6 @@ impl NatsEventBus {
     fn answer<T, W>(&self, reply: BusReply<T>, work: W)
     where
         T: Send + 'static,
-        Result<T, EventBusError>: Lost,
         W: Future<Output = Result<T, EventBusError>> + Send + 'static,
     {
         if lock(&self.inner.members).is_none() {
@@ -193,9 +192,9 @@ impl SharedBus {
         let seed = id.0 ^ (u64::from(std::process::id()) << 32);
         // Each consumer of a group delivers only one event at a time, so no limit is needed.
         let held_max = if is_own { HELD_MAX } else { usize::MAX };
-        let settings = RelaySettings::of(&request, held_max, seed);
         let settle = Arc::clone(&member) as _;
-        let relay = Relay::new(settings, Arc::clone(&request.handler), settle, &self.runtime);
+        let relay = Relay::new(held_max, Backoff { seed, ..BACKOFF }, settle, &self.runtime);
+        relay.join(Consumer { kind: None, ..Consumer::of(&request) });
         member.begin(relay, sources);
         let is_open = match &mut *lock(&self.members) {
             Some(members) => members.insert(id, Arc::clone(&member)).is_none(),
@@ -296,10 +295,7 @@ fn private_group_name() -> String {
     if getrandom::fill(&mut bytes).is_err() {
         bytes[..8].copy_from_slice(&clock::now().0.to_be_bytes());
     }
-    bytes.iter().fold(PRIVATE_GROUP_PREFIX.to_owned(), |mut name, byte| {
-        let _ = write!(name, "{byte:02x}");
-        name
-    })
+    format!("{PRIVATE_GROUP_PREFIX}{}", hex(&bytes))
 }
 
 impl EventBus for NatsEventBus {

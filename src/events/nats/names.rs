@@ -4,11 +4,10 @@
 //! replaced by the first 96 bits of their SHA-256. The mapping must be the same in every process
 //! and release.
 
-use std::fmt::Write as _;
-
 use sha2::{Digest as _, Sha256};
 
 use super::super::BusEvent;
+use crate::model::ids::hex;
 use crate::model::value::{Entry, Value};
 
 /// What a consumer delivers.
@@ -135,11 +134,7 @@ fn subject_token(text: &str) -> String {
 
 /// Hashes `text` to a name. Its first character never occurs in an unhashed name.
 fn hashed(text: &str) -> String {
-    let hash = Sha256::digest(text.as_bytes());
-    hash[..12].iter().fold("=".to_owned(), |mut hex, byte| {
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    })
+    format!("={}", hex(&Sha256::digest(text.as_bytes())[..12]))
 }
 
 /// The id that the server uses for deduplication. Hashed if necessary, because a header cannot

@@ -26,11 +26,8 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use self::shared::SharedBus;
-use super::request::{BusQueue, Request};
-use super::shutdown::shut_down_off_runtime;
-use super::{
-    BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId,
-};
+use super::EventBusError;
+use super::request::{BusQueue, DurableBus, Request};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
@@ -62,10 +59,7 @@ impl Default for PostgresBusOptions {
 }
 
 /// A bus in a PostgreSQL database.
-pub struct PostgresEventBus {
-    inner: Arc<SharedBus>,
-    running: Mutex<Vec<JoinHandle<()>>>,
-}
+pub type PostgresEventBus = DurableBus<SharedBus>;
 
 impl PostgresEventBus {
     /// Opens a bus in the database at `dsn`. Its tasks run on `runtime` and connect in the
@@ -80,94 +74,43 @@ impl PostgresEventBus {
             reason: error.to_string(),
         })?;
         let inner = Arc::new(SharedBus::new(server, options, runtime.clone()));
-        let running = vec![
+        let running = Mutex::new(vec![
             runtime.spawn_boxed(publisher::run(inner.clone())),
             runtime.spawn_boxed(session::run(inner.clone())),
-        ];
-        Ok(Self { inner, running: Mutex::new(running) })
-    }
-
-    fn take_running(&self) -> Vec<JoinHandle<()>> {
-        std::mem::take(&mut *lock(&self.running))
+        ]);
+        Ok(Self { queue: inner.clone(), end: Arc::new(move || Self::end(&inner, &running)) })
     }
 
     /// Stops the tasks. Does nothing if they have already stopped.
-    fn end(inner: &Arc<SharedBus>, running: Vec<JoinHandle<()>>) {
+    fn end(inner: &Arc<SharedBus>, running: &Mutex<Vec<JoinHandle<()>>>) {
+        let running = std::mem::take(&mut *lock(running));
         if running.is_empty() {
             return;
         }
-        let (sender, ended) = mpsc::channel();
-        let (finished, handlers) = mpsc::channel();
+        let (sender, ended) = mpsc::channel::<()>();
+        let (finished, handlers) = mpsc::channel::<()>();
         for member in inner.close() {
             let (sender, finished, inner, leaving) =
                 (sender.clone(), finished.clone(), inner.clone(), member.clone());
             member.end(move || {
-                let reply = Reply::new(move |_| {
-                    let _ = sender.send(());
-                });
-                inner.request(Request::Leave(leaving, reply));
-                let _ = finished.send(());
+                inner.request(Request::Leave(leaving, Reply::new(move |_| drop(sender))));
+                drop(finished);
             });
         }
         drop((sender, finished));
         // Returns once no handler is running, which is bounded by the handler timeouts.
-        while handlers.recv().is_ok() {}
+        let _ = handlers.recv();
         let until = Instant::now() + CLOSE_MAX;
         let left = || until.saturating_duration_since(Instant::now());
-        while ended.recv_timeout(left()).is_ok() {}
+        let _ = ended.recv_timeout(left());
         inner.is_closing.send_replace(true);
-        let (sender, tasks_ended) = mpsc::channel();
-        for task in running {
-            let sender = sender.clone();
-            inner.runtime.spawn_boxed(async move {
-                let _ = task.await;
-                let _ = sender.send(());
-            });
-        }
-        drop(sender);
+        let (sender, tasks_ended) = mpsc::channel::<()>();
+        inner.runtime.spawn_boxed(async move {
+            futures_util::future::join_all(running).await;
+            drop(sender);
+        });
         // Tasks that are still running at the deadline finish in the background.
-        while tasks_ended.recv_timeout(left()).is_ok() {}
+        let _ = tasks_ended.recv_timeout(left());
         inner.fail(true, &EventBusError::Closed);
-    }
-}
-
-impl EventBus for PostgresEventBus {
-    fn is_durable(&self) -> bool {
-        true
-    }
-
-    fn publish(&self, event: BusEvent, reply: BusReply<()>) {
-        self.inner.publish(event, reply);
-    }
-
-    fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {
-        self.inner.subscribe(request, reply);
-    }
-
-    fn unsubscribe(&self, id: SubscriptionId, reply: BusReply<bool>) {
-        self.inner.unsubscribe(id, reply);
-    }
-
-    fn parked(&self, limit: usize, reply: BusReply<Vec<ParkedEvent>>) {
-        self.inner.request(Request::Parked(limit, reply));
-    }
-
-    fn unclaimed(&self, reply: BusReply<Vec<super::Unclaimed>>) {
-        self.inner.request(Request::Unclaimed(reply));
-    }
-
-    fn redrive(&self, event_id: String, group: String, reply: BusReply<bool>) {
-        self.inner.request(Request::Redrive { event_id, group, reply });
-    }
-
-    fn close(&self) {
-        Self::end(&self.inner, self.take_running());
-    }
-}
-
-impl Drop for PostgresEventBus {
-    fn drop(&mut self) {
-        let (inner, running) = (self.inner.clone(), self.take_running());
-        shut_down_off_runtime(move || Self::end(&inner, running));
     }
 }

@@ -145,16 +145,13 @@ fn put_back(reported: Reported) {
     }
 }
 
-async fn send<Q>(
+async fn send(
     connection: &Connection,
-    statement: &Q,
+    statement: &(impl tokio_postgres::ToStatement + ?Sized),
     session: i64,
     reports: &Reports<'_>,
     claims: &Claims<'_>,
-) -> Result<Vec<Row>, QueryError>
-where
-    Q: ?Sized + tokio_postgres::ToStatement,
-{
+) -> Result<Vec<Row>, QueryError> {
     let parameters: [&(dyn ToSql + Sync); 15] = [
         &session,
         &reports.groups,

@@ -8,12 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_postgres::Statement;
-use tokio_postgres::types::ToSql;
 
 use super::connection::{Connection, QueryError, Session, connect};
 use super::shared::SharedBus;
 use crate::events::EventBusError;
-use crate::events::request::Publish;
 use crate::protocol::retry::{Backoff, Delays};
 
 const BATCH_MAX: usize = 1_000;
@@ -71,7 +69,12 @@ async fn send(
     // A stack: the last batch is sent next, which keeps the events in publish order.
     let mut batches = vec![inner.take_publishes(BATCH_MAX, BATCH_BYTES_MAX)];
     while let Some(mut batch) = batches.pop() {
-        match connection.query(statement, &Columns::of(&batch).parameters()).await {
+        let ids: Vec<_> = batch.iter().map(|it| it.event.id.as_str()).collect();
+        let streams: Vec<_> = batch.iter().map(|it| it.event.stream.as_str()).collect();
+        let kinds: Vec<_> = batch.iter().map(|it| it.event.kind.as_str()).collect();
+        let bodies: Vec<_> = batch.iter().map(|it| it.event.body.to_json()).collect();
+        let sent = connection.query(statement, &[&ids, &streams, &kinds, &bodies]).await;
+        match sent {
             Ok(_) => {
                 crate::base::failpoint::hit("bus", "committed");
                 for publish in batch {
@@ -96,28 +99,4 @@ async fn send(
         }
     }
     Ok(())
-}
-
-/// Events as the parameters of the statement.
-struct Columns<'a> {
-    ids: Vec<&'a str>,
-    streams: Vec<&'a str>,
-    kinds: Vec<&'a str>,
-    bodies: Vec<String>,
-}
-
-impl<'a> Columns<'a> {
-    fn of(batch: &'a [Publish]) -> Self {
-        let events = || batch.iter().map(|publish| &publish.event);
-        Self {
-            ids: events().map(|event| event.id.as_str()).collect(),
-            streams: events().map(|event| event.stream.as_str()).collect(),
-            kinds: events().map(|event| event.kind.as_str()).collect(),
-            bodies: events().map(|event| event.body.to_json()).collect(),
-        }
-    }
-
-    fn parameters(&self) -> [&(dyn ToSql + Sync); 4] {
-        [&self.ids, &self.streams, &self.kinds, &self.bodies]
-    }
 }

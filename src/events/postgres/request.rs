@@ -124,9 +124,8 @@ pub(super) async fn join(
 }
 
 fn random_id() -> Result<String, QueryError> {
-    let mut bytes = [0_u8; 8];
-    getrandom::fill(&mut bytes).map_err(|error| QueryError::Refused(error.to_string()))?;
-    Ok(format!("{:016x}", u64::from_be_bytes(bytes)))
+    let number = getrandom::u64().map_err(|error| QueryError::Refused(error.to_string()))?;
+    Ok(format!("{number:016x}"))
 }
 
 async fn subscribe(

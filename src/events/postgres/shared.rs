@@ -14,7 +14,8 @@ use crate::events::EventBusError;
 use crate::events::member::Member;
 use crate::events::request::{Backlog, BusQueue, PendingRequest, Publish};
 
-pub(super) struct SharedBus {
+/// The queue of a bus in PostgreSQL.
+pub struct SharedBus {
     pub(super) server: Server,
     pub(super) options: PostgresBusOptions,
     pub(super) runtime: Handle,

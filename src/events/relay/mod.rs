@@ -16,6 +16,7 @@ mod consumers;
 mod relay_test;
 mod streams;
 
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::{BusEvent, EventHandler, Handled, SubscribeRequest};
+use super::{BusEvent, Handled};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
@@ -32,10 +33,9 @@ use crate::protocol::retry::Backoff;
 pub use consumers::{Consumer, ConsumerId};
 use streams::{Attempt, AttemptResult, Outcome, Streams};
 
-/// The maximum delay after the first failure.
-pub const BACKOFF_BASE: Duration = Duration::from_millis(100);
-/// The maximum delay after any failure.
-pub const BACKOFF_CAP: Duration = Duration::from_secs(30);
+/// The delays between attempts. Each relay uses its own seed.
+pub const BACKOFF: Backoff =
+    Backoff { base: Duration::from_millis(100), cap: Duration::from_secs(30), seed: 0 };
 
 /// An event in a relay, with the data that the bus needs to settle it.
 #[derive(Debug)]
@@ -46,34 +46,6 @@ pub struct Offer<T> {
     pub attempts: u32,
     /// Data that belongs to the bus, such as a message to acknowledge.
     pub ticket: T,
-}
-
-/// The settings of a relay with one handler.
-#[derive(Clone, Copy, Debug)]
-pub struct RelaySettings {
-    /// The maximum number of attempts before an event is parked.
-    pub attempts_max: u32,
-    /// The maximum number of events in flight, including those being settled.
-    pub in_flight_max: usize,
-    /// The maximum number of events in the relay, including those in flight.
-    pub held_max: usize,
-    /// The handler timeout.
-    pub timeout: Duration,
-    /// The back-off between attempts.
-    pub backoff: Backoff,
-}
-
-impl RelaySettings {
-    /// The settings for a subscription that holds at most `held_max` events.
-    pub fn of(request: &SubscribeRequest, held_max: usize, seed: u64) -> Self {
-        Self {
-            attempts_max: request.attempts_max.max(1),
-            in_flight_max: request.in_flight_max.max(1),
-            held_max,
-            timeout: request.timeout,
-            backoff: Backoff { base: BACKOFF_BASE, cap: BACKOFF_CAP, seed },
-        }
-    }
 }
 
 /// Receives the results of a bus's events. Implementations must not block, and may be called from
@@ -134,13 +106,6 @@ struct RelayState<T> {
     leaving: Vec<(ConsumerId, OnLeft)>,
 }
 
-/// When the timer fires next.
-enum Timer {
-    At(Instant),
-    Idle,
-    Stopped,
-}
-
 struct SharedRelay<T> {
     state: Mutex<RelayState<T>>,
     settle: Arc<dyn Settle<T>>,
@@ -149,22 +114,9 @@ struct SharedRelay<T> {
 }
 
 impl<T: Send + 'static> Relay<T> {
-    /// Creates a relay for one handler. Its timer runs on `runtime` until [`Relay::stop`] is called
-    /// or the last handle is dropped.
+    /// Creates a relay without consumers, for up to `held_max` events including those in flight.
+    /// Its timer runs on `runtime` until [`Relay::stop`] is called or the last handle is dropped.
     pub fn new(
-        settings: RelaySettings,
-        handler: Arc<dyn EventHandler>,
-        settle: Arc<dyn Settle<T>>,
-        runtime: &Handle,
-    ) -> Self {
-        let RelaySettings { attempts_max, in_flight_max, held_max, timeout, backoff } = settings;
-        let relay = Self::without_consumers(held_max, backoff, settle, runtime);
-        relay.join(Consumer { kind: None, handler, attempts_max, in_flight_max, timeout });
-        relay
-    }
-
-    /// Creates a relay with no consumers. Add them with [`Relay::join`].
-    pub fn without_consumers(
         held_max: usize,
         backoff: Backoff,
         settle: Arc<dyn Settle<T>>,
@@ -242,13 +194,11 @@ impl<T: Send + 'static> Relay<T> {
     }
 }
 
-impl<T> SharedRelay<T> {
+impl<T: Send + 'static> SharedRelay<T> {
     fn state(&self) -> MutexGuard<'_, RelayState<T>> {
         lock(&self.state)
     }
-}
 
-impl<T: Send + 'static> SharedRelay<T> {
     /// Calls handlers, unless another thread is already doing so, and completes pending stops.
     fn dispatch(self: &Arc<Self>) {
         loop {
@@ -347,8 +297,8 @@ impl<T: Send + 'static> SharedRelay<T> {
         }
     }
 
-    /// Handles timeouts and retries that are due.
-    fn tick(self: &Arc<Self>) -> Timer {
+    /// Handles timeouts and retries that are due. Continues with the next deadline, if any.
+    fn tick(self: &Arc<Self>) -> ControlFlow<(), Option<Instant>> {
         let outcomes = self.state().streams.expire_deadlines(Instant::now());
         for outcome in outcomes {
             self.settle_outcome(outcome);
@@ -356,10 +306,10 @@ impl<T: Send + 'static> SharedRelay<T> {
         self.dispatch();
         let mut state = self.state();
         if state.streams.is_stopped() && state.streams.is_idle() {
-            return Timer::Stopped;
+            return ControlFlow::Break(());
         }
         state.timer_at = state.streams.deadline();
-        state.timer_at.map_or(Timer::Idle, Timer::At)
+        ControlFlow::Continue(state.timer_at)
     }
 }
 
@@ -370,12 +320,10 @@ impl<T> Drop for SharedRelay<T> {
 }
 
 async fn run_timer<T: Send + 'static>(shared: Weak<SharedRelay<T>>, changed: Arc<Notify>) {
-    loop {
-        let Some(timer) = shared.upgrade().map(|shared| shared.tick()) else { return };
-        match timer {
-            Timer::Stopped => return,
-            Timer::Idle => changed.notified().await,
-            Timer::At(deadline) => {
+    while let Some(ControlFlow::Continue(next)) = shared.upgrade().map(|shared| shared.tick()) {
+        match next {
+            None => changed.notified().await,
+            Some(deadline) => {
                 let _ = tokio::time::timeout_at(deadline, changed.notified()).await;
             }
         }

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 
 use tokio::runtime::Runtime;
 
-use super::super::Delivery;
+use super::super::{Delivery, EventHandler};
 use super::*;
 use crate::model::value::Value;
 
@@ -21,6 +21,15 @@ fn event(stream: &str, id: &str) -> Arc<BusEvent> {
 
 fn offer(stream: &str, id: &str) -> Offer<()> {
     Offer { event: event(stream, id), attempts: 0, ticket: () }
+}
+
+#[derive(Clone, Copy)]
+struct RelaySettings {
+    attempts_max: u32,
+    in_flight_max: usize,
+    held_max: usize,
+    timeout: Duration,
+    backoff: Backoff,
 }
 
 fn settings() -> RelaySettings {
@@ -111,7 +120,7 @@ fn the_first_handled_event_after_an_outage_ends_the_pauses_of_the_others() {
     let fail = |streams: &mut Streams<()>, now| {
         for attempt in out(streams, now) {
             let outcome = streams.answered(&attempt.stream, attempt.serial, failed()).unwrap();
-            streams.retry_later(&outcome.stream, outcome.offer, now + BACKOFF_CAP);
+            streams.retry_later(&outcome.stream, outcome.offer, now + BACKOFF.cap);
         }
     };
     let handle = |streams: &mut Streams<()>, id: &str, now| {
@@ -131,7 +140,7 @@ fn the_first_handled_event_after_an_outage_ends_the_pauses_of_the_others() {
             handle(&mut streams, "meanwhile", now);
         }
         for _ in 0..6 {
-            now += BACKOFF_CAP;
+            now += BACKOFF.cap;
             streams.expire_deadlines(now);
             fail(&mut streams, now);
         }
@@ -226,7 +235,11 @@ fn relay(
 ) -> (Relay<()>, mpsc::Receiver<Note>) {
     let (sender, notes) = mpsc::channel();
     let settle = Arc::new(Notes(sender));
-    (Relay::new(settings, Arc::new(Handler(handle)), settle, runtime.handle()), notes)
+    let RelaySettings { attempts_max, in_flight_max, held_max, timeout, backoff } = settings;
+    let relay = Relay::<()>::new(held_max, backoff, settle, runtime.handle());
+    let handler = Arc::new(Handler(handle));
+    relay.join(Consumer { kind: None, handler, attempts_max, in_flight_max, timeout });
+    (relay, notes)
 }
 
 #[test]
@@ -374,7 +387,7 @@ fn takers_share_events_by_their_types_and_who_leaves_is_waited_for() {
     let (notes, callback) = mpsc::channel();
     let RelaySettings { held_max, backoff, .. } = settings();
     let settle = Arc::new(Notes(notes));
-    let relay = Relay::without_consumers(held_max, backoff, settle, runtime.handle());
+    let relay = Relay::new(held_max, backoff, settle, runtime.handle());
     let consumer = |kind: Option<&str>| {
         let (sender, out) = mpsc::channel();
         let handler = Arc::new(Handler(move |delivery: Delivery, reply| {

@@ -68,18 +68,14 @@ struct Stream<T> {
     outages: u32,
 }
 
-enum Due {
-    Timeout { stream: Arc<str>, serial: Serial },
-    Retry { stream: Arc<str>, serial: Serial },
-}
-
 pub(super) struct Streams<T> {
     held_max: usize,
     backoff: Backoff,
     pub(super) consumers: Consumers,
     by_name: HashMap<Arc<str>, Stream<T>>,
     ready: VecDeque<Arc<str>>,
-    due: BTreeMap<(Instant, Serial), Due>,
+    /// The streams whose attempt times out, or whose retry is due.
+    due: BTreeMap<(Instant, Serial), Arc<str>>,
     held: usize,
     in_flight: usize,
     arrivals: u64,
@@ -154,7 +150,7 @@ impl<T> Streams<T> {
             let delivery = Delivery { event, attempt: held.offer.attempts.saturating_add(1) };
             let handler = Arc::clone(&consumer.handler);
             stream.head = Head::InFlight { held, consumer: id, serial, until };
-            self.due.insert((until, serial), Due::Timeout { stream: Arc::clone(&name), serial });
+            self.due.insert((until, serial), Arc::clone(&name));
             return Some(Attempt { stream: name, serial, delivery, handler });
         }
         None
@@ -240,29 +236,20 @@ impl<T> Streams<T> {
     /// elapsed.
     pub(super) fn expire_deadlines(&mut self, now: Instant) -> Vec<Outcome<T>> {
         let mut outcomes = Vec::new();
-        while let Some(entry) = self.due.first_entry() {
-            if entry.key().0 > now {
-                break;
-            }
-            match entry.remove() {
-                Due::Retry { stream, serial } => self.retry(stream, serial),
-                Due::Timeout { stream, serial } => {
-                    let message = self.timeout_message(&stream);
-                    let handled = Handled::Failed { message };
-                    outcomes.extend(self.answered(&stream, serial, handled));
-                }
+        while let Some(entry) = self.due.first_entry().filter(|entry| entry.key().0 <= now) {
+            let ((_, serial), name) = entry.remove_entry();
+            if let Some(Stream { head: Head::InFlight { consumer, .. }, .. }) =
+                self.by_name.get(&name)
+            {
+                let consumer = self.consumers.get(*consumer);
+                let seconds = consumer.map_or(0.0, |consumer| consumer.timeout.as_secs_f64());
+                let message = format!("the handler did not respond within {seconds} s");
+                outcomes.extend(self.answered(&name, serial, Handled::Failed { message }));
+            } else {
+                self.retry(name, serial);
             }
         }
         outcomes
-    }
-
-    fn timeout_message(&self, name: &Arc<str>) -> String {
-        let consumer = match self.by_name.get(name).map(|stream| &stream.head) {
-            Some(Head::InFlight { consumer, .. }) => self.consumers.get(*consumer),
-            _ => None,
-        };
-        let seconds = consumer.map_or(0.0, |consumer| consumer.timeout.as_secs_f64());
-        format!("the handler did not respond within {seconds} s")
     }
 
     fn retry(&mut self, name: Arc<str>, serial: Serial) {
@@ -287,7 +274,7 @@ impl<T> Streams<T> {
         stream.head = Head::Retrying { held, serial, at };
         self.consumers.finished(consumer);
         self.in_flight -= 1;
-        self.due.insert((at, serial), Due::Retry { stream: Arc::clone(name), serial });
+        self.due.insert((at, serial), Arc::clone(name));
     }
 
     /// Removes a settled event, and marks the next event of its stream as ready.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::SinkExt as _;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 
 use super::batch::{self, Statements};
 use super::error::{Connection, Result, StorageError};
@@ -24,13 +24,12 @@ use super::validation::{RecordRow, RowChange};
 use super::values::Timestamptz;
 use super::{COMPONENT, instances};
 use crate::base::failpoint;
-use crate::db::instance;
 use crate::db::postgres::copy::TableRows;
+use crate::db::postgres::describe;
 use crate::db::postgres::migration::{
     BUS, BYTES, JOURNAL, JOURNAL_SCHEMA_KNOWN, LATE_GROUPS, add, create_event_tables,
     create_run_tables, migrate_journal, migrate_schema,
 };
-use crate::db::postgres::{Server, describe};
 use crate::journal::JournalError;
 use crate::journal::moving::{
     Copied, Destination, FinalRows, MovedCoordination, POLL_INTERVAL, Stage, is_arriving,
@@ -89,15 +88,8 @@ pub struct PostgresArrival {
 impl PostgresArrival {
     /// Prepares the database for the journal with this id, or resumes an earlier move. Blocks.
     pub fn open(dsn: &str, cluster: &ClusterId) -> Result<Self, JournalError> {
-        let failed = |error: &dyn std::fmt::Display| JournalError::Open {
-            path: COMPONENT.to_owned(),
-            reason: error.to_string(),
-        };
-        let server = Server::parse(dsn, COMPONENT).map_err(|error| failed(&error))?;
-        let own = instance::mint_instance_id().map_err(|error| failed(&error))?;
-        let inner = Inner::new(server, own, PostgresJournalOptions::default());
-        let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| failed(&error))?;
+        let inner = Inner::at(dsn, PostgresJournalOptions::default(), COMPONENT)?;
+        let runtime = super::new_runtime(COMPONENT)?;
         let connection = runtime.block_on(inner.connect_for_keys());
         let connection = connection.map_err(|error| error.at(inner.label()))?;
         let (stage, cluster) = (Stage::Arriving(Copied::default()), cluster.clone());
@@ -245,32 +237,21 @@ fn parse_mark(mark: &str) -> Option<(&str, Copied)> {
 /// Builds the row of a moved coordination, including its records if it is open.
 fn change_of(moved: MovedCoordination) -> Result<RowChange> {
     let MovedCoordination { stored, records, run_records } = moved;
-    let (mut begun_by, mut begun_epoch) = (stored.owner.clone(), stored.epoch);
-    let mut rows = Vec::new();
-    let (mut version, mut identities) = (0, Vec::new());
-    for (epoch, at, record) in records {
-        version += 1;
-        if let Record::Begin { owner, epoch, stores, .. } = &record {
-            (begun_by, begun_epoch, identities) = (owner.clone(), *epoch, stores.clone());
+    let mut change = RowChange::begin(stored);
+    for (version, (epoch, at, record)) in (1..).zip(records) {
+        change.version = version;
+        if let Record::Begin { owner, epoch, stores, .. } = record {
+            (change.begun_by, change.begun_epoch, change.stores) = (owner, epoch, stores);
             continue;
         }
         let body = serde_json::to_string(&record)
             .map_err(|error| StorageError::InvalidData(error.to_string()))?;
-        rows.push(RecordRow { version, epoch, at, kind: record.kind(), body });
+        change.records.push(RecordRow { version, epoch, at, kind: record.kind(), body });
     }
     let run_rows = run_records.iter().filter_map(|(at, it)| RecordRow::of_run(*at, it).transpose());
     let run_records = run_rows.collect::<serde_json::Result<_>>();
     let run_records = run_records.map_err(|error| StorageError::InvalidData(error.to_string()))?;
-    let (version, records) = (version.max(1), rows);
-    Ok(RowChange {
-        version,
-        begun_by,
-        begun_epoch,
-        stores: identities,
-        records,
-        run_records,
-        ..RowChange::begin(stored)
-    })
+    Ok(RowChange { run_records, ..change })
 }
 
 async fn write(
@@ -403,8 +384,9 @@ impl Destination for PostgresArrival {
                 let later = open.split_off(open.len().min(BATCH_ROWS));
                 write(connection, statements, std::mem::replace(&mut open, later)).await?;
             }
-            for projection in &rest.projections {
-                event_table::insert_projection(connection, projection).await?;
+            for mut projection in rest.projections {
+                projection.owner = None;
+                event_table::write_projection(connection, event_table::INSERT, &projection).await?;
             }
             let counter = "UPDATE coordination_event_counter SET last_position = $1";
             connection.query(counter, &[&signed(rest.last_event)]).await?;

@@ -11,7 +11,6 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
-use tokio::runtime::Builder;
 
 use super::error::{Connection, Result, StorageError};
 use super::options::PostgresJournalOptions;
@@ -19,12 +18,11 @@ use super::run_table;
 use super::shared::Inner;
 use super::table::{first, get};
 use crate::base::clock;
-use crate::db::instance;
+use crate::db::postgres::describe;
 use crate::db::postgres::migration::{
     BYTES, HAS_QUEUE_TAILS, JOURNAL, JOURNAL_SCHEMA_WITH_RUNS, add, create_event_tables,
     create_run_tables, migrate_journal,
 };
-use crate::db::postgres::{Server, describe};
 use crate::db::private;
 use crate::journal::{BackupSummary, JournalError};
 use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
@@ -156,16 +154,10 @@ fn check(file: &Path) -> io::Result<()> {
 
 /// Restores a backup into the database at `dsn`, which must not contain any coordinations. Blocks.
 pub fn restore(dsn: &str, file: &Path) -> Result<BackupSummary, JournalError> {
-    let failed = |error: &dyn std::fmt::Display| JournalError::Open {
-        path: file.display().to_string(),
-        reason: error.to_string(),
-    };
-    check(file).map_err(|error| failed(&error))?;
-    let server = Server::parse(dsn, super::COMPONENT).map_err(|error| failed(&error))?;
-    let own = instance::mint_instance_id().map_err(|error| failed(&error))?;
-    let inner = Inner::new(server, own, PostgresJournalOptions::default());
-    let runtime = Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| failed(&error))?;
+    let path = file.display().to_string();
+    check(file).map_err(|error| JournalError::open(&path, error))?;
+    let inner = Inner::at(dsn, PostgresJournalOptions::default(), &path)?;
+    let runtime = super::new_runtime(&path)?;
     runtime.block_on(async {
         let connection = inner.connect().await.map_err(|error| error.at(inner.label()))?;
         migrate_journal(&connection.client, inner.label()).await?;
@@ -177,12 +169,9 @@ pub fn restore(dsn: &str, file: &Path) -> Result<BackupSummary, JournalError> {
         if !known.map_err(|error| error.at(inner.label()))?.is_empty()
             || has_events.map_err(|error| error.at(inner.label()))?
         {
-            return Err(JournalError::Open {
-                path: inner.label().to_owned(),
-                reason: "it already contains coordinations or events, which will not be \
-                     overwritten; restore into a new database or schema"
-                    .to_owned(),
-            });
+            let reason = "it already contains coordinations or events, which will not be \
+                overwritten; restore into a new database or schema";
+            return Err(JournalError::open(inner.label(), reason));
         }
         read(&connection, file, keeps_events).await.map_err(|error| error.at(inner.label()))
     })

@@ -49,11 +49,7 @@ const SAVE_SNAPSHOT: &str = "INSERT INTO coordination_event_snapshots AS s \
 const SNAPSHOT: &str = "SELECT version, state::text, taken_at FROM coordination_event_snapshots \
      WHERE stream_id = $1::text";
 
-const PROJECTIONS: &str = "SELECT store_name, position, generation, owner, parked_position, \
-     parked_coordination, parked_event_type, parked_attempts, parked_message, parked_at, \
-     updated_at FROM coordination_projections ORDER BY store_name";
-
-/// The columns of [`PROJECTIONS`], joined with the single-row event counter.
+/// The projections, joined with the single-row event counter.
 const PROGRESS: &str = "SELECT p.store_name, p.position, p.generation, p.owner, \
      p.parked_position, p.parked_coordination, p.parked_event_type, p.parked_attempts, \
      p.parked_message, p.parked_at, p.updated_at, c.last_position \
@@ -76,9 +72,10 @@ const ADVANCE: &str = "WITH durability AS MATERIALIZED (SELECT CASE WHEN $5::big
      FROM durability WHERE p.store_name = $1::text AND p.owner = $2::text AND p.generation = $3 \
      RETURNING 1";
 
-const INSERT: &str = "INSERT INTO coordination_projections (store_name, position, generation, \
-     parked_position, parked_coordination, parked_event_type, parked_attempts, parked_message, \
-     parked_at, updated_at) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
+pub(super) const INSERT: &str = "INSERT INTO coordination_projections (store_name, owner, \
+    generation, position, parked_position, parked_coordination, parked_event_type, \
+    parked_attempts, parked_message, parked_at, updated_at) \
+    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
 
 const RESTART: &str = "UPDATE coordination_projections SET generation = generation + 1, \
          position = coalesce($2::bigint, position), parked_position = NULL, \
@@ -155,17 +152,7 @@ impl Streams for PostgresJournal {
     }
 
     fn progress(&self, reply: JournalReply<(u64, Vec<Projection>)>) {
-        self.query_streams(reply, async |connection, _| {
-            let rows = connection.query_prepared(PROGRESS, &[]).await?;
-            let last = rows.first().map_or(Ok(0), |row| get(row, 11)).map(unsigned)?;
-            // If there are no projections, the join returns one row with a NULL name.
-            let has_name = |row: &&Row| !matches!(row.try_get::<_, Option<&str>>(0), Ok(None));
-            Ok((last, rows.iter().filter(has_name).map(projection).collect::<Result<_>>()?))
-        });
-    }
-
-    fn projections(&self, reply: JournalReply<Vec<Projection>>) {
-        self.query_streams(reply, async |connection, _| projections(connection).await);
+        self.query_streams(reply, async |connection, _| progress(connection).await);
     }
 
     fn claim_projection(&self, store: StoreName, reply: JournalReply<Option<Projection>>) {
@@ -173,7 +160,10 @@ impl Streams for PostgresJournal {
     }
 
     fn advance_projection(&self, projection: Projection, reply: JournalReply<bool>) {
-        self.query_streams(reply, async move |it, _| advance_projection(it, &projection).await);
+        let projection = Projection { updated_at: now(), ..projection };
+        self.query_streams(reply, async move |it, _| {
+            write_projection(it, ADVANCE, &projection).await
+        });
     }
 
     fn restart_projection(
@@ -190,13 +180,16 @@ impl Streams for PostgresJournal {
     }
 }
 
-/// Lists all projections, ordered by name.
-async fn projections(connection: &Connection) -> Result<Vec<Projection>> {
-    connection.query_prepared(PROJECTIONS, &[]).await?.iter().map(projection).collect()
+async fn progress(connection: &Connection) -> Result<(u64, Vec<Projection>)> {
+    let rows = connection.query_prepared(PROGRESS, &[]).await?;
+    let last = rows.first().map_or(Ok(0), |row| get(row, 11)).map(unsigned)?;
+    // If there are no projections, the join returns one row with a NULL name.
+    let has_name = |row: &&Row| !matches!(row.try_get::<_, Option<&str>>(0), Ok(None));
+    Ok((last, rows.iter().filter(has_name).map(projection).collect::<Result<_>>()?))
 }
 
 async fn find_projection(connection: &Connection, store: &StoreName) -> Result<Option<Projection>> {
-    Ok(projections(connection).await?.into_iter().find(|projection| projection.store == *store))
+    Ok(progress(connection).await?.1.into_iter().find(|projection| projection.store == *store))
 }
 
 /// Makes this process the projection's owner, unless another live process owns it.
@@ -222,54 +215,27 @@ async fn claim_projection(
     Ok(claimed.filter(|claimed| claimed.owner.as_ref() == Some(&inner.own)))
 }
 
-/// Inserts a projection moved from another journal, with no owner.
-pub(super) async fn insert_projection(
+/// Runs [`INSERT`] or [`ADVANCE`]. Returns whether the latter found the same owner and generation.
+pub(super) async fn write_projection(
     connection: &Connection,
+    sql: &'static str,
     projection: &Projection,
-) -> Result<()> {
+) -> Result<bool> {
     let parked = projection.parked.as_ref();
-    connection
-        .query_prepared(
-            INSERT,
-            &[
-                &projection.store.as_str(),
-                &signed(projection.position),
-                &signed(projection.generation),
-                &parked.map(|parked| signed(parked.position)),
-                &parked.map(|parked| parked.coordination.as_str()),
-                &parked.map(|parked| parked.kind.as_str()),
-                &parked.map(|parked| i64::from(parked.attempts)),
-                &parked.map(|parked| without_nul(&parked.message)),
-                &parked.map(|parked| Timestamptz(parked.at)),
-                &Timestamptz(projection.updated_at),
-            ],
-        )
-        .await
-        .map(drop)
-}
-
-/// Saves a projection's progress, if its owner and generation are unchanged.
-async fn advance_projection(connection: &Connection, projection: &Projection) -> Result<bool> {
-    let parked = projection.parked.as_ref();
-    let advanced = connection
-        .query_prepared(
-            ADVANCE,
-            &[
-                &projection.store.as_str(),
-                &projection.owner.as_ref().map(InstanceId::as_str),
-                &signed(projection.generation),
-                &signed(projection.position),
-                &parked.map(|parked| signed(parked.position)),
-                &parked.map(|parked| parked.coordination.as_str()),
-                &parked.map(|parked| parked.kind.as_str()),
-                &parked.map(|parked| i64::from(parked.attempts)),
-                &parked.map(|parked| without_nul(&parked.message)),
-                &parked.map(|parked| Timestamptz(parked.at)),
-                &Timestamptz(now()),
-            ],
-        )
-        .await?;
-    Ok(!advanced.is_empty())
+    let parameters: [Parameter<'_>; 11] = [
+        &projection.store.as_str(),
+        &projection.owner.as_ref().map(InstanceId::as_str),
+        &signed(projection.generation),
+        &signed(projection.position),
+        &parked.map(|parked| signed(parked.position)),
+        &parked.map(|parked| parked.coordination.as_str()),
+        &parked.map(|parked| parked.kind.as_str()),
+        &parked.map(|parked| i64::from(parked.attempts)),
+        &parked.map(|parked| without_nul(&parked.message)),
+        &parked.map(|parked| Timestamptz(parked.at)),
+        &Timestamptz(projection.updated_at),
+    ];
+    Ok(!connection.query_prepared(sql, &parameters).await?.is_empty())
 }
 
 /// Erases the data and metadata of events, and deletes the snapshots of their streams. Returns the

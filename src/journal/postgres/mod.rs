@@ -61,11 +61,12 @@ use tokio::runtime::{Builder, Runtime};
 pub use self::arrival::PostgresArrival;
 pub use self::backup::restore;
 pub use self::options::{ConnectionPool, PostgresJournalOptions};
+pub use crate::db::postgres::is_address as is_postgres;
 
 use self::batch::Statements;
 use self::error::{Connection, Result, Session, StorageError};
 use self::pool::Pool;
-use self::queue::{Removal, Request};
+use self::queue::Request;
 use self::reader::Reader;
 use self::shared::Inner;
 use self::values::Timestamptz;
@@ -78,24 +79,18 @@ use super::{
     JournalStatus, Meter, OpenCoordination, Removable, StoredCoordination, WatchedRead,
 };
 use crate::base::clock::now;
-use crate::base::sync::lock;
+use crate::base::sync::{join_unless_current, lock};
 use crate::db::instance;
 use crate::db::postgres::migration::{
     BYTES, PendingAddition, QUEUE_TAILS, create_event_tables, create_run_tables, has_journal,
     migrate_journal,
 };
-use crate::db::postgres::{Server, is_address};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 
 const COMPONENT: &str = "the PostgreSQL journal";
 /// The maximum bytes of requests per commit. Each request appears twice in the message, and
 /// PostgreSQL limits a message to 1 GiB.
 const BATCH_BYTES_MAX: usize = 128 << 20;
-
-/// Whether a journal location refers to a database rather than a file.
-pub fn is_postgres(location: &str) -> bool {
-    is_address(location)
-}
 
 /// A journal in a PostgreSQL database.
 pub struct PostgresJournal {
@@ -119,55 +114,39 @@ struct Opened {
 impl PostgresJournal {
     /// Opens the journal in the database at `dsn`, and creates any missing tables. Blocks.
     pub fn open(dsn: &str, options: PostgresJournalOptions) -> Result<Self, JournalError> {
-        let cannot = |reason: String| JournalError::Open { path: COMPONENT.to_owned(), reason };
-        let server = Server::parse(dsn, COMPONENT).map_err(|error| cannot(error.to_string()))?;
-        let own = instance::mint_instance_id().map_err(|error| cannot(error.to_string()))?;
-        let inner = Arc::new(Inner::new(server, own, options));
+        let inner = Arc::new(Inner::at(dsn, options, COMPONENT)?);
         let (sender, opened) = mpsc::channel();
         let shared = Arc::clone(&inner);
         let thread = thread::Builder::new()
             .name("unanimity-journal".to_owned())
             .spawn(move || run_thread(&shared, sender))
-            .map_err(|error| cannot(spawn_failure_reason(&error)))?;
-        let lost = || Err(JournalError::Closed);
-        let cluster = opened.recv().unwrap_or_else(|_| lost())?;
+            .map_err(|error| JournalError::no_thread(COMPONENT, &error))?;
+        let cluster = opened.recv().unwrap_or(Err(JournalError::Closed))?;
         let process = std::process::id();
         Ok(Self { cluster, inner, thread: Mutex::new(Some(thread)), process })
     }
 }
 
-fn spawn_failure_reason(error: &std::io::Error) -> String {
-    format!("{error}; this process must be able to start threads")
+fn new_runtime(path: &str) -> Result<Runtime, JournalError> {
+    let runtime = Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| JournalError::no_thread(path, &error))
 }
 
 /// The journal's thread. Opens the journal, sends the result to [`PostgresJournal::open`], and runs
 /// until the journal is closed.
 fn run_thread(inner: &Inner, result: mpsc::Sender<Result<ClusterId, JournalError>>) {
-    let path = || inner.label().to_owned();
-    let runtime = match Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            let _ = result.send(Err(JournalError::Open {
-                path: path(),
-                reason: spawn_failure_reason(&error),
-            }));
-            return;
-        }
-    };
-    let opened = match runtime.block_on(open(inner)) {
-        Ok(opened) => opened,
-        Err(error) => {
-            let _ = result.send(Err(error));
-            return;
-        }
+    let started = new_runtime(inner.label()).and_then(|it| Ok((it.block_on(open(inner))?, it)));
+    let (opened, runtime) = match started {
+        Ok(started) => started,
+        Err(error) => return drop(result.send(Err(error))),
     };
     // `PostgresJournal::open` waits for this, so nothing can have been queued yet.
     let _ = result.send(Ok(opened.cluster.clone()));
     if panic::catch_unwind(AssertUnwindSafe(|| run(&runtime, inner, opened))).is_ok() {
         return;
     }
-    let reason = "its writer failed because of a bug in unanimity; restart the process".to_owned();
-    let error = JournalError::Unavailable { path: path(), reason };
+    let reason = "its writer failed because of a bug in unanimity; restart the process";
+    let error = JournalError::unavailable(inner.label(), reason);
     inner.queue.shut(error.clone());
     let health = || inner.queue.listener.health_changed(Some(error.clone()));
     // The panic may have come from the listener, so each call to it is guarded separately.
@@ -183,9 +162,8 @@ fn run_thread(inner: &Inner, result: mpsc::Sender<Result<ClusterId, JournalError
 /// Runs the writer, the reader and the heartbeat until the queue is closed and empty.
 fn run(runtime: &Runtime, inner: &Inner, opened: Opened) {
     let (requests, received) = tokio::sync::mpsc::unbounded_channel();
-    inner.set_reader(requests.clone());
-    let (pool, by_key) = (Pool::new(inner), Pool::for_keys(inner));
-    let reader = Reader { inner, pool, by_key, requeue: requests.clone() };
+    inner.reader.get_or_init(|| requests.clone());
+    let reader = Reader { inner, pool: Pool::new(inner), by_key: Pool::for_keys(inner) };
     let (queries, asked) = tokio::sync::mpsc::unbounded_channel();
     let writer = Writer::new(inner, opened.writer, requests, queries);
     let writing = async {
@@ -210,7 +188,7 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
                 "{message}; check that the server is running, and check the dsn's user, \
                  password, database and privileges"
             );
-            JournalError::Open { path: label.to_owned(), reason }
+            JournalError::open(label, reason)
         }
         other => other.at(label),
     };
@@ -221,7 +199,7 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
     if inner.options.must_exist && !has_journal(&connection.client, label).await? {
         let reason =
             "this database has no journal; one is created when a service first uses the database";
-        return Err(JournalError::Open { path: label.to_owned(), reason: reason.to_owned() });
+        return Err(JournalError::open(label, reason));
     }
     migrate_journal(&connection.client, label).await?;
     let mut bytes = PendingAddition::new(&BYTES);
@@ -386,8 +364,8 @@ impl Journal for PostgresJournal {
         at_most: u64,
         reply: JournalReply<u64>,
     ) {
-        let removal = Removal { removable, removed: 0, at_most };
-        self.inner.queue.submit(Request::Retain(now() - age, removal, reply));
+        let removal = reader::removal(&self.inner, now() - age, removable, (0, at_most), reply);
+        self.inner.queue.submit(removal);
     }
 
     fn count_ended(&self, age: Duration, removable: Removable, reply: JournalReply<u64>) {
@@ -404,13 +382,8 @@ impl Journal for PostgresJournal {
         }
         self.inner.queue.shut(JournalError::Closed);
         let thread = lock(&self.thread).take();
-        // When called from a response callback, this runs on the journal's thread, which must not
-        // join itself.
-        if let Some(thread) = thread
-            && thread.thread().id() != thread::current().id()
-        {
-            // Any panic has already been reported to the listener.
-            let _ = thread.join();
+        if let Some(thread) = thread {
+            join_unless_current(thread);
         }
     }
 }

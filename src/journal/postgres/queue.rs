@@ -3,17 +3,17 @@
 //! `journal::queue` maintains the order. The queue is bounded because the engine limits the number
 //! of concurrent coordinations.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
 use super::query::Query;
+use crate::base::sync::lock;
 use crate::journal::queue::{self, Listener, QueuedWork};
 use crate::journal::runs::RunQuery;
 use crate::journal::{
-    Append, HistoryFilter, JournalError, JournalReply, Meter, OpenCoordination, Removable,
-    StoredCoordination,
+    Append, HistoryFilter, JournalError, JournalReply, Meter, OpenCoordination, StoredCoordination,
 };
 use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, StoreName};
@@ -36,22 +36,11 @@ pub(super) enum Request {
     Adopt(Vec<StoreName>, Option<Timestamp>, JournalReply<Vec<OpenCoordination>>),
     AdoptWoken(Vec<(StoreName, usize)>, JournalReply<Vec<OpenCoordination>>),
     IsUnused(CoordinationId, JournalReply<bool>),
-    /// Removes coordinations that finished before the given time.
-    Retain(Timestamp, Removal, JournalReply<u64>),
     /// Checks whether records can be written.
     Probe(JournalReply<()>),
     ReadRun(CoordinationId, RunQuery, JournalReply<Option<RunLog>>),
     /// A query from the `Streams` port.
     Streams(Box<dyn Query>),
-}
-
-/// The progress of a batched removal.
-pub(super) struct Removal {
-    pub(super) removable: Removable,
-    /// The number of coordinations removed so far.
-    pub(super) removed: u64,
-    /// The maximum number to remove in total.
-    pub(super) at_most: u64,
 }
 
 impl Request {
@@ -76,7 +65,6 @@ impl queue::Request for Request {
             Self::Adopt(.., reply) | Self::AdoptWoken(_, reply) => reply.send(Err(error)),
             Self::IsUnused(_, reply) => reply.send(Err(error)),
             Self::Probe(reply) => reply.send(Err(error)),
-            Self::Retain(_, _, reply) => reply.send(Err(error)),
         }
     }
 }
@@ -92,15 +80,9 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, QueuedWork<Request>> {
-        // Poisoning is ignored: nothing can panic under the lock, and the contents are always
-        // consistent.
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues records, or fails them if the queue is closed. See `Runs::append_chains`.
     pub(super) fn append(&self, batch: &mut Vec<Append>, chained: &[usize]) {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.waiting);
         if let Some(error) = waiting.shut.clone() {
             drop(waiting);
             return self.listener.fail(batch.drain(..), &error);
@@ -112,7 +94,7 @@ impl Queue {
 
     /// Queues a request, or fails it if the queue is closed.
     pub(super) fn submit(&self, request: Request) {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.waiting);
         if let Some(error) = waiting.shut.clone() {
             drop(waiting);
             return queue::Request::fail(request, error);
@@ -124,12 +106,12 @@ impl Queue {
 
     /// Closes the queue to new work. The writer still receives the work that is already queued.
     pub(super) fn shut(&self, error: JournalError) {
-        self.lock().shut.get_or_insert(error);
+        lock(&self.waiting).shut.get_or_insert(error);
         self.changed.notify_one();
     }
 
     pub(super) fn is_shut(&self) -> bool {
-        self.lock().shut.is_some()
+        lock(&self.waiting).shut.is_some()
     }
 
     /// Fails all queued work.
@@ -139,7 +121,7 @@ impl Queue {
 
     /// Takes the queued work without waiting.
     pub(super) fn take_now(&self, batch_max: usize) -> Work {
-        self.lock().take(batch_max)
+        lock(&self.waiting).take(batch_max)
     }
 
     /// Waits for work and takes it. Records that no caller is waiting for may be held back for
@@ -147,7 +129,7 @@ impl Queue {
     pub(super) async fn take(&self, batch_max: usize, lazy_wait: Duration) -> Work {
         loop {
             let due = {
-                let mut waiting = self.lock();
+                let mut waiting = lock(&self.waiting);
                 let is_bookkeeping =
                     waiting.appends.iter().all(|it| dispatcher::kind_of(&it.append.id).is_some());
                 let wait = if is_bookkeeping { lazy_wait.max(BOOKKEEPING_WAIT) } else { lazy_wait };

@@ -6,18 +6,20 @@
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::error::{Connection, Result, StorageError};
 use super::events::unsigned;
 use super::horizon::Holder;
 use super::pool::Pool;
-use super::queue::{Removal, Request};
+use super::query::boxed;
+use super::queue::Request;
 use super::shared::Inner;
 use super::table::{self, COLUMNS, StoredRow, first, get};
 use super::values::Timestamptz;
@@ -80,8 +82,6 @@ pub(super) struct Reader<'a> {
     pub(super) pool: Pool<'a>,
     /// The connections for statements that select by key.
     pub(super) by_key: Pool<'a>,
-    /// Queues the next batch of a removal behind other requests.
-    pub(super) requeue: UnboundedSender<Request>,
 }
 
 impl Reader<'_> {
@@ -120,7 +120,6 @@ impl Reader<'_> {
                 let read = async |it: &Connection, _: &Inner| run_table::read(it, &id, query).await;
                 reply.send(with_retries(self.inner, &self.pool, read).await);
             }
-            Request::Retain(cutoff, removal, reply) => self.retain(cutoff, removal, reply).await,
             // The writer handles these.
             request @ (Request::Adopt(..)
             | Request::AdoptWoken(..)
@@ -130,31 +129,29 @@ impl Reader<'_> {
             Request::Streams(query) => query.fail(JournalError::Closed),
         }
     }
+}
 
-    /// Removes one batch, and queues the next one behind other requests.
-    async fn retain(
-        &self,
-        cutoff: Timestamp,
-        Removal { removable, removed: before, at_most }: Removal,
-        reply: JournalReply<u64>,
-    ) {
-        let portion = u64::try_from(self.inner.options.portion).unwrap_or(u64::MAX);
-        let portion = i64::try_from(portion.min(at_most - before)).unwrap_or(i64::MAX);
-        let batch = async |connection: &Connection, _: &Inner| {
-            remove(connection, Timestamptz(cutoff), &removable, portion).await
-        };
-        match with_retries(self.inner, &self.pool, batch).await {
-            Ok(0) => reply.send(Ok(before)),
-            Ok(removed) if before + removed >= at_most => reply.send(Ok(before + removed)),
-            Ok(_) if self.inner.queue.is_shut() => reply.send(Err(JournalError::Closed)),
-            Ok(removed) => {
-                let removal = Removal { removable, removed: before + removed, at_most };
-                // If the reader has exited, dropping the reply reports the failure.
-                let _ = self.requeue.send(Request::Retain(cutoff, removal, reply));
-            }
-            Err(error) => reply.send(Err(error)),
+/// A request that removes one batch, and queues the next one behind other requests. `before` is the
+/// number removed so far.
+pub(super) fn removal(
+    inner: &Arc<Inner>,
+    cutoff: Timestamp,
+    removable: Removable,
+    (before, at_most): (u64, u64),
+    reply: JournalReply<u64>,
+) -> Request {
+    let portion = u64::try_from(inner.options.portion).unwrap_or(u64::MAX);
+    let portion = i64::try_from(portion.min(at_most - before)).unwrap_or(i64::MAX);
+    let (inner, rest) = (Arc::clone(inner), removable.clone());
+    let next = reply.after(move |removed: u64, reply| {
+        if removed == 0 || before + removed >= at_most {
+            return reply.send(Ok(before + removed));
         }
-    }
+        inner.send_to_reader(removal(&inner, cutoff, rest, (before + removed, at_most), reply));
+    });
+    Request::Query(boxed(next, async move |connection, _| {
+        remove(connection, Timestamptz(cutoff), &removable, portion).await
+    }))
 }
 
 /// Runs a query on a connection from `pool`. Retries for up to `patience` while the server is

@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
+use super::COMPONENT;
 use super::error::{Connection, Result, Session, StorageError};
 use super::notifications::{self, CHANNEL, Outbox, Woken};
 use super::options::PostgresJournalOptions;
 use super::queue::{Queue, Request};
 use crate::base::sync::lock;
+use crate::db::instance::mint_instance_id;
 use crate::db::postgres::{
     ConnectionOptions, Scope, Server, SynchronousCommit, confirm_visible_sql,
 };
@@ -58,7 +60,7 @@ pub(super) struct Inner {
     /// The scope of the journal's schema, once it has been opened.
     scope: OnceLock<Scope>,
     /// The reader's channel, for requests that need not wait for queued records.
-    reader: OnceLock<UnboundedSender<Request>>,
+    pub(super) reader: OnceLock<UnboundedSender<Request>>,
     /// How many times this process has checked for coordinations to adopt.
     pub(super) adoptions: AtomicU32,
     reconnected_at: Mutex<Option<Instant>>,
@@ -76,13 +78,12 @@ pub(super) enum HealthSource {
 
 impl Inner {
     pub(super) fn new(server: Server, own: InstanceId, options: PostgresJournalOptions) -> Self {
-        let has_writer_exited = watch::Sender::new(false);
         Self {
             server,
             own,
             queue: Queue::default(),
             options,
-            has_writer_exited,
+            has_writer_exited: watch::Sender::new(false),
             has_bytes: AtomicBool::new(false),
             has_events: AtomicBool::new(false),
             has_run_tables: AtomicBool::new(false),
@@ -100,10 +101,15 @@ impl Inner {
         }
     }
 
-    /// Sets the channel used by [`Self::send_to_reader`].
-    pub(super) fn set_reader(&self, reader: UnboundedSender<Request>) {
-        // This cannot fail: only the journal's thread sets it, once.
-        let _ = self.reader.set(reader);
+    /// The state of a new instance in the database at `dsn`. Errors name `path`.
+    pub(super) fn at(
+        dsn: &str,
+        options: PostgresJournalOptions,
+        path: &str,
+    ) -> Result<Self, JournalError> {
+        let server = Server::parse(dsn, COMPONENT).map_err(|it| JournalError::open(path, it))?;
+        let own = mint_instance_id().map_err(|it| JournalError::open(path, it))?;
+        Ok(Self::new(server, own, options))
     }
 
     /// Sends a request straight to the reader, without waiting for queued records.

@@ -28,10 +28,10 @@ use crate::base::failpoint;
 use crate::db::postgres::{confirm_visible_sql, test_write_sql};
 use crate::journal::queue::{Pending, Request as _};
 use crate::journal::{
-    Answer, Append, HistoryFilter, JournalError, JournalReply, OpenCoordination,
-    StoredCoordination, count_fitting,
+    Answer, Append, HistoryFilter, JournalError, OpenCoordination, StoredCoordination,
+    count_fitting,
 };
-use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 use crate::protocol::retry::{Backoff, Delays};
 
@@ -547,8 +547,19 @@ impl<'a> Writer<'a> {
 
     async fn serve(&mut self, request: Request) {
         match request {
-            Request::Adopt(stores, due_by, reply) => self.adopt((&stores, due_by), reply).await,
-            Request::AdoptWoken(wanted, reply) => self.adopt_woken(&wanted, reply).await,
+            Request::Adopt(stores, due_by, reply) => {
+                let wanted: Wanted<'_> = (&stores, due_by);
+                let adopted = self.adopt(async |it, inner, undriven| {
+                    adopt::adopt(it, inner, wanted, undriven).await
+                });
+                reply.send(adopted.await);
+            }
+            Request::AdoptWoken(wanted, reply) => {
+                let adopted = self.adopt(async |it, inner, undriven| {
+                    adopt::adopt_woken(it, inner, &wanted, undriven).await
+                });
+                reply.send(adopted.await);
+            }
             Request::Probe(reply) => reply.send(self.probe().await),
             Request::Streams(query) => {
                 if let Err(unsent) = self.streams.send(query) {
@@ -590,34 +601,16 @@ impl<'a> Writer<'a> {
         })
     }
 
-    async fn adopt(&mut self, wanted: Wanted<'_>, reply: JournalReply<Vec<OpenCoordination>>) {
-        let adopted = match (self.connect().await.map(drop), &self.connection) {
-            (Ok(()), Some((connection, _))) => {
-                adopt::adopt(connection, self.inner, wanted, &mut self.undriven).await
-            }
-            (connected, _) => connected.map(|()| Vec::new()),
-        };
-        reply.send(self.note_adopted(adopted));
-    }
-
-    async fn adopt_woken(
+    async fn adopt(
         &mut self,
-        wanted: &[(StoreName, usize)],
-        reply: JournalReply<Vec<OpenCoordination>>,
-    ) {
-        let adopted = match (self.connect().await.map(drop), &self.connection) {
-            (Ok(()), Some((connection, _))) => {
-                adopt::adopt_woken(connection, self.inner, wanted, &mut self.undriven).await
-            }
-            (connected, _) => connected.map(|()| Vec::new()),
-        };
-        reply.send(self.note_adopted(adopted));
-    }
-
-    fn note_adopted(
-        &mut self,
-        adopted: Result<Vec<(CachedCoordination, OpenCoordination)>>,
+        take: impl AsyncFnOnce(&Connection, &Inner, &mut Undriven) -> Result<Vec<Adopted>>,
     ) -> Result<Vec<OpenCoordination>, JournalError> {
+        let adopted = match (self.connect().await.map(drop), &self.connection) {
+            (Ok(()), Some((connection, _))) => {
+                take(connection, self.inner, &mut self.undriven).await
+            }
+            (connected, _) => connected.map(|()| Vec::new()),
+        };
         self.connection.take_if(|_| adopted.is_err());
         let adopted = adopted.map_err(|error| error.at(self.inner.label()))?;
         let mut open_coordinations = Vec::with_capacity(adopted.len());
@@ -628,6 +621,8 @@ impl<'a> Writer<'a> {
         Ok(open_coordinations)
     }
 }
+
+type Adopted = (CachedCoordination, OpenCoordination);
 
 impl Drop for Writer<'_> {
     /// Fails all work that callers are waiting for, since it may not have been written. Also runs

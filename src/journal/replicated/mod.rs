@@ -40,14 +40,13 @@ use super::{
     OpenCoordination, Removable, StoredCoordination, WatchedRead, fold, moving,
 };
 use crate::base::clock::now;
-use crate::base::reply::Reply;
-use crate::base::sync::lock;
+use crate::base::sync::{join_unless_current, lock};
 use crate::cluster::{self, ClusterError, ReplicatedLog};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::TransactionState;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
-use crate::protocol::replica::{Answer, Command, Coordination, Replica, Rules};
+use crate::protocol::replica::{Command, Coordination, Replica, Rules};
 
 /// The schema version of this journal's state.
 const SCHEMA: u32 = 1;
@@ -100,9 +99,8 @@ impl ReplicatedJournal {
         reply: JournalReply<T>,
         answer: impl FnOnce(&Replica) -> T + Send + 'static,
     ) {
-        let copied = Reply::new(move |copy: Result<Replica, JournalError>| match copy {
-            Ok(copy) => run_in_background(move || reply.send(Ok(answer(&copy)))),
-            Err(error) => reply.send(Err(error)),
+        let copied = reply.after(move |copy: Replica, reply| {
+            run_in_background(move || reply.send(Ok(answer(&copy))));
         });
         self.query::<Replica>(copied, Replica::clone);
     }
@@ -114,16 +112,11 @@ impl ReplicatedJournal {
         answer: impl FnOnce(&Replica) -> T + Send + 'static,
     ) {
         let inner = Arc::clone(&self.inner);
-        self.inner.after_appends(Box::new(move |ready| match ready {
-            Err(error) => reply.send(Err(error)),
-            Ok(()) => {
-                let log = Arc::clone(&inner.log);
-                log.read(Box::new(move |replica| {
-                    reply.send(
-                        cluster::query(replica, answer).map_err(|error| inner.journal_error(error)),
-                    );
-                }));
-            }
+        self.inner.after_appends(reply.after(move |(), reply| {
+            Arc::clone(&inner.log).read(Box::new(move |replica| {
+                let found = cluster::query(replica, answer);
+                reply.send(found.map_err(|error| inner.journal_error(error)));
+            }));
         }));
     }
 }
@@ -252,25 +245,18 @@ impl ReplicatedJournal {
         let commands = vec![Command::KeepAlive { lease: SESSION }, adopt];
         // A caller that wakes a run appends the ownership change first, so wait for pending
         // appends.
-        self.inner.after_appends(Box::new(move |ready| {
-            if let Err(error) = ready {
-                return reply.send(Err(error));
-            }
+        self.inner.after_appends(reply.after(move |(), reply| {
             let log = Arc::clone(&inner.log);
-            let answered = move |answers: Result<Vec<Answer>, ClusterError>| {
-                let found = answers.and_then(|_| {
-                    let mut found = Ok(Vec::new());
-                    inner.log.read_local(&mut |replica| {
-                        found = cluster::query(Ok(replica), |replica| {
-                            let known = lock(&known);
-                            adopted(replica, (inner.log.instance(), &known), &mut lock(&returned))
-                        });
+            inner.request(commands, reply, move |_| {
+                let mut found = Ok(Vec::new());
+                log.read_local(&mut |replica| {
+                    found = cluster::query(Ok(replica), |replica| {
+                        let known = lock(&known);
+                        adopted(replica, (log.instance(), &known), &mut lock(&returned))
                     });
-                    found
                 });
-                reply.send(found.map_err(|error| inner.journal_error(error)));
-            };
-            log.propose(commands, Reply::new(answered));
+                found
+            });
         }));
     }
 }
@@ -409,19 +395,16 @@ impl Journal for ReplicatedJournal {
         at_most: u64,
         reply: JournalReply<u64>,
     ) {
-        let unavailable = |reason: &str| {
-            let (path, reason) = ("the cluster".to_owned(), reason.to_owned());
-            Err(JournalError::Unavailable { path, reason })
-        };
+        let unavailable = |reason: &str| Err(JournalError::unavailable("the cluster", reason));
         match removable {
-            Removable::All => self.remove_oldest(ago(age), at_most, reply),
+            Removable::All => self.remove_oldest(now() - age, at_most, reply),
             Removable::WithIds(_) if !self.removes_by_id() => reply.send(unavailable(
                 "individual coordinations can be removed only after all nodes have been \
                  upgraded from version 0.1.0",
             )),
             Removable::WithIds(ids) => {
                 let count = usize::try_from(at_most).unwrap_or(usize::MAX).min(ids.len());
-                self.remove_by_id(ids[..count].to_vec(), ago(age), reply);
+                self.remove_by_id(ids[..count].to_vec(), now() - age, reply);
             }
             Removable::EventData(positions) => {
                 streams::remove_data(&self.inner, positions.to_vec(), reply);
@@ -439,7 +422,7 @@ impl Journal for ReplicatedJournal {
     }
 
     fn count_ended(&self, age: Duration, removable: Removable, reply: JournalReply<u64>) {
-        let before = ago(age);
+        let before = now() - age;
         let is_removable = move |stored: &StoredCoordination| {
             let is_old = stored.completed_at.is_some_and(|at| at < before);
             is_old
@@ -465,10 +448,7 @@ impl Journal for ReplicatedJournal {
         self.inner.close();
         let Some(thread) = lock(&self.thread).take() else { return };
         self.inner.log.journal_closed(&self.cluster, &self.stores);
-        if thread.thread().id() != std::thread::current().id() {
-            // Any panic has already been reported.
-            drop(thread.join());
-        }
+        join_unless_current(thread);
     }
 }
 
@@ -476,8 +456,4 @@ impl Drop for ReplicatedJournal {
     fn drop(&mut self) {
         self.close();
     }
-}
-
-fn ago(age: Duration) -> Timestamp {
-    now() - age
 }

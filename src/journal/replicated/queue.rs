@@ -5,17 +5,20 @@
 //! response only once its result is known.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use super::changes::ForeignChanges;
 use super::{BATCH_BYTES_MAX, fold_records};
 use crate::base::reply::Reply;
+use crate::base::sync::lock;
 use crate::cluster::{ClusterError, QuorumLost, ReplicaListener, ReplicatedLog};
 use crate::journal::changes::begins_change;
 use crate::journal::queue::Listener;
-use crate::journal::{Answer, Append, Durability, JournalError, Meter, count_fitting};
+use crate::journal::{
+    Answer, Append, Durability, JournalError, JournalReply, Meter, count_fitting,
+};
 use crate::model::record::Record;
 use crate::protocol::replica::{Answer as ReplicaAnswer, Command, Effect, Replica, Rules};
 
@@ -23,9 +26,6 @@ use crate::protocol::replica::{Answer as ReplicaAnswer, Command, Effect, Replica
 const BATCH_MAX: usize = 1_000;
 /// The delay before a failed proposal is retried, unless the quorum is restored sooner.
 const RETRY_WAIT: Duration = Duration::from_millis(50);
-
-/// A query that is waiting for the records queued before it.
-pub(super) type Query = Box<dyn FnOnce(Result<(), JournalError>) + Send>;
 
 struct Pending {
     append: Append,
@@ -40,7 +40,7 @@ struct State {
     queued: u64,
     done: u64,
     /// Each query, with the number of records queued before it.
-    queries: Vec<(u64, Query)>,
+    queries: Vec<(u64, JournalReply<()>)>,
     error: Option<JournalError>,
     /// If set, the queue is closed, and new work fails with this error.
     shut: Option<JournalError>,
@@ -69,16 +69,8 @@ impl Inner {
     pub(super) fn start(self: &Arc<Self>) -> Result<JoinHandle<()>, JournalError> {
         let inner = Arc::clone(self);
         let thread = thread::Builder::new().name("unanimity-journal".to_owned());
-        thread.spawn(move || inner.run()).map_err(|error| JournalError::Open {
-            path: self.log.location(),
-            reason: format!("{error}; this process must be able to start threads"),
-        })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Poisoning is ignored: nothing can panic under the lock, and the state is always
-        // consistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        let spawned = thread.spawn(move || inner.run());
+        spawned.map_err(|error| JournalError::no_thread(&self.log.location(), &error))
     }
 
     /// Whether the cluster has adopted these rules, according to this node's state.
@@ -92,14 +84,26 @@ impl Inner {
     pub(super) fn journal_error(&self, error: ClusterError) -> JournalError {
         match error {
             ClusterError::Closed => JournalError::Closed,
-            other => {
-                JournalError::Unavailable { path: self.log.location(), reason: other.to_string() }
-            }
+            other => JournalError::unavailable(&self.log.location(), other),
         }
     }
 
+    /// Proposes commands that are not appends, and replies with what `read` makes of the answers.
+    pub(super) fn request<T: 'static>(
+        self: &Arc<Self>,
+        commands: Vec<Command>,
+        reply: JournalReply<T>,
+        read: impl FnOnce(Vec<ReplicaAnswer>) -> Result<T, ClusterError> + Send + 'static,
+    ) {
+        let inner = Arc::clone(self);
+        let convert = move |answers: Result<Vec<ReplicaAnswer>, ClusterError>| {
+            answers.and_then(read).map_err(|error| inner.journal_error(error))
+        };
+        self.log.propose(commands, reply.from_answer(convert));
+    }
+
     pub(super) fn append(self: &Arc<Self>, batch: &mut Vec<Append>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if let Some(error) = state.shut.clone() {
             drop(state);
             return self.listener.fail(batch.drain(..), &error);
@@ -111,9 +115,9 @@ impl Inner {
         self.propose();
     }
 
-    /// Calls `query` once all records appended so far have been written, or with an error.
-    pub(super) fn after_appends(&self, query: Query) {
-        let mut state = self.lock();
+    /// Responds once all records appended so far have been written, or with an error.
+    pub(super) fn after_appends(&self, query: JournalReply<()>) {
+        let mut state = lock(&self.state);
         let error = state.shut.as_ref().or(state.error.as_ref()).cloned();
         if error.is_none() && state.done < state.queued {
             let before = state.queued;
@@ -121,13 +125,13 @@ impl Inner {
             return;
         }
         drop(state);
-        query(error.map_or(Ok(()), Err));
+        query.send(error.map_or(Ok(()), Err));
     }
 
     /// Proposes the queued records, unless a proposal is in flight. After a failure, even an empty
     /// batch is proposed, because queries fail until a proposal succeeds.
     fn propose(self: &Arc<Self>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.is_in_flight || state.waiting.is_empty() && state.error.is_none() {
             return;
         }
@@ -183,7 +187,7 @@ impl Inner {
         let answers =
             awaited.map(|(it, answer)| (it.append.token, self.answer_of(&it.append, answer)));
         let answers = answers.collect();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.done += count;
         let done = state.done;
         // Clear this before responding, so that a query issued after a response does not fail with
@@ -191,7 +195,7 @@ impl Inner {
         let has_recovered = state.error.take().is_some();
         drop(state);
         self.listener.answer(answers);
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         // Clear this after responding, so that the next proposal's responses come later.
         state.is_in_flight = false;
         let ready: Vec<_> = state.queries.extract_if(.., |(before, _)| *before <= done).collect();
@@ -200,7 +204,7 @@ impl Inner {
             self.listener.health_changed(None);
         }
         for (_, query) in ready {
-            query(Ok(()));
+            query.send(Ok(()));
         }
         self.propose();
         self.changed.notify_all();
@@ -244,7 +248,7 @@ impl Inner {
 
     /// Requeues the records of a failed proposal.
     fn put_back(&self, batch: Vec<Pending>, is_unknown: bool, error: &JournalError) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let all = batch.into_iter().map(|it| {
             let may_be_written = it.may_be_written || is_unknown;
             Pending { may_be_written, ..it }
@@ -262,20 +266,20 @@ impl Inner {
             self.listener.health_changed(Some(error.clone()));
         }
         for (_, query) in queries {
-            query(Err(error.clone()));
+            query.send(Err(error.clone()));
         }
-        self.lock().is_in_flight = false;
+        lock(&self.state).is_in_flight = false;
         self.changed.notify_all();
     }
 
     /// Whether the queue is closed.
     pub(super) fn is_shut(&self) -> bool {
-        self.lock().shut.is_some()
+        lock(&self.state).shut.is_some()
     }
 
     /// Fails all pending work, because the node has stopped or the journal is closed.
     fn end(&self, batch: Vec<Pending>, error: &JournalError) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.shut.get_or_insert(error.clone());
         state.is_in_flight = false;
         let waiting = std::mem::take(&mut state.waiting);
@@ -289,14 +293,14 @@ impl Inner {
         });
         self.listener.answer(failures.collect());
         for (_, query) in queries {
-            query(Err(error.clone()));
+            query.send(Err(error.clone()));
         }
         self.changed.notify_all();
     }
 
     /// Retries failed proposals until the journal is closed.
     fn run(self: Arc<Self>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         while state.shut.is_none() {
             let is_due = state.error.is_some() && !state.is_in_flight;
             let waited = self.changed.wait_timeout(state, RETRY_WAIT);
@@ -304,14 +308,14 @@ impl Inner {
             if is_due {
                 self.propose();
             }
-            state = self.lock();
+            state = lock(&self.state);
         }
     }
 
     /// Waits for the queued records to be written, then closes the queue. Does not wait if there is
     /// no quorum; the next owner then finishes the coordinations.
     pub(super) fn close(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         while state.shut.is_none()
             && state.error.is_none()
             && (state.is_in_flight || !state.waiting.is_empty())
@@ -332,7 +336,7 @@ pub(super) async fn run_simulated(inner: Weak<Inner>) {
     loop {
         tokio::time::sleep(RETRY_WAIT).await;
         let Some(inner) = inner.upgrade() else { return };
-        let state = inner.lock();
+        let state = lock(&inner.state);
         let is_due = state.error.is_some() && !state.is_in_flight;
         drop(state);
         if is_due {

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use super::ReplicatedJournal;
 use super::queue::Inner;
 use crate::base::reply::Reply;
-use crate::cluster::ClusterError;
 use crate::journal::{JournalError, JournalReply};
 use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
@@ -38,10 +37,7 @@ impl ReplicatedJournal {
     /// that is still needed.
     pub(super) fn remove_oldest(&self, before: Timestamp, at_most: u64, reply: JournalReply<u64>) {
         let inner = Arc::clone(&self.inner);
-        let then = Reply::new(move |before: Result<Timestamp, JournalError>| match before {
-            Ok(before) => forget(&inner, before, at_most, 0, reply),
-            Err(error) => reply.send(Err(error)),
-        });
+        let then = reply.after(move |before, reply| forget(&inner, before, at_most, 0, reply));
         self.query_in_background(then, move |replica| {
             let mut first_needed = before;
             replica.visit_latest(Some(before), &mut |it| {
@@ -63,10 +59,8 @@ impl ReplicatedJournal {
         reply: JournalReply<u64>,
     ) {
         let inner = Arc::clone(&self.inner);
-        let then = Reply::new(move |ids: Result<Vec<CoordinationId>, JournalError>| match ids {
-            Ok(ids) => propose(&inner, Command::ForgetThese { ids, before }, reply),
-            Err(error) => reply.send(Err(error)),
-        });
+        let then = reply
+            .after(move |ids, reply| propose(&inner, Command::ForgetThese { ids, before }, reply));
         self.query_in_background(then, move |replica| {
             ids.retain(|id| !is_needed(replica, id));
             ids
@@ -89,13 +83,8 @@ fn forget(inner: &Arc<Inner>, before: Timestamp, left: u64, count: u64, reply: J
 
 /// Proposes a removal, and replies with the number of coordinations removed.
 fn propose(inner: &Arc<Inner>, command: Command, reply: JournalReply<u64>) {
-    let same = Arc::clone(inner);
-    let answered = move |answers: Result<Vec<Answer>, ClusterError>| {
-        let count = |answers: Vec<Answer>| match answers.first() {
-            Some(Answer::Count(count)) => *count,
-            _ => 0,
-        };
-        reply.send(answers.map(count).map_err(|error| same.journal_error(error)));
-    };
-    inner.log.propose(vec![command], Reply::new(answered));
+    inner.request(vec![command], reply, |answers| match answers.first() {
+        Some(Answer::Count(count)) => Ok(*count),
+        _ => Ok(0),
+    });
 }

@@ -5,8 +5,6 @@
 use std::sync::Arc;
 
 use super::{ReplicatedJournal, SCHEMA, fold_records};
-use crate::base::reply::Reply;
-use crate::cluster::ClusterError;
 use crate::journal::runs::{self, Census, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{
     JournalError, JournalReply, JournalStatus, OpenCoordination, StoredCoordination, fold,
@@ -17,7 +15,7 @@ use crate::model::record::Record;
 use crate::model::run::{RunLog, RunState};
 use crate::model::sleep::WOKEN;
 use crate::model::time::Timestamp;
-use crate::protocol::replica::{Answer, Command, Coordination, Replica, Rules, RunKey};
+use crate::protocol::replica::{Command, Coordination, Replica, Rules, RunKey};
 
 impl Runs for ReplicatedJournal {
     fn is_enabled(&self) -> bool {
@@ -30,18 +28,14 @@ impl Runs for ReplicatedJournal {
         }
         // A node that has just started knows the members only after a read.
         let inner = Arc::clone(&self.inner);
-        let upgrade = Reply::new(move |read: Result<(), JournalError>| {
+        let upgrade = reply.after(move |(), reply| {
             let rules = inner.log.rules();
-            if read.is_err() || rules < Rules::RUNS {
+            if rules < Rules::RUNS {
                 let older = RunSupport::OlderProcess("a node of the cluster".to_owned());
-                return reply.send(read.map(|()| older));
+                return reply.send(Ok(older));
             }
             // In a new cluster, the leader may not have written the upgrade yet.
-            let log = Arc::clone(&inner.log);
-            let upgraded = move |answers: Result<Vec<Answer>, ClusterError>| {
-                answers.map(|_| RunSupport::Enabled).map_err(|error| inner.journal_error(error))
-            };
-            log.propose(vec![Command::Upgrade { rules }], reply.from_answer(upgraded));
+            inner.request(vec![Command::Upgrade { rules }], reply, |_| Ok(RunSupport::Enabled));
         });
         self.query(upgrade, |_| ());
     }

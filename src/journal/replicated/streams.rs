@@ -10,7 +10,6 @@ use std::sync::Arc;
 use super::queue::Inner;
 use super::{ReplicatedJournal, SESSION};
 use crate::base::clock::now;
-use crate::base::reply::Reply;
 use crate::cluster::ClusterError;
 use crate::journal::streams::{Projection, Streams};
 use crate::journal::{JournalError, JournalReply};
@@ -34,30 +33,19 @@ fn change<T: Send + 'static>(
     read: impl FnOnce(Answer) -> Result<T, Answer> + Send + 'static,
 ) {
     let inner = Arc::clone(inner);
-    Arc::clone(&inner).after_appends(Box::new(move |ready| {
-        if let Err(error) = ready {
-            return reply.send(Err(error));
-        }
+    Arc::clone(&inner).after_appends(reply.after(move |(), reply| {
         if !inner.follows(Rules::EVENTS) {
-            let reason =
-                "events cannot be stored until all of its nodes have been upgraded".to_owned();
-            let path = inner.log.location();
-            return reply.send(Err(JournalError::Unavailable { path, reason }));
+            let reason = "events cannot be stored until all of its nodes have been upgraded";
+            return reply.send(Err(JournalError::unavailable(&inner.log.location(), reason)));
         }
-        let log = Arc::clone(&inner.log);
         // A process without a session cannot own a projection.
         let commands = vec![Command::KeepAlive { lease: SESSION }, Command::Events { change }];
-        let answered = move |answers: Result<Vec<Answer>, ClusterError>| {
-            let answer = answers.and_then(|mut answers| {
-                let last = answers.pop().unwrap_or(Answer::Done);
-                read(last).map_err(|other| {
-                    let message = format!("unexpected response to an event change: {other:?}");
-                    ClusterError::Unknown { message }
-                })
-            });
-            reply.send(answer.map_err(|error| inner.journal_error(error)));
-        };
-        log.propose(commands, Reply::new(answered));
+        inner.request(commands, reply, move |mut answers| {
+            read(answers.pop().unwrap_or(Answer::Done)).map_err(|other| {
+                let message = format!("unexpected response to an event change: {other:?}");
+                ClusterError::Unknown { message }
+            })
+        });
     }));
 }
 
@@ -136,10 +124,6 @@ impl Streams for ReplicatedJournal {
         self.query_local(reply, |replica| {
             (replica.last_event(), replica.projections().cloned().collect())
         });
-    }
-
-    fn projections(&self, reply: JournalReply<Vec<Projection>>) {
-        self.query_local(reply, |replica| replica.projections().cloned().collect());
     }
 
     fn claim_projection(&self, store: StoreName, reply: JournalReply<Option<Projection>>) {

@@ -7,7 +7,7 @@ use crate::cluster::memory::{MemoryCluster, MemoryNode};
 use crate::journal::test_kit::{PATIENCE, wait};
 use crate::journal::{Answer as Told, Durability};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
-use crate::model::request::{CoordinationRequest, RequestParts, CoordinationType};
+use crate::model::request::{CoordinationRequest, CoordinationType, RequestParts};
 use crate::model::value::Value;
 
 enum Heard {

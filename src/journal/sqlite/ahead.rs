@@ -102,17 +102,7 @@ impl Overlay {
 
     /// How many coordinations are in each state.
     pub(super) fn states(&self, connection: &Connection) -> Result<HashMap<TransactionState, u64>> {
-        if self.0.is_empty() {
-            return states(connection);
-        }
-        // Use one transaction, because another process may be writing to the tables.
-        connection.execute_batch("BEGIN")?;
-        let counted = self.states_within(connection);
-        connection.execute_batch("COMMIT")?;
-        counted
-    }
-
-    fn states_within(&self, connection: &Connection) -> Result<HashMap<TransactionState, u64>> {
+        let _snapshot = super::table::snapshot(connection)?;
         let mut states = states(connection)?;
         let mut outdated = connection.prepare_cached(
             "SELECT state FROM coordination_transactions WHERE coordination_id = ?1",

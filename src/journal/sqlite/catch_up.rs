@@ -5,17 +5,21 @@
 //! after a failure, the view is discarded and reloaded; the end marker of a moved journal shuts the
 //! journal down.
 
+use std::path::Path;
 use std::time::Duration;
 
-use rusqlite::Connection;
+use rusqlite::{Connection, Transaction};
 
-use super::error::{Result, StorageError};
-use super::log;
+use super::error::{LOG_FOLDER, Result, StorageError};
+use super::portion::TableBatch;
 use super::table_writer::Tables;
 use super::view::View;
 use super::writer::Writer;
+use super::{JournalOptions, log, tag_of};
+use crate::db::identity::beside;
 use crate::db::instance::Instances;
 use crate::db::segments::{LogError, SegmentLog};
+use crate::model::ids::ClusterId;
 
 /// How many times a reload is retried because the tables changed concurrently.
 const RELOADS_MAX: u32 = 20;
@@ -45,14 +49,17 @@ impl Writer {
 
     /// Adds the records written by other processes to the view.
     pub(super) fn catch_up(&mut self) -> Result<()> {
-        if self.log.is_none() {
+        let (Some(log), Some(tables)) = (&mut self.log, self.tables.reading()) else {
             return Ok(());
-        }
-        let read = if self.is_view_valid { self.read_new_records() } else { self.reload() };
-        let read = match read {
-            // Another process applied the records to the tables and removed them from the log.
-            Err(StorageError::Log(LogError::Gap)) => self.reload(),
-            read => read,
+        };
+        let read = match self.is_view_valid.then(|| read_new_records(log, &mut self.view, tables)) {
+            // After a gap, another process has moved the records from the log to the tables.
+            None | Some(Err(StorageError::Log(LogError::Gap))) => {
+                let reloaded = reload(log, &mut self.view, tables);
+                self.is_view_valid = reloaded.is_ok();
+                reloaded
+            }
+            Some(read) => read,
         };
         if let Err(error @ StorageError::Moved(_)) = &read
             && !self.queue.is_shut()
@@ -63,43 +70,23 @@ impl Writer {
         }
         read
     }
+}
 
-    fn read_new_records(&mut self) -> Result<()> {
-        match (&mut self.log, self.tables.reading()) {
-            (Some(log), Some(tables)) => read_new_records(log, &mut self.view, tables),
-            _ => Ok(()),
+fn reload(log: &mut SegmentLog, view: &mut View, tables: &Connection) -> Result<()> {
+    let mut tries = 0;
+    loop {
+        *view = View::load(tables)?;
+        let rewound = log.rewind(view.tail()).map_err(StorageError::from);
+        match rewound.and_then(|()| read_new_records(log, view, tables)) {
+            // The tables changed between reading them and reading the log.
+            Err(StorageError::Log(LogError::Gap)) if tries < RELOADS_MAX => tries += 1,
+            read => return read,
         }
-    }
-
-    fn reload(&mut self) -> Result<()> {
-        let mut tries = 0;
-        loop {
-            let read = self.reload_once();
-            self.is_view_valid = read.is_ok();
-            match read {
-                // The tables changed between reading them and reading the log.
-                Err(StorageError::Log(LogError::Gap)) if tries < RELOADS_MAX => tries += 1,
-                read => return read,
-            }
-        }
-    }
-
-    fn reload_once(&mut self) -> Result<()> {
-        let (Some(log), Some(tables)) = (&mut self.log, self.tables.reading()) else {
-            return Ok(());
-        };
-        self.view = View::load(tables)?;
-        log.rewind(self.view.tail())?;
-        self.read_new_records()
     }
 }
 
 /// Adds the log records that are newer than the view to it.
-pub(super) fn read_new_records(
-    log: &mut SegmentLog,
-    view: &mut View,
-    tables: &Connection,
-) -> Result<()> {
+fn read_new_records(log: &mut SegmentLog, view: &mut View, tables: &Connection) -> Result<()> {
     log.catch_up(|position, payload| {
         if position <= view.tail() {
             return Ok(());
@@ -111,17 +98,35 @@ pub(super) fn read_new_records(
 /// Like [`read_new_records`], but reloads the tables if another process has moved records into
 /// them.
 pub(super) fn read_all(log: &mut SegmentLog, view: &mut View, tables: &Connection) -> Result<()> {
-    let mut reloads = 0;
-    loop {
-        match read_new_records(log, view, tables) {
-            Err(StorageError::Log(LogError::Gap)) if reloads < RELOADS_MAX => {
-                reloads += 1;
-                *view = View::load(tables)?;
-                log.rewind(view.tail())?;
-            }
-            read => return read,
+    match read_new_records(log, view, tables) {
+        Err(StorageError::Log(LogError::Gap)) => reload(log, view, tables),
+        read => read,
+    }
+}
+
+/// Applies the log of `file` to its tables. Returns the address in the log's end marker, if any.
+pub(super) fn apply_log(
+    tables: &Transaction<'_>,
+    file: &Path,
+    cluster: &ClusterId,
+    options: &JournalOptions,
+) -> Result<Option<String>> {
+    let (mut view, mut moved_to) = (View::load(tables)?, None);
+    let (folder, tag) = (beside(file, LOG_FOLDER), tag_of(cluster));
+    let (sizes, patience) = (options.segments, options.busy_timeout);
+    if let Some(mut log) = SegmentLog::open_to_read(&folder, tag, sizes, patience, view.tail())? {
+        let read = read_new_records(&mut log, &mut view, tables);
+        log.unlock();
+        match read {
+            Err(StorageError::Moved(to)) => moved_to = Some(to),
+            read => read?,
         }
     }
+    let (records, bytes) = (options.projection_chunk, options.projection_chunk_bytes);
+    while let Some(portion) = TableBatch::next(&view, records, bytes) {
+        view.projected(&portion.apply(tables)?);
+    }
+    Ok(moved_to)
 }
 
 /// Removes the log when the last process closes the journal, leaving a single file. The tables must

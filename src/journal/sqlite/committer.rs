@@ -9,16 +9,17 @@
 //! the journal down.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, TryLockError};
 use std::time::{Duration, Instant};
 
 use super::queue::{Queue, Wait};
 use super::writer::Writer;
+use crate::base::sync::lock;
 use crate::journal::JournalError;
 
 /// Gives one thread at a time access to the writer.
 pub(super) struct Committer {
-    /// `None` once the journal has shut down.
+    /// `None` once the journal has shut down. A panic removes it, so it is never inconsistent.
     writer: Mutex<Option<Writer>>,
     queue: Arc<Queue>,
     path: String,
@@ -33,10 +34,10 @@ impl Committer {
     /// The writer thread. Runs until the queue is closed and empty.
     pub(super) fn run(&self) {
         loop {
-            let wait = self.lock().as_ref().map(Writer::wait);
+            let wait = lock(&self.writer).as_ref().map(Writer::wait);
             let Some(wait) = wait else { return };
             self.queue.wait(&wait);
-            let mut writer = self.lock();
+            let mut writer = lock(&self.writer);
             self.with_writer(&mut writer, |writer| {
                 let is_last = writer.run_once();
                 if is_last {
@@ -81,10 +82,8 @@ impl Committer {
     }
 
     fn fail_after_panic(&self, writer: &mut Writer) {
-        let path = self.path.clone();
-        let reason =
-            "its writer failed because of a bug in unanimity; restart the process".to_owned();
-        let error = JournalError::Unavailable { path, reason };
+        let reason = "its writer failed because of a bug in unanimity; restart the process";
+        let error = JournalError::unavailable(&self.path, reason);
         let queue = &self.queue;
         queue.shut(error.clone());
         let health = || queue.listener.health_changed(Some(error.clone()));
@@ -97,11 +96,6 @@ impl Committer {
         if calls.iter().any(Result::is_err) {
             tracing::error!(%error, "the journal's listener also panicked");
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Writer>> {
-        // A panic removes the writer, so the lock never guards inconsistent state.
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

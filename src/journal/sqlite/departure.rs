@@ -12,19 +12,16 @@
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::PathBuf;
-use std::sync::mpsc;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
 
 use super::error::{LOG_FOLDER, Result, StorageError};
-use super::portion::TableBatch;
-use super::view::View;
 use super::writer::Writer;
 use super::{
     JournalOptions, ResolvedLocation, SqliteJournal, catch_up, event_table, log, table, tag_of,
 };
 use crate::base::failpoint;
-use crate::base::reply::Reply;
+use crate::base::reply::channel;
 use crate::db::identity::beside;
 use crate::db::instance::Instances;
 use crate::db::postgres::copy::TableRows;
@@ -218,8 +215,7 @@ impl Departure {
         if !self.tracks_changes_for(to)? {
             let reason = "another `unanimity move` was started or cancelled at the same time; \
                 make sure that only one is running, then start the move again";
-            let (path, reason) = (self.path.clone(), reason.to_owned());
-            return Err(JournalError::Unavailable { path, reason });
+            return Err(JournalError::unavailable(&self.path, reason));
         }
         self.at(changes)
     }
@@ -292,9 +288,8 @@ impl Departure {
             Err(error) => return self.is_moved_to(to, error),
             Ok(journal) => journal,
         };
-        let (sender, ended) = mpsc::channel();
+        let (reply, ended) = channel();
         let address = to.to_owned();
-        let reply = Reply::new(move |answer: Result<(), JournalError>| drop(sender.send(answer)));
         journal.submit(reply, move |writer, reply| {
             reply.send(writer.seal_log(&address).map_err(|error| error.at(&writer.path)));
         });
@@ -332,10 +327,7 @@ impl Departure {
     /// The processes that have the journal open, for display.
     pub(in crate::journal) fn processes(&self) -> Result<Vec<String>, JournalError> {
         let alive = Instances::observe(&self.file).and_then(|observed| observed.others_alive());
-        alive.map_err(|error| JournalError::Open {
-            path: self.path.clone(),
-            reason: error.to_string(),
-        })
+        alive.map_err(|error| JournalError::open(&self.path, error))
     }
 
     /// Applies the rest of the log to the tables, once every process has closed the journal.
@@ -348,26 +340,10 @@ impl Departure {
     fn write_tables(&mut self, moved_to: Option<&str>) -> Result<()> {
         let transaction =
             self.connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let mut view = View::load_within(&transaction)?;
-        let folder = beside(&self.file, LOG_FOLDER);
-        let (sizes, patience) = (self.options.segments, self.options.busy_timeout);
-        let tag = tag_of(&self.cluster);
-        let mut has_ended = log::MOVED_TO.get(&transaction)?.is_some();
-        if let Some(mut log) = SegmentLog::open_to_read(&folder, tag, sizes, patience, view.tail())?
-        {
-            let read = catch_up::read_new_records(&mut log, &mut view, &transaction);
-            log.unlock();
-            match read {
-                Err(StorageError::Moved(_)) => has_ended = true,
-                read => read?,
-            }
-        }
+        let marker = catch_up::apply_log(&transaction, &self.file, &self.cluster, &self.options)?;
+        let has_ended = marker.is_some() || log::MOVED_TO.get(&transaction)?.is_some();
         if moved_to.is_some() && !has_ended {
             return Err(StorageError::Corrupt("its log has no end marker yet".to_owned()));
-        }
-        let (records, bytes) = (self.options.projection_chunk, self.options.projection_chunk_bytes);
-        while let Some(portion) = TableBatch::next(&view, records, bytes) {
-            view.projected(&portion.apply(&transaction)?);
         }
         if let Some(to) = moved_to {
             log::MOVED_TO.set(&transaction, to)?;

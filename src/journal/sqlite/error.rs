@@ -64,16 +64,7 @@ impl StorageError {
                 error.sqlite_error_code(),
                 Some(ErrorCode::DiskFull | ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked)
             ),
-            Self::Corrupt(_)
-            | Self::LogMissing(_)
-            | Self::Backup(_)
-            | Self::IsBackup
-            | Self::IsCopy(_)
-            | Self::Moved(_)
-            | Self::Outdated
-            | Self::Log(_)
-            | Self::Thread(_) => false,
-            Self::Sync(_) | Self::Reopen(_) => true,
+            other => matches!(other, Self::Sync(_) | Self::Reopen(_)),
         }
     }
 
@@ -99,17 +90,14 @@ impl StorageError {
             Self::Sqlite(error) => from_sqlite(path, error),
             Self::Corrupt(found) => damaged(path, found),
             Self::LogMissing(folder) => log_missing(path, folder),
-            Self::Backup(message) => {
-                let reason = message.clone();
-                JournalError::Unavailable { path: path.to_owned(), reason }
-            }
+            Self::Backup(message) => JournalError::unavailable(path, message),
             Self::IsBackup => {
                 let reason = format!(
                     "it is a backup, and running a service on it could roll back other services' \
                      transactions; run `unanimity restore {path} --journal NEW`, and use the new \
                      file"
                 );
-                JournalError::Open { path: path.to_owned(), reason }
+                JournalError::open(path, reason)
             }
             Self::IsCopy(original) => {
                 let reason = format!(
@@ -118,21 +106,18 @@ impl StorageError {
                      original, or if that is lost, run `unanimity restore {path} --journal NEW` \
                      and use the new file"
                 );
-                JournalError::Open { path: path.to_owned(), reason }
+                JournalError::open(path, reason)
             }
             Self::Moved(to) => JournalError::Moved { path: path.to_owned(), to: to.clone() },
             Self::Outdated => {
                 let reason = "its schema must be upgraded before it can be read, but its disk is \
                     full; free some space";
-                JournalError::Unavailable { path: path.to_owned(), reason: reason.to_owned() }
+                JournalError::unavailable(path, reason)
             }
             Self::Sync(message) => unsynced(path, message),
             Self::Log(error) => from_log(path, error),
             Self::Reopen(error) => error.clone().into(),
-            Self::Thread(error) => {
-                let reason = format!("{error}; this process must be able to start threads");
-                JournalError::Open { path: path.to_owned(), reason }
-            }
+            Self::Thread(error) => JournalError::no_thread(path, error),
         }
     }
 }
@@ -146,7 +131,7 @@ fn log_missing(path: &str, folder: &Path) -> JournalError {
          version 0.1.0 kept the folder next to the link",
         folder.display()
     );
-    JournalError::Open { path: path.to_owned(), reason }
+    JournalError::open(path, reason)
 }
 
 fn unsynced(path: &str, message: &str) -> JournalError {
@@ -154,7 +139,7 @@ fn unsynced(path: &str, message: &str) -> JournalError {
         "it could not be synced to disk ({message}); check the disk, then restart the service, \
          which will finish the recorded coordinations"
     );
-    JournalError::Unavailable { path: path.to_owned(), reason }
+    JournalError::unavailable(path, reason)
 }
 
 /// The suffix appended to the journal's file name to form the name of the segment folder.
@@ -181,7 +166,7 @@ fn from_log(path: &str, error: &LogError) -> JournalError {
                  start them again",
                 folder.display()
             );
-            return JournalError::Unavailable { path: path.to_owned(), reason };
+            return JournalError::unavailable(path, reason);
         }
         LogError::Busy => {
             let holder = process::holder_of(Path::new(&format!("{path}{LOG_FOLDER}/lock")));
@@ -189,7 +174,7 @@ fn from_log(path: &str, error: &LogError) -> JournalError {
                 "its log is locked by {}; writing resumes when that process continues or exits",
                 holder.as_deref().unwrap_or("another process")
             );
-            return JournalError::Unavailable { path: path.to_owned(), reason };
+            return JournalError::unavailable(path, reason);
         }
         LogError::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
             "free some space, and writing will resume automatically"
@@ -198,8 +183,7 @@ fn from_log(path: &str, error: &LogError) -> JournalError {
             "check the disk and this process's permissions; the write is retried until it succeeds"
         }
     };
-    let reason = format!("cannot write to its log: {error}; {advice}");
-    JournalError::Unavailable { path: path.to_owned(), reason }
+    JournalError::unavailable(path, format!("cannot write to its log: {error}; {advice}"))
 }
 
 fn damaged(path: &str, found: &str) -> JournalError {
@@ -222,8 +206,7 @@ fn from_sqlite(path: &str, error: &rusqlite::Error) -> JournalError {
         }
         _ => "check the disk",
     };
-    let reason = format!("{error}; {advice}");
-    JournalError::Unavailable { path: path.to_owned(), reason }
+    JournalError::unavailable(path, format!("{error}; {advice}"))
 }
 
 impl From<DbError> for JournalError {

@@ -5,21 +5,17 @@
 //! the table and log locks are held for only one query at a time.
 
 use std::ffi::OsStr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use rusqlite::{Connection, TransactionBehavior};
 
 use super::ahead::Overlay;
-use super::error::{LOG_FOLDER, Result, StorageError};
-use super::portion::TableBatch;
-use super::view::View;
-use super::{JournalOptions, ResolvedLocation, catch_up, log, query, run_table, table, tag_of};
+use super::error::{Result, StorageError};
+use super::{JournalOptions, ResolvedLocation, catch_up, log, query, run_table, table};
 use crate::base::clock::now;
-use crate::db::identity::beside;
 use crate::db::instance::Instances;
-use crate::db::segments::SegmentLog;
 use crate::db::sqlite::migration::JOURNAL;
 use crate::db::sqlite::{self as database, Location};
 use crate::journal::queue::Listener;
@@ -32,40 +28,19 @@ use crate::model::census::CensusQuery;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::run::RunLog;
 
-/// Runs each query on tables that are brought up to date in memory.
-struct FullDiskReader {
-    file: PathBuf,
-    /// For display.
-    path: String,
-    options: JournalOptions,
-}
-
-impl FullDiskReader {
-    /// Runs a query on tables that contain every record.
-    fn answer<T>(&self, answer: impl FnOnce(&Connection) -> Result<T>) -> Result<T, JournalError> {
-        self.try_answer(answer).map_err(|error| error.at(&self.path))
-    }
-
-    fn try_answer<T>(&self, answer: impl FnOnce(&Connection) -> Result<T>) -> Result<T> {
-        let mut connection = database::open_on_full_disk(&self.file, self.options.busy_timeout)
-            .map_err(StorageError::Reopen)?;
-        // Rolled back when dropped.
-        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let mut view = View::load_within(&transaction)?;
-        let folder = beside(&self.file, LOG_FOLDER);
-        let (sizes, patience) = (self.options.segments, self.options.busy_timeout);
-        let tag = tag_of(&cluster(&transaction)?);
-        if let Some(mut log) = SegmentLog::open_to_read(&folder, tag, sizes, patience, view.tail())?
-        {
-            let read = catch_up::read_new_records(&mut log, &mut view, &transaction);
-            log.unlock();
-            read?;
-        }
-        let (records, bytes) = (self.options.projection_chunk, self.options.projection_chunk_bytes);
-        while let Some(portion) = TableBatch::next(&view, records, bytes) {
-            view.projected(&portion.apply(&transaction)?);
-        }
-        answer(&transaction)
+/// Runs a query on tables that are brought up to date in memory.
+fn read<T>(
+    file: &Path,
+    options: &JournalOptions,
+    answer: impl FnOnce(&Connection) -> Result<T>,
+) -> Result<T> {
+    let mut connection =
+        database::open_on_full_disk(file, options.busy_timeout).map_err(StorageError::Reopen)?;
+    // Rolled back when dropped.
+    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    match catch_up::apply_log(&transaction, file, &cluster(&transaction)?, options)? {
+        Some(to) => Err(StorageError::Moved(to)),
+        None => answer(&transaction),
     }
 }
 
@@ -80,7 +55,10 @@ fn cluster(connection: &Connection) -> Result<ClusterId> {
 
 /// A journal that is read-only because its disk is full.
 pub(in crate::journal) struct FullDiskJournal {
-    reader: FullDiskReader,
+    file: PathBuf,
+    /// For display.
+    path: String,
+    options: JournalOptions,
     cluster: ClusterId,
     instances: Instances,
     listener: Listener,
@@ -94,21 +72,20 @@ impl FullDiskJournal {
     ) -> Result<Self, JournalError> {
         let ResolvedLocation { location, path, .. } = ResolvedLocation::of(location)?;
         let Location::File(file) = location else {
-            let reason = "it is in memory".to_owned();
-            return Err(JournalError::Open { path, reason });
+            return Err(JournalError::open(&path, "it is in memory"));
         };
-        let instances = Instances::observe(&file).map_err(|error| JournalError::Open {
-            path: path.clone(),
-            reason: error.to_string(),
-        })?;
-        let reader = FullDiskReader { file, path, options };
-        let cluster = reader.answer(cluster)?;
-        Ok(Self { reader, cluster, instances, listener: Listener::default() })
+        let instances = Instances::observe(&file).map_err(|it| JournalError::open(&path, it))?;
+        let cluster = read(&file, &options, cluster).map_err(|error| error.at(&path))?;
+        Ok(Self { file, path, options, cluster, instances, listener: Listener::default() })
+    }
+
+    fn answer<T>(&self, answer: impl FnOnce(&Connection) -> Result<T>) -> Result<T, JournalError> {
+        read(&self.file, &self.options, answer).map_err(|error| error.at(&self.path))
     }
 
     fn disk_full(&self) -> JournalError {
         let reason = "its disk is full, so it is read-only until you free some space";
-        JournalError::Unavailable { path: self.reader.path.clone(), reason: reason.to_owned() }
+        JournalError::unavailable(&self.path, reason)
     }
 }
 
@@ -122,16 +99,15 @@ impl Runs for FullDiskJournal {
     }
 
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
-        reply.send(self.reader.answer(|tables| super::runs::read(tables, (&id, query), None)));
+        reply.send(self.answer(|tables| super::runs::read(tables, (&id, query), None)));
     }
 
     fn census(&self, query: CensusQuery, reply: JournalReply<Census>) {
-        let path = &self.reader.path;
-        reply.send(self.reader.answer(|it| run_table::census(it, &query, path, &self.instances)));
+        reply.send(self.answer(|it| run_table::census(it, &query, &self.path, &self.instances)));
     }
 
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
-        reply.send(self.reader.answer(|tables| super::runs::list(tables, &filter)));
+        reply.send(self.answer(|tables| super::runs::list(tables, &filter)));
     }
 }
 
@@ -157,11 +133,11 @@ impl Journal for FullDiskJournal {
     }
 
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
-        reply.send(self.reader.answer(|tables| table::find_all(tables, &ids)));
+        reply.send(self.answer(|tables| table::find_all(tables, &ids)));
     }
 
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>) {
-        reply.send(self.reader.answer(|tables| Overlay::default().history(tables, &filter)));
+        reply.send(self.answer(|tables| Overlay::default().history(tables, &filter)));
     }
 
     fn adopt(&self, _: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
@@ -169,7 +145,7 @@ impl Journal for FullDiskJournal {
     }
 
     fn find_unknown(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<CoordinationId>>) {
-        reply.send(self.reader.answer(|tables| query::ids_without_row(tables, ids)));
+        reply.send(self.answer(|tables| query::ids_without_row(tables, ids)));
     }
 
     fn is_alone(&self) -> bool {
@@ -177,9 +153,9 @@ impl Journal for FullDiskJournal {
     }
 
     fn status(&self, reply: JournalReply<JournalStatus>) {
-        let (path, ahead) = (&self.reader.path, Overlay::default());
+        let (path, ahead) = (&self.path, Overlay::default());
         let status = |tables: &Connection| query::status(tables, &ahead, path, &self.instances);
-        reply.send(self.reader.answer(status));
+        reply.send(self.answer(status));
     }
 
     fn retain_some(&self, _: Duration, _: Removable, _: u64, reply: JournalReply<u64>) {
@@ -188,7 +164,7 @@ impl Journal for FullDiskJournal {
 
     fn count_ended(&self, age: Duration, removable: Removable, reply: JournalReply<u64>) {
         let cutoff = now() - age;
-        reply.send(self.reader.answer(|tables| query::count_ended(tables, cutoff, &removable)));
+        reply.send(self.answer(|tables| query::count_ended(tables, cutoff, &removable)));
     }
 
     fn shrink(&self, reply: JournalReply<u64>) {

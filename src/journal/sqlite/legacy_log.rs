@@ -147,7 +147,7 @@ impl Import<'_> {
         if !is_begin && !self.begun.contains(&entry.id) && is_known(view, tables, entry)? {
             return Ok(Verdict::AlreadyWritten);
         }
-        let own = placeholder_owner()?;
+        let own = InstanceId::nobody();
         let context = validation::Context { path: self.opening.path, own: &own, overload: None };
         let verdict = validation::validate(tables, view, pending, &context)?;
         match &verdict {
@@ -171,9 +171,4 @@ fn is_known(view: &View, tables: &rusqlite::Connection, entry: &LogEntry) -> Res
         (open.epoch, open.at) == (entry.epoch, entry.at) && open.record == entry.record
     };
     Ok(cached.is_ended() || cached.records.iter().any(is_same))
-}
-
-/// An instance id that owns no coordination.
-fn placeholder_owner() -> Result<InstanceId> {
-    InstanceId::new("nobody").map_err(|error| StorageError::Corrupt(error.to_string()))
 }

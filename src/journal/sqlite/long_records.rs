@@ -34,16 +34,7 @@ impl LongRecords {
 
     /// Removes the long records from a batch. Each is queued once it is on disk.
     pub(super) fn take_from(&self, batch: &mut Vec<Append>) {
-        if !batch.iter().any(is_long) {
-            return;
-        }
-        for append in std::mem::take(batch) {
-            if is_long(&append) {
-                self.send(append);
-            } else {
-                batch.push(append);
-            }
-        }
+        batch.extract_if(.., |append| is_long(append)).for_each(|append| self.send(append));
     }
 
     fn send(&self, append: Append) {

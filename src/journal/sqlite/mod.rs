@@ -98,7 +98,7 @@ use super::{
     JournalStatus, Meter, OpenCoordination, Removable, StoredCoordination, Unrecorded, WatchedRead,
 };
 use crate::base::clock::now;
-use crate::base::sync::lock;
+use crate::base::sync::{join_unless_current, lock};
 use crate::db::identity::{RealPath, beside};
 use crate::db::instance::{self, Instances};
 use crate::db::private;
@@ -425,7 +425,7 @@ fn cannot_start(path: &str, error: &std::io::Error) -> JournalError {
         "{error}; this process must be able to start threads and write to the folder \
          {path}-instances"
     );
-    JournalError::Open { path: path.to_owned(), reason }
+    JournalError::open(path, reason)
 }
 
 /// Returns the journal's id. The first process to open the journal generates it.
@@ -642,12 +642,7 @@ impl Journal for SqliteJournal {
         self.deliveries.close();
         let thread = lock(&self.writer).take();
         let Some(thread) = thread else { return };
-        // When called from a response callback, this runs on the writer thread, which must not join
-        // itself.
-        if thread.thread().id() != thread::current().id() {
-            // Any panic has already been reported to the listener.
-            let _ = thread.join();
-        }
+        join_unless_current(thread);
         self.instances.leave();
     }
 }

@@ -50,8 +50,6 @@ pub struct JournalOptions {
     pub busy_timeout: Duration,
     /// The sizes of the log segments. Default 256 KiB, growing to 16 MiB.
     pub segments: SegmentSizes,
-    /// The maximum number of 4 KiB pages in the file. Default `None`, so only the disk limits it.
-    pub pages_max: Option<u32>,
     /// Files up to this size are checked for corruption when they are opened. Default 64 MiB.
     pub check_bytes_max: u64,
     /// Whether a copy without its log may be opened for inspection. Default false, because its
@@ -78,7 +76,6 @@ impl Default for JournalOptions {
             pool: ConnectionPool::default(),
             busy_timeout: Duration::from_secs(5),
             segments: SegmentSizes { first: 256 << 10, most: 16 << 20, total: None },
-            pages_max: None,
             check_bytes_max: 64 << 20,
             opens_partial_copies: false,
         }
@@ -87,10 +84,7 @@ impl Default for JournalOptions {
 
 impl JournalOptions {
     pub(super) fn open_options(&self) -> OpenOptions {
-        OpenOptions {
-            busy_timeout: self.busy_timeout,
-            pages_max: self.pages_max,
-            check_bytes_max: self.check_bytes_max,
-        }
+        let Self { busy_timeout, check_bytes_max, .. } = *self;
+        OpenOptions { busy_timeout, pages_max: None, check_bytes_max }
     }
 }

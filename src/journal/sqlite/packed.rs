@@ -60,10 +60,6 @@ impl PackBuffer {
     }
 }
 
-fn take<'a>(left: &mut &'a [u8], count: usize) -> Option<&'a [u8]> {
-    left.split_off(..count)
-}
-
 trait Pack: Sized {
     fn pack(&self, buffer: &mut PackBuffer);
     fn unpack(left: &mut &[u8]) -> Option<Self>;
@@ -77,7 +73,7 @@ macro_rules! numbers {
             }
 
             fn unpack(left: &mut &[u8]) -> Option<Self> {
-                take(left, size_of::<Self>())?.try_into().ok().map(Self::from_le_bytes)
+                left.split_off(..size_of::<Self>())?.try_into().ok().map(Self::from_le_bytes)
             }
         }
     )*};
@@ -115,38 +111,39 @@ macro_rules! unit_enums {
     )*};
 }
 
-/// Packs ids, which are validated again when they are unpacked.
-macro_rules! ids {
-    ($($name:ident)*) => {$(
+/// Packs strings and ids. `$new` converts a `&str` back, and validates an id again.
+macro_rules! texts {
+    ($($name:ident)* => $new:expr) => {$(
         impl Pack for $name {
             fn pack(&self, buffer: &mut PackBuffer) {
                 pack_bytes(self.as_str().as_bytes(), buffer);
             }
 
             fn unpack(left: &mut &[u8]) -> Option<Self> {
-                Self::new(std::str::from_utf8(unpack_bytes(left)?).ok()?).ok()
+                std::str::from_utf8(unpack_bytes(left)?).ok().and_then($new)
             }
         }
     )*};
 }
 
-/// Packs string types.
-macro_rules! texts {
+/// Packs pointers as their targets.
+macro_rules! pointers {
     ($($name:ident)*) => {$(
-        impl Pack for $name {
+        impl<T: Pack> Pack for $name<T> {
             fn pack(&self, buffer: &mut PackBuffer) {
-                pack_bytes(self.as_bytes(), buffer);
+                (**self).pack(buffer);
             }
 
             fn unpack(left: &mut &[u8]) -> Option<Self> {
-                std::str::from_utf8(unpack_bytes(left)?).ok().map(Self::from)
+                T::unpack(left).map(Self::new)
             }
         }
     )*};
 }
 
-numbers! { u8 u32 u64 i64 }
-texts! { String Text }
+numbers! { u8 u16 u32 u64 i64 }
+pointers! { Arc Box }
+texts! { String Text => |text| Some(Self::from(text)) }
 
 unit_enums! {
     CoordinationType {
@@ -162,7 +159,7 @@ unit_enums! {
     StepState { Pending, Executing, Completed, Failed, Compensating, Compensated, Parked }
 }
 
-ids! { CoordinationId InstanceId StoreName }
+texts! { CoordinationId InstanceId StoreName => |text| Self::new(text).ok() }
 
 fields! {
     Timestamp { 0 }
@@ -207,8 +204,8 @@ fn pack_bytes(bytes: &[u8], buffer: &mut PackBuffer) {
 }
 
 fn unpack_bytes<'a>(left: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = unpack_length(left)?;
-    take(left, length)
+    let length = usize::from(u16::unpack(left)?);
+    left.split_off(..length)
 }
 
 /// Two bytes are enough, because the buffer limit is below 64 KiB.
@@ -219,10 +216,6 @@ fn pack_length(length: usize, buffer: &mut PackBuffer) {
     }
 }
 
-fn unpack_length(left: &mut &[u8]) -> Option<usize> {
-    take(left, 2)?.try_into().ok().map(u16::from_le_bytes).map(usize::from)
-}
-
 impl Pack for Duration {
     fn pack(&self, buffer: &mut PackBuffer) {
         self.as_secs().pack(buffer);
@@ -231,26 +224,6 @@ impl Pack for Duration {
 
     fn unpack(left: &mut &[u8]) -> Option<Self> {
         Some(Self::new(u64::unpack(left)?, u32::unpack(left)?))
-    }
-}
-
-impl<T: Pack> Pack for Arc<T> {
-    fn pack(&self, buffer: &mut PackBuffer) {
-        (**self).pack(buffer);
-    }
-
-    fn unpack(left: &mut &[u8]) -> Option<Self> {
-        T::unpack(left).map(Self::new)
-    }
-}
-
-impl<T: Pack> Pack for Box<T> {
-    fn pack(&self, buffer: &mut PackBuffer) {
-        (**self).pack(buffer);
-    }
-
-    fn unpack(left: &mut &[u8]) -> Option<Self> {
-        T::unpack(left).map(Self::new)
     }
 }
 
@@ -289,7 +262,7 @@ impl<T: Pack> Pack for Vec<T> {
     }
 
     fn unpack(left: &mut &[u8]) -> Option<Self> {
-        let length = unpack_length(left)?;
+        let length = usize::from(u16::unpack(left)?);
         let mut items = Self::with_capacity(length);
         for _ in 0..length {
             items.push(T::unpack(left)?);

@@ -14,6 +14,7 @@ use super::error::Result;
 use super::portion::Projected;
 use super::spin::AdaptiveSpin;
 use super::writer::Writer;
+use crate::base::sync::lock;
 use crate::journal::queue::{self, Listener, Pending, QueuedWork};
 use crate::journal::{Append, JournalError, JournalReply, Meter};
 
@@ -99,15 +100,9 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        // Poisoning is ignored: nothing can panic under the lock, and the state is always
-        // consistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues records, or fails them if the queue is closed.
     pub(super) fn append(&self, batch: &mut Vec<Append>) {
-        let state = self.lock();
+        let state = lock(&self.state);
         if let Some(error) = state.waiting.shut.clone() {
             drop(state);
             return self.listener.fail(batch.drain(..), &error);
@@ -117,7 +112,7 @@ impl Queue {
 
     /// Queues a record that was prepared on another thread, or fails it if the queue is closed.
     pub(super) fn append_prepared(&self, pending: Pending) {
-        let state = self.lock();
+        let state = lock(&self.state);
         if let Some(error) = state.waiting.shut.clone() {
             drop(state);
             return self.listener.fail([pending.append], &error);
@@ -141,7 +136,7 @@ impl Queue {
     /// writer's work by calling [`super::committer::Committer::run_inline`]. `can_wait` says
     /// whether the calling thread may block on the disk.
     pub(super) fn append_inline(&self, batch: &mut Vec<Append>, can_wait: bool) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let is_idle = state.is_asleep && state.waiting.urgent == 0 && state.has_only_records();
         let is_short = state.waiting.appends.len() <= INLINE_MAX;
         let needs_no_disk = || !batch.iter().any(|append| append.durability.is_on_disk());
@@ -171,13 +166,13 @@ impl Queue {
     /// Wakes the writer thread.
     pub(super) fn wake(&self) {
         // Change the counter under the lock, so that a thread that is about to sleep sees it.
-        self.lock().inline_runs += 1;
+        lock(&self.state).inline_runs += 1;
         self.changed.notify_one();
     }
 
     /// Records that another thread did the writer's work. More work is due at `next`.
     pub(super) fn ran_inline(&self, next: Instant) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.inline_runs += 1;
         let must_wake = state.is_asleep && state.sleeps_past(next);
         drop(state);
@@ -188,12 +183,12 @@ impl Queue {
 
     /// The number of times that another thread did the writer's work.
     pub(super) fn inline_runs(&self) -> u64 {
-        self.lock().inline_runs
+        lock(&self.state).inline_runs
     }
 
     /// Queues a request, or fails it if the queue is closed.
     pub(super) fn submit(&self, request: Request) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if let Some(error) = state.waiting.shut.clone() {
             drop(state);
             return queue::Request::fail(request, error);
@@ -205,13 +200,13 @@ impl Queue {
 
     /// Queues a result, even if the queue is closed, because the writer is waiting for it.
     pub(super) fn report(&self, result: TableResult) {
-        self.lock().results.push(result);
+        lock(&self.state).results.push(result);
         self.changed.notify_one();
     }
 
     /// Waits for results and takes them, leaving other work queued.
     pub(super) fn take_results(&self) -> Vec<TableResult> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         while state.results.is_empty() {
             state = self.sleep(state, None);
         }
@@ -220,17 +215,17 @@ impl Queue {
 
     /// Closes the queue to new work. The writer still receives the work that is already queued.
     pub(super) fn shut(&self, error: JournalError) {
-        self.lock().waiting.shut.get_or_insert(error);
+        lock(&self.state).waiting.shut.get_or_insert(error);
         self.changed.notify_one();
     }
 
     pub(super) fn is_shut(&self) -> bool {
-        self.lock().waiting.shut.is_some()
+        lock(&self.state).waiting.shut.is_some()
     }
 
     /// Waits until there is queued work or other work is due. Does not dequeue anything.
     pub(super) fn wait(&self, wait: &Wait) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.lazy_max = wait.lazy_max;
         if !wait.is_backing_off && state.has_only_records() && state.waiting.urgent == 0 {
             state = self.spin(state);
@@ -250,7 +245,7 @@ impl Queue {
     /// Takes the work that is due. Records are due if a caller is waiting for them or their delay
     /// has expired.
     pub(super) fn take_due(&self, batch_max: usize) -> Work {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let is_due = state.lazy_due().is_some_and(|due| due <= Instant::now());
         let is_due = is_due || state.waiting.is_ready(batch_max) || !state.has_only_records();
         if is_due { state.take(batch_max) } else { Work::default() }
@@ -259,7 +254,7 @@ impl Queue {
     /// Takes the records for a thread that writes inline. Returns `None` if the queue holds work
     /// that this thread may not do.
     pub(super) fn take_inline(&self, batch_max: usize, can_wait: bool) -> Option<Vec<Pending>> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let appends = &state.waiting.appends;
         let needs_no_disk = || !appends.iter().any(|it| it.append.durability.is_on_disk());
         let is_short = state.has_only_records() && appends.len() <= batch_max;
@@ -272,7 +267,7 @@ impl Queue {
         let before = state.arrivals;
         drop(state);
         self.spin.until(|| self.arrivals.load(Ordering::Relaxed) != before);
-        self.lock()
+        lock(&self.state)
     }
 
     /// Sleeps until woken, or for at most `wait`.
@@ -299,7 +294,7 @@ impl Queue {
         let until = Instant::now() + wait;
         let is_idle =
             |state: &QueueState| state.waiting.urgent == 0 && state.waiting.shut.is_none();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if is_idle(&state) && !wait.is_zero() {
             state = self.spin(state);
         }
@@ -320,7 +315,7 @@ impl Queue {
 
     /// Takes all requests and, if `with_records` is set, all records.
     pub(super) fn take_now(&self, with_records: bool) -> Work {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if with_records {
             return state.take(usize::MAX);
         }

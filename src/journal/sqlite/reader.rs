@@ -9,6 +9,7 @@ use std::thread::{self, JoinHandle};
 use rusqlite::Connection;
 
 use super::queue::Job;
+use crate::base::sync::join_unless_current;
 
 /// Runs queries.
 pub(super) struct Reader {
@@ -49,10 +50,7 @@ impl Reader {
     pub(super) fn close(&mut self) {
         if let Some((jobs, thread)) = self.thread.take() {
             drop(jobs);
-            if thread.thread().id() != thread::current().id() {
-                // Any panic in a caller's reply has already been reported.
-                let _ = thread.join();
-            }
+            join_unless_current(thread);
         }
     }
 }

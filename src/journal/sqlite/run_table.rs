@@ -164,9 +164,7 @@ fn id_in(row: &rusqlite::Row<'_>) -> Result<CoordinationId> {
 
 /// Lists runs, newest first.
 pub(super) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<StoredCoordination>> {
-    // One snapshot, so that the rows agree with the index.
-    let snapshot = connection.is_autocommit().then(|| connection.unchecked_transaction());
-    let _snapshot = snapshot.transpose()?;
+    let _snapshot = table::snapshot(connection)?;
     let ids = match &filter.texts {
         Some(texts) => containing(connection, texts)?,
         None => {
@@ -185,8 +183,7 @@ pub(super) fn census(
     path: &str,
     instances: &Instances,
 ) -> Result<Census> {
-    let snapshot = connection.is_autocommit().then(|| connection.unchecked_transaction());
-    let _snapshot = snapshot.transpose()?;
+    let _snapshot = table::snapshot(connection)?;
     let status = query::status_without_counts(connection, path, instances)?;
     let mut census = Census { status, ..Census::default() };
     if !exist(connection)? {

@@ -156,7 +156,7 @@ pub(super) fn read(
 }
 
 fn create_tables(tables: &mut Tables) -> Result<()> {
-    run_table::create(tables.connection_mut())?;
+    run_table::create(&mut tables.connection)?;
     // The new version must be on disk before the log has a record that needs it.
     tables.sync()
 }

@@ -28,7 +28,7 @@ pub fn make_operations_view(location: &OsStr) -> Result<(), JournalError> {
     let options = JournalOptions::default();
     let connection = database::open_writer(&location, &options.open_options())?;
     let mut tables = Tables::new(connection, &location, &options);
-    let converted = operation_table::convert(tables.connection_mut());
+    let converted = operation_table::convert(&mut tables.connection);
     converted.and_then(|_| tables.sync()).map_err(|error| error.at(&path))
 }
 

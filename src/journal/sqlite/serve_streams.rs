@@ -119,10 +119,6 @@ impl Streams for SqliteJournal {
         });
     }
 
-    fn projections(&self, reply: JournalReply<Vec<Projection>>) {
-        self.submit_streams(reply, |writer, reply| writer.query(reply, event_table::projections));
-    }
-
     fn claim_projection(&self, store: StoreName, reply: JournalReply<Option<Projection>>) {
         let instances = self.instances.clone();
         self.submit_streams(reply, move |writer, reply| {
@@ -158,7 +154,7 @@ impl Writer {
         let path = self.path.clone();
         let task = Task::Change(Box::new(move |tables| {
             let done = tables.attempt(|tables| {
-                let connection = tables.connection_mut();
+                let connection = &mut tables.connection;
                 let behavior = TransactionBehavior::Immediate;
                 let transaction = connection.transaction_with_behavior(behavior)?;
                 let answer = work(&transaction)?;

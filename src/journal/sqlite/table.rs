@@ -2,7 +2,7 @@
 //!
 //! Invariant: rows are read back exactly as `portion` wrote them.
 
-use rusqlite::{Connection, OptionalExtension, Row};
+use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 use serde::de::DeserializeOwned;
 
 use super::error::{Result, StorageError};
@@ -159,25 +159,13 @@ pub(super) fn timestamp(column: &str, text: &str) -> Result<Timestamp> {
 
 /// The inverse of [`Timestamp::to_rfc3339`].
 fn parse_rfc3339(text: &str) -> Option<Timestamp> {
-    let (date, time) = text.strip_suffix("+00:00")?.split_once('T')?;
-    // Split from the right, so that a negative year keeps its sign.
-    let mut date = date.rsplitn(3, '-').map(str::parse::<i64>);
-    let (day, month, year) = (date.next()?.ok()?, date.next()?.ok()?, date.next()?.ok()?);
-    let (clock, micros) = time.split_once('.')?;
-    let mut clock = clock.splitn(3, ':').map(str::parse::<i64>);
-    let (hour, minute, second) = (clock.next()?.ok()?, clock.next()?.ok()?, clock.next()?.ok()?);
-    let seconds = days_from_civil(year, month, day) * 86_400 + hour * 3_600 + minute * 60 + second;
-    Some(Timestamp(seconds * 1_000_000 + micros.parse::<i64>().ok()?))
+    text.parse::<jiff::Timestamp>().ok().map(|at| Timestamp(at.as_microsecond()))
 }
 
-/// The number of days since 1970-01-01, computed with years that start in March.
-fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
-    let year = year - i64::from(month <= 2);
-    let era = year.div_euclid(400);
-    let year_of_era = year.rem_euclid(400);
-    let month_shifted = (month + 9) % 12;
-    let day_of_year = (153 * month_shifted + 2) / 5 + day - 1;
-    era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468
+/// Makes reads share one snapshot until the guard is dropped, because another process may be
+/// writing to the tables. Does nothing inside a transaction.
+pub(super) fn snapshot(connection: &Connection) -> Result<Option<Transaction<'_>>> {
+    Ok(connection.is_autocommit().then(|| connection.unchecked_transaction()).transpose()?)
 }
 
 #[cfg(test)]

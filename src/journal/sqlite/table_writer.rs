@@ -48,7 +48,7 @@ pub(super) enum Task {
 
 /// The tables, open for writing.
 pub(super) struct Tables {
-    connection: Connection,
+    pub(super) connection: Connection,
     wal: Option<WriteAheadLog>,
     location: Location,
     options: JournalOptions,
@@ -69,10 +69,6 @@ impl Tables {
         let (location, options) = (location.clone(), options.clone());
         enable_secure_delete(&connection);
         Self { connection, wal, location, options, is_connected: true, has_large_cache: false }
-    }
-
-    pub(super) fn connection(&self) -> &Connection {
-        &self.connection
     }
 
     /// Runs one task.
@@ -195,10 +191,6 @@ impl Tables {
         })
     }
 
-    pub(super) fn connection_mut(&mut self) -> &mut Connection {
-        &mut self.connection
-    }
-
     /// Runs `work`, reconnecting first if an earlier error broke the connection.
     pub(super) fn attempt<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         if !self.is_connected {
@@ -284,7 +276,7 @@ impl TableWriter {
     /// The connection that the writer thread uses to read the tables.
     pub(super) fn reading(&self) -> Option<&Connection> {
         match self {
-            Self::Inline(tables) => Some(tables.connection()),
+            Self::Inline(tables) => Some(&tables.connection),
             Self::Threaded { reading, .. } => Some(reading),
             Self::Ended => None,
         }

@@ -4,6 +4,8 @@
 //! Invariant: the caller holds the log lock, has an up-to-date view, and adds each record to the
 //! view before validating the next.
 
+use std::borrow::Cow;
+
 use rusqlite::Connection;
 
 use super::error::{Result, StorageError};
@@ -48,16 +50,17 @@ pub(super) fn validate(
         if let Some(error) = context.overload.filter(|_| !pending.is_retry) {
             return Ok(Verdict::Reject(Answer::Failed(error.clone())));
         }
-        let mut existing = existing_begin(connection, view, id)?;
+        let mut existing = find(connection, view, id)?;
         if existing.is_none()
             && view.has_tombstones
             && let Some(tombstone) = request.tombstone_id(pending.append.at)
         {
-            existing = existing_begin(connection, view, &tombstone)?;
+            existing = find(connection, view, &tombstone)?;
         }
-        let run_epoch = epoch_of_caller(connection, view, request)?;
-        return match rules::response_to_begin(&pending.append, existing.as_ref(), run_epoch) {
-            None => validate_events(connection, view, pending, context),
+        let run = request.parent().map(|run| find(connection, view, &run)).transpose()?;
+        let run_epoch = run.flatten().map(|run| run.epoch);
+        return match rules::response_to_begin(&pending.append, existing.as_deref(), run_epoch) {
+            None => validate_events(connection, view, request, context),
             Some(answer) => Ok(Verdict::of_skipped(answer)),
         };
     }
@@ -85,41 +88,25 @@ pub(super) fn validate(
 }
 
 /// The existing coordination with this id, if any.
-fn existing_begin(
+fn find<'a>(
     connection: &Connection,
-    view: &View,
+    view: &'a View,
     id: &CoordinationId,
-) -> Result<Option<StoredCoordination>> {
+) -> Result<Option<Cow<'a, StoredCoordination>>> {
     match view.get(id) {
-        Some(existing) => Ok(Some(existing.summary.get().into_owned())),
+        Some(existing) => Ok(Some(existing.summary.get())),
         None if view.is_newer_than_tables(id) || !table::exists(connection, id)? => Ok(None),
-        None => table::find(connection, id),
+        None => Ok(table::find(connection, id)?.map(Cow::Owned)),
     }
-}
-
-/// The epoch of the workflow run that calls this request, if there is one.
-fn epoch_of_caller(
-    connection: &Connection,
-    view: &View,
-    request: &CoordinationRequest,
-) -> Result<Option<u32>> {
-    let Some(run) = request.parent() else { return Ok(None) };
-    Ok(match view.get(&run) {
-        Some(cached) => Some(cached.summary.get().epoch),
-        None => table::find(connection, &run)?.map(|stored| stored.epoch),
-    })
 }
 
 /// Validates a new begin. If it appends events, its streams must be at the expected versions.
 fn validate_events(
     connection: &Connection,
     view: &View,
-    pending: &Pending,
+    request: &CoordinationRequest,
     context: &Context<'_>,
 ) -> Result<Verdict> {
-    let Record::Begin { request, .. } = &pending.append.record else {
-        return Ok(Verdict::Write(None));
-    };
     if !streams::appends(request) {
         return Ok(Verdict::Write(None));
     }

@@ -194,15 +194,7 @@ impl View {
     /// Loads the view from the tables. The caller must then add the log records after
     /// [`View::tail`].
     pub(super) fn load(connection: &Connection) -> Result<Self> {
-        // Use one transaction, because another process may be writing to the tables.
-        connection.execute_batch("BEGIN")?;
-        let loaded = Self::load_within(connection);
-        connection.execute_batch("COMMIT")?;
-        loaded
-    }
-
-    /// Like [`View::load`], within the caller's transaction.
-    pub(super) fn load_within(connection: &Connection) -> Result<Self> {
+        let _snapshot = table::snapshot(connection)?;
         let watermark = log::watermark(connection)?;
         let newest = table::newest_id(connection)?;
         let events = UnprojectedEvents::load(connection, watermark)?;

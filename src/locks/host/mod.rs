@@ -32,8 +32,8 @@ use self::messages::{Answer, Operation, Output};
 use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownSignal};
 use super::{
-    Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockReply,
-    LockRequest, OpenLock, RequesterId, ResourceId, WaitForGraph, WaitId,
+    Deadlock, Grant, LockId, LockInfo, LockListener, LockManager, LockReply, LockRequest, OpenLock,
+    RequesterId, ResourceId, WaitForGraph, WaitId,
 };
 use crate::base::reply::Lost;
 use crate::model::lock::LockMode;
@@ -66,10 +66,7 @@ impl HostLockManager {
         operation: Operation,
         reply: LockReply<T>,
         read: impl FnOnce(Output) -> Option<T> + Send + 'static,
-    ) -> WaitId
-    where
-        Result<T, LockError>: Lost,
-    {
+    ) -> WaitId {
         let answer = Box::new(move |answer: Answer| {
             let result = answer.map(read).transpose();
             // An unexpected result type is treated as a lost response.

@@ -146,8 +146,7 @@ impl LockServer {
         own: &Process,
         listener: Weak<dyn LockListener>,
     ) -> Arc<Self> {
-        let local =
-            if detects { LocalLockManager::new() } else { LocalLockManager::without_detection() };
+        let local = LocalLockManager::with_detection(detects);
         directory.continue_tokens(&local);
         let last = directory.read_record();
         let mut missing = last.live_clients(own);

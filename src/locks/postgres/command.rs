@@ -13,7 +13,7 @@ use super::state::State;
 use crate::locks::{
     LockError, LockId, LockInfo, LockReply, RequesterId, ResourceId, WaitForGraph, WaitId,
 };
-use crate::model::ids::ClusterId;
+use crate::model::ids::{ClusterId, hex};
 use crate::model::time::Timestamp;
 use crate::protocol::lock_client::Stage;
 
@@ -252,9 +252,7 @@ pub(super) fn wait_number(instance: &str, name: &str) -> Option<WaitId> {
 
 /// A short tag that identifies a journal and contains no spaces.
 pub(super) fn journal_tag(journal: &ClusterId) -> String {
-    let mut first = [0; 8];
-    first.copy_from_slice(&Sha256::digest(journal.as_str())[..8]);
-    format!("{:016x}", u64::from_be_bytes(first))
+    hex(&Sha256::digest(journal.as_str())[..8])
 }
 
 /// Converts a duration to microseconds for the server.

@@ -8,27 +8,18 @@ use std::sync::Weak;
 use tokio::runtime::Handle;
 
 use super::session_clock::PAUSE;
-use super::state::PendingCommand;
 use crate::base::reply::Reply;
 use crate::base::tasks::SpawnBoxed;
 use crate::cluster::{ClusterError, ReplicatedLog};
 use crate::protocol::replica::{Answer, Command};
 
 pub(super) struct Farewell {
-    log: Weak<dyn ReplicatedLog>,
-    handle: Handle,
-    commands: Vec<Command>,
+    pub(super) log: Weak<dyn ReplicatedLog>,
+    pub(super) handle: Handle,
+    pub(super) commands: Vec<Command>,
 }
 
 impl Farewell {
-    pub(super) fn new(
-        log: Weak<dyn ReplicatedLog>,
-        handle: Handle,
-        pending: &[PendingCommand],
-    ) -> Self {
-        Self { log, handle, commands: pending.iter().map(PendingCommand::command).collect() }
-    }
-
     /// Proposes the commands, and calls `then` after the first response.
     pub(super) fn propose(self, then: Box<dyn FnOnce() + Send>) {
         let Some(log) = self.log.upgrade() else { return then() };

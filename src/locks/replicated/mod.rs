@@ -19,6 +19,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -28,18 +29,18 @@ use self::farewell::Farewell;
 use self::shared::Shared;
 use self::state::PendingCommand;
 use super::acquire_many::SingleLocks;
-use super::client::{Wire, run_timer};
+use super::client::{State, Wire, run_timer};
 use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownSignal};
 use super::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockReply,
     LockRequest, RequesterId, ResourceId, WaitForGraph, WaitId,
 };
-use crate::base::reply::Lost;
 use crate::base::tasks::SpawnBoxed;
 use crate::cluster::ReplicatedLog;
 use crate::model::lock::LockMode;
-use crate::protocol::replica::{Replica, Rules};
+use crate::protocol::lock_client::Standing;
+use crate::protocol::replica::{Answer, Command, Replica, Rules};
 
 /// How long closing waits for the cluster. After that, the releases continue in the background.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,11 +71,10 @@ impl ReplicatedLockManager {
     /// Fails all requests and starts releasing all locks.
     fn begin_shutdown(&self) {
         let Some(guard) = self.shutdown.begin() else { return };
-        let pending = self.shared.close();
-        if !pending.is_empty() {
-            let log = Arc::downgrade(&self.shared.log);
-            Farewell::new(log, self.shared.handle.clone(), &pending)
-                .propose(Box::new(move || drop(guard)));
+        let commands = self.shared.close();
+        if !commands.is_empty() {
+            let (log, handle) = (Arc::downgrade(&self.shared.log), self.shared.handle.clone());
+            Farewell { log, handle, commands }.propose(Box::new(move || drop(guard)));
         }
     }
 
@@ -82,9 +82,7 @@ impl ReplicatedLockManager {
         &self,
         reply: LockReply<T>,
         read: impl FnOnce(&Replica) -> T + Send + 'static,
-    ) where
-        Result<T, LockError>: Lost,
-    {
+    ) {
         let server = self.shared.log.location();
         self.shared.log.read(Box::new(move |replica| {
             reply.send(replica.map(read).map_err(|error| shared::lock_error(server, &error)));
@@ -116,11 +114,8 @@ impl SingleLocks for Shared {
         if !self.state().client.begin_release(self.now(), lock_id, requester) {
             return reply.send(Ok(false));
         }
-        self.enqueue(vec![PendingCommand::release(
-            lock_id.clone(),
-            requester.clone(),
-            Some(reply),
-        )]);
+        let command = Command::Release { lock_id: lock_id.clone(), requester: requester.clone() };
+        self.enqueue([PendingCommand { command, reply: Some(reply), may_be_applied: false }]);
     }
 
     fn cancel_one(&self, wait: WaitId) {
@@ -165,17 +160,37 @@ impl LockManager for ReplicatedLockManager {
     }
 
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
-        self.shared.release_all(requester, reply);
+        let (requester, server) = (requester.clone(), self.shared.log.location());
+        let itself = Arc::downgrade(&self.shared);
+        let command = Command::ReleaseAll { requester: requester.clone() };
+        self.shared.propose(vec![command], move |answers, _| {
+            if let (Ok(_), Some(shared)) = (&answers, itself.upgrade()) {
+                let client = &mut shared.state().client;
+                for lock_id in client.locks_of(&requester) {
+                    client.forget(&lock_id, &requester);
+                }
+            }
+            reply.send(match answers.map(|mut answers| answers.pop()) {
+                Ok(Some(Answer::Count(count))) => Ok(usize::try_from(count).unwrap_or(usize::MAX)),
+                Ok(_) => Ok(0),
+                Err(error) => Err(shared::lock_error(server, &error)),
+            });
+        });
     }
 
     fn release_orphaned(&self, requester: &RequesterId) {
-        self.shared.release_orphaned(requester);
+        let listeners = self.shared.driver().listeners();
+        let journals: BTreeSet<_> = listeners.iter().filter_map(|it| it.journal()).collect();
+        let orphaned: Vec<_> = journals.iter().flat_map(|it| self.shared.orphaned(it)).collect();
+        let own = orphaned.into_iter().filter(|(holder, _)| holder == requester);
+        self.shared
+            .enqueue(own.map(|(requester, lock_id)| Command::Release { lock_id, requester }));
     }
 
     fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {
         if self.shared.log.rules() >= Rules::RETIREMENT {
             self.shared.state().client.forget(lock_id, requester);
-            self.shared.enqueue(vec![PendingCommand::retire(lock_id.clone())]);
+            self.shared.enqueue([Command::RetireLock { lock_id: lock_id.clone() }]);
         }
     }
 
@@ -189,7 +204,22 @@ impl LockManager for ReplicatedLockManager {
     }
 
     fn renew(&self, lock_id: &LockId, lease: Duration, reply: LockReply<bool>) {
-        self.shared.renew(lock_id, lease, reply);
+        let standing = self.shared.state().client.standing(lock_id);
+        if standing == Some(Standing::Lost) {
+            return reply.send(Ok(false));
+        }
+        let (itself, server) = (Arc::downgrade(&self.shared), self.shared.log.location());
+        let (id, command) = (lock_id.clone(), Command::Renew { lock_id: lock_id.clone(), lease });
+        self.shared.propose(vec![command], move |answers, sent| {
+            let is_held = answers.map(|mut answers| {
+                let renew =
+                    |state: &mut State<Shared>| state.client.renewed(&id, sent, lease).is_some();
+                // A lock of this process may have been reported as lost in the meantime.
+                answers.pop() == Some(Answer::Yes)
+                    && (itself.upgrade().is_some_and(|it| it.step(renew)) || standing.is_none())
+            });
+            reply.send(is_held.map_err(|error| shared::lock_error(server, &error)));
+        });
     }
 
     fn downgrade(
@@ -200,13 +230,8 @@ impl LockManager for ReplicatedLockManager {
         reply: LockReply<Option<Grant>>,
     ) {
         // Unlike a single command, these two steps leave nothing behind if a response is lost.
-        let manager = Arc::clone(&self.shared) as _;
-        downgrade::acquire_then_release(
-            (&*self.shared, manager),
-            (lock_id, requester),
-            mode,
-            reply,
-        );
+        let manager = (&*self.shared, Arc::clone(&self.shared) as _);
+        downgrade::acquire_then_release(manager, (lock_id, requester), mode, reply);
     }
 
     fn status(&self, resource: Option<ResourceId>, reply: LockReply<Vec<LockInfo>>) {

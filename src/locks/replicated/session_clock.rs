@@ -59,7 +59,7 @@ impl Shared {
             return deadline;
         }
         if is_renewal_due {
-            self.propose(Vec::new(), |_| {});
+            self.propose(Vec::new(), |_, _| {});
         }
         if is_retry_due {
             self.send_pending();

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -16,12 +16,13 @@ use super::super::{
 };
 use super::session_clock::PAUSE;
 use super::state::{PendingCommand, Proposals};
+use crate::base::clock;
 use crate::base::reply::Reply;
 use crate::cluster::{ClusterError, ReplicatedLog};
 use crate::locks::client::{Driver, NO_WAIT, State, Wire};
 use crate::model::ids::ClusterId;
 use crate::model::time::Timestamp;
-use crate::protocol::lock_client::{self, Standing, Timeouts, Verdict};
+use crate::protocol::lock_client::{self, Timeouts, Verdict};
 use crate::protocol::replica::{Answer, Command};
 
 pub(super) const SESSION_ENDED: &str =
@@ -52,9 +53,11 @@ impl Wire for Shared {
     }
 
     fn send(&self, _: &ResourceId, command: lock_client::Command) {
-        self.enqueue(vec![match command {
-            lock_client::Command::Cancel(wait) => PendingCommand::cancel_wait(wait),
-            lock_client::Command::Release(id, holder) => PendingCommand::release(id, holder, None),
+        self.enqueue([match command {
+            lock_client::Command::Cancel(wait) => Command::GiveUp { wait },
+            lock_client::Command::Release(lock_id, requester) => {
+                Command::Release { lock_id, requester }
+            }
             // A request whose response is lost is cancelled, never resent.
             lock_client::Command::Acquire(_) => return,
         }]);
@@ -77,14 +80,9 @@ impl Shared {
     pub(super) fn new(log: Arc<dyn ReplicatedLog>, handle: Handle) -> Arc<Self> {
         // The managers in a process share its instance and see each other's waits, so the upper 32
         // bits of a wait id identify the manager.
-        let mut bytes = [0; 8];
         // Fall back to the clock if there is no source of randomness. The number only needs to be
         // distinct.
-        let clock = |_| {
-            let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            u64::from(since.subsec_nanos()) << 32
-        };
-        let first = getrandom::fill(&mut bytes).map_or_else(clock, |()| u64::from_le_bytes(bytes));
+        let first = getrandom::u64().unwrap_or_else(|_| clock::now().0.cast_unsigned() << 32);
         let (timeouts, first_wait) = (Timeouts::Server { grace: log.lease() }, first >> 32 << 32);
         let driver =
             Driver::new(log.location(), timeouts, WaitId(first_wait + 1), Proposals::default());
@@ -99,20 +97,8 @@ impl Shared {
         })
     }
 
-    /// Proposes commands, preceded by a session renewal.
+    /// Proposes commands, preceded by a session renewal. `then` also gets the proposal's send time.
     pub(super) fn propose(
-        &self,
-        commands: Vec<Command>,
-        then: impl FnOnce(Result<Vec<Answer>, LockError>) + Send + 'static,
-    ) {
-        let server = self.log.location();
-        self.propose_raw(commands, move |answers, _| {
-            then(answers.map_err(|error| lock_error(server, &error)));
-        });
-    }
-
-    /// Like [`Self::propose`], but passes the original cluster error and the proposal's send time.
-    pub(super) fn propose_raw(
         &self,
         commands: Vec<Command>,
         then: impl FnOnce(Result<Vec<Answer>, ClusterError>, Timestamp) + Send + 'static,
@@ -175,7 +161,7 @@ impl Shared {
             journal: request.journal,
         };
         let itself = self.itself.clone();
-        self.propose_raw(vec![command], move |answers, sent| {
+        self.propose(vec![command], move |answers, sent| {
             if let Some(shared) = itself.upgrade() {
                 shared.answered(id, answers, sent);
             }
@@ -239,7 +225,7 @@ impl Shared {
         });
         drop(state);
         let itself = self.itself.clone();
-        self.propose_raw(renewals, move |answers, sent| {
+        self.propose(renewals, move |answers, sent| {
             let Some(shared) = itself.upgrade() else { return };
             match answers {
                 Ok(_) => shared.granted(id, grants, sent),
@@ -255,7 +241,7 @@ impl Shared {
     /// Cancels a request that may have been applied, and releases any locks that it was granted.
     fn cancel_unknown(&self, id: WaitId, message: String) {
         let itself = self.itself.clone();
-        self.propose_raw(vec![Command::GiveUp { wait: id }], move |answers, _| {
+        self.propose(vec![Command::GiveUp { wait: id }], move |answers, _| {
             let Some(shared) = itself.upgrade() else { return };
             // The cancellation has completed, so the request cannot be applied after it.
             let mut grants = Vec::new();
@@ -266,7 +252,7 @@ impl Shared {
             let error = ClusterError::Unknown { message };
             state.client.fail(id, lock_error(shared.log.location(), &error));
             if answers.is_err() {
-                state.wire.pending.push(PendingCommand::cancel_wait(id));
+                state.wire.pending.push(Command::GiveUp { wait: id }.into());
                 state.wire.retry_at = Some(shared.now() + PAUSE);
             }
             shared.release_unwanted(state, &grants);
@@ -279,67 +265,23 @@ impl Shared {
             return;
         }
         let itself = self.itself.clone();
-        self.propose_raw(vec![Command::GiveUp { wait: id }], move |answers, _| {
+        self.propose(vec![Command::GiveUp { wait: id }], move |answers, _| {
             let Some(shared) = itself.upgrade() else { return };
             // If the cancellation was applied, either its effect has completed the request or a
             // grant is in flight.
             if answers.is_err() {
                 let mut state = shared.state();
                 state.client.fail(id, LockError::Cancelled);
-                state.wire.pending.push(PendingCommand::cancel_wait(id));
+                state.wire.pending.push(Command::GiveUp { wait: id }.into());
                 shared.flush(state);
                 shared.driver.wake_timer();
             }
         });
     }
 
-    pub(super) fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
-        let requester = requester.clone();
-        let itself = self.itself.clone();
-        let command = Command::ReleaseAll { requester: requester.clone() };
-        self.propose(vec![command], move |answers| {
-            if let (Ok(_), Some(shared)) = (&answers, itself.upgrade()) {
-                let client = &mut shared.state().client;
-                for lock_id in client.locks_of(&requester) {
-                    client.forget(&lock_id, &requester);
-                }
-            }
-            reply.send(answers.map(|mut answers| match answers.pop() {
-                Some(Answer::Count(count)) => usize::try_from(count).unwrap_or(usize::MAX),
-                _ => 0,
-            }));
-        });
-    }
-
-    pub(super) fn renew(&self, lock_id: &LockId, lease: Duration, reply: LockReply<bool>) {
-        let standing = self.state().client.standing(lock_id);
-        if standing == Some(Standing::Lost) {
-            return reply.send(Ok(false));
-        }
-        let (itself, id, server) = (self.itself.clone(), lock_id.clone(), self.log.location());
-        let command = Command::Renew { lock_id: lock_id.clone(), lease };
-        self.propose_raw(vec![command], move |answers, sent| {
-            let is_held = answers.map(|mut answers| {
-                let renew =
-                    |state: &mut State<Self>| state.client.renewed(&id, sent, lease).is_some();
-                // A lock of this process may have been reported as lost in the meantime.
-                answers.pop() == Some(Answer::Yes)
-                    && (itself.upgrade().is_some_and(|it| it.step(renew)) || standing.is_none())
-            });
-            reply.send(is_held.map_err(|error| lock_error(server, &error)));
-        });
-    }
-
-    /// Releases a requester's orphaned locks.
-    pub(super) fn release_orphaned(&self, requester: &RequesterId) {
-        let orphaned = self.journals().into_iter().flat_map(|journal| self.orphaned(&journal));
-        let own = orphaned.filter(|(holder, _)| holder == requester);
-        self.enqueue(own.map(|(holder, id)| PendingCommand::release(id, holder, None)).collect());
-    }
-
     /// The locks of a journal's coordinations that expired sessions left behind, or that this
     /// manager has disowned.
-    fn orphaned(&self, journal: &ClusterId) -> Vec<(RequesterId, LockId)> {
+    pub(super) fn orphaned(&self, journal: &ClusterId) -> Vec<(RequesterId, LockId)> {
         let disowned = self.state().wire.disowned.clone();
         let (mut orphaned, mut gone) = (Vec::new(), BTreeSet::new());
         self.log.read_local(&mut |replica| {
@@ -356,11 +298,6 @@ impl Shared {
         orphaned
     }
 
-    /// The journals of the engines that use this manager.
-    fn journals(&self) -> BTreeSet<ClusterId> {
-        self.driver.listeners().iter().filter_map(|listener| listener.journal()).collect()
-    }
-
     /// Notifies the engines of the coordinations in their journals that hold orphaned locks.
     pub(super) fn notify_orphaned(&self) {
         for listener in self.driver.listeners() {
@@ -374,21 +311,22 @@ impl Shared {
     }
 
     /// Fails all waits and removes all locks. Returns the commands that still need to be proposed.
-    pub(super) fn close(&self) -> Vec<PendingCommand> {
+    pub(super) fn close(&self) -> Vec<Command> {
         let mut state = self.state();
         let (waits, held) = state.client.close();
-        let mut pending = std::mem::take(&mut state.wire.pending);
+        let pending = std::mem::take(&mut state.wire.pending);
         self.flush(state);
-        pending.extend(waits.into_iter().map(PendingCommand::cancel_wait));
+        let mut commands: Vec<_> = pending.iter().map(|it| it.command.clone()).collect();
+        commands.extend(waits.into_iter().map(|wait| Command::GiveUp { wait }));
         // The locks of open coordinations are not released here. They end with the node's session,
         // or are taken over.
-        let held = held.into_iter().filter(|(_, held)| held.request.journal.is_none());
-        pending
-            .extend(held.map(|(id, it)| PendingCommand::release(id, it.request.requester, None)));
-        for reply in pending.iter_mut().filter_map(|pending| pending.reply.take()) {
+        for (lock_id, held) in held.into_iter().filter(|(_, held)| held.request.journal.is_none()) {
+            commands.push(Command::Release { lock_id, requester: held.request.requester });
+        }
+        for reply in pending.into_iter().filter_map(|pending| pending.reply) {
             reply.send(Err(LockError::Closed));
         }
-        pending
+        commands
     }
 
     /// Releases grants that no request is waiting for. The mutex must be released before the
@@ -412,12 +350,8 @@ impl Shared {
                 if replica.has_superseded(&grant.lock_id) {
                     // Only the journal knows whether the coordination still needs this lock.
                     disowned.push(grant.lock_id.clone());
-                } else if let Some(requester) = replica.requester_of(&grant.lock_id) {
-                    pending.push(PendingCommand::release(
-                        grant.lock_id.clone(),
-                        requester.clone(),
-                        None,
-                    ));
+                } else if let Some(requester) = replica.requester_of(&grant.lock_id).cloned() {
+                    pending.push(Command::Release { lock_id: grant.lock_id.clone(), requester });
                 }
             }
         });
@@ -425,8 +359,8 @@ impl Shared {
         self.enqueue(pending);
     }
 
-    pub(super) fn enqueue(&self, pending: Vec<PendingCommand>) {
-        self.state().wire.pending.extend(pending);
+    pub(super) fn enqueue(&self, commands: impl IntoIterator<Item = impl Into<PendingCommand>>) {
+        self.state().wire.pending.extend(commands.into_iter().map(Into::<PendingCommand>::into));
         self.send_pending();
     }
 
@@ -440,9 +374,9 @@ impl Shared {
         state.wire.retry_at = None;
         let pending = std::mem::take(&mut state.wire.pending);
         drop(state);
-        let commands = pending.iter().map(PendingCommand::command).collect();
+        let commands = pending.iter().map(|it| it.command.clone()).collect();
         let itself = self.itself.clone();
-        self.propose_raw(commands, move |answers, _| {
+        self.propose(commands, move |answers, _| {
             let Some(shared) = itself.upgrade() else { return };
             shared.on_pending_response(pending, answers);
         });
@@ -458,8 +392,11 @@ impl Shared {
         let mut late = Vec::new();
         if answers.is_ok() {
             self.log.read_local(&mut |replica| {
-                let waits = pending.iter().filter_map(PendingCommand::wait);
-                late = waits.flat_map(|it| replica.grants_of(self.log.instance(), it)).collect();
+                for pending in &pending {
+                    if let Command::GiveUp { wait } = pending.command {
+                        late.extend(replica.grants_of(self.log.instance(), wait));
+                    }
+                }
             });
         }
         let (mut state, mut replies) = (self.state(), Vec::new());
@@ -467,15 +404,17 @@ impl Shared {
         match answers {
             Ok(answers) => {
                 for (pending, answer) in pending.into_iter().zip(answers) {
-                    let Some(lock) = pending.released() else { continue };
-                    let is_released = answer == Answer::Yes;
+                    let Command::Release { lock_id, requester } = &pending.command else {
+                        continue;
+                    };
+                    let (lock, is_released) = ((lock_id, requester), answer == Answer::Yes);
                     let is_done = state.client.released(lock, is_released, pending.may_be_applied);
                     replies.extend(pending.reply.map(|reply| (reply, Ok(is_done))));
                 }
             }
             Err(ClusterError::Closed | ClusterError::Stopped { .. }) => {
                 for pending in pending {
-                    if let Some((lock_id, requester)) = pending.released() {
+                    if let Command::Release { lock_id, requester } = &pending.command {
                         state.client.forget(lock_id, requester);
                     }
                     replies.extend(pending.reply.map(|reply| (reply, Err(LockError::Closed))));

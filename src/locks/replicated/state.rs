@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::super::{LockId, LockReply, RequesterId, WaitId};
+use super::super::{LockId, LockReply};
 use crate::model::time::Timestamp;
 use crate::protocol::replica::Command;
 
@@ -28,48 +28,15 @@ pub(super) struct Proposals {
 
 /// A command that is retried until it is applied.
 pub(super) struct PendingCommand {
-    command: Command,
+    pub(super) command: Command,
     /// Receives the result of a release.
     pub(super) reply: Option<LockReply<bool>>,
     /// Whether an earlier proposal may have been applied.
     pub(super) may_be_applied: bool,
 }
 
-impl PendingCommand {
-    pub(super) fn release(
-        lock_id: LockId,
-        requester: RequesterId,
-        reply: Option<LockReply<bool>>,
-    ) -> Self {
-        let command = Command::Release { lock_id, requester };
-        Self { command, reply, may_be_applied: false }
-    }
-
-    pub(super) fn retire(lock_id: LockId) -> Self {
-        Self { command: Command::RetireLock { lock_id }, reply: None, may_be_applied: false }
-    }
-
-    pub(super) fn cancel_wait(wait: WaitId) -> Self {
-        Self { command: Command::GiveUp { wait }, reply: None, may_be_applied: false }
-    }
-
-    pub(super) fn command(&self) -> Command {
-        self.command.clone()
-    }
-
-    /// The wait that the command cancels.
-    pub(super) fn wait(&self) -> Option<WaitId> {
-        match &self.command {
-            Command::GiveUp { wait } => Some(*wait),
-            _ => None,
-        }
-    }
-
-    /// The lock that the command releases, and its requester.
-    pub(super) fn released(&self) -> Option<(&LockId, &RequesterId)> {
-        match &self.command {
-            Command::Release { lock_id, requester } => Some((lock_id, requester)),
-            _ => None,
-        }
+impl From<Command> for PendingCommand {
+    fn from(command: Command) -> Self {
+        Self { command, reply: None, may_be_applied: false }
     }
 }

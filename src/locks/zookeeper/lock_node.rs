@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use zookeeper_client::{
-    Client, CreateMode, CreateSequence, Error, MultiWriteError, MultiWriteResult, Stat,
-};
+use zookeeper_client::{Client, CreateMode, Error, MultiWriteError, MultiWriteResult};
 
 use super::path::{
     ChildName, SEQUENCE_EXHAUSTED, SEQUENCE_LAST, container_name, persistent_tag, requester_hash,
@@ -154,10 +152,13 @@ impl LockNode {
             let node_options = CreateMode::EphemeralSequential.with_acls(acls);
             let creating = client.create(&prefix, &self.data, &node_options);
             let reading = reads_queue.then(|| client.get_children(&container));
-            let is_forbidden = match creating_container {
-                Some(creating) => self.record_container(session, &creating.await),
-                None => false,
-            };
+            let mut is_forbidden = false;
+            if let Some(creating) = creating_container {
+                match creating.await {
+                    Ok(_) | Err(Error::NodeExists) => session.add_container(&container),
+                    Err(error) => is_forbidden = error == Error::NoAuth,
+                }
+            }
             match creating.await {
                 Ok((stat, sequence)) => {
                     session.record_contact(sent);
@@ -195,18 +196,6 @@ impl LockNode {
             return Ok(0);
         }
         Err(AttemptError::Retry)
-    }
-
-    /// Caches that the container exists. Returns true if this user is not allowed to create it.
-    fn record_container(
-        &self,
-        session: &Session,
-        created: &Result<(Stat, CreateSequence), Error>,
-    ) -> bool {
-        if matches!(created, Ok(_) | Err(Error::NodeExists)) {
-            session.add_container(&self.container);
-        }
-        *created == Err(Error::NoAuth)
     }
 
     fn prefix(&self, before: Option<u32>) -> String {

@@ -40,7 +40,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::base::clock;
 use crate::base::reply::Reply;
-use crate::base::tasks::{SpawnBoxed};
+use crate::base::tasks::SpawnBoxed;
 use crate::model::lock::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockMode, RequesterId, ResourceId,
 };

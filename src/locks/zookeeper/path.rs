@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 use percent_encoding::percent_decode_str;
 use sha2::{Digest, Sha256};
 
+use crate::model::ids::hex;
 use crate::model::lock::{LockMode, RequesterId, ResourceId};
 
 /// The maximum length of a container name that spells out the resource.
@@ -31,7 +32,7 @@ pub(super) fn container_name(resource: &ResourceId) -> String {
         // The name is ASCII, so every index is a character boundary.
         name.truncate(READABLE_PREFIX);
         name.push(HASH_MARK);
-        push_hex(&mut name, &Sha256::digest(resource.as_str().as_bytes()));
+        name.push_str(&hex(&Sha256::digest(resource.as_str().as_bytes())));
     }
     name
 }
@@ -45,16 +46,7 @@ pub(super) fn resource_of(container: &str) -> Option<ResourceId> {
 
 /// A short hash that identifies a requester in a node name.
 pub(super) fn requester_hash(requester: &RequesterId) -> String {
-    let digest = Sha256::digest(requester.as_str().as_bytes());
-    let mut requester_hash = String::with_capacity(2 * REQUESTER_HASH_BYTES);
-    push_hex(&mut requester_hash, &digest[..REQUESTER_HASH_BYTES]);
-    requester_hash
-}
-
-fn push_hex(text: &mut String, bytes: &[u8]) {
-    for byte in bytes {
-        let _ = write!(text, "{byte:02x}");
-    }
+    hex(&Sha256::digest(requester.as_str().as_bytes())[..REQUESTER_HASH_BYTES])
 }
 
 fn is_plain(byte: u8) -> bool {

@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore, SemaphorePermit, watch};
 use tokio::time::sleep;
 use zookeeper_client::{Client, Error};
@@ -193,30 +194,25 @@ impl Session {
     /// Deletes a node, retrying until the server acknowledges it. Returns false if the session
     /// ended first, which also deletes an ephemeral node.
     pub(super) async fn delete(&self, path: &str) -> Result<bool, Error> {
-        loop {
-            let _permit = self.request_permit().await;
-            let sent = Instant::now();
-            match self.client.delete(path, None).await {
-                Ok(()) | Err(Error::NoNode) => {
-                    self.record_contact(sent);
-                    return Ok(true);
-                }
-                Err(error) => match ErrorKind::of(&error) {
-                    ErrorKind::Transient => {}
-                    ErrorKind::SessionEnded => return Ok(false),
-                    ErrorKind::Refused => return Err(error),
-                },
-            }
-        }
+        let deleted =
+            |result: Result<(), Error>| if result == Err(Error::NoNode) { Ok(()) } else { result };
+        self.retry(|| self.client.delete(path, None).map(deleted)).await
     }
 
     /// Writes a node's data, retrying until the server acknowledges it. Returns false if the node
     /// is gone.
     pub(super) async fn write(&self, path: &str, data: &[u8]) -> Result<bool, Error> {
+        self.retry(|| self.client.set_data(path, data, None)).await
+    }
+
+    async fn retry<T, F>(&self, request: impl Fn() -> F) -> Result<bool, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
         loop {
             let _permit = self.request_permit().await;
             let sent = Instant::now();
-            match self.client.set_data(path, data, None).await {
+            match request().await {
                 Ok(_) => {
                     self.record_contact(sent);
                     return Ok(true);

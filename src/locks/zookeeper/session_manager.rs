@@ -103,18 +103,6 @@ impl SessionManager {
         Arc::clone(self.heartbeats.get_or_init(start))
     }
 
-    /// Returns the current session, or opens one and waits for it until `until`.
-    pub(super) async fn session(
-        self: &Arc<Self>,
-        until: Instant,
-    ) -> Result<Arc<Session>, LockError> {
-        if let ConnectionState::Live(session) = &*self.state.borrow() {
-            return Ok(session.clone());
-        }
-        let _waiter = Waiter::count_in(&self.waiters);
-        self.wait_for_session(until).await
-    }
-
     pub(super) fn live(&self) -> Option<Arc<Session>> {
         match &*self.state.borrow() {
             ConnectionState::Live(session) => Some(session.clone()),
@@ -122,7 +110,15 @@ impl SessionManager {
         }
     }
 
-    async fn wait_for_session(self: &Arc<Self>, until: Instant) -> Result<Arc<Session>, LockError> {
+    /// Returns the current session, or opens one and waits for it until `until`.
+    pub(super) async fn session(
+        self: &Arc<Self>,
+        until: Instant,
+    ) -> Result<Arc<Session>, LockError> {
+        if let Some(session) = self.live() {
+            return Ok(session);
+        }
+        let _waiter = Waiter::count_in(&self.waiters);
         let mut states = self.state.subscribe();
         self.connect_if(|state| {
             matches!(state, ConnectionState::Idle | ConnectionState::Refused(_))

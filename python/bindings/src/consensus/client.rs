@@ -10,10 +10,9 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use unanimity::consensus::raft::transport::{PeerAddress, TransportError};
-use unanimity::consensus::raft::{ClientError, ClusterNodes, RaftClient as Client};
+use unanimity::consensus::raft::{Change, ClientError, ClusterNodes, RaftClient as Client};
 
 use super::convert::{self, NodeError};
-use super::node::Change;
 use super::spawn_to_future;
 use crate::bridge::Bridge;
 use crate::errors::Raise;
@@ -58,7 +57,7 @@ impl RaftClient {
         let (at, timeout) = (convert::address(py, &at.0)?, timeout(py, at.1)?);
         let client = Arc::clone(&self.0);
         let call = async move { client.status(&at, timeout).await };
-        spawn_to_future(bridge, future, call, |py, report| convert::report(py, &report))
+        spawn_to_future(bridge, future, call, |py, status| convert::status(py, &status, None))
     }
 
     /// Backs up the cluster's state, and completes the future with the bytes. If `file` is given,
@@ -95,13 +94,7 @@ impl RaftClient {
             (_, id) => Change::Transfer(id),
         };
         let client = Arc::clone(&self.0);
-        let call = async move {
-            match change {
-                Change::Add(node) => client.add_node(&at, &node, timeout).await,
-                Change::Remove(id) => client.remove_node(&at, &id, timeout).await,
-                Change::Transfer(id) => client.transfer_leadership(&at, &id, timeout).await,
-            }
-        };
+        let call = async move { client.change(&at, change, timeout).await };
         spawn_to_future(bridge, future, call, none)
     }
 }

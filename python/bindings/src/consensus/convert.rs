@@ -10,7 +10,7 @@ use unanimity::cluster::ClusterError;
 use unanimity::consensus::raft::transport::{
     PeerAddress, Secrets, Security, SetupError, TlsFiles, TransportCounts,
 };
-use unanimity::consensus::raft::{MemberStatus, NodeReport, RaftError, RaftStatus};
+use unanimity::consensus::raft::{MemberStatus, RaftError, RaftStatus};
 use unanimity::model::ids::{ClusterId, CoordinationId};
 use unanimity::model::outcome::Decision;
 use unanimity::protocol::replica::StandingDecision;
@@ -165,15 +165,15 @@ pub(super) fn standing(py: Python<'_>, standing: &StandingDecision) -> PyResult<
     Ok(dict.into_any().unbind())
 }
 
-/// The cluster's status, as seen by a node.
+/// The cluster's status, as seen by a node. A client has no transport counters.
 pub(super) fn status(
     py: Python<'_>,
     status: &RaftStatus,
-    counts: TransportCounts,
+    counts: Option<TransportCounts>,
 ) -> PyResult<Py<PyAny>> {
     let dict = PyDict::new(py);
     dict.set_item("node_id", &status.node_id)?;
-    dict.set_item("state", status.state)?;
+    dict.set_item("state", &status.state)?;
     dict.set_item("term", status.term)?;
     dict.set_item("voted_for", &status.voted_for)?;
     dict.set_item("leader_id", &status.leader)?;
@@ -181,27 +181,14 @@ pub(super) fn status(
     dict.set_item("last_applied", status.last_applied)?;
     dict.set_item("members", members(py, &status.members)?)?;
     dict.set_item("trouble", &status.trouble)?;
-    dict.set_item("connections", counts.connections)?;
-    dict.set_item("refused", counts.refused)?;
-    dict.set_item("garbage", counts.garbage)?;
-    dict.set_item("crowded", counts.crowded)?;
-    dict.set_item("unfinished", counts.unfinished)?;
-    dict.set_item("calls_refused", counts.calls_refused)?;
-    Ok(dict.into_any().unbind())
-}
-
-/// The status as read by a client. It has the same keys, except for the transport counters.
-pub(super) fn report(py: Python<'_>, report: &NodeReport) -> PyResult<Py<PyAny>> {
-    let dict = PyDict::new(py);
-    dict.set_item("node_id", &report.node_id)?;
-    dict.set_item("state", &report.state)?;
-    dict.set_item("term", report.term)?;
-    dict.set_item("voted_for", &report.voted_for)?;
-    dict.set_item("leader_id", &report.leader)?;
-    dict.set_item("commit_index", report.commit_index)?;
-    dict.set_item("last_applied", report.last_applied)?;
-    dict.set_item("members", members(py, &report.members)?)?;
-    dict.set_item("trouble", &report.trouble)?;
+    if let Some(counts) = counts {
+        dict.set_item("connections", counts.connections)?;
+        dict.set_item("refused", counts.refused)?;
+        dict.set_item("garbage", counts.garbage)?;
+        dict.set_item("crowded", counts.crowded)?;
+        dict.set_item("unfinished", counts.unfinished)?;
+        dict.set_item("calls_refused", counts.calls_refused)?;
+    }
     Ok(dict.into_any().unbind())
 }
 
@@ -220,7 +207,7 @@ fn members<'py>(py: Python<'py>, members: &[MemberStatus]) -> PyResult<Bound<'py
 }
 
 /// The term, vote, commit index, last applied index, state and leader.
-pub(super) type Facts = (u64, Option<String>, u64, u64, &'static str, Option<String>);
+pub(super) type Facts = (u64, Option<String>, u64, u64, String, Option<String>);
 
 /// The values of a running node's properties.
 pub(super) fn facts(status: RaftStatus) -> Facts {

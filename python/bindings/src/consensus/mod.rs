@@ -21,7 +21,7 @@ use unanimity::base::tasks::SpawnBoxed;
 use unanimity::cluster::{self, ClusterError, ReplicatedLog};
 use unanimity::consensus::Consensus;
 use unanimity::consensus::raft::transport::{PeerAddress, TransportOptions};
-use unanimity::consensus::raft::{RaftOptions, RaftStatus};
+use unanimity::consensus::raft::{Change, RaftOptions, RaftStatus};
 use unanimity::protocol::replica::{Answer, Command, StandingDecision};
 
 use crate::bridge::{Bridge, Shared};
@@ -185,7 +185,7 @@ impl RaftNode {
         node: String,
     ) -> PyResult<()> {
         let address = convert::address(py, &node)?;
-        self.change(py, bridge, future, node::Change::Add(address))
+        self.change(py, bridge, future, Change::Add(address))
     }
 
     /// Removes a node. The future completes when the node is no longer a member.
@@ -196,7 +196,7 @@ impl RaftNode {
         future: Py<PyAny>,
         node_id: String,
     ) -> PyResult<()> {
-        self.change(py, bridge, future, node::Change::Remove(node_id))
+        self.change(py, bridge, future, Change::Remove(node_id))
     }
 
     /// Transfers leadership. The future completes when the target node is the leader.
@@ -207,7 +207,7 @@ impl RaftNode {
         future: Py<PyAny>,
         node_id: String,
     ) -> PyResult<()> {
-        self.change(py, bridge, future, node::Change::Transfer(node_id))
+        self.change(py, bridge, future, Change::Transfer(node_id))
     }
 
     /// Completes the future with a dict of the cluster's status, as seen by this node.
@@ -218,8 +218,9 @@ impl RaftNode {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let running = self.running(py)?;
-        let call =
-            async move { running.node.status().await.map(|it| (it, running.network.counts())) };
+        let call = async move {
+            running.node.status().await.map(|it| (it, Some(running.network.counts())))
+        };
         spawn_to_future(bridge, future, call, |py, (it, counts)| convert::status(py, &it, counts))
     }
 
@@ -231,7 +232,7 @@ impl RaftNode {
             Ok(running) => convert::facts(running.node.status_now()),
             Err(_) => {
                 let state = if self.node.is_closed() { "shutdown" } else { "follower" };
-                (0, None, 0, 0, state, None)
+                (0, None, 0, 0, state.to_owned(), None)
             }
         })
     }
@@ -290,7 +291,7 @@ impl RaftNode {
         py: Python<'_>,
         bridge: &Bound<'_, Bridge>,
         future: Py<PyAny>,
-        change: node::Change,
+        change: Change,
     ) -> PyResult<()> {
         let running = self.running(py)?;
         let call = async move { running.change(change).await };

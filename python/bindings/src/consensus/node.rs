@@ -8,20 +8,13 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use unanimity::base::sync::lock;
-use unanimity::consensus::raft::transport::{Network, PeerAddress, TransportOptions};
-use unanimity::consensus::raft::{RaftError, RaftNode, RaftOptions};
+use unanimity::consensus::raft::transport::{Network, TransportOptions};
+use unanimity::consensus::raft::{Change, RaftError, RaftNode, RaftOptions};
 
 use super::convert::NodeError;
 
 /// How long interpreter shutdown waits for a node to leave its cluster.
 const EXIT_WAIT: Duration = Duration::from_secs(2);
-
-/// A change of membership or leadership.
-pub(super) enum Change {
-    Add(PeerAddress),
-    Remove(String),
-    Transfer(String),
-}
 
 /// A running node.
 pub(super) struct Running {
@@ -113,12 +106,7 @@ impl Node {
 
 impl Running {
     pub(super) async fn change(&self, change: Change) -> Result<(), NodeError> {
-        let changed = match change {
-            Change::Add(address) => self.node.add_node(&address).await,
-            Change::Remove(id) => self.node.remove_node(&id).await,
-            Change::Transfer(id) => self.node.transfer_leadership(&id).await,
-        };
-        changed.map_err(|error| match error {
+        self.node.change(change).await.map_err(|error| match error {
             RaftError::NoAnswer(_) => self.classify_no_response(&error),
             RaftError::Membership(_) if self.node.status_now().trouble.is_some() => {
                 NodeError::new("NoQuorum", "consensus.no_quorum", error)

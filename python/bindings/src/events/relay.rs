@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use unanimity::base::reply::Reply;
-use unanimity::events::relay::{
-    self, BACKOFF_BASE, BACKOFF_CAP, Offer, RelaySettings, ResumeGuard, Settle,
-};
+use unanimity::events::relay::{self, BACKOFF, Consumer, Offer, ResumeGuard, Settle};
 use unanimity::events::{BusEvent, Delivery, EventBusError, EventHandler, Handled};
 use unanimity::model::value::Value;
 use unanimity::protocol::retry::Backoff;
@@ -74,15 +72,11 @@ impl Relay {
         let bridge = &bridge.get().shared;
         let callback =
             |it| Arc::new(Callback(Method::new(bridge, it, true, "the event bus", HANDLER)));
-        let settings = RelaySettings {
-            attempts_max,
-            in_flight_max: usize::MAX,
-            held_max: usize::MAX,
-            timeout: NO_TIMEOUT,
-            backoff: Backoff { base: BACKOFF_BASE, cap: BACKOFF_CAP, seed },
-        };
-        let runtime = runtime::handle(None)?;
-        Ok(Self(relay::Relay::new(settings, callback(attempt), callback(settle), &runtime)))
+        let (backoff, runtime) = (Backoff { seed, ..BACKOFF }, runtime::handle(None)?);
+        let relay = relay::Relay::<()>::new(usize::MAX, backoff, callback(settle), &runtime);
+        let (handler, in_flight_max, timeout) = (callback(attempt), usize::MAX, NO_TIMEOUT);
+        relay.join(Consumer { kind: None, handler, attempts_max, in_flight_max, timeout });
+        Ok(Self(relay))
     }
 
     /// Adds an event, unless the relay has stopped.

@@ -76,12 +76,8 @@ settings! {
 pub(super) fn make(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> PyResult<Made> {
     let (manager, signal): (Arc<dyn LockManager>, ShutdownSignal) = match kind {
         "local" => {
-            let local = if settings.extract::<Local>()?.detects {
-                LocalLockManager::new()
-            } else {
-                LocalLockManager::without_detection()
-            };
-            let local = Arc::new(local);
+            let detects = settings.extract::<Local>()?.detects;
+            let local = Arc::new(LocalLockManager::with_detection(detects));
             return Ok(Made { manager: Arc::clone(&local) as _, local: Some(local) });
         }
         "journal" => {

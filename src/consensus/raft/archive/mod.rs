@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
+use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 pub(super) use self::transfer::ArchiveRows;
 use super::error::{REPLACE_NODE_HINT, RaftError};
@@ -167,12 +167,10 @@ impl NodeArchive {
 
     /// Adds rows from a backup to the checkpoint at `entry`. The node must not be running. Blocks.
     pub(super) fn fill(&self, entry: u64, changes: &Changes) -> Result<(), String> {
-        let mut connection = lock(&self.writing);
-        let written = self.begin(&mut connection).and_then(|transaction| {
+        self.transact(|transaction| {
             rows::write(&transaction, entry, changes)?;
             transaction.commit()
-        });
-        written.map_err(|error| self.describe(&error))
+        })
     }
 
     /// Reads the latest checkpoint. Blocks.
@@ -189,23 +187,38 @@ impl NodeArchive {
         checkpoint: &Checkpoint,
         is_whole: bool,
     ) -> Result<(), String> {
-        let mut connection = lock(&self.writing);
-        let written = self
-            .begin(&mut connection)
-            .and_then(|transaction| write(transaction, replica, checkpoint, is_whole));
-        written.map_err(|error| self.describe(&error))
+        // The replica may not have applied the last entry, which could be a membership change.
+        let entry = checkpoint.last_entry();
+        self.transact(|transaction| {
+            if rows::last_entry(&transaction)?.is_some_and(|last| last > entry) {
+                return Ok(());
+            }
+            if is_whole {
+                rows::remove_all(&transaction)?;
+            }
+            rows::write(&transaction, entry, &replica.changes())?;
+            rows::put_checkpoint(&transaction, checkpoint)?;
+            transaction.commit()?;
+            failpoint::hit("raft_snapshot", "named");
+            Ok(())
+        })
     }
 
-    /// Begins a write transaction. Fails if the node has been restarted since this instance was
-    /// opened.
-    fn begin<'a>(&self, connection: &'a mut Connection) -> rusqlite::Result<Transaction<'a>> {
-        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        if rows::last_start(&transaction)? == self.start {
-            return Ok(transaction);
+    /// Passes a write transaction to `work`. Fails if the node has been restarted since this
+    /// instance was opened.
+    fn transact<T>(
+        &self,
+        work: impl FnOnce(Transaction<'_>) -> rusqlite::Result<T>,
+    ) -> Result<T, String> {
+        let describe = |error: rusqlite::Error| self.describe(&error);
+        let mut connection = lock(&self.writing);
+        let behavior = TransactionBehavior::Immediate;
+        let transaction = connection.transaction_with_behavior(behavior).map_err(describe)?;
+        if rows::last_start(&transaction).map_err(describe)? != self.start {
+            let reason = "the node has been restarted, and this instance is closed";
+            return Err(format!("{}: {reason}", self.path.display()));
         }
-        let reason = "the node has been restarted, and this instance is closed".to_owned();
-        let code = ffi::Error::new(ffi::SQLITE_READONLY);
-        Err(rusqlite::Error::SqliteFailure(code, Some(reason)))
+        work(transaction).map_err(describe)
     }
 
     fn describe(&self, error: &rusqlite::Error) -> String {
@@ -228,25 +241,4 @@ impl NodeArchive {
             T::default()
         })
     }
-}
-
-fn write(
-    transaction: Transaction<'_>,
-    replica: &Replica,
-    checkpoint: &Checkpoint,
-    is_whole: bool,
-) -> rusqlite::Result<()> {
-    // The replica may not have applied the last entry, which could be a membership change.
-    let entry = checkpoint.last_entry();
-    if rows::last_entry(&transaction)?.is_some_and(|last| last > entry) {
-        return Ok(());
-    }
-    if is_whole {
-        rows::remove_all(&transaction)?;
-    }
-    rows::write(&transaction, entry, &replica.changes())?;
-    rows::put_checkpoint(&transaction, checkpoint)?;
-    transaction.commit()?;
-    failpoint::hit("raft_snapshot", "named");
-    Ok(())
 }

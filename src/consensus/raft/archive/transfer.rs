@@ -101,8 +101,7 @@ impl NodeArchive {
         &self,
         checkpoint: &Checkpoint,
     ) -> Result<(), String> {
-        let mut connection = lock(&self.writing);
-        let installed = self.begin(&mut connection).and_then(|transaction| {
+        let is_installed = self.transact(|transaction| {
             let is_complete = write_received(&transaction, &checkpoint.meta.snapshot_id)?;
             if is_complete {
                 transaction.execute("DELETE FROM received", [])?;
@@ -110,15 +109,9 @@ impl NodeArchive {
                 transaction.commit()?;
             }
             Ok(is_complete)
-        });
-        match installed {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(format!(
-                "{}: some of the snapshot's rows are missing; restart the node",
-                self.path.display()
-            )),
-            Err(error) => Err(self.describe(&error)),
-        }
+        })?;
+        let missing = "some of the snapshot's rows are missing; restart the node";
+        if is_installed { Ok(()) } else { Err(format!("{}: {missing}", self.path.display())) }
     }
 }
 

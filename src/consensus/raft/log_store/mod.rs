@@ -9,10 +9,6 @@
 //!   after the previous one is synced.
 //! - Entries are purged only after the snapshot that contains them is stored. Openraft 0.9 requests
 //!   both concurrently when it installs a snapshot, and a crash in between would lose both.
-//!
-//! A log that lacks acknowledged entries is rejected, not truncated: only the last batch can be a
-//! torn write. Entries are deleted only after a snapshot that contains them is on disk (openraft
-//! 0.9 would delete them during installation).
 
 mod record;
 mod writer;

@@ -224,15 +224,40 @@ impl Work {
 
     fn write(&mut self, jobs: &[Job], committed: Option<LogId>) -> Result<(), String> {
         self.batch.clear();
-        let mut next = self.log.tail() + 1;
-        let mut records =
-            RecordWriter { batch: &mut self.batch, batch_start: next, next: &mut next };
+        let start = self.log.tail() + 1;
+        let (mut next, positions) = (start, &mut self.positions);
+        let mut add = |record: Record| {
+            let position = next;
+            next += 1;
+            match &record {
+                Record::Entry(entry) => positions.push_back((entry.log_id.index, position)),
+                Record::Truncate(index) => positions.retain(|(kept, _)| kept < index),
+                Record::Purge { purged, .. } => positions.retain(|(kept, _)| *kept > purged.index),
+                _ => {}
+            }
+            let pushed = self.batch.push(position, |bytes| record.write(start, bytes));
+            pushed.map(drop).map_err(|error| error.to_string())
+        };
         for job in jobs {
-            records.job(job, &mut self.positions)?;
+            match job {
+                Job::Entries(entries, _) => {
+                    entries.iter().try_for_each(|entry| add(Record::Entry(entry.clone())))?;
+                }
+                #[cfg(test)]
+                Job::Vote(..)
+                    if crate::base::simulated::has(
+                        crate::base::simulated::Flaw::VoteNotWritten,
+                    ) => {}
+                Job::Vote(vote, _) => add(Record::Vote(*vote))?,
+                Job::Truncate(index) => add(Record::Truncate(*index))?,
+                &Job::Purge { purged, vote, committed } => {
+                    add(Record::Purge { purged, vote, committed })?
+                }
+            }
         }
         // A commit marker must follow its entries.
         if let Some(id) = committed {
-            records.record(&Record::Committed(id))?;
+            add(Record::Committed(id))?;
         }
         self.log.append(&self.batch).map_err(|error| error.to_string())?;
         failpoint::hit("raft_log", "written");
@@ -267,55 +292,5 @@ impl Work {
             // They only waste space, and the next purge retries.
             tracing::warn!(%error, "could not delete obsolete Raft log segments");
         }
-    }
-}
-
-/// Adds records to a batch.
-struct RecordWriter<'a> {
-    batch: &'a mut Batch,
-    batch_start: i64,
-    next: &'a mut i64,
-}
-
-impl RecordWriter<'_> {
-    fn job(&mut self, job: &Job, positions: &mut VecDeque<(u64, i64)>) -> Result<(), String> {
-        match job {
-            Job::Entries(entries, _) => {
-                for entry in entries {
-                    positions.push_back((entry.log_id.index, *self.next));
-                    self.record(&Record::Entry(entry.clone()))?;
-                }
-                Ok(())
-            }
-            #[cfg(test)]
-            Job::Vote(..)
-                if crate::base::simulated::has(crate::base::simulated::Flaw::VoteNotWritten) =>
-            {
-                Ok(())
-            }
-            Job::Vote(vote, _) => self.record(&Record::Vote(*vote)),
-            Job::Truncate(index) => {
-                while positions.back().is_some_and(|(last, _)| last >= index) {
-                    positions.pop_back();
-                }
-                self.record(&Record::Truncate(*index))
-            }
-            Job::Purge { purged, vote, committed } => {
-                while positions.front().is_some_and(|(first, _)| *first <= purged.index) {
-                    positions.pop_front();
-                }
-                let (purged, vote, committed) = (*purged, *vote, *committed);
-                self.record(&Record::Purge { purged, vote, committed })
-            }
-        }
-    }
-
-    fn record(&mut self, record: &Record) -> Result<(), String> {
-        let batch_start = self.batch_start;
-        self.batch
-            .push(*self.next, |bytes| record.write(batch_start, bytes))
-            .map_err(|error| error.to_string())?;
-        *self.next += 1;
-        Ok(())
     }
 }

@@ -11,32 +11,25 @@ use std::sync::Arc;
 use tokio::time::sleep;
 
 use super::Inner;
-use crate::consensus::raft::message::{Answer, Request};
+use crate::consensus::raft::message::Answer;
 use crate::consensus::raft::transport::PeerAddress;
 use crate::consensus::raft::types::{Member, Number, number};
 use crate::protocol::replica::Rules;
 
 pub(super) async fn run(inner: Arc<Inner>) {
-    tokio::select! {
-        () = inner.ended() => {}
-        () = bootstrap(&inner) => {}
-    }
-}
-
-async fn bootstrap(inner: &Inner) {
     let nodes = &inner.options.nodes;
     let is_first = nodes.iter().all(|node| inner.options.node_id <= node.id);
     if !is_first || !inner.log.is_empty() {
         return;
     }
-    let others: Vec<&PeerAddress> =
-        nodes.iter().filter(|node| node.id != inner.options.node_id).collect();
+    let others: Vec<_> =
+        nodes.iter().filter(|node| node.id != inner.options.node_id).cloned().collect();
     let mut members = loop {
-        if let Some(members) = uninitialized_majority(inner, &others).await {
+        if let Some(members) = uninitialized_majority(&inner, &others).await {
             break members;
         }
         sleep(inner.options.heartbeat_interval).await;
-        if is_initialized(inner).await {
+        if inner.raft.is_initialized().await.unwrap_or(true) {
             return;
         }
     };
@@ -54,24 +47,20 @@ async fn bootstrap(inner: &Inner) {
     }
 }
 
-async fn is_initialized(inner: &Inner) -> bool {
-    inner.raft.is_initialized().await.unwrap_or(true)
-}
-
 /// The nodes that belong to no cluster, including this one, if they form a majority.
 async fn uninitialized_majority(
     inner: &Inner,
-    others: &[&PeerAddress],
+    others: &[PeerAddress],
 ) -> Option<BTreeMap<Number, Member>> {
-    let timeout = inner.options.election_timeout;
-    let calls = others.iter().map(|other| inner.peers.call(other, Request::Hello, timeout));
-    let answers = futures_util::future::join_all(calls).await;
+    let answers = inner.greet(others, inner.options.election_timeout).await;
     let own = inner.options.nodes.iter().find(|node| node.id == inner.options.node_id)?;
     let mut empty = vec![(own, inner.incarnation, Rules::LATEST.number())];
     for (other, answer) in others.iter().zip(answers) {
         match answer {
-            Ok(Answer::Hello { is_initialized: true, .. }) => return None,
-            Ok(Answer::Hello { incarnation, rules, .. }) => empty.push((other, incarnation, rules)),
+            Some(Answer::Hello { is_initialized: true, .. }) => return None,
+            Some(Answer::Hello { incarnation, rules, .. }) => {
+                empty.push((other, incarnation, rules))
+            }
             _ => {}
         }
     }

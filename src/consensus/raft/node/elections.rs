@@ -5,8 +5,6 @@
 //! start an election and depose a healthy leader. So only the time during which this process was
 //! running counts towards an election. Invariant: this does not delay elections on a node that is
 //! running normally.
-//!
-//! Elections are allowed only after a leader silence during which this process was running.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,14 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Inner;
 
-pub(super) async fn run(inner: Arc<Inner>) {
-    tokio::select! {
-        () = inner.ended() => {}
-        () = watch(&inner) => {}
-    }
-}
-
-async fn watch(inner: &Inner) {
+pub(super) async fn allow_elections(inner: Arc<Inner>) {
     let step = inner.options.heartbeat_interval / 2;
     // Openraft waits longer than this for a leader that it has heard from.
     let patience = inner.options.election_timeout;

@@ -11,7 +11,6 @@ use tokio::time::{Duration, Instant, sleep};
 use super::{Inner, State};
 use crate::cluster::QuorumLost;
 use crate::consensus::raft::membership;
-use crate::consensus::raft::message::Request;
 use crate::consensus::raft::transport::PeerAddress;
 use crate::consensus::raft::types::Metrics;
 
@@ -105,7 +104,7 @@ async fn check_quorum(inner: &Inner, metrics: &Metrics, healthy_at: Instant) {
             inner.raft.runtime_config().heartbeat(false);
         }
         // Find all unreachable nodes, including those that were not called recently.
-        call_all(inner, metrics).await;
+        inner.greet(&others(inner, metrics), inner.options.election_timeout / 2).await;
         let lost = quorum_lost(inner, metrics, silence);
         inner.set_state(State::NoQuorum(lost.clone()));
         notify(inner, Some(&lost));
@@ -132,13 +131,6 @@ fn others(inner: &Inner, metrics: &Metrics) -> Vec<PeerAddress> {
     let members = metrics.membership_config.membership().nodes();
     let others = members.filter(|(number, _)| **number != inner.me);
     others.filter_map(|(number, member)| inner.peers.address_of(*number, Some(member))).collect()
-}
-
-/// Calls every other member once, to find out which ones are not responding.
-async fn call_all(inner: &Inner, metrics: &Metrics) {
-    let (addresses, timeout) = (others(inner, metrics), inner.options.election_timeout / 2);
-    let calls = addresses.iter().map(|address| inner.peers.call(address, Request::Hello, timeout));
-    futures_util::future::join_all(calls).await;
 }
 
 fn notify(inner: &Inner, lost: Option<&QuorumLost>) {

@@ -20,7 +20,7 @@ use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::consensus::raft::incarnation::Incarnation;
 use crate::consensus::raft::membership;
-use crate::consensus::raft::message::{Answer, Request, Route};
+use crate::consensus::raft::message::{Answer, Route};
 use crate::consensus::raft::transport::PeerAddress;
 use crate::consensus::raft::types::{Member, Number, number};
 use crate::protocol::replica::{Command, Rules};
@@ -53,10 +53,8 @@ pub(super) async fn run(inner: Arc<Inner>) {
 /// Sends this node's incarnation to other nodes, and checks the one that they have recorded.
 async fn introduce(inner: &Inner, to: &[PeerAddress]) {
     let Some(own) = inner.incarnation else { return };
-    let timeout = inner.options.election_timeout;
-    let calls = to.iter().map(|other| inner.peers.call(other, Request::Hello, timeout));
-    for (other, answer) in to.iter().zip(futures_util::future::join_all(calls).await) {
-        let Ok(Answer::Hello { incarnation, recorded, .. }) = answer else { continue };
+    for (other, answer) in to.iter().zip(inner.greet(to, inner.options.election_timeout).await) {
+        let Some(Answer::Hello { incarnation, recorded, .. }) = answer else { continue };
         let _ = inner.record_incarnation(&other.id, incarnation);
         if let Some(recorded) = recorded.filter(|recorded| !own.continues(*recorded)) {
             inner.refuse_incarnation(recorded, &other.id);
@@ -97,13 +95,6 @@ impl Inner {
         self.recorded(&self.options.node_id) == self.incarnation
     }
 
-    /// Whether every member has a recorded incarnation, and so runs a version newer than 0.1.0.
-    pub(super) fn is_upgraded(&self) -> bool {
-        let membership = self.membership();
-        let mut members = membership.nodes().peekable();
-        members.peek().is_some() && members.all(|(_, member)| member.incarnation.is_some())
-    }
-
     /// The latest rules that every member supports.
     pub(in crate::consensus::raft) fn rules(&self) -> Rules {
         // A member that has not started yet is assumed to run the same release as the others.
@@ -111,11 +102,6 @@ impl Inner {
             member.incarnation.map_or(Rules::of_member(member.rules), Incarnation::rules)
         };
         self.membership().nodes().map(|(_, member)| rules(member)).min().unwrap_or_default()
-    }
-
-    /// The random number assigned to the cluster when it was created.
-    pub(super) fn birth(&self) -> Option<u64> {
-        self.membership().nodes().find_map(|(_, member)| member.birth)
     }
 
     /// The members whose latest incarnation is not recorded yet.

@@ -27,7 +27,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::ServerState;
-use tokio::sync::{mpsc, watch};
+use serde_json::value::RawValue;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use self::leader::SubmittedProposal;
@@ -38,6 +39,7 @@ use super::error::{REPLACE_NODE_HINT, RaftError};
 use super::identity::Identity;
 use super::incarnation::Incarnation;
 use super::log_store::{LogStore, SIZES};
+use super::message::{Answer, ProposalError, Request};
 use super::moves::PartialStep;
 use super::options::RaftOptions;
 use super::peers::Peers;
@@ -204,6 +206,29 @@ impl Inner {
         let _ = self.state.subscribe().wait_for(State::has_ended).await;
     }
 
+    /// Runs `work` for as long as the node is running.
+    async fn until_ended(self: Arc<Self>, work: impl Future<Output = ()>) {
+        tokio::select! {
+            () = self.ended() => {}
+            () = work => {}
+        }
+    }
+
+    /// Sends a hello to each node, and returns their responses.
+    pub(super) async fn greet(&self, to: &[PeerAddress], timeout: Duration) -> Vec<Option<Answer>> {
+        let calls = to.iter().map(|other| self.peers.call(other, Request::Hello, timeout));
+        futures_util::future::join_all(calls).await.into_iter().map(Result::ok).collect()
+    }
+
+    /// Passes a proposal to this node's leader task.
+    pub(super) async fn submit(&self, proposal: Arc<RawValue>) -> Result<(), ProposalError> {
+        let (reply, answer) = oneshot::channel();
+        let ended = || ProposalError::Refused("the node has stopped".to_owned());
+        self.submissions.send(SubmittedProposal { proposal, reply }).await.map_err(|_| ended())?;
+        // The leader task exited without responding, so the proposal may be in the log.
+        answer.await.unwrap_or(Err(ProposalError::Lost))
+    }
+
     /// The delay before a retry.
     pub(super) fn retry_pause(&self) -> Duration {
         self.options.election_timeout / 20
@@ -285,11 +310,11 @@ impl RaftNode {
         });
         let tasks = vec![
             spawn_boxed(health::run(Arc::clone(&inner))),
-            spawn_boxed(elections::run(Arc::clone(&inner))),
+            spawn_boxed(inner.clone().until_ended(elections::allow_elections(inner.clone()))),
             spawn_boxed(leader::run(Arc::clone(&inner), submitted)),
             spawn_boxed(proposer::run(Arc::clone(&inner))),
             spawn_boxed(reader::run(Arc::clone(&inner))),
-            spawn_boxed(bootstrap::run(Arc::clone(&inner))),
+            spawn_boxed(inner.clone().until_ended(bootstrap::run(inner.clone()))),
             spawn_boxed(incarnations::run(Arc::clone(&inner))),
         ];
         Ok(Self { inner, tasks: Mutex::new(tasks) })

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::{Call, Inner, RaftNode};
 use crate::base::reply::Reply;
+use crate::base::sync::lock;
 use crate::cluster::{self, ClusterError, ReplicaListener, ReplicaReader, ReplicatedLog};
 use crate::consensus::raft::state_machine::PendingCall;
 use crate::consensus::{Consensus, DecisionStatus, Proposal};
@@ -67,11 +68,14 @@ impl ReplicatedLog for RaftNode {
     }
 
     fn birth(&self) -> Option<u64> {
-        self.inner.birth()
+        self.inner.membership().nodes().find_map(|(_, member)| member.birth)
     }
 
     fn is_upgraded(&self) -> bool {
-        self.inner.is_upgraded()
+        // Version 0.1.0 records no incarnation.
+        let membership = self.inner.membership();
+        let mut members = membership.nodes().peekable();
+        members.peek().is_some() && members.all(|(_, member)| member.incarnation.is_some())
     }
 
     fn rules(&self) -> Rules {
@@ -79,21 +83,31 @@ impl ReplicatedLog for RaftNode {
     }
 
     fn journal_opened(&self, stores: &cluster::JournalStores) -> cluster::Adoptions {
-        self.inner.journal_opened(stores)
+        lock(&self.inner.retirement.journals).push(Arc::clone(stores));
+        Arc::clone(&self.inner.retirement.adoptions)
     }
 
     fn journal_closed(&self, journal: &ClusterId, stores: &cluster::JournalStores) {
-        self.inner.journal_closed(journal, stores);
+        let mut journals = lock(&self.inner.retirement.journals);
+        journals.retain(|other| !Arc::ptr_eq(other, stores));
+        let command = if journals.is_empty() {
+            Command::Retire { journal: journal.clone() }
+        } else {
+            let mut stores: Vec<_> = lock(stores).iter().cloned().collect();
+            stores.retain(|store| !journals.iter().any(|other| lock(other).contains(store)));
+            Command::RetireStores { stores }
+        };
+        if self.inner.rules() >= Rules::RETIREMENT {
+            let Call { commands, pending } = self.inner.retirement.call(vec![command]);
+            self.inner.propose(commands, pending.reply);
+        }
     }
 
     fn listen(&self, listener: Arc<dyn ReplicaListener>) {
         self.inner.applied.listen(Arc::clone(&listener));
         let lost = || self.inner.state.borrow().quorum_lost(&self.inner.options.node_id);
-        if let Some(lost) = lost() {
-            listener.quorum_changed(Some(&lost));
-        } else {
-            return;
-        }
+        let Some(current) = lost() else { return };
+        listener.quorum_changed(Some(&current));
         // The quorum may have been regained before this listener was notified of the loss.
         if lost().is_none() {
             listener.quorum_changed(None);

@@ -7,19 +7,16 @@
 //! - "No majority" is reported only for a proposal that never left this process. For any other, the
 //!   outcome is unknown.
 //!
-//! "No majority" means that nothing was proposed; a lost response is unknown. openraft 0.9 never
-//! responds for an entry that a snapshot replaced, so a proposal is abandoned when its leader loses
-//! leadership.
+//! Openraft 0.9 never responds for an entry that a snapshot replaced, so a proposal is abandoned
+//! when its leader loses leadership.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde_json::value::{RawValue, to_raw_value};
-use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::leader::SubmittedProposal;
 use super::{Call, Inner, State};
 use crate::base::reply::Reply;
 use crate::cluster::ClusterError;
@@ -183,15 +180,7 @@ impl Proposer {
     async fn send(&self, text: &Arc<RawValue>, leader: Option<(Number, PeerAddress)>) -> Sent {
         let Some((leader, address)) = leader else { return Sent::Failed };
         if leader == self.inner.me {
-            let (reply, answer) = oneshot::channel();
-            let submission = SubmittedProposal { proposal: Arc::clone(text), reply };
-            if self.inner.submissions.send(submission).await.is_err() {
-                return Sent::Failed;
-            }
-            return match answer.await {
-                Ok(answer) => sent(answer),
-                Err(_) => Sent::Unknown,
-            };
+            return sent(self.inner.submit(Arc::clone(text)).await);
         }
         let timeout = self.inner.options.election_timeout;
         match self.inner.peers.call(&address, Request::Propose(Arc::clone(text)), timeout).await {

@@ -1,7 +1,7 @@
 //! A bounded queue with one consumer task, which other tasks can also drain.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 
 use tokio::sync::Notify;
 
@@ -18,10 +18,6 @@ impl<T> Queue<T> {
         Self { waiting: Mutex::default(), bound, pushed: Notify::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<T>> {
-        lock(&self.waiting)
-    }
-
     /// Adds an item, unless `refuse` returns an error or the queue is full (error `None`). `refuse`
     /// runs under the lock, so if its condition is set before the queue is drained, no item is left
     /// behind.
@@ -30,7 +26,7 @@ impl<T> Queue<T> {
         item: T,
         refuse: impl FnOnce() -> Option<E>,
     ) -> Result<(), (T, Option<E>)> {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.waiting);
         if let Some(error) = refuse() {
             return Err((item, Some(error)));
         }
@@ -44,13 +40,13 @@ impl<T> Queue<T> {
     }
 
     pub(super) async fn ready(&self) {
-        while self.lock().is_empty() {
+        while lock(&self.waiting).is_empty() {
             self.pushed.notified().await;
         }
     }
 
     pub(super) fn take_while(&self, mut fits: impl FnMut(&T) -> bool) -> Vec<T> {
-        let (mut waiting, mut taken) = (self.lock(), Vec::new());
+        let (mut waiting, mut taken) = (lock(&self.waiting), Vec::new());
         while waiting.front().is_some_and(&mut fits) {
             taken.extend(waiting.pop_front());
         }
@@ -58,6 +54,6 @@ impl<T> Queue<T> {
     }
 
     pub(super) fn drain(&self) -> Vec<T> {
-        self.lock().drain(..).collect()
+        lock(&self.waiting).drain(..).collect()
     }
 }

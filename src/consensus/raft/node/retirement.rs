@@ -6,19 +6,18 @@
 
 use std::sync::{Arc, Mutex};
 
-use super::{Call, Inner};
+use super::Call;
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::cluster::{Adoptions, ClusterError, JournalStores};
 use crate::consensus::raft::state_machine::PendingCall;
-use crate::model::ids::ClusterId;
-use crate::protocol::replica::{Answer, Command, Rules};
+use crate::protocol::replica::{Answer, Command};
 
 #[derive(Default)]
 pub(in crate::consensus::raft) struct Retirement {
     /// The stores of the open journals. They share the node's instance.
-    journals: Mutex<Vec<JournalStores>>,
-    adoptions: Adoptions,
+    pub(super) journals: Mutex<Vec<JournalStores>>,
+    pub(super) adoptions: Adoptions,
     /// The retirements that must be proposed again.
     failed: Arc<Mutex<Vec<Command>>>,
 }
@@ -30,7 +29,7 @@ impl Retirement {
         (!commands.is_empty()).then(|| self.call(commands))
     }
 
-    fn call(&self, commands: Vec<Command>) -> Call {
+    pub(super) fn call(&self, commands: Vec<Command>) -> Call {
         let (failed, again, count) = (Arc::clone(&self.failed), commands.clone(), commands.len());
         let reply = Reply::new(move |answers: Result<Vec<Answer>, ClusterError>| {
             if answers.is_err() {
@@ -38,28 +37,5 @@ impl Retirement {
             }
         });
         Call { commands, pending: PendingCall { count, reply } }
-    }
-}
-
-impl Inner {
-    pub(super) fn journal_opened(&self, stores: &JournalStores) -> Adoptions {
-        lock(&self.retirement.journals).push(Arc::clone(stores));
-        Arc::clone(&self.retirement.adoptions)
-    }
-
-    pub(super) fn journal_closed(&self, journal: &ClusterId, stores: &JournalStores) {
-        let mut journals = lock(&self.retirement.journals);
-        journals.retain(|other| !Arc::ptr_eq(other, stores));
-        let command = if journals.is_empty() {
-            Command::Retire { journal: journal.clone() }
-        } else {
-            let mut stores: Vec<_> = lock(stores).iter().cloned().collect();
-            stores.retain(|store| !journals.iter().any(|other| lock(other).contains(store)));
-            Command::RetireStores { stores }
-        };
-        if self.rules() >= Rules::RETIREMENT {
-            let Call { commands, pending } = self.retirement.call(vec![command]);
-            self.propose(commands, pending.reply);
-        }
     }
 }

@@ -3,7 +3,7 @@
 //! It opens a new connection for each call. It authenticates the same way as a node (with the
 //! secret, or a certificate signed by the CA), but has no id, so it cannot be mistaken for a node.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,12 +11,12 @@ use tokio::time;
 
 use super::connection::{Connection, ConnectionError};
 use super::credentials::CredentialSource;
-use super::handshake::{Identity, dial};
-use super::message::{InvalidMessage, MESSAGE_HEADER_BYTES, Message};
+use super::handshake::Identity;
+use super::message::{InvalidMessage, Message};
 use super::options::{
     CLIENT_FRAME_BYTES_MAX, FRAME_BYTES_MAX, Security, SetupError, check_exposure,
 };
-use super::peer::KEEP_ALIVE_INTERVAL;
+use super::peer::{KEEP_ALIVE_INTERVAL, check_size};
 use super::port::{PeerAddress, TransportError};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,7 +32,7 @@ impl Client {
     /// other clusters are rejected.
     pub fn new(cluster: Option<String>, security: Security) -> Result<Self, SetupError> {
         let credentials = Arc::new(CredentialSource::load(&security, None)?);
-        let cluster = Mutex::new(cluster);
+        let cluster = cluster.unwrap_or_default();
         let frame_max = FRAME_BYTES_MAX;
         let identity = Identity { node: String::new(), cluster, credentials, frame_max };
         Ok(Self { identity, security })
@@ -48,13 +48,8 @@ impl Client {
     ) -> Result<Vec<u8>, TransportError> {
         let exposed = check_exposure(&self.security, &to.host);
         exposed.map_err(|error| TransportError::Refused(error.to_string()))?;
-        let connection = self.connect(to).await?;
-        let bound = connection.frame_max.min(CLIENT_FRAME_BYTES_MAX);
-        let bytes = request.len() + MESSAGE_HEADER_BYTES;
-        if bytes > bound {
-            let reason = format!("the request to {to} is {bytes} bytes, but the limit is {bound}");
-            return Err(TransportError::TooLarge(reason));
-        }
+        let connection = self.identity.connect(to, HANDSHAKE_TIMEOUT).await?;
+        check_size(to, &request, connection.frame_max.min(CLIENT_FRAME_BYTES_MAX))?;
         match time::timeout(timeout, exchange(connection, request.into())).await {
             Ok(Ok(Some(Message::Answer { body, .. }))) => Ok(Vec::from(body)),
             Ok(Ok(Some(_))) => Err(TransportError::TooLarge(format!(
@@ -64,16 +59,6 @@ impl Client {
             Ok(Err(error)) => Err(lost(to, &error)),
             Err(_) => {
                 Err(TransportError::Timeout(format!("{to} did not respond within {timeout:?}")))
-            }
-        }
-    }
-
-    async fn connect(&self, to: &PeerAddress) -> Result<Connection, TransportError> {
-        match time::timeout(HANDSHAKE_TIMEOUT, dial(&self.identity, to)).await {
-            Ok(outcome) => outcome.map_err(|error| error.into_transport_error(to)),
-            Err(_) => {
-                let reason = format!("{to}: the handshake timed out after {HANDSHAKE_TIMEOUT:?}");
-                Err(TransportError::Unreachable(reason))
             }
         }
     }

@@ -47,20 +47,12 @@ pub(super) struct Connection {
 }
 
 pub(super) struct Reader {
-    stream: ReadHalf<Box<dyn ByteStream>>,
-    buffer: BytesMut,
-    decoder: Decoder,
+    pub(super) stream: ReadHalf<Box<dyn ByteStream>>,
+    pub(super) buffer: BytesMut,
+    pub(super) decoder: Decoder,
 }
 
 impl Reader {
-    pub(super) fn new(
-        stream: ReadHalf<Box<dyn ByteStream>>,
-        buffer: BytesMut,
-        decoder: Decoder,
-    ) -> Self {
-        Self { stream, buffer, decoder }
-    }
-
     /// Returns the next message, or `None` if the peer closed the connection. This is cancel safe,
     /// because partially read data stays in the buffer.
     pub(super) async fn next(&mut self) -> Result<Option<Message>, ConnectionError> {

@@ -116,10 +116,8 @@ impl CredentialSource {
             (Credentials::Secrets(secrets), Some(secret)) => secrets.iter().all(|it| it != secret),
             _ => false,
         };
-        if self.latest.subscribe().wait_for(is_revoked).await.is_err() {
-            // Unreachable in practice, because the sender lives as long as `self`.
-            std::future::pending::<()>().await;
-        }
+        // This cannot fail, because the sender lives as long as `self`.
+        let _ = self.latest.subscribe().wait_for(is_revoked).await;
     }
 }
 

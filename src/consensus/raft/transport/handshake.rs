@@ -5,7 +5,8 @@
 //! which authenticates the same way but need not name the node that it wants. Invariant: a
 //! [`Connection`] is created only after the peer has authenticated.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
@@ -21,12 +22,11 @@ use super::options::CLIENT_FRAME_BYTES_MAX;
 use super::port::{PeerAddress, TransportError};
 use super::proof::{NONCE_BYTES, Role, Secret};
 use super::tls::{is_named, name_of};
-use crate::base::sync::lock;
 
 pub(super) struct Identity {
     pub(super) node: String,
-    /// The cluster id, once it is known.
-    pub(super) cluster: Mutex<Option<String>>,
+    /// Empty if the cluster is unknown.
+    pub(super) cluster: String,
     pub(super) credentials: Arc<CredentialSource>,
     pub(super) frame_max: usize,
 }
@@ -102,14 +102,22 @@ fn untrusted<T>(reason: impl Into<String>) -> Result<T, HandshakeError> {
 }
 
 impl Identity {
-    fn cluster(&self) -> String {
-        let cluster = lock(&self.cluster);
-        cluster.clone().unwrap_or_default()
+    /// Connects to a node.
+    pub(super) async fn connect(
+        &self,
+        to: &PeerAddress,
+        timeout: Duration,
+    ) -> Result<Connection, TransportError> {
+        let late = |_| {
+            TransportError::Unreachable(format!("{to}: the handshake timed out after {timeout:?}"))
+        };
+        let dialed = tokio::time::timeout(timeout, dial(self, to)).await.map_err(late)?;
+        dialed.map_err(|error| error.into_transport_error(to))
     }
 
     /// If both nodes know their cluster, it must be the same one.
     fn check_cluster(&self, theirs: &str) -> Result<(), HandshakeError> {
-        let own = self.cluster();
+        let own = &self.cluster;
         if own.is_empty() || theirs.is_empty() || own == theirs {
             return Ok(());
         }
@@ -137,7 +145,7 @@ impl Identity {
         let (reader, writer) = tokio::io::split(framed.stream);
         let decoder = Decoder::new(bounds.0, seal(their_role));
         Connection {
-            reader: Reader::new(reader, framed.buffer, decoder),
+            reader: Reader { stream: reader, buffer: framed.buffer, decoder },
             writer: Writer::new(writer, seal(role)),
             frame_max,
             secret: secret.cloned(),
@@ -258,7 +266,7 @@ async fn connect(
     // A client that knows only an address accepts any node there.
     let accepts_any_node = own.node.is_empty() && to.id == to.host_port();
     let hello = Hello {
-        cluster: own.cluster(),
+        cluster: own.cluster.clone(),
         node: own.node.clone(),
         to: if accepts_any_node { String::new() } else { to.id.clone() },
         frame_max: wire_size(own.frame_max),
@@ -356,7 +364,7 @@ async fn accept_hello<'a>(
     let transcript = [opening, &hello_bytes, &challenge].concat();
     let their_proof = framed.receive().await?;
     let secret = find_proved(&credentials.choices(), Role::Caller, &transcript, &their_proof)?;
-    let (cluster, node) = (own.cluster(), own.node.clone());
+    let (cluster, node) = (own.cluster.clone(), own.node.clone());
     let frame_max = wire_size(own.frame_max_of(&hello.node));
     let welcome = Welcome { cluster, node, frame_max }.encode();
     let own_proof = proof(secret, Role::Responder, &[&transcript[..], &welcome].concat());

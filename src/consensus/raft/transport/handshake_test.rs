@@ -101,8 +101,7 @@ async fn nodes_of_two_clusters_refuse_each_other_and_one_without_a_cluster_is_ac
     other.counts(|counts| counts.refused == 1).await;
     young.call(&one.address, b"").await.unwrap();
     other.call(&young.address, b"").await.unwrap();
-    let late = of("d", None).await;
-    late.network.set_cluster("other");
+    let late = of("d", Some("other")).await;
     let reason = refused(&late, &one.address).await;
     assert!(!reason.contains("one"), "a stranger learns the cluster's name: {reason}");
 }

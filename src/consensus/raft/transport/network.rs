@@ -55,7 +55,7 @@ impl Network {
             listener.local_addr().map_or(options.listen_address().1, |address| address.port());
         let identity = Arc::new(Identity {
             node: options.own.id.clone(),
-            cluster: Mutex::new(options.cluster.clone()),
+            cluster: options.cluster.clone().unwrap_or_default(),
             credentials: Arc::new(credentials),
             frame_max: options.frame_bytes_max,
         });
@@ -94,12 +94,6 @@ impl Network {
         };
         state.acceptor =
             Some(self.runtime.spawn_boxed(listener::run(listener, Arc::new(acceptor))));
-    }
-
-    /// Sets the cluster id for future connections.
-    pub fn set_cluster(&self, cluster: &str) {
-        let mut own = lock(&self.identity.cluster);
-        *own = Some(cluster.to_owned());
     }
 
     /// The connection counters.
@@ -171,7 +165,7 @@ impl Network {
     pub(super) fn identity_as(&self, node: &str) -> Identity {
         let credentials = self.identity.credentials.clone();
         let frame_max = self.identity.frame_max;
-        Identity { node: node.to_owned(), cluster: Mutex::default(), credentials, frame_max }
+        Identity { node: node.to_owned(), cluster: String::new(), credentials, frame_max }
     }
 }
 

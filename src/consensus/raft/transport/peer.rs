@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::connection::{Connection, ConnectionError, Reader, Writer};
 use super::counts::Counts;
-use super::handshake::{HandshakeError, Identity, dial};
+use super::handshake::Identity;
 use super::message::{MESSAGE_HEADER_BYTES, Message};
 use super::options::{TransportOptions, bytes_units};
 use super::port::{PeerAddress, TransportError};
@@ -117,7 +117,7 @@ impl Peer {
     }
 
     async fn submit(&self, body: Bytes) -> Answer {
-        self.check_size(&body, self.options.frame_bytes_max)?;
+        check_size(&self.address, &body, self.options.frame_bytes_max)?;
         let _call_permit = self.call_permits.acquire().await.map_err(|_| TransportError::Closed)?;
         let permit = self.byte_permits.acquire_many(bytes_units(body.len())).await;
         let _byte_permit = permit.map_err(|_| TransportError::Closed)?;
@@ -128,17 +128,6 @@ impl Peer {
         let request = QueuedRequest { number, body };
         self.queue.send(request).await.map_err(|_| TransportError::Closed)?;
         answer.await.unwrap_or(Err(TransportError::Closed))
-    }
-
-    fn check_size(&self, body: &Bytes, bound: usize) -> Result<(), TransportError> {
-        let bytes = body.len() + MESSAGE_HEADER_BYTES;
-        if bytes <= bound {
-            return Ok(());
-        }
-        Err(TransportError::TooLarge(format!(
-            "the request to {} is {bytes} bytes, but the limit is {bound}",
-            self.address
-        )))
     }
 
     /// Fails all current and future calls.
@@ -222,27 +211,11 @@ impl Peer {
     }
 
     async fn connect(&self) -> Result<Connection, TransportError> {
-        let opening = dial(&self.identity, &self.address);
-        match tokio::time::timeout(self.options.handshake_timeout, opening).await {
-            Ok(Ok(connection)) => Ok(connection),
-            Ok(Err(error)) => Err(self.refusal(error)),
-            Err(_) => {
-                let waited = self.options.handshake_timeout;
-                Err(self.unreachable(&format!("the handshake timed out after {waited:?}")))
-            }
-        }
-    }
-
-    fn unreachable(&self, reason: &dyn std::fmt::Display) -> TransportError {
-        TransportError::Unreachable(format!("{}: {reason}", self.address))
-    }
-
-    fn refusal(&self, error: HandshakeError) -> TransportError {
-        let refusal = error.into_transport_error(&self.address);
-        if let TransportError::Refused(reason) = &refusal {
+        let connected = self.identity.connect(&self.address, self.options.handshake_timeout).await;
+        if let Err(TransportError::Refused(reason)) = &connected {
             self.counts.calls_refused.record(&self.address, reason);
         }
-        refusal
+        connected
     }
 
     /// Exchanges messages until the connection closes. Also returns whether the peer sent any
@@ -270,7 +243,7 @@ impl Peer {
             Some(error) => error.to_string(),
             None => "the peer stopped responding or closed the connection".to_owned(),
         };
-        (self.unreachable(&reason), has_responded)
+        (TransportError::Unreachable(format!("{}: {reason}", self.address)), has_responded)
     }
 
     async fn read_responses(
@@ -327,10 +300,19 @@ impl Peer {
         if !self.calls().contains_key(&number) {
             return;
         }
-        if let Err(error) = self.check_size(&body, frame_max) {
+        if let Err(error) = check_size(&self.address, &body, frame_max) {
             return self.settle(number, Err(error));
         }
         writer.put(&Message::Request { number, body });
         self.silence().since.get_or_insert_with(Instant::now);
     }
+}
+
+pub(super) fn check_size(to: &PeerAddress, body: &[u8], max: usize) -> Result<(), TransportError> {
+    let bytes = body.len() + MESSAGE_HEADER_BYTES;
+    if bytes <= max {
+        return Ok(());
+    }
+    let reason = format!("the request to {to} is {bytes} bytes, but the limit is {max}");
+    Err(TransportError::TooLarge(reason))
 }

@@ -101,18 +101,6 @@ fn certificates(
     Ok(found)
 }
 
-fn roots_of(
-    authorities: &[CertificateDer<'static>],
-    path: &Path,
-) -> Result<RootCertStore, SetupError> {
-    let mut store = RootCertStore::empty();
-    for certificate in authorities {
-        let added = store.add(certificate.clone());
-        added.map_err(|error| tls_error("CA certificate", path)(&error))?;
-    }
-    Ok(store)
-}
-
 impl Tls {
     /// Loads the files. If `node` is set, checks that the certificate is valid for it.
     pub(super) fn load(files: &TlsFiles, node: Option<&str>) -> Result<Self, SetupError> {
@@ -121,7 +109,10 @@ impl Tls {
         let key_error = tls_error("node key", &files.key);
         let key = PrivateKeyDer::from_pem_file(&files.key).map_err(|error| key_error(&error))?;
         let authorities = certificates("CA certificate", &files.authority)?;
-        let roots = Arc::new(roots_of(&authorities, &files.authority)?);
+        let mut roots = RootCertStore::empty();
+        let added = authorities.iter().try_for_each(|it| roots.add(it.clone()));
+        added.map_err(|error| tls_error("CA certificate", &files.authority)(&error))?;
+        let roots = Arc::new(roots);
         if let Some(name) = name.filter(|name| !is_named(&chain[0], name)) {
             let reason = format!(
                 "the certificate is not valid for this node; issue a certificate with \"{}\" \
