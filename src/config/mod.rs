@@ -4,12 +4,10 @@
 //! input causes a panic, or takes unbounded time or memory.
 
 mod encoding;
-mod scalar;
 mod secret;
 mod substitute;
 mod yaml;
 
-pub use self::scalar::resolve;
 pub use self::secret::{quoted, read_secret, secret_text, secrets_in, without_secrets};
 pub use self::substitute::substitute;
-pub use self::yaml::{Content, Node, Problem, read_file};
+pub use self::yaml::{Content, Node, Problem, read_file, resolve};

@@ -20,12 +20,12 @@ use crate::protocol::Input;
 use crate::protocol::workflow::running_outcome;
 
 use super::Waiter;
+use super::commands::Task;
 use super::core::{Core, Message, Submission};
 use super::drive::EngineState;
 use super::error::EngineError;
 use super::followers::Follower;
 use super::planted::Bug;
-use super::postponed::Task;
 use super::queries::{found_result, stored_result};
 use super::standing::{Lookup, Standing};
 use super::table::{Entry, SlotKey, unconfirmed_outcome};

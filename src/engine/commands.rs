@@ -3,23 +3,50 @@
 //! Invariant: a command is reported as successful only after the journal has accepted its records.
 //! If the coordination leaves this process first, the command is handled again from the start, and
 //! its response comes from the journal.
+//!
+//! Handles commands for a coordination that this process does not drive.
+//! An abort is written as a decision to the shared journal. The owning process finds it when it
+//! tries to record its own decision, and follows it. A workflow run gets a message instead.
+//! Invariants: only a two-phase commit is aborted
+//! this way, because its process reports no outcome before the decision is recorded. An existing
+//! decision is never contradicted.
+//!
+//! Defers commands and requests until the entry with their id can accept them.
+//! An entry cannot accept them while its begin record is unacknowledged, while it is being
+//! suspended, or while it is reacquiring its locks after adoption. Invariant: a postponed task is
+//! handled again when that state ends or the entry is removed. Otherwise it receives a response at
+//! its deadline.
+//!
+//! Aborts a request that is still waiting for its locks or for a permit.
+//! The same request may be waiting in another process, so the abort must take its id in the
+//! journal. Invariant: the command succeeds only once that is on disk. The records have no owner,
+//! so recovery finishes them if this process does not.
 
-use crate::model::ids::CoordinationId;
-use crate::model::outcome::{Decision, Outcome};
+use std::sync::Arc;
+
+use crate::base::reply::answer_of;
+use crate::base::tasks::SpawnBoxed;
+use crate::journal::{Append, StoredCoordination};
+use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
+use crate::model::record::{Reason, Record};
+use crate::model::request::{CoordinationRequest, CoordinationType};
+use crate::model::time::Timestamp;
 use crate::protocol::{Input, ProtocolError};
 
-use super::core::{Core, Message};
+use super::admission::refuse;
+use super::core::{Core, Message, Submission};
 use super::drive::EngineState;
 use super::error::{EngineError, EngineReply};
+use super::followers::Follower;
 use super::operator::redrive_reason;
 use super::planted::Bug;
-use super::postponed::Task;
+use super::queries::found_result;
 use super::standing::Lookup;
 use super::table::{Entry, SlotKey};
-use super::{Coordinator, Waiter};
+use super::{Coordinator, Found, Waiter};
 
-pub(super) const NOT_WAITING: &str =
-    "it is not waiting for an operator; wait for it to finish, or abort it";
+const NOT_WAITING: &str = "it is not waiting for an operator; wait for it to finish, or abort it";
 
 /// A command for one coordination.
 pub(super) enum Command {
@@ -62,6 +89,16 @@ impl Entry {
     pub(super) fn repeat_commands(&mut self, core: &Core) {
         for command in std::mem::take(&mut self.commands) {
             core.post(Message::Command { id: self.id().clone(), command });
+        }
+    }
+
+    /// Requeues all tasks that are waiting for this entry, in order.
+    pub(super) fn release_postponed(&mut self, core: &Core) {
+        for Postponed { task, .. } in std::mem::take(&mut self.postponed) {
+            core.post(match task {
+                Task::Command(command) => Message::Command { id: self.id().clone(), command },
+                Task::Submit(submission) => Message::Submit(submission),
+            });
         }
     }
 }
@@ -146,6 +183,84 @@ impl EngineState {
         };
         self.effects(core, key, effects);
     }
+
+    pub(super) fn postpone(&mut self, key: SlotKey, task: Task, until: Option<Timestamp>) {
+        let Some(entry) = self.table.get_mut(key) else { return };
+        entry.postponed.push(Postponed { task, until });
+        self.table.set_timer(key, until);
+    }
+
+    /// Responds to the postponed tasks whose deadline has passed.
+    pub(super) fn expire_postponed(&mut self, core: &Core, key: SlotKey, now: Timestamp) {
+        let Some(entry) = self.table.get_mut(key) else { return };
+        let is_due = |postponed: &mut Postponed| postponed.until.is_some_and(|at| at <= now);
+        let due: Vec<Postponed> = entry.postponed.extract_if(.., is_due).collect();
+        for Postponed { task, .. } in due {
+            match task {
+                Task::Command(command) => self.apply(core, key, command),
+                Task::Submit(Submission { request, waiter, .. }) => {
+                    let message = "not started: the journal has not yet confirmed whether an \
+                        earlier request with this id was recorded; retry with the same id";
+                    refuse(&request, waiter, "request.journal_unavailable", message.to_owned());
+                }
+            }
+        }
+    }
+
+    /// Handles a command for a request that has not started.
+    fn withdraw(&mut self, core: &Core, key: SlotKey, command: Command) {
+        let (Some(entry), Some(this)) = (self.table.get_mut(key), core.this.upgrade()) else {
+            return;
+        };
+        let (request, began_at) = (Arc::clone(entry.machine.request()), entry.machine.began_at());
+        let (id, epoch) = (request.id.clone(), entry.machine.epoch());
+        let (input, reason) = match command {
+            Command::Abort { ref reason, .. } => (
+                Input::AbortRequested { is_for_step: false, reason: reason.clone() },
+                Reason::new(
+                    "transaction.aborted.requested",
+                    format!("aborted on request: {reason}"),
+                ),
+            ),
+            Command::Resolve { decision: decision @ Decision::Abort, ref reason, .. } => (
+                Input::Resolved { decision, reason: reason.clone() },
+                Reason::new("transaction.resolved", format!("resolved by an operator: {reason}")),
+            ),
+            Command::Resolve { decision, reason, waiter } => {
+                let if_unknown = cannot_resolve(&id, &NOT_WAITING);
+                return core.resolve_elsewhere(id, (decision, reason), if_unknown, waiter);
+            }
+            Command::Redrive { .. } => return core.command_elsewhere(id, command),
+        };
+        let callers = Follower::of_entry(entry);
+        if entry.is_queued() {
+            self.abort_queued(core, key, &reason.code, reason.message.clone());
+        } else {
+            self.step(core, key, input);
+        }
+        let outcome = Outcome {
+            kind: OutcomeKind::Aborted,
+            state: TransactionState::Aborted,
+            ..Outcome::refused(&reason.code, reason.message.clone(), request.operations.len())
+        };
+        core.ports.runtime.spawn_boxed(async move {
+            let recorded = this.record_withdrawal(&request, epoch, reason, outcome.clone()).await;
+            let result = this.result_of(&request, outcome.clone(), began_at);
+            if matches!(recorded, Ok(true)) {
+                for caller in callers {
+                    caller.waiter.send(Ok(result.clone()));
+                }
+            } else {
+                this.respond_unless_stored(request, callers, outcome, began_at);
+            }
+            match (recorded, command) {
+                (Err(error), command) => command.fail(error),
+                (Ok(true), Command::Abort { reply, .. }) => reply.send(Ok(true)),
+                (Ok(true), Command::Resolve { waiter, .. }) => waiter.send(Ok(result)),
+                (Ok(_), command) => this.command_elsewhere(id, command),
+            }
+        });
+    }
 }
 
 impl Core {
@@ -161,6 +276,99 @@ impl Core {
                 self.redrive_elsewhere(&operation_id, (Some(&id), reason), reply);
             }
         }
+    }
+
+    /// Requests an abort. Responds with whether the decision is abort.
+    fn abort_elsewhere(&self, id: &CoordinationId, reason: String, reply: EngineReply<bool>) {
+        let (this, same_id) = (self.this.clone(), id.clone());
+        let found = reply.after(move |found: Option<Found>, reply| {
+            let Some(Found { stored, .. }) = found else { return reply.send(Ok(false)) };
+            match this.upgrade() {
+                Some(core) if is_open_run(&stored) => {
+                    core.command_run(same_id, Command::Abort { reason, reply });
+                }
+                Some(core) if core.may_abort(&stored) => core.decide_abort(&stored, reason, reply),
+                _ => reply.send(Ok(is_aborting(&stored))),
+            }
+        });
+        self.find_stored(id, found);
+    }
+
+    /// Handles an operator's decision. It succeeds only if the journal already has the same
+    /// decision and nothing is waiting for an operator. Responds with `if_unknown` if the journal
+    /// does not know the id.
+    fn resolve_elsewhere(
+        &self,
+        id: CoordinationId,
+        (decision, reason): (Decision, String),
+        if_unknown: EngineError,
+        waiter: Waiter,
+    ) {
+        let (same_id, this) = (id.clone(), self.this.clone());
+        let reply = waiter.after(move |found: Option<Found>, waiter| {
+            let Some(Found { stored, .. }) = found else { return waiter.send(Err(if_unknown)) };
+            if let Some(core) = this.upgrade().filter(|_| is_open_run(&stored)) {
+                return core.command_run(same_id, Command::Resolve { decision, reason, waiter });
+            }
+            let is_parked = stored.outcome.is_none() && stored.state == TransactionState::Failed;
+            if stored.decision == Some(decision) && !is_parked {
+                return waiter.send(Ok(found_result(&stored)));
+            }
+            let reason = "another live process is running it; resolve it in that process";
+            waiter.send(Err(match &stored.outcome {
+                Some(outcome) => already_finished(&same_id, outcome),
+                None => cannot_resolve(&same_id, &reason),
+            }));
+        });
+        self.find_stored(&id, reply);
+    }
+
+    /// Whether the journal can abort it directly. It cannot if a consensus service or a last
+    /// resource must decide first.
+    fn may_abort(&self, stored: &StoredCoordination) -> bool {
+        self.ports.consensus.is_none()
+            && stored.request.kind == CoordinationType::TwoPhaseCommit
+            && stored.request.last_resource().is_none()
+            && stored.decision.is_none()
+            && stored.completed_at.is_none()
+    }
+
+    /// Records the decision and reads it back, because another process may have decided first.
+    fn decide_abort(&self, stored: &StoredCoordination, reason: String, reply: EngineReply<bool>) {
+        let message = format!("aborted on request: {reason}");
+        let recorded = Some(Reason::new("transaction.aborted.requested", message));
+        let record = Record::decision(Decision::Abort, recorded);
+        let append =
+            Append::forced(stored.request.id.clone(), stored.epoch, self.clock.now(), record);
+        self.ports.journal.append(&mut vec![append]);
+        let is_abort = |found: Found| found.stored.decision == Some(Decision::Abort);
+        let reply = reply.from_answer(move |found: Result<Option<Found>, EngineError>| {
+            Ok(found?.is_some_and(is_abort))
+        });
+        self.find_stored(&stored.request.id, reply);
+    }
+
+    /// Returns false if a coordination has begun with the request's id.
+    async fn record_withdrawal(
+        &self,
+        request: &CoordinationRequest,
+        epoch: u32,
+        reason: Reason,
+        outcome: Outcome,
+    ) -> Result<bool, EngineError> {
+        let write = |record| {
+            let append = Append::forced(request.id.clone(), epoch, self.clock.now(), record);
+            answer_of(move |reply| self.post(Message::Send(append, reply)))
+        };
+        let withdrawn = Arc::new(request.withdrawn());
+        let is_open = write(Record::begin(withdrawn, InstanceId::nobody(), epoch, vec![])).await?;
+        let found = answer_of(|reply| self.find_stored(&request.id, reply)).await?;
+        let is_withdrawn = found.is_some_and(|found| found.stored.request.is_withdrawn());
+        if is_withdrawn && is_open {
+            write(Record::decision(Decision::Abort, Some(reason))).await?;
+            write(Record::End { outcome, stores: Vec::new(), steps: Vec::new() }).await?;
+        }
+        Ok(is_withdrawn)
     }
 }
 
@@ -186,4 +394,33 @@ fn not_resumed(id: &CoordinationId, operation: String) -> EngineError {
          holders with `unanimity locks`, then redrive the coordination again"
     );
     EngineError::CannotRedrive { operation, reason }
+}
+
+fn is_open_run(stored: &StoredCoordination) -> bool {
+    stored.request.is_workflow_run() && stored.completed_at.is_none()
+}
+
+pub(super) fn is_aborting(stored: &StoredCoordination) -> bool {
+    stored.decision == Some(Decision::Abort) && stored.completed_at.is_none()
+}
+
+/// A task that can be postponed.
+pub(super) enum Task {
+    Command(Command),
+    /// A different request with the entry's id.
+    Submit(Submission),
+}
+
+pub(super) struct Postponed {
+    task: Task,
+    pub(super) until: Option<Timestamp>,
+}
+
+impl Postponed {
+    pub(super) fn fail(self, error: EngineError) {
+        match self.task {
+            Task::Command(command) => command.fail(error),
+            Task::Submit(submission) => submission.waiter.send(Err(error)),
+        }
+    }
 }

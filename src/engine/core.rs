@@ -112,7 +112,7 @@ impl Message {
     fn refuse(self, core: &Core, error: &EngineError) {
         match self {
             Self::Submit(Submission { waiter, .. }) | Self::Wait { waiter, .. } => {
-                waiter.send(Err(error.clone()))
+                waiter.send(Err(error.clone()));
             }
             Self::Command { command, .. } => command.fail(error.clone()),
             Self::Send(_, reply) => reply.send(Err(error.clone())),

@@ -19,10 +19,9 @@ use crate::model::run::{Message as RunMessage, MessageBody};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 
-use super::commands::{Command, already_finished, cannot_resolve};
+use super::commands::{Command, already_finished, cannot_resolve, is_aborting};
 use super::core::{Core, Message};
 use super::drive::EngineState;
-use super::elsewhere::is_aborting;
 use super::error::{EngineError, EngineReply};
 use super::queries::found_result;
 use super::runs::no_runs;

@@ -15,17 +15,15 @@
 //! - **Other processes:** `recovery` resumes the coordinations of dead processes, and `reports`
 //!   collects the results. `orphans` resolves abandoned prepared transactions, and `left_locks`
 //!   handles abandoned locks. `followers` waits for the coordinations of live processes, and
-//!   `handover` passes them coordinations that need other code. `replaced` resolves transactions
-//!   that were prepared here before a takeover. `partition` publishes a cluster's state.
+//!   `handover` passes them coordinations that need other code. `partition` publishes a cluster's
+//!   state.
 //! - **Workflows:** `runs` connects their state machines to the workers, and `messages` writes to
-//!   their inboxes. `chains` lets consecutive writes share a commit. `rosters` knows which
+//!   their inboxes. `outgoing` lets consecutive writes share a commit. `rosters` knows which
 //!   processes have which workflows, and `attendance` looks after the runs that none has.
 //!   `slot_deadlocks` breaks deadlocks in queues.
 //! - **Callers and operators:** `queries`, `gauges`, `open_work` and `dead_letters` serve their
-//!   queries. `commands` executes their commands, `postponed` defers those that arrive too early,
-//!   and `elsewhere` handles those aimed at other processes. `whole_reads` validates their reads
-//!   from stores, and `operator` resolves coordinations without a service. `observing` reports to
-//!   observers.
+//!   queries. `commands` executes their commands. `whole_reads` validates their reads from stores,
+//!   and `operator` resolves coordinations without a service. `observing` reports to observers.
 //! - **Maintenance:** `background` runs the timer and the maintenance task, and `forget` removes
 //!   finished coordinations. `planted` contains the injected bugs that the simulation must find.
 //!
@@ -41,7 +39,6 @@ mod admission;
 mod attendance;
 mod background;
 mod calls;
-mod chains;
 mod choreography;
 mod clock;
 mod commands;
@@ -49,7 +46,6 @@ mod core;
 pub mod dead_letters;
 mod dispatchers;
 mod drive;
-mod elsewhere;
 mod error;
 pub mod explain;
 mod followers;
@@ -73,28 +69,22 @@ mod orphans;
 pub mod outages;
 mod outbox;
 mod outgoing;
-mod owners;
 mod partition;
 mod pauses;
 mod permits;
 mod plan;
 pub(crate) mod planted;
-mod postponed;
 mod projections;
 mod queries;
 mod recovery;
-mod replaced;
 mod reports;
 mod rosters;
-mod run_streams;
 mod runs;
 mod shutdown;
 mod slot_deadlocks;
 mod standing;
-mod store_identities;
 mod table;
 pub mod whole_reads;
-mod withdrawal;
 
 pub use admission::too_large;
 pub use error::{EngineError, EngineReply};

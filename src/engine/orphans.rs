@@ -4,20 +4,32 @@
 //! journal does not know it. The store can distinguish this journal's transactions from others. No
 //! live process can be about to record it, because either no other process has the journal open or
 //! the safety interval has passed. Copies of a journal have one id: see [`Unrecorded`].
+//!
+//! Resolves the transactions that a process had prepared before another process took over their
+//! coordination.
+//! Some stores tie a prepared transaction to the process that prepared it, for as long as that
+//! process lives: SQLite through its write lock, and MySQL through its connection. The new owner
+//! cannot resolve such a transaction and would wait forever, so the replaced process also delivers
+//! the decision to its own stores. Invariant: it delivers only a decision that it has read from the
+//! journal.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use crate::base::reply::Reply;
+use crate::base::reply::{Reply, answer_of};
+use crate::base::tasks::SpawnBoxed;
 use crate::journal::{StoredCoordination, Unrecorded};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Decision, TransactionState};
+use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::participants::{DeliveryCall, Participant};
+use crate::protocol::retry::{Backoff, Delays};
 
 use super::Found;
 use super::core::Core;
 use super::planted::Bug;
-use super::replaced::to_deliver;
 use super::table::Table;
 
 /// When each unknown prepared transaction was first seen, keyed by store index and id.
@@ -158,12 +170,7 @@ impl Core {
     }
 
     /// Delivers a decision to a store, and ignores the response.
-    pub(super) fn deliver_unawaited(
-        &self,
-        store: &dyn Participant,
-        id: CoordinationId,
-        decision: Decision,
-    ) {
+    fn deliver_unawaited(&self, store: &dyn Participant, id: CoordinationId, decision: Decision) {
         let timeout = self.ports.options.commit_timeout;
         let call = DeliveryCall { id, timeout, attachment: None, receipt: None };
         match decision {
@@ -171,4 +178,63 @@ impl Core {
             Decision::Abort => store.abort(call, Reply::new(drop)),
         }
     }
+
+    /// Delivers the decision of a two-phase commit that another process now drives.
+    pub(super) fn deliver_for_successor(&self, request: Arc<CoordinationRequest>) {
+        if !Bug::KeepsPrepared.is_planted() {
+            self.ports.runtime.spawn_boxed(deliver_until_ended(self.this.clone(), request));
+        }
+    }
+
+    fn deliver_once(&self, request: &CoordinationRequest, decision: Decision) {
+        let prepared = request.stores.iter().enumerate();
+        let prepared = prepared.filter(|(index, _)| request.last_resource() != Some(*index));
+        for (_, name) in prepared.filter(|(_, name)| self.pauses.of(name).is_none()) {
+            let Some(store) = self.ports.store(name) else { continue };
+            // Only the new owner's deliveries count.
+            self.deliver_unawaited(&**store, request.id.clone(), decision);
+        }
+    }
+}
+
+/// The delay between polls for the decision.
+const QUERY_PAUSE: Duration = Duration::from_millis(200);
+/// The delays between deliveries.
+const BACKOFF: Delays = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(30));
+
+/// Delivers the decision until the coordination has finished. An acknowledgement does not stop
+/// this, because a prepare from this process may complete after it.
+async fn deliver_until_ended(this: Weak<Core>, request: Arc<CoordinationRequest>) {
+    let mut delays = BACKOFF;
+    loop {
+        let Some(journal) = Core::running(&this).map(|core| Arc::clone(&core.ports.journal)) else {
+            return;
+        };
+        let found = answer_of(|reply| journal.find(request.id.clone(), reply)).await;
+        drop(journal);
+        let mut pause = QUERY_PAUSE;
+        match found {
+            Ok(None) => return,
+            Ok(Some(stored)) => {
+                if let (Some(decision), Some(core)) = (to_deliver(&stored), Core::running(&this)) {
+                    core.deliver_once(&request, decision);
+                }
+                if stored.completed_at.is_some() {
+                    return;
+                }
+                if stored.decision.is_some() {
+                    pause = delays.advance();
+                }
+            }
+            Err(error) => {
+                tracing::debug!(coordination = %request.id, %error, "cannot read the decision yet");
+            }
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// The decision to deliver, unless a store has rejected it, in which case an operator must act.
+fn to_deliver(stored: &StoredCoordination) -> Option<Decision> {
+    stored.decision.filter(|_| stored.state != TransactionState::Failed)
 }

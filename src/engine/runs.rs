@@ -3,8 +3,10 @@
 //! Invariants: this process neither adopts a run nor records one before the journal is enabled for
 //! runs. A run that a local caller is waiting for is suspended only if another process could use
 //! its slot. Among several workers, a busy one adopts woken runs later than an idle one.
+//!
+//! Publishes the values of steps, and lets readers follow the streams of runs in any process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,6 +25,7 @@ use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
 use crate::protocol::Input;
 use crate::protocol::workflow::{
@@ -35,7 +38,6 @@ use super::core::{Core, Message};
 use super::drive::EngineState;
 use super::error::{EngineError, EngineReply};
 use super::reports::Collector;
-use super::run_streams::Watchers;
 use super::standing::{Lookup, Standing};
 use super::table::{Entry, SlotKey};
 
@@ -217,7 +219,7 @@ impl Core {
     }
 
     /// Tells the runs if their time has moved relative to the engine's monotonic clock.
-    pub(super) fn follow_wall_clock(&self, drift_max: u64) {
+    fn follow_wall_clock(&self, drift_max: u64) {
         let offset = (clock::now() + *lock(&self.runs.skipped)).0 - self.clock.now().0;
         let mut settings = lock(&self.runs.settings);
         if settings.clock_offset.abs_diff(offset) > drift_max {
@@ -320,7 +322,7 @@ impl Core {
         });
     }
 
-    pub(super) fn run_reply<T: crate::base::reply::Lost>(
+    fn run_reply<T: crate::base::reply::Lost>(
         &self,
         key: SlotKey,
         input: impl FnOnce(T) -> RunInput + Send + 'static,
@@ -561,5 +563,47 @@ impl Coordinator {
     /// Changes the delays and limits of the runs that start or resume from now on. For tests.
     pub fn change_run_settings(&self, change: impl FnOnce(&mut Settings)) {
         change(&mut lock(&self.core.runs.settings));
+    }
+
+    /// Appends a value to a stream, on behalf of an attempt of a call.
+    pub fn publish(&self, token: u64, attempt: (CallNumber, u32), stream: Text, value: Value) {
+        let input = RunInput::Published(attempt, Box::new((stream, value)));
+        self.core.post_input(SlotKey::from_token(token), Input::Run(input));
+    }
+
+    /// Reads the records of a run from this batch and this message on, without waking the run.
+    pub fn read_batches(
+        &self,
+        id: CoordinationId,
+        (batches_from, messages_from): (u64, u64),
+        reply: EngineReply<Option<RunLog>>,
+    ) {
+        let query = RunQuery { messages_from, with_history: true, batches_from };
+        self.after_records(move |core| match core.runs_port() {
+            Ok(runs) => runs.read_run(id, query, reply.from_answer(|log| Ok(log?))),
+            Err(error) => reply.send(Err(error)),
+        });
+    }
+
+    /// Responds when the run may have published a value. A notification can be lost, so a reader
+    /// must also poll.
+    pub fn watch_run(&self, id: CoordinationId, watcher: EngineReply<()>) {
+        lock(&self.core.runs.watchers.0).entry(id).or_default().push(watcher);
+    }
+
+    /// Responds to all watchers of a run, so that one that has left is not kept.
+    pub fn wake_watchers(&self, id: &CoordinationId) {
+        self.core.runs.watchers.wake(id);
+    }
+}
+
+/// The readers that are waiting for the next value of each run.
+#[derive(Default)]
+pub(super) struct Watchers(Mutex<HashMap<CoordinationId, Vec<EngineReply<()>>>>);
+
+impl Watchers {
+    pub(super) fn wake(&self, run: &CoordinationId) {
+        let watchers = lock(&self.0).remove(run);
+        watchers.into_iter().flatten().for_each(|watcher| watcher.send(Ok(())));
     }
 }

@@ -18,13 +18,12 @@ use crate::protocol::key_order::OrderingKey;
 use crate::protocol::{Coordination, Effect};
 
 use super::Waiter;
-use super::chains::Link;
-use super::commands::Command;
+use super::commands::{Command, Postponed};
 use super::core::Core;
 use super::followers::Follower;
 use super::locking::HeldLocks;
+use super::outgoing::Link;
 use super::permits::Permit;
-use super::postponed::Postponed;
 use super::standing::Standing;
 
 /// A slot and its generation. The journal returns it with each response, packed into one number.

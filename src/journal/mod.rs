@@ -34,7 +34,6 @@ pub mod moving;
 pub mod postgres;
 mod progress;
 mod queue;
-mod reads;
 pub mod removal;
 pub mod replicated;
 mod row;
@@ -58,7 +57,6 @@ use std::time::Duration;
 
 pub use self::meter::{Meter, MeterReading};
 pub use self::postgres::{ConnectionPool, PostgresJournal, PostgresJournalOptions};
-pub use self::reads::WatchedRead;
 pub use self::replicated::ReplicatedJournal;
 pub use self::sqlite::{JournalOptions, SqliteJournal};
 pub use self::texts::Texts;
@@ -72,6 +70,7 @@ use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::run::{Message, RunSummary};
 use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
+use crate::protocol::whole_reads::{Conflict, ReadSet};
 
 use self::changes::NewChanges;
 use self::runs::Runs;
@@ -739,4 +738,12 @@ pub trait Journal: Send + Sync {
     /// Writes all queued records, then closes the journal. Blocks. Later appends get
     /// [`Answer::Failed`].
     fn close(&self);
+}
+
+/// A read of the stores that is in progress (`protocol::whole_reads`). Dropping it ends the read.
+pub trait WatchedRead: Send + Sync {
+    /// Returns the transactions, from all processes, that the read may have seen partially
+    /// committed: those that were listed at any time since the read began. The result reflects
+    /// every record that a process wrote before asking a store to commit.
+    fn conflicts(&self, read: Arc<ReadSet>, reply: JournalReply<Vec<Conflict>>);
 }

@@ -42,7 +42,6 @@ mod downgrade;
 mod heartbeat;
 pub mod host;
 pub mod local;
-mod notification;
 #[cfg(test)]
 #[path = "../../tests/engine/support/orphan_contract.rs"]
 mod orphan_contract;

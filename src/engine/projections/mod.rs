@@ -1,31 +1,34 @@
 //! Projections: every store that can apply events receives all of the journal's events, in order.
 //!
-//! `run` is the task for one store, `watch` detects changes made by other processes, `handle`
-//! contains the public methods, and `parked` lists parked projections. This file tracks which
-//! coordination is waiting for which store to reach which position.
+//! `run` is the task for one store, and `handle` contains the public methods. This file tracks
+//! which coordination is waiting for which store to reach which position.
 //!
 //! Invariants: only one of a journal's processes runs a given store's projection at a time. A store
 //! receives the next event only after acknowledging the previous one. A parked projection does not
 //! delay the others. Changes by other processes are detected within [`POLL_INTERVAL`].
+//!
+//! A task polls for changes by other processes: new events and projection progress. It queries the
+//! journal once on behalf of all tasks in this process, so an idle service costs a shared server
+//! one query per interval, however many stores it has. Invariant: a task that registers with
+//! `Signals::appended` before reading the journal is woken by every later change.
 
 mod handle;
-mod parked;
 mod run;
-mod watch;
 
-pub(super) use parked::{is_projection, list_parked};
+pub(super) use handle::{is_projection, list_parked};
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use crate::base::reply::answer_of;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
-use crate::journal::JournalError;
 use crate::journal::streams::{Projection, Streams};
+use crate::journal::{Journal, JournalError};
 use crate::model::ids::StoreName;
 use crate::model::request::CoordinationType;
 use crate::protocol::Input;
@@ -216,8 +219,31 @@ pub(super) fn start(core: &Arc<Core>) {
             if !core.signals.is_watched.swap(true, Ordering::Relaxed) {
                 let (signals, journal) =
                     (Arc::clone(&core.signals), Arc::clone(&core.ports.journal));
-                core.ports.runtime.spawn_boxed(watch::run(Arc::downgrade(core), signals, journal));
+                core.ports.runtime.spawn_boxed(watch_journal(
+                    Arc::downgrade(core),
+                    signals,
+                    journal,
+                ));
             }
         }
+    }
+}
+
+/// Watches the journal until the engine is closed.
+async fn watch_journal(core: Weak<Core>, signals: Arc<Signals>, journal: Arc<dyn Journal>) {
+    let mut known = None;
+    while Core::running(&core).is_some() {
+        let Some(streams) = journal.streams() else { return };
+        match answer_of(|reply| streams.progress(reply)).await {
+            Ok(found) if known.as_ref() == Some(&found) => {}
+            Ok(found) => {
+                known = Some(found);
+                signals.appended.notify_waiters();
+            }
+            Err(JournalError::Closed) => return,
+            // The tasks that need the journal report the error.
+            Err(_) => known = None,
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

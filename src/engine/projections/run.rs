@@ -23,7 +23,7 @@ use crate::protocol::retry::Backoff;
 
 use super::super::core::Core;
 use super::Signals;
-use super::parked::PREFIX;
+use super::handle::PREFIX;
 
 /// The number of events read per query.
 const PAGE: usize = 256;

@@ -1,7 +1,7 @@
 //! The embedded bus: a SQLite file next to the journal, shared by the processes of one machine.
 //!
-//! `writer` is the only thread that commits. `queue` holds its work, `batch` is one transaction,
-//! and `store` has the queries on the tables of `db/migrations/bus_sqlite`.
+//! `writer` is the only thread that commits, `batch` is one transaction, and `store` has the
+//! queries on the tables of `db/migrations/bus_sqlite`.
 //!
 //! A line (a row of `bus_lines`) is one group's cursor in one stream. Only one process can claim a
 //! line at a time, which preserves order and makes group members competing consumers. When a
@@ -14,7 +14,6 @@ mod batch;
 mod departure;
 #[cfg(test)]
 mod plans_test;
-mod queue;
 mod store;
 mod writer;
 
@@ -27,8 +26,7 @@ use tokio::runtime::Handle;
 
 pub use self::departure::BusDeparture;
 
-use self::queue::Queue;
-use self::writer::Writer;
+use self::writer::{Queue, Writer};
 use super::EventBusError;
 use super::request::{BusQueue, DurableBus};
 use crate::base::reply::Reply;

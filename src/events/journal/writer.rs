@@ -5,9 +5,11 @@
 //! processes. Invariants: responses are sent after the commit and its sync; after a failed commit,
 //! members get their reports back; another process's lines are taken over only when its lock file
 //! proves that it is dead.
+//!
+//! The writer's queue, which a thread waits on and empties in batches.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
@@ -15,16 +17,17 @@ use tokio::runtime::Handle;
 
 use super::JournalBusOptions;
 use super::batch::{Batch, Written};
-use super::queue::{Queue, Work};
 use super::store::{self, Retention};
 use crate::base::clock;
+use crate::base::sync::lock;
 use crate::db::DbError;
 use crate::db::instance::{Instances, Liveness};
 use crate::db::sqlite::migration::BUS;
 use crate::db::sqlite::wal::WriteAheadLog;
 use crate::db::sqlite::{Location, OpenOptions, open_writer_of};
 use crate::events::EventBusError;
-use crate::events::request::{BusQueue, Publish};
+use crate::events::member::Member;
+use crate::events::request::{Backlog, BusQueue, Publish, Request};
 use crate::model::ids::InstanceId;
 
 /// Keeps a commit under a few milliseconds.
@@ -311,7 +314,7 @@ impl From<rusqlite::Error> for StoreError {
 
 impl StoreError {
     /// Whether the connection's cached state of the file may be wrong after this error.
-    pub(super) fn breaks_connection(&self) -> bool {
+    fn breaks_connection(&self) -> bool {
         match self {
             Self::Sqlite(error) => !matches!(
                 error.sqlite_error_code(),
@@ -351,5 +354,89 @@ fn advice(error: &rusqlite::Error) -> &'static str {
             "give this process write permission on the file and its folder, then publish again"
         }
         _ => "check the disk, then publish again",
+    }
+}
+
+/// The work that the writer takes in one batch.
+pub(super) struct Work {
+    pub(super) publishes: Vec<Publish>,
+    pub(super) requests: Vec<Request>,
+    pub(super) members: Vec<Arc<Member>>,
+    /// Whether a member has results to report, or capacity for more events.
+    pub(super) is_woken: bool,
+    /// Whether the queue is finished and empty.
+    pub(super) is_finished: bool,
+}
+
+impl Work {
+    pub(super) fn has_work(&self) -> bool {
+        !self.publishes.is_empty() || !self.requests.is_empty() || self.is_woken
+    }
+}
+
+/// The queue of a bus in a file.
+pub struct Queue {
+    label: String,
+    // Never held across a commit.
+    state: Mutex<Backlog>,
+    changed: Condvar,
+}
+
+impl BusQueue for Queue {
+    const WAITING: &str = "to be written to disk";
+
+    fn label(&self) -> &str {
+        &self.label
+    }
+
+    fn backlog(&self) -> MutexGuard<'_, Backlog> {
+        lock(&self.state)
+    }
+
+    fn notify_publish(&self) {
+        self.changed.notify_one();
+    }
+
+    fn notify_work(&self) {
+        self.changed.notify_one();
+    }
+}
+
+impl Queue {
+    pub(super) fn new(label: String) -> Self {
+        Self { label, state: Mutex::default(), changed: Condvar::new() }
+    }
+
+    /// Makes the writer exit once the queue is empty.
+    pub(super) fn finish(&self) {
+        lock(&self.state).is_finished = true;
+        self.changed.notify_one();
+    }
+
+    /// Called when the writer has exited. Dropping the queued replies reports their results as
+    /// lost.
+    fn abandon(&self) {
+        let (publishes, requests) = {
+            let mut state = lock(&self.state);
+            (state.is_closed, state.is_finished) = (true, true);
+            (std::mem::take(&mut state.publishes), std::mem::take(&mut state.requests))
+        };
+        drop((publishes, requests));
+    }
+
+    /// Waits up to `timeout` for work, and takes it.
+    pub(super) fn take(&self, limit: usize, timeout: Duration) -> Work {
+        let is_idle = |it: &mut Backlog| {
+            it.publishes.is_empty() && it.requests.is_empty() && !it.is_woken && !it.is_finished
+        };
+        let waited = self.changed.wait_timeout_while(lock(&self.state), timeout, is_idle);
+        let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        let count = state.publishes.len().min(limit);
+        let publishes = state.publishes.drain(..count).collect();
+        let requests = state.requests.drain(..).map(|pending| pending.request).collect();
+        let is_woken = std::mem::take(&mut state.is_woken);
+        let members = state.members.values().cloned().collect();
+        let is_finished = state.is_finished && state.publishes.is_empty();
+        Work { publishes, requests, members, is_woken, is_finished }
     }
 }

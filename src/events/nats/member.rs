@@ -280,7 +280,7 @@ async fn run_settlements(
             Settlement::Ack(sequence, _guard) => member.answer(sequence, AckKind::Ack).await,
             Settlement::Park(sequence, record, _guard) => member.park(sequence, &record).await,
             Settlement::Return(sequence, delay) => {
-                member.answer(sequence, AckKind::Nak(delay)).await
+                member.answer(sequence, AckKind::Nak(delay)).await;
             }
         }
     }

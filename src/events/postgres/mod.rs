@@ -1,9 +1,9 @@
 //! A bus in a PostgreSQL database, shared by all processes that use the database.
 //!
 //! `publisher` sends events. `session` sends heartbeats, exchanges reports for claims (`poll`), and
-//! serves each `request`. `shared` holds the state of both, and `connection` opens their
-//! connections, which must go directly to the server or through a pooler in session mode. The core
-//! logic runs in the database (`db/migrations/postgres_bus`).
+//! serves each `request`. `shared` holds the state of both, and opens their connections, which must
+//! go directly to the server or through a pooler in session mode. The core logic runs in the
+//! database (`db/migrations/postgres_bus`).
 //!
 //! A line (a row of `bus_lines`) is one group's cursor in one stream. Only one session can claim a
 //! line at a time, which preserves order and makes group members competing consumers. If a process
@@ -12,7 +12,6 @@
 //! long as they are retained. Invariants: callers get their response after a durable commit; they
 //! wait at most `patience` for an unavailable server.
 
-mod connection;
 mod poll;
 mod publisher;
 mod request;

@@ -9,8 +9,7 @@ use std::sync::Arc;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement};
 
-use super::connection::{Connection, QueryError};
-use super::shared::SharedBus;
+use super::shared::{Connection, QueryError, SharedBus};
 use crate::events::BusEvent;
 use crate::events::claims::{ClaimedEvent, Report, StreamBatch};
 use crate::events::member::Member;

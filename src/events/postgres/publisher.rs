@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use tokio_postgres::Statement;
 
-use super::connection::{Connection, QueryError, Session, connect};
-use super::shared::SharedBus;
+use super::shared::{Connection, QueryError, Session, SharedBus, connect};
 use crate::events::EventBusError;
 use crate::protocol::retry::{Backoff, Delays};
 

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use tokio_postgres::types::ToSql;
 
-use super::connection::{Connection, QueryError};
 use super::poll;
-use super::shared::SharedBus;
+use super::shared::{Connection, QueryError, SharedBus};
 use crate::events::check::PRIVATE_GROUP_PREFIX;
 use crate::events::member::Member;
 use crate::events::request::{BusQueue, PendingRequest, Request, RequestResult, UNCLAIMED};

@@ -13,10 +13,9 @@ use std::time::{Duration, Instant};
 
 use tokio_postgres::Statement;
 
-use super::connection::{self, Connection, QueryError, connect};
 use super::poll;
 use super::request;
-use super::shared::SharedBus;
+use super::shared::{self, Connection, QueryError, SharedBus, connect};
 use crate::db::postgres::NEW_SESSION_ID;
 use crate::db::postgres::migration::{LATE_GROUPS, PendingAddition};
 use crate::events::member::Member;
@@ -132,7 +131,7 @@ impl Session {
     }
 
     /// Opens a connection. Releases all claims if that takes too long.
-    async fn open(&mut self) -> Result<connection::Session, QueryError> {
+    async fn open(&mut self) -> Result<shared::Session, QueryError> {
         let inner = self.inner.clone();
         let opening = connect(&inner);
         tokio::pin!(opening);
@@ -153,7 +152,7 @@ impl Session {
     /// Runs the heartbeat, poll and requests that are due.
     async fn run_due(
         &mut self,
-        connection: &mut connection::Session,
+        connection: &mut shared::Session,
         statement: &Statement,
         id: i64,
         heartbeat: &mut Heartbeat,

@@ -10,8 +10,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use super::error::{Connection, Result, StorageError};
-use super::query::boxed;
 use super::queue::Request;
+use super::reader::boxed;
 use super::shared::Inner;
 use super::table::{COLUMNS, StoredRow, first, get};
 use crate::base::tasks::spawn_boxed;

@@ -6,12 +6,10 @@
 //! processes, `instances` sends heartbeats, `reader` runs queries on connections from `pool`, and
 //! `table` decodes rows. `deliveries` detects commits that overlap a read of the stores, `backup`
 //! dumps and restores the tables, and `arrival` receives a journal moved from a file. `events`
-//! appends the events of begin records, `event_table` implements the port for event readers and
-//! projections, and `query` boxes their queries. `runs` and `run_table` store workflow runs.
-//! `statement` composes the SQL for a batch, `tails` appends to busy queues, `inboxes` reads the
-//! messages of this process's runs, and `notifications` announces those of others. `contention`
-//! locks rows that several processes write to, `unconfirmed` finds out what became of writes whose
-//! confirmation was lost, and `horizon` warns about transactions that hold back vacuum.
+//! appends the events of begin records, and `event_table` implements the port for event readers and
+//! projections. `runs` and `run_table` store workflow runs. `statement` composes the SQL for a
+//! batch, `tails` appends to busy queues and locks contended rows, `notifications` announces
+//! messages to other processes, and `horizon` warns about transactions that hold back vacuum.
 //!
 //! Invariants: a coordination's row counts its records, and each write states the count that it
 //! expects, so the owner, epoch, first begin and first decision are validated against the current
@@ -24,18 +22,15 @@ mod arrival;
 mod backup;
 mod batch;
 mod changes;
-mod contention;
 mod deliveries;
 mod error;
 mod event_table;
 mod events;
 mod horizon;
-mod inboxes;
 mod instances;
 mod notifications;
 mod options;
 mod pool;
-mod query;
 mod queue;
 mod reader;
 mod run_table;
@@ -44,7 +39,6 @@ mod shared;
 mod statement;
 mod table;
 mod tails;
-mod unconfirmed;
 mod validation;
 mod values;
 mod writer;
@@ -167,12 +161,12 @@ fn run(runtime: &Runtime, inner: &Inner, opened: Opened) {
     let (queries, asked) = tokio::sync::mpsc::unbounded_channel();
     let writer = Writer::new(inner, opened.writer, requests, queries);
     let writing = async {
-        writer.run().await;
+        Box::pin(writer.run()).await;
         inner.has_writer_exited.send_replace(true);
     };
     runtime.block_on(async {
         let heartbeats = instances::run(inner, opened.joined, opened.additions);
-        tokio::join!(writing, reader.run(received), query::run_streams(inner, asked), heartbeats);
+        tokio::join!(writing, reader.run(received), reader::run_streams(inner, asked), heartbeats);
     });
     inner.queue.drain(&JournalError::Closed);
 }

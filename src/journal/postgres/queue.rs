@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::query::Query;
+use super::reader::Query;
 use crate::base::sync::lock;
 use crate::journal::queue::{self, Listener, QueuedWork};
 use crate::journal::runs::RunQuery;

@@ -3,6 +3,11 @@
 //! Invariants: a request arrives here only after every record queued before it has been written;
 //! concurrency is limited to the pool size; only finished coordinations are removed, in batches,
 //! interleaved with other requests.
+//!
+//! A query as a closure, which the reader or the task for streams runs on one of its connections.
+//! The queries of the `Streams` port run sequentially on a dedicated connection, so that slow
+//! queries of other kinds do not delay projections. Invariant: a query that is submitted to the
+//! writer's queue sees every record that was queued before it.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -18,12 +23,11 @@ use super::error::{Connection, Result, StorageError};
 use super::events::unsigned;
 use super::horizon::Holder;
 use super::pool::Pool;
-use super::query::boxed;
 use super::queue::Request;
 use super::shared::Inner;
 use super::table::{self, COLUMNS, StoredRow, first, get};
 use super::values::Timestamptz;
-use super::{event_table, instances, run_table};
+use super::{PostgresJournal, event_table, instances, run_table};
 use crate::journal::queue::Request as _;
 use crate::journal::{
     HistoryFilter, JournalError, JournalReply, JournalStatus, Removable, StoredCoordination,
@@ -156,7 +160,7 @@ pub(super) fn removal(
 
 /// Runs a query on a connection from `pool`. Retries for up to `patience` while the server is
 /// unreachable.
-pub(super) async fn with_retries<T>(
+async fn with_retries<T>(
     inner: &Inner,
     pool: &Pool<'_>,
     query: impl AsyncFn(&Connection, &Inner) -> Result<T>,
@@ -353,4 +357,74 @@ async fn remove(
     let sql = REMOVE.replace("{runs}", &tables.iter().map(delete).collect::<String>());
     let sql = sql.replace("{is_needed}", IS_NEEDED).replace("{kinds}", &removable.condition());
     first(&connection.query(&sql, &[&cutoff, &portion]).await?).map(unsigned)
+}
+
+/// A query, together with its caller's reply.
+pub(super) trait Query: Send {
+    /// Runs the query, retrying while the server is unreachable.
+    fn run<'a>(self: Box<Self>, inner: &'a Inner, pool: &'a Pool<'a>) -> LocalBoxFuture<'a, ()>;
+
+    /// Fails the query with `error`.
+    fn fail(self: Box<Self>, error: JournalError);
+}
+
+struct WithReply<T: 'static, Q> {
+    query: Q,
+    reply: JournalReply<T>,
+}
+
+impl<T, Q> Query for WithReply<T, Q>
+where
+    Q: AsyncFn(&Connection, &Inner) -> Result<T> + Send + 'static,
+{
+    fn run<'a>(self: Box<Self>, inner: &'a Inner, pool: &'a Pool<'a>) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Self { query, reply } = *self;
+            reply.send(with_retries(inner, pool, query).await);
+        })
+    }
+
+    fn fail(self: Box<Self>, error: JournalError) {
+        self.reply.send(Err(error));
+    }
+}
+
+/// Runs the queries of the `Streams` port until the writer, which sends them, exits.
+pub(super) async fn run_streams(inner: &Inner, mut queries: UnboundedReceiver<Box<dyn Query>>) {
+    let pool = Pool::for_keys(inner);
+    loop {
+        tokio::select! {
+            biased;
+            query = queries.recv() => match query {
+                Some(query) => query.run(inner, &pool).await,
+                None => return,
+            },
+            () = tokio::time::sleep(pool.next_trim()) => pool.trim(),
+        }
+    }
+}
+
+pub(super) fn boxed<T: 'static>(
+    reply: JournalReply<T>,
+    query: impl AsyncFn(&Connection, &Inner) -> Result<T> + Send + 'static,
+) -> Box<dyn Query> {
+    Box::new(WithReply { query, reply })
+}
+
+impl PostgresJournal {
+    pub(super) fn query<T: 'static>(
+        &self,
+        reply: JournalReply<T>,
+        query: impl AsyncFn(&Connection, &Inner) -> Result<T> + Send + 'static,
+    ) {
+        self.inner.queue.submit(Request::Query(boxed(reply, query)));
+    }
+
+    pub(super) fn query_streams<T: 'static>(
+        &self,
+        reply: JournalReply<T>,
+        query: impl AsyncFn(&Connection, &Inner) -> Result<T> + Send + 'static,
+    ) {
+        self.inner.queue.submit(Request::Streams(boxed(reply, query)));
+    }
 }

@@ -9,14 +9,21 @@
 //! tail is updated only under its lock, except by an adoption, which leaves the counts unchanged; a
 //! suspended queue has no tail. A message whose write commits after its retry is in the tail twice,
 //! which a queue tolerates.
+//!
+//! Locks the rows of a batch, when stating their versions is not enough.
+//! A writer normally states the versions that it expects, and retries after a conflict. It locks
+//! and reloads its rows first if they keep changing, or if it updates the row of a queue, whose
+//! version does not count its tail. Invariant: the server ends the transaction of a frozen process,
+//! so its locks delay others only briefly.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use super::error::{Connection, Result, StorageError};
 use super::statement::Parameter;
-use super::table::get;
-use super::validation::{RowChange, View};
+use super::table::{COLUMNS, StoredRow, get};
+use super::validation::{CachedCoordination, RowChange, View};
 use super::values::Timestamptz;
 use crate::journal::queue::Pending;
 use crate::journal::{StoredCoordination, fold, row};
@@ -84,7 +91,7 @@ pub(super) fn count_messages(queue: &mut StoredCoordination, messages: u64) {
 }
 
 /// Whether a record of the batch changes the row of a queue that may have a tail, or the batch
-/// would otherwise lock its rows in another order than `contention` does.
+/// would otherwise lock its rows in another order than [`lock`] does.
 pub(super) fn need_lock(batch: &[&Pending], view: &View, can_append: bool) -> bool {
     let is_locked_too_early = |queue: &CoordinationId| {
         batch.iter().filter_map(|pending| view.get(&pending.append.id)).any(|other| {
@@ -181,4 +188,49 @@ pub(super) fn apply_results(changes: &mut [RowChange], results: &[String]) {
         count_messages(&mut change.stored, messages.parse().unwrap_or(0));
         (change.version, change.place) = (change.version_before, Some(place.to_owned()));
     }
+}
+
+const BEGIN: &str = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '5s'";
+
+/// Whether a batch that has had this many conflicts is likely to have another.
+pub(super) fn is_contended(batch: &[&Pending], conflicts: u32) -> bool {
+    let is_shared = |pending: &&Pending| dispatcher::kind_of(&pending.append.id).is_some();
+    (conflicts > 1 || (conflicts == 1 && batch.iter().any(is_shared)))
+        && batch.iter().any(|pending| pending.append.record.is_of_run())
+}
+
+/// Begins a transaction, locks those of the rows that exist, and brings them up to date in `view`.
+/// An append to a tail locks its queue last, whereas earlier releases lock all rows by id.
+pub(super) async fn lock(
+    connection: &Connection,
+    ids: &BTreeSet<CoordinationId>,
+    view: &mut View,
+    are_queues_last: bool,
+) -> Result<()> {
+    static SQL: LazyLock<String> = LazyLock::new(|| {
+        format!(
+            "WITH locked AS MATERIALIZED (SELECT t.*, wanted.known \
+             FROM unnest($1::text[], $2::bigint[]) WITH ORDINALITY AS wanted(id, known, rank) \
+             JOIN coordination_transactions t ON t.coordination_id = wanted.id \
+             ORDER BY wanted.rank FOR NO KEY UPDATE OF t) \
+         SELECT {COLUMNS} FROM locked t WHERE t.version <> t.known"
+        )
+    });
+    let mut ids: Vec<_> = ids.iter().collect();
+    ids.sort_by_key(|id| are_queues_last && is_queue(id));
+    let (names, versions): (Vec<&str>, Vec<i64>) =
+        ids.iter().map(|id| (id.as_str(), view.get(*id).map_or(0, |it| it.version))).unzip();
+    connection.batch_execute(BEGIN).await?;
+    for row in connection.query_prepared(&SQL, &[&names, &versions]).await? {
+        let StoredRow { stored, version, .. } = StoredRow::read(&row)?;
+        view.insert(
+            stored.request.id.clone(),
+            CachedCoordination { stored: Arc::new(stored), version },
+        );
+    }
+    let mut queues: Vec<_> =
+        ids.iter().filter(|id| is_queue(id)).filter_map(|id| view.remove(*id)).collect();
+    count(connection, queues.iter_mut().map(|it| Arc::make_mut(&mut it.stored))).await?;
+    view.extend(queues.into_iter().map(|it| (it.stored.request.id.clone(), it)));
+    Ok(())
 }

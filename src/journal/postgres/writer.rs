@@ -14,16 +14,15 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::adopt::Wanted;
+use super::adopt::{Undriven, Wanted};
 use super::batch::{Statements, Written};
 use super::error::{Connection, Result, StorageError};
-use super::query::Query;
 use super::queue::{Request, Work};
+use super::reader::Query;
 use super::shared::{HealthSource, Inner, TEST_ROW};
 use super::tails::{self, RecentQueues};
-use super::unconfirmed::{self, Undriven};
 use super::validation::{CachedCoordination, RowChange, Validator, View};
-use super::{BATCH_BYTES_MAX, adopt, batch, contention, inboxes, reader, table};
+use super::{BATCH_BYTES_MAX, adopt, batch, reader, run_table, table};
 use crate::base::failpoint;
 use crate::db::postgres::{confirm_visible_sql, test_write_sql};
 use crate::journal::queue::{Pending, Request as _};
@@ -236,7 +235,7 @@ impl<'a> Writer<'a> {
                 loaded => loaded?,
             };
             let Some((connection, statements)) = &self.connection else { continue };
-            let written = unconfirmed::find_written(connection, batch).await?;
+            let written = adopt::find_written(connection, batch).await?;
             let mut validator = Validator::new(&self.view, &self.inner.own, self.inner.label());
             if conflicts > 0 {
                 validator.tombstones = table::tombstones_of(connection, batch).await?;
@@ -336,7 +335,7 @@ impl<'a> Writer<'a> {
     /// Brings the batch's rows into the view. Returns whether it has locked them in a transaction.
     async fn load_rows(&mut self, batch: &[&Pending], conflicts: u32) -> Result<bool> {
         let has_tails = self.inner.has_tails.load(Ordering::Relaxed);
-        if !contention::is_contended(batch, conflicts) {
+        if !tails::is_contended(batch, conflicts) {
             self.queues.expire(&mut self.view, &self.inner.own);
             self.load_missing(batch).await?;
             if !tails::need_lock(batch, &self.view, has_tails) {
@@ -351,7 +350,7 @@ impl<'a> Writer<'a> {
         let Some((connection, _)) = &self.connection else { return Ok(()) };
         let ids = batch.iter().flat_map(|pending| ids_of(&pending.append)).collect();
         // Stale coordinations are not in the view, so they are loaded too.
-        let locked = contention::lock(connection, &ids, &mut self.view, has_tails).await;
+        let locked = tails::lock(connection, &ids, &mut self.view, has_tails).await;
         match locked {
             Ok(()) => self.stale.retain(|id| !ids.contains(id)),
             Err(_) => self.connection = None,
@@ -521,7 +520,7 @@ impl<'a> Writer<'a> {
         for request in std::mem::take(&mut self.requests) {
             match request {
                 Request::ReadRun(id, query, reply)
-                    if self.view.get(&id).is_some_and(|it| inboxes::is_for_writer(it, query)) =>
+                    if self.view.get(&id).is_some_and(|it| run_table::is_for_writer(it, query)) =>
                 {
                     reads.push((id, query));
                     replies.push(reply);
@@ -532,7 +531,7 @@ impl<'a> Writer<'a> {
         if reads.is_empty() {
             return;
         }
-        let logs = inboxes::read(connection, &mut self.view, &reads).await;
+        let logs = run_table::read_inboxes(connection, &mut self.view, &reads).await;
         // After an error, the reader repeats each read, and reports its own error.
         self.connection.take_if(|_| logs.is_err());
         let mut logs = logs.unwrap_or_default().into_iter();
@@ -699,6 +698,7 @@ mod tests {
     use tokio::sync::mpsc::unbounded_channel;
 
     use super::*;
+    use crate::db::postgres::Server;
     use crate::journal::{AnswerSink, PostgresJournalOptions};
     use crate::model::ids::InstanceId;
 
@@ -715,7 +715,7 @@ mod tests {
     #[test]
     fn a_writer_that_dies_in_a_commit_does_not_fail_a_begin_that_recovery_would_run() {
         // Nothing connects to this address.
-        let server = super::super::Server::parse("postgresql://localhost/none", "test").unwrap();
+        let server = Server::parse("postgresql://localhost/none", "test").unwrap();
         let instance = InstanceId::new("one").unwrap();
         let inner = Inner::new(server, instance, PostgresJournalOptions::default());
         let (sender, answers) = channel();

@@ -8,12 +8,12 @@
 //! symbolic link, and `origin` rejects copies of a live journal. `backup` copies everything into
 //! one file, and `departure` moves it to another journal.
 //!
-//! Tables: `table_writer` and `portion` apply the log to them, and `table`, `operation_table`,
-//! `lock_rows` and `event_table` define their rows. `scattered_ids` keeps them fast for random ids.
-//! `streams` assigns versions to events. This module, `serve`, `serve_streams`
-//! and `query` handle requests, `ahead` overlays the records not yet applied, and `full_disk` reads
-//! a journal on a full disk. `deliveries` uses the `outline` of each record to detect commits that
-//! overlap a read of the stores. `runs`, `run_table` and `doorbell` store workflow runs.
+//! Tables: `table_writer` and `portion` apply the log to them, and `table`, `operation_table` and
+//! `event_table` define their rows. `scattered_ids` keeps them fast for random ids. `streams`
+//! assigns versions to events. This module, `serve`, `serve_streams` and `query` handle requests,
+//! `ahead` overlays the records not yet applied, and `full_disk` reads a journal on a full disk.
+//! `deliveries` uses the `outline` of each record to detect commits that overlap a read of the
+//! stores. `runs`, `run_table` and `doorbell` store workflow runs.
 //!
 //! Invariants: only the writer writes to the log, and only under the log lock; the tables are
 //! derived from the log; a segment is removed only after its records are durable in the tables; an
@@ -33,7 +33,6 @@ mod error;
 mod event_table;
 pub(super) mod full_disk;
 mod legacy_log;
-mod lock_rows;
 mod log;
 mod long_records;
 mod operation_table;
@@ -44,13 +43,11 @@ mod packed;
 mod portion;
 mod query;
 mod queue;
-mod reader;
 mod run_table;
 mod runs;
 mod scattered_ids;
 mod serve;
 mod serve_streams;
-mod spin;
 mod streams;
 mod table;
 mod table_writer;
@@ -84,8 +81,8 @@ use self::deliveries::Deliveries;
 use self::doorbell::Doorbell;
 use self::error::{LOG_FOLDER, Result, StorageError};
 use self::long_records::LongRecords;
+use self::query::Reader;
 use self::queue::Queue;
-use self::reader::Reader;
 use self::serve::Maintenance;
 use self::table_writer::{TableWriter, Tables};
 use self::view::View;

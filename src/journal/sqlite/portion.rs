@@ -8,6 +8,12 @@
 //! after another process has, changes nothing; up to the watermark, the records of open
 //! coordinations are in `journal_log` (for a run, only its changes of owner), so that segments
 //! can be removed.
+//!
+//! The rows of `distributed_locks`, which let users see the locks of open coordinations.
+//! The lock manager never reads them. The table writer inserts them, so a coordination that
+//! finishes before it runs gets no rows. Invariants: a coordination's rows are deleted when its end
+//! record is applied; a row keeps the fencing token from the begin record, even if recovery has
+//! reacquired the lock.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,15 +24,17 @@ use super::error::{Result, StorageError};
 use super::log::{self, LogEntry};
 use super::streams::AppendedEvents;
 use super::view::{OpenRecord, Summary, View};
-use super::{event_table, lock_rows, operation_table, run_table, table};
+use super::{event_table, operation_table, run_table, table};
 use crate::journal::StoredCoordination;
 use crate::journal::progress::error_message;
 use crate::journal::row::{self, RequestColumns};
 use crate::journal::runs;
 use crate::model::ids::CoordinationId;
+use crate::model::lock::LockId;
 use crate::model::record::Record;
 use crate::model::run::Kept;
 use crate::model::time::Timestamp;
+use crate::protocol::lock_plan::locks_of;
 
 /// Builds the statement that writes a coordination's row, with one optional column.
 macro_rules! upsert_sql {
@@ -240,11 +248,11 @@ impl ProjectedCoordination {
             if let Record::Begin { locks, .. } = &entry.record
                 && entry.position > before
             {
-                lock_rows::write(transaction, stored, locks)?;
+                write_locks(transaction, stored, locks)?;
             }
         }
         if self.positions.first().is_some_and(|first| *first <= before) {
-            lock_rows::remove(transaction, stored)?;
+            remove_locks(transaction, stored)?;
         }
         let kept = self.positions.partition_point(|position| *position <= before);
         log::delete_rows(transaction, &self.positions[..kept])
@@ -297,6 +305,39 @@ fn upsert(connection: &Connection, stored: &StoredCoordination, layout: Layout) 
     }
     connection.prepare_cached(UPSERT)?.execute(values)?;
     operation_table::upsert(connection, stored, &columns.bodies)
+}
+
+/// The column requires an expiry time, but these locks are held until their coordination finishes.
+const NEVER: &str = "9999-12-31T23:59:59.999999+00:00";
+
+/// Inserts the locks of a begin record. `tokens` is in the order of the request's locks.
+fn write_locks(connection: &Connection, stored: &StoredCoordination, tokens: &[u64]) -> Result<()> {
+    let mut statement = connection.prepare_cached(
+        "INSERT OR REPLACE INTO distributed_locks (lock_id, resource_id, lock_type, holder_id, \
+             coordination_id, acquired_at, expires_at, renewed_at, metadata) \
+         VALUES (?1, ?2, ?3, ?4, ?4, ?5, ?6, ?5, ?7)",
+    )?;
+    let acquired_at = stored.created_at.to_rfc3339();
+    for (lock, token) in locks_of(&stored.request).iter().zip(tokens) {
+        statement.execute(params![
+            LockId::new(&lock.resource, lock.mode, *token).as_str(),
+            lock.resource.as_str(),
+            lock.mode.as_str(),
+            stored.request.id.as_str(),
+            acquired_at,
+            NEVER,
+            format!("{{\"fencing_token\":{token}}}"),
+        ])?;
+    }
+    Ok(())
+}
+
+/// Deletes the rows of a finished coordination.
+fn remove_locks(connection: &Connection, stored: &StoredCoordination) -> Result<()> {
+    connection
+        .prepare_cached("DELETE FROM distributed_locks WHERE coordination_id = ?1")?
+        .execute([stored.request.id.as_str()])?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use super::deliveries::Deliveries;
 use super::error::{Result, StorageError};
 use super::options::JournalOptions;
+use super::query::Reader;
 use super::queue::{Queue, Request, Work};
-use super::reader::Reader;
 use super::serve::{Maintenance, Removal};
 use super::table_writer::{TableWriter, Tables, Task};
 use super::validation::{self, Verdict};
@@ -481,7 +481,8 @@ impl Writer {
     pub(super) fn fail_batch(&mut self, error: &JournalError) {
         let awaited = self.batch.drain(..).filter(Pending::is_awaited);
         let answers = awaited.map(|pending| {
-            let may_run = pending.append.runs_if_written() && may_be_written(&pending, self.log.as_ref());
+            let may_run =
+                pending.append.runs_if_written() && may_be_written(&pending, self.log.as_ref());
             let answer = if may_run { Answer::Unconfirmed } else { Answer::Failed };
             (pending.append.token, answer(error.clone()))
         });

@@ -12,7 +12,7 @@ use super::messages::{ClientMessage, ServerMessage};
 use super::*;
 use crate::base::reply::Reply;
 use crate::locks::local::LocalLockManager;
-use crate::locks::{orphan_contract, LockError};
+use crate::locks::{LockError, orphan_contract};
 use crate::model::ids::CoordinationId;
 
 const LONG: Duration = Duration::from_secs(30);

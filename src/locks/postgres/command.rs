@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use sha2::{Digest, Sha256};
 
-use super::state::State;
+use super::shared::State;
 use crate::locks::{
     LockError, LockId, LockInfo, LockReply, RequesterId, ResourceId, WaitForGraph, WaitId,
 };

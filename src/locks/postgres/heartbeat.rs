@@ -10,8 +10,7 @@ use tokio_postgres::Row;
 
 use super::command::timestamp;
 use super::connection::{Connection, QueryError, connect};
-use super::shared::{Inner, SESSION_EXPIRED};
-use super::state::Session;
+use super::shared::{Inner, SESSION_EXPIRED, Session};
 
 const HEARTBEAT: &str = "UPDATE lock_sessions SET heartbeat_at = clock_timestamp() \
      WHERE session_id = $1 RETURNING session_id, heartbeat_at";

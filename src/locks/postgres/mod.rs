@@ -1,12 +1,12 @@
 //! Locks in a PostgreSQL database, shared by all processes that use it.
 //!
 //! The locking rules run in the database, next to the data (`db/migrations/postgres`): the
-//! transaction that unblocks a waiting request also grants it. `state` ties this process's requests
-//! and locks to a session. Each `worker` sends `command`s on one connection, `response` applies the
-//! results, and `query` performs reads. `session` receives grant notifications, and `heartbeat`
-//! keeps the session alive. `maintenance` cleans up dead sessions and detects deadlocks.
-//! `connection` opens connections, which must go directly to the server or through a pooler in
-//! session mode.
+//! transaction that unblocks a waiting request also grants it. `shared` ties this process's
+//! requests and locks to a session. Each `worker` sends `command`s on one connection, `response`
+//! applies the results, and `query` performs reads. `session` receives grant notifications, and
+//! `heartbeat` keeps the session alive. `maintenance` cleans up dead sessions and detects
+//! deadlocks. `connection` opens connections, which must go directly to the server or through a
+//! pooler in session mode.
 //!
 //! Invariants: the rows are the source of truth for lock ownership. A holder loses a lock by its
 //! own clock before another requester can be granted that lock.
@@ -22,7 +22,6 @@ mod query;
 mod response;
 mod session;
 mod shared;
-mod state;
 mod worker;
 
 use std::sync::atomic::Ordering;

@@ -11,8 +11,7 @@ use tokio_postgres::Row;
 
 use super::command::{Query, QueryKind, Renewal, micros, timestamp};
 use super::connection::{Connection, QueryError};
-use super::shared::Inner;
-use super::state::State;
+use super::shared::{Inner, State};
 use crate::locks::client::Wire;
 use crate::locks::{LockId, LockInfo, LockMode, RequesterId, ResourceId};
 use crate::protocol::claim::Claim;

@@ -1,21 +1,20 @@
 //! Locks in a cluster whose nodes replicate a single lock table (`protocol/replica`).
 //!
-//! `shared` proposes requests, and retries releases until they are applied. `listener` receives the
-//! cluster's events, `state` holds the pending commands, and `session_clock` keeps the
-//! session alive. `farewell` releases the locks of a closed manager. Each request is a single
-//! proposal, regardless of how many locks it covers. `crate::cluster` is the interface to the
-//! cluster.
+//! `shared` proposes requests, keeps the session alive, and retries releases until they are
+//! applied. `listener` receives the cluster's events. Each request is a single proposal, regardless
+//! of how many locks it covers. `crate::cluster` is the interface to the cluster.
 //!
 //! Invariants: a grant is reported only while this process can prove, from a cluster response and
 //! the local clock, that its session is valid. The release of a lock that may still be held is
 //! retried until it is confirmed. No proposal is made and no notification is delivered while the
 //! mutex is held.
+//!
+//! `Farewell` releases the locks of a closed manager. The session belongs to the node, which may
+//! keep running. Invariant: the releases are repeated until they are applied or the node has
+//! stopped.
 
-mod farewell;
 mod listener;
-mod session_clock;
 mod shared;
-mod state;
 #[cfg(test)]
 mod tests;
 
@@ -25,9 +24,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use self::farewell::Farewell;
-use self::shared::Shared;
-use self::state::PendingCommand;
+use self::shared::{PAUSE, PendingCommand, Shared};
 use super::acquire_many::SingleLocks;
 use super::client::{State, Wire, run_timer};
 use super::downgrade;
@@ -36,8 +33,9 @@ use super::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockReply,
     LockRequest, RequesterId, ResourceId, WaitForGraph, WaitId,
 };
+use crate::base::reply::Reply;
 use crate::base::tasks::SpawnBoxed;
-use crate::cluster::ReplicatedLog;
+use crate::cluster::{ClusterError, ReplicatedLog};
 use crate::model::lock::LockMode;
 use crate::protocol::lock_client::Standing;
 use crate::protocol::replica::{Answer, Command, Replica, Rules};
@@ -255,5 +253,57 @@ impl LockManager for ReplicatedLockManager {
 impl Drop for ReplicatedLockManager {
     fn drop(&mut self) {
         self.begin_shutdown();
+    }
+}
+
+struct Farewell {
+    log: Weak<dyn ReplicatedLog>,
+    handle: Handle,
+    commands: Vec<Command>,
+}
+
+impl Farewell {
+    /// Proposes the commands, and calls `then` after the first response.
+    fn propose(self, then: Box<dyn FnOnce() + Send>) {
+        let Some(log) = self.log.upgrade() else { return then() };
+        let commands = self.commands.clone();
+        let reply = Reply::new(move |answers: Result<Vec<Answer>, ClusterError>| {
+            match answers {
+                Ok(_) => self.release_late_grants(),
+                Err(ClusterError::Closed | ClusterError::Stopped { .. }) => {}
+                Err(_) => {
+                    self.handle.clone().spawn_boxed(async move {
+                        tokio::time::sleep(PAUSE).await;
+                        self.propose(Box::new(|| ()));
+                    });
+                }
+            }
+            then();
+        });
+        log.propose(commands, reply);
+    }
+
+    /// A wait may have been granted before its cancellation was applied. A coordination's locks
+    /// stay, because they may have replaced the ones that another process left behind.
+    fn release_late_grants(mut self) {
+        let Some(log) = self.log.upgrade() else { return };
+        let given_up = std::mem::take(&mut self.commands);
+        log.read_local(&mut |replica| {
+            for command in &given_up {
+                let Command::GiveUp { wait } = command else { continue };
+                for lock_id in
+                    replica.grants_of(log.instance(), *wait).into_iter().map(|it| it.lock_id)
+                {
+                    if replica.journal_of(&lock_id).is_none()
+                        && let Some(requester) = replica.requester_of(&lock_id).cloned()
+                    {
+                        self.commands.push(Command::Release { lock_id, requester });
+                    }
+                }
+            }
+        });
+        if !self.commands.is_empty() {
+            self.propose(Box::new(|| ()));
+        }
     }
 }

@@ -3,6 +3,17 @@
 //! Invariants: a grant is reported only if the session was valid while the response was in flight
 //! and the cluster still has the grant. A request whose response was lost leaves nothing behind,
 //! except for grants that superseded orphaned locks, which are treated as orphaned themselves.
+//!
+//! The commands that this process must still get applied, and the renewals of its session.
+//! `protocol::lock_client` has its requests and locks.
+//!
+//! Keeps the session alive while it is needed, and expires locks and waits by the local clock if
+//! the cluster is unresponsive.
+//! Cluster time does not advance without a majority. A holder assumes that it has a lock for the
+//! lease duration, minus a safety margin, from the moment it sent the last proposal that renewed
+//! the session. The cluster measures the lease from a later moment, with a clock that runs no
+//! faster (following Gray and Cheriton, "Leases", 1989). Invariant: a holder is notified that it
+//! lost a lock before another requester can be granted that lock.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, Weak};
@@ -14,15 +25,13 @@ use tokio::sync::Notify;
 use super::super::{
     Grant, LockError, LockId, LockReply, LockRequest, RequesterId, ResourceId, WaitId,
 };
-use super::session_clock::PAUSE;
-use super::state::{PendingCommand, Proposals};
 use crate::base::clock;
 use crate::base::reply::Reply;
 use crate::cluster::{ClusterError, ReplicatedLog};
 use crate::locks::client::{Driver, NO_WAIT, State, Wire};
 use crate::model::ids::ClusterId;
 use crate::model::time::Timestamp;
-use crate::protocol::lock_client::{self, Timeouts, Verdict};
+use crate::protocol::lock_client::{self, Timeouts, Validity, Verdict};
 use crate::protocol::replica::{Answer, Command};
 
 pub(super) const SESSION_ENDED: &str =
@@ -332,11 +341,7 @@ impl Shared {
     /// Releases grants that no request is waiting for. The mutex must be released before the
     /// replica is read, because the thread that installs a snapshot holds the replica's lock and
     /// needs the mutex.
-    pub(super) fn release_unwanted<'s>(
-        &'s self,
-        state: MutexGuard<'s, State<Self>>,
-        grants: &[Grant],
-    ) {
+    fn release_unwanted<'s>(&'s self, state: MutexGuard<'s, State<Self>>, grants: &[Grant]) {
         // A waiting request can be granted and reported while its lost response is being cancelled.
         let is_unwanted = |grant: &&Grant| state.client.lock(&grant.lock_id).is_none();
         let grants: Vec<_> = grants.iter().filter(is_unwanted).collect();
@@ -365,7 +370,7 @@ impl Shared {
     }
 
     /// Proposes the pending commands, unless a proposal is in flight.
-    pub(super) fn send_pending(&self) {
+    fn send_pending(&self) {
         let mut state = self.state();
         if state.wire.is_sending || state.wire.pending.is_empty() {
             return;
@@ -439,6 +444,108 @@ impl Shared {
         self.driver.wake_timer();
         for (reply, result) in replies {
             reply.send(result);
+        }
+    }
+
+    /// Records that the session was valid when the proposal sent at `sent` was applied.
+    fn record_renewal(&self, sent: Timestamp) {
+        self.step(|State { client, wire, .. }| {
+            let at = wire.renewed_at.map_or(sent, |before| before.max(sent));
+            (wire.renewed_at, wire.silent_since) = (Some(at), None);
+            let (suspend_at, until) = (at + self.lease / 2, at + self.lease.mul_f32(0.9));
+            client.renew_session(Validity { suspend_at, until });
+        });
+    }
+
+    /// Handles the deadlines that are due, and returns the next one.
+    fn run_clock(&self) -> Option<Timestamp> {
+        let (mut state, now, interval) = (self.state(), self.now(), self.lease / 4);
+        let is_responding = state.wire.silent_since.is_none_or(|at| now < at + self.lease / 2);
+        // Cluster time lags behind, and only the cluster's rejection names the blockers.
+        let grace = if is_responding { self.lease } else { interval };
+        state.client.timeouts = Timeouts::Server { grace };
+        let is_idle = state.client.is_idle() && state.wire.pending.is_empty();
+        let deadline = state.client.tick(now);
+        let mut unconfirmed = Vec::new();
+        if !state.client.is_session_valid(now) {
+            expire_locks(&mut state);
+            if !is_responding {
+                unconfirmed.extend(state.wire.pending.iter_mut().filter_map(|it| it.reply.take()));
+            }
+        }
+        let is_renewal_due = state.wire.renewal_sent_at.is_none_or(|at| now >= at + interval);
+        let is_retry_due = state.wire.retry_at.is_none_or(|at| now >= at);
+        self.flush(state);
+        // The locks expire with the session, but it is unknown whether the releases were applied.
+        for reply in unconfirmed {
+            let message =
+                "no majority is responding; the lock will be released when the session expires";
+            let (server, message) = ("the cluster".to_owned(), message.to_owned());
+            reply.send(Err(LockError::Unavailable { server, message }));
+        }
+        if is_idle {
+            return deadline;
+        }
+        if is_renewal_due {
+            self.propose(Vec::new(), |_, _| {});
+        }
+        if is_retry_due {
+            self.send_pending();
+        }
+        let wire = &self.state().wire;
+        let renewal = wire.renewal_sent_at.map(|at| at + interval);
+        let next = [deadline, renewal, wire.retry_at].into_iter().flatten();
+        Some(next.filter(|at| *at > now).min().unwrap_or(now + PAUSE))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Proposals {
+    /// Locks of coordinations that the cluster may have under this process's session, although
+    /// nothing in this process holds them. They are treated as orphaned.
+    pub(super) disowned: BTreeSet<LockId>,
+    /// In the order in which they must be applied.
+    pub(super) pending: Vec<PendingCommand>,
+    /// Whether a proposal of pending commands is in flight.
+    pub(super) is_sending: bool,
+    /// When to retry the pending commands after a failure.
+    pub(super) retry_at: Option<Timestamp>,
+    /// The send time of the last proposal that is known to have renewed the session.
+    pub(super) renewed_at: Option<Timestamp>,
+    /// When the last proposal was sent.
+    pub(super) renewal_sent_at: Option<Timestamp>,
+    /// The send time of the first proposal since the last response.
+    pub(super) silent_since: Option<Timestamp>,
+}
+
+/// A command that is retried until it is applied.
+pub(super) struct PendingCommand {
+    pub(super) command: Command,
+    /// Receives the result of a release.
+    pub(super) reply: Option<LockReply<bool>>,
+    /// Whether an earlier proposal may have been applied.
+    pub(super) may_be_applied: bool,
+}
+
+impl From<Command> for PendingCommand {
+    fn from(command: Command) -> Self {
+        Self { command, reply: None, may_be_applied: false }
+    }
+}
+
+/// The delay before a failed proposal is retried.
+pub(super) const PAUSE: Duration = Duration::from_millis(100);
+
+/// Gives up all locks, although the cluster may still consider the session valid.
+fn expire_locks(State { client, wire, .. }: &mut State<Shared>) {
+    let reason = "a majority of the cluster was unreachable for so long that the session expired";
+    let locks = client.locks().map(|(id, held)| (id.clone(), held.request.journal.is_some()));
+    for (lock_id, outlives_session) in locks.collect::<Vec<(LockId, bool)>>() {
+        if outlives_session {
+            client.lose(&lock_id, reason);
+            wire.disowned.insert(lock_id);
+        } else {
+            client.expire(&lock_id, reason);
         }
     }
 }

@@ -22,8 +22,7 @@ use super::grant::Granted;
 use super::lock_node::{AttemptError, LockNode};
 use super::node_data::{Details, as_millis_u64};
 use super::session::{Session, describe};
-use super::shared::SharedManager;
-use super::table::HeldLock;
+use super::shared::{HeldLock, SharedManager};
 
 /// The minimum time allowed for the server's first response, even if the request's timeout is
 /// shorter.

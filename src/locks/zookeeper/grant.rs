@@ -8,7 +8,7 @@
 //! **Round trips.** Creating the node and reading the queue are pipelined, so an uncontended lock
 //! costs one round trip. So are reading the queue and writing the token after a holder releases the
 //! lock. In a long queue only the next node wakes up, and all waiters in this process share one
-//! read (`queue_reads`).
+//! read (`QueueReader`).
 //!
 //! **Tokens.** The fencing token is the transaction id (zxid) of a change to the request's node
 //! that was made when the grant was certain. That is the node's creation, if the container has not

@@ -18,8 +18,7 @@ use crate::model::lock::{LockMode, ResourceId};
 
 use super::node_data::Details;
 use super::options::Server;
-use super::queue_reads::QueueReader;
-use super::session::{ErrorKind, Session};
+use super::session::{ErrorKind, QueueReader, Session};
 
 /// How many times to create a container that other clients keep deleting concurrently.
 const CONTAINER_TRIES: usize = 5;

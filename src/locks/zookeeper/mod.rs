@@ -2,12 +2,11 @@
 //!
 //! A request creates an ephemeral sequential node in its resource's container. `queue` determines
 //! from the node names which nodes hold the lock. `acquisition` drives a request to completion,
-//! `lock_node` manages its node, `grant` waits until that node is granted, and `queue_reads` lets
-//! requests share reads of a queue. `table` has the nodes of this process's locks, and `shared`
-//! handles their release and loss. `session_manager` opens each `session` and detects when it ends,
-//! and `tunnel` encrypts its connections. `snapshot` reads all queues for status queries, and
-//! `detector` searches them for deadlocks. The driver's lock recipe is not used, because it leaks
-//! nodes when cancelled and has no lock modes.
+//! `lock_node` manages its node, and `grant` waits until that node is granted. `shared` has the
+//! nodes of this process's locks, and handles their release and loss. `session_manager` opens each
+//! `session` and detects when it ends, and `tunnel` encrypts its connections. `snapshot` reads all
+//! queues for status queries, and `detector` searches them for deadlocks. The driver's lock recipe
+//! is not used, because it leaks nodes when cancelled and has no lock modes.
 //!
 //! Invariants: the nodes are the source of truth for lock ownership. A held lock has a node whose
 //! session is valid by the local clock. The audit deletes this process's nodes that belong to no
@@ -21,12 +20,10 @@ mod node_data;
 mod options;
 mod path;
 mod queue;
-mod queue_reads;
 mod session;
 mod session_manager;
 mod shared;
 mod snapshot;
-mod table;
 mod tunnel;
 
 use std::sync::Arc;
@@ -225,7 +222,7 @@ impl SingleLocks for SingleLockClient {
     }
 
     fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
-        let held = table::take(&mut self.0.state(), lock_id, requester);
+        let held = shared::take(&mut self.0.state(), lock_id, requester);
         let Some(held) = held else {
             return reply.send(Ok(false));
         };
@@ -280,7 +277,7 @@ impl LockManager for ZooKeeperLockManager {
                 state.wire.cancel(wait, LockError::Cancelled);
             }
             let locks = state.client.locks_of(requester);
-            locks.iter().filter_map(|id| table::take(state, id, requester)).collect()
+            locks.iter().filter_map(|id| shared::take(state, id, requester)).collect()
         });
         self.shared.release_orphaned(requester);
         // Count the releases before returning, so that closing waits for them.
@@ -302,7 +299,7 @@ impl LockManager for ZooKeeperLockManager {
     }
 
     fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {
-        let held = table::take(&mut self.shared.state(), lock_id, requester);
+        let held = shared::take(&mut self.shared.state(), lock_id, requester);
         let Some(held) = held else { return };
         self.shared.remember_paths(requester, held.persistent.iter().cloned().collect());
         // If the deletion fails, the audit removes the node, whose tag it no longer knows.

@@ -251,7 +251,7 @@ impl Work {
                 Job::Vote(vote, _) => add(Record::Vote(*vote))?,
                 Job::Truncate(index) => add(Record::Truncate(*index))?,
                 &Job::Purge { purged, vote, committed } => {
-                    add(Record::Purge { purged, vote, committed })?
+                    add(Record::Purge { purged, vote, committed })?;
                 }
             }
         }

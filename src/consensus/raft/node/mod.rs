@@ -2,15 +2,14 @@
 //!
 //! The caller supplies the transport, and passes the node's handler to it. Each part runs as a
 //! task: `proposer` sends this process's calls, `leader` writes entries, `reader` determines which
-//! entry a read must wait for, `health` monitors the quorum, `elections` prevents needless
-//! elections, `bootstrap` starts a new cluster, and `incarnations` keeps out nodes that lost data.
+//! entry a read must wait for, `health` monitors the quorum and prevents needless elections,
+//! `bootstrap` starts a new cluster, and `incarnations` keeps out nodes that lost data.
 //! Invariants:
 //! - A call returns immediately. Every wait is bounded, and ends when the node stops.
 //! - A process has at most one proposal in flight. Later calls are batched into the next one.
 //! - When `close` returns, all tasks have exited and the data directory is unlocked.
 
 mod bootstrap;
-mod elections;
 mod health;
 mod incarnations;
 pub(super) mod leader;
@@ -18,8 +17,6 @@ mod port;
 mod proposer;
 mod queue;
 mod reader;
-mod recover;
-mod retirement;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -136,7 +133,7 @@ pub(super) struct Inner {
     pub(super) is_transferring: AtomicBool,
     /// Set once the process is leaving, so that its session is not renewed.
     pub(super) is_leaving: AtomicBool,
-    retirement: retirement::Retirement,
+    retirement: port::Retirement,
 }
 
 impl Inner {
@@ -276,7 +273,7 @@ impl RaftNode {
         let instance = new_instance(&options.node_id)?;
         let (mut log, state, incarnation) = open_storage(&options, instance.clone()).await?;
         if let Some(data_dir) = &options.data_dir {
-            recover::run(data_dir, &options.node_id, &mut log, state.applied()).await?;
+            bootstrap::recover(data_dir, &options.node_id, &mut log, state.applied()).await?;
         }
         let (me, applied) = (number(&options.node_id), Arc::clone(state.applied()));
         let pause = options.election_timeout / 10;
@@ -306,11 +303,11 @@ impl RaftNode {
             leader_heard: AtomicU64::new(0),
             is_transferring: AtomicBool::new(false),
             is_leaving: AtomicBool::new(false),
-            retirement: retirement::Retirement::default(),
+            retirement: port::Retirement::default(),
         });
         let tasks = vec![
             spawn_boxed(health::run(Arc::clone(&inner))),
-            spawn_boxed(inner.clone().until_ended(elections::allow_elections(inner.clone()))),
+            spawn_boxed(inner.clone().until_ended(health::allow_elections(inner.clone()))),
             spawn_boxed(leader::run(Arc::clone(&inner), submitted)),
             spawn_boxed(proposer::run(Arc::clone(&inner))),
             spawn_boxed(reader::run(Arc::clone(&inner))),

@@ -1,13 +1,20 @@
 //! Implements `cluster::ReplicatedLog` and `consensus::Consensus` for a node. Calls are queued for
 //! the node's tasks.
+//!
+//! Gives up the work of this process's journal when it is closed while the node keeps running.
+//! The session belongs to the node, so nothing else would tell the cluster. Invariant: once a
+//! retirement has failed, it precedes every proposal until one is applied, so it never affects a
+//! journal that is opened later.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::{Call, Inner, RaftNode};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
-use crate::cluster::{self, ClusterError, ReplicaListener, ReplicaReader, ReplicatedLog};
+use crate::cluster::{
+    self, Adoptions, ClusterError, JournalStores, ReplicaListener, ReplicaReader, ReplicatedLog,
+};
 use crate::consensus::raft::state_machine::PendingCall;
 use crate::consensus::{Consensus, DecisionStatus, Proposal};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
@@ -82,12 +89,12 @@ impl ReplicatedLog for RaftNode {
         self.inner.rules()
     }
 
-    fn journal_opened(&self, stores: &cluster::JournalStores) -> cluster::Adoptions {
+    fn journal_opened(&self, stores: &JournalStores) -> Adoptions {
         lock(&self.inner.retirement.journals).push(Arc::clone(stores));
         Arc::clone(&self.inner.retirement.adoptions)
     }
 
-    fn journal_closed(&self, journal: &ClusterId, stores: &cluster::JournalStores) {
+    fn journal_closed(&self, journal: &ClusterId, stores: &JournalStores) {
         let mut journals = lock(&self.inner.retirement.journals);
         journals.retain(|other| !Arc::ptr_eq(other, stores));
         let command = if journals.is_empty() {
@@ -166,4 +173,31 @@ fn read_only_in(evidence: &Value) -> Vec<StoreName> {
     let Some(Value::Map(votes)) = evidence.get("votes") else { return Vec::new() };
     let read_only = votes.iter().filter(|(_, vote)| vote.as_text() == Some("READ_ONLY"));
     read_only.filter_map(|(store, _)| StoreName::new(store).ok()).collect()
+}
+
+#[derive(Default)]
+pub(in crate::consensus::raft) struct Retirement {
+    /// The stores of the open journals. They share the node's instance.
+    journals: Mutex<Vec<JournalStores>>,
+    adoptions: Adoptions,
+    /// The retirements that must be proposed again.
+    failed: Arc<Mutex<Vec<Command>>>,
+}
+
+impl Retirement {
+    /// The call that repeats a failed retirement, if there is one.
+    pub(super) fn repeat(&self) -> Option<Call> {
+        let commands = std::mem::take(&mut *lock(&self.failed));
+        (!commands.is_empty()).then(|| self.call(commands))
+    }
+
+    fn call(&self, commands: Vec<Command>) -> Call {
+        let (failed, again, count) = (Arc::clone(&self.failed), commands.clone(), commands.len());
+        let reply = Reply::new(move |answers: Result<Vec<Answer>, ClusterError>| {
+            if answers.is_err() {
+                lock(&failed).extend(again);
+            }
+        });
+        Call { commands, pending: PendingCall { count, reply } }
+    }
 }
