@@ -245,12 +245,12 @@ class Retry(Attempts):
         if isinstance(error, TransactionAborted) and error.code == "transaction.aborted.requested":
             raise error
         enlisted = None if self._latest is None else self._latest._enlisted
-        if isinstance(error, UnanimityError) and enlisted and enlisted.check_error is not None:
+        if isinstance(error, UnanimityError) and enlisted and await enlisted.may_have_committed():
             error.hint = (
-                "the enlisted connection could not confirm that the function has committed "
-                "nothing itself; if it never does, call retry() with the same id"
+                "the function may have committed the enlisted connection itself, so it was not "
+                "repeated; if it never does, call retry() with the same id"
             )
-            raise error from enlisted.check_error
+            raise error
         try:
             await self.recover(error)
         except TransactionAborted as last:

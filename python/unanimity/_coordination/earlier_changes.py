@@ -63,12 +63,7 @@ class EarlierChanges:
         if (first := self.first) is None:
             return False
         given = first._connection._connection
-        seen = self._seen.get(id(given))
-        if seen is None and later is not None and later._connection._connection is not given:
-            # A function that opens its own connections makes its changes on each of them.
-            has_fewer = later.pending.total() < first.pending.total()
-            return has_fewer or (first.had_written and not later.had_written)
-        _, was_pending, may_have_written = seen or (None, True, True)
+        _, was_pending, may_have_written = self._seen.get(id(given), (None, True, True))
         if first.had_written and (was_pending or may_have_written):
             return True
         return was_pending and bool(first.pending - later.pending if later else first.pending)

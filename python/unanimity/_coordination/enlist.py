@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import Counter
 from collections.abc import Awaitable, Iterator, Sequence
 from typing import Any, TypeVar
@@ -27,6 +28,12 @@ _Answer = TypeVar("_Answer")
 
 # The grace period for running calls after the caller is cancelled or leaves the block.
 _PATIENCE_SECONDS = 5.0
+_RESTART_SECONDS = 30.0
+# After a crash, the server may not know the number of an unfinished transaction.
+_COMMITTED = (
+    "SELECT 1 WHERE CASE WHEN $1::bigint < txid_snapshot_xmax(txid_current_snapshot()) "
+    "THEN txid_status($1::bigint) = 'committed' END"
+)
 
 # The transactions enlisted in this process, as returned by `Database.begin`.
 _enlisted: set[object] = set()
@@ -66,8 +73,9 @@ class EnlistedTransaction:
         """The changes that a session had not flushed when it was enlisted."""
         self.error: BaseException | None = None
         """The exception that prevented the commit."""
-        self.check_error: Exception | None = None
-        """The exception that left it unknown whether the user has ended the transaction."""
+        # Whether an error has left it unknown if the user has ended the transaction.
+        self._is_unchecked = False
+        self._xid: int | None = None
         self._connection = connection_of(connection)
         self.database = database_of(self._connection)
         self._open: OpenConnection | None = self._connection
@@ -103,7 +111,7 @@ class EnlistedTransaction:
             self._cancel_deadline()
 
     async def _begin(self, store: Any, may_repeat: bool) -> None:
-        transaction, self.had_written = await self.database.begin(
+        transaction, self.had_written, self._xid = await self.database.begin(
             self._connection, store, may_repeat=may_repeat
         )
         if may_repeat:
@@ -135,9 +143,21 @@ class EnlistedTransaction:
                 await self._tracked(self.database.check_open(self._open, self._transaction))
             except InvalidUse as error:
                 self.error = error
-            except Exception as error:
-                self.check_error = error
+            except Exception:
+                self._is_unchecked = True
         return isinstance(self.error, InvalidUse)
+
+    async def may_have_committed(self) -> bool:
+        """Whether the user may have committed, on a connection that could not be checked."""
+        if not self._is_unchecked or self._xid is None:
+            # In PostgreSQL, the driver tracks a transaction whose number was not read.
+            return self._is_unchecked and self._connection.dialect == "sqlite"
+        until = time.monotonic() + _RESTART_SECONDS
+        while time.monotonic() < until:
+            with contextlib.suppress(StoreError):
+                return bool(await self._store.fetch(_COMMITTED, [self._xid]))
+            await asyncio.sleep(0.2)
+        return True
 
     async def decide(self, cluster: str, coordination: str, store: str, read_only: str) -> object:
         """Write the decision row and commit. Called once, after all other stores have prepared."""
@@ -159,6 +179,7 @@ class EnlistedTransaction:
             await self.database.write(connection, self._transaction, row)
         except Exception as error:
             self.error = error
+            self._is_unchecked = self._xid is not None and not isinstance(error, InvalidUse)
             word = "away" if connection.is_lost(error) else "refused"
             await self._roll_back()
             return word, f"{type(error).__name__}: {error}"

@@ -47,11 +47,12 @@ class Database(Protocol):
 
     async def begin(
         self, connection: OpenConnection, store: Any, *, may_repeat: bool
-    ) -> tuple[object, bool]:
+    ) -> tuple[object, bool, int | None]:
         """Adopt or begin a transaction that can decide for the store.
 
         Returns a value that uniquely identifies the transaction and, if the request `may_repeat` an
-        earlier one, whether the transaction has already written something.
+        earlier one, whether the transaction has already written something. The third value is its
+        number in PostgreSQL, unless that would cost a round trip.
         """
 
     async def write(self, connection: OpenConnection, transaction: object, row: Any) -> None:
@@ -86,7 +87,10 @@ _TRANSACTION_KEY = (
     "CAST(pg_backend_pid() AS text) || '/' || "
     "CAST(CAST(extract(epoch FROM now()) * 1000000 AS bigint) AS text)"
 )
-_TRANSACTION = f"{_TRANSACTION_KEY}, txid_current_if_assigned() IS NOT NULL"
+_TRANSACTION = (
+    f"{_TRANSACTION_KEY}, txid_current_if_assigned() IS NOT NULL, "
+    "CASE WHEN NOT pg_is_in_recovery() THEN txid_current() END"
+)
 _SELECT_TRANSACTION = f"SELECT {_TRANSACTION}, {_TABLE_LOCATION}"
 # The database and server of a connection never change, so they are not queried again.
 _SELECT_TRANSACTION_SHORT = f"SELECT {_TRANSACTION}, {_TABLE}"
@@ -130,7 +134,7 @@ class _Postgres(Database):
 
     async def begin(
         self, connection: OpenConnection, store: Any, *, may_repeat: bool
-    ) -> tuple[object, bool]:
+    ) -> tuple[object, bool, int | None]:
         location = await self._location_of(store)
         await connection.begin()
         transaction = connection.transaction()
@@ -138,13 +142,13 @@ class _Postgres(Database):
         is_known = self._seen.get(_raw_connection(connection)) == location
         if transaction and is_clean and is_known:
             # Everything is already known, so skip the round trip.
-            return transaction, False
+            return transaction, False, None
         found = await connection.opening_row(
             _SELECT_TRANSACTION_SHORT if is_known else _SELECT_TRANSACTION
         )
         assert found is not None
         check_not_in_autocommit(connection)
-        transaction_key, had_written, *connected = found
+        transaction_key, had_written, xid, *connected = found
         if is_known:
             connected += location[1:]
         if connected != location:
@@ -158,7 +162,7 @@ class _Postgres(Database):
         if connected != location:
             raise ConfigError(_OTHER_TABLE.format(store.store_name))
         self._seen[_raw_connection(connection)] = connected
-        return transaction or transaction_key, had_written
+        return transaction or transaction_key, had_written, xid
 
     async def write(self, connection: OpenConnection, transaction: object, row: Any) -> None:
         if isinstance(transaction, str):
@@ -221,7 +225,7 @@ class _Sqlite(Database):
 
     async def begin(
         self, connection: OpenConnection, store: Any, *, may_repeat: bool
-    ) -> tuple[object, bool]:
+    ) -> tuple[object, bool, int | None]:
         await connection.begin()
         await connection.check_can_commit()
         was_open = bool(connection.is_in_transaction())
@@ -230,7 +234,7 @@ class _Sqlite(Database):
         await self._lock(connection, _EMPTY_WRITE if was_open else "BEGIN IMMEDIATE")
         # The savepoint disappears if the caller ends the transaction, which `write` detects.
         await connection.row(f"SAVEPOINT {_SAVEPOINT}")
-        return f"sqlite/{id(connection.driver())}", was_open
+        return f"sqlite/{id(connection.driver())}", was_open, None
 
     async def _check_file(self, connection: OpenConnection, store: Any) -> None:
         # The first row is `main`. A SELECT would start a snapshot, which another writer's commit

@@ -74,3 +74,13 @@ async def test_a_statement_that_a_function_prepares_ends_with_its_transaction(re
             call = f"SELECT plan({fails}, ?)", [note]
             with pytest.raises(Exception, match="declined") if fails else nullcontext():
                 await (served.fetch(*call) if route == "fetch" else served.execute(route, *call))
+
+
+async def test_cleaning_needs_no_procedural_language(request):
+    database = Database("postgres", request)
+    database.sql("CREATE TABLE t (note text)")
+    async with database.served() as served:
+        # Creating the store's tables needs it.
+        database.sql("DROP EXTENSION plpgsql")
+        for route in ROUTES:
+            await served.execute(route, "INSERT INTO t VALUES (?)", ["described"])

@@ -156,6 +156,21 @@ async def test_mysql_updates_with_an_instant_next_to_a_subquery(request):
     async with database.served() as served:
         for route in ROUTES:
             await served.execute(route, statement, [MOMENTS[0]] * 3, expect_rows=1)
+        body = "BEGIN SET time_zone = '-09:00'; RETURN 1; END"
+        database.sql(f"CREATE FUNCTION travel() RETURNS int DETERMINISTIC {body}")
+        async with served.service.transaction() as tx:
+            tx.on("rows").execute("SELECT travel()")
+            tx.on("rows").execute(statement, [MOMENTS[0]] * 3, expect_rows=1)
+
+
+async def test_sqlite_rejects_a_decimal_that_is_read_back_from_json(request):
+    forms = ("(SELECT value FROM json_each({}))", "json_extract({}, '$[0]')", "({} ->> 0)")
+    async with Database("sqlite", request).served() as served:
+        for form in forms:
+            query = f"SELECT 1 WHERE 10 < {form.format('json_array(?)')}"
+            with pytest.raises(StoreError, match="is a Decimal"):
+                await served.fetch(query, [Decimal(9)])
+            assert not await served.fetch(query.replace("?", "CAST(? AS NUMERIC)"), [Decimal(9)])
 
 
 async def test_sqlite_finds_a_decimal_in_text_and_in_untyped_columns(request):

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass
 
 import psycopg
@@ -322,27 +322,32 @@ def test_a_commit_in_the_function_ends_retry_whatever_else_fails(shop, failure, 
     assert session.query(Order).count() == 1
 
 
-def test_retry_stops_if_it_cannot_rule_out_a_commit_in_the_function(postgres):
+def test_retry_asks_the_server_whether_a_broken_connection_has_committed(postgres):
     def place(tx):
         connection = opened.enter_context(closing(psycopg.connect(url)))
         tx.enlist(connection)
         connection.execute(INSERT)
-        connection.commit()
-        [pid] = connection.execute("SELECT pg_backend_pid()").fetchone()
-        admin.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
-        tx.on("stock").check("lamp", exists=True)
+        if is_first := "~" not in tx.coordination_id:
+            if commits:
+                connection.commit()
+            with pytest.raises(psycopg.Error):
+                connection.execute(f"SELECT {failure}")
+        tx.on("stock").check("lamp", exists=is_first and conflicts)
 
     url = postgres.database_with("CREATE TABLE orders (id serial)")
     stores = {"rows": sync.PostgresStore(url), "stock": sync.MemoryStore("stock")}
+    failures = ("1 / 0", "pg_terminate_backend(pg_backend_pid())")
     with (
         ExitStack() as opened,
         psycopg.connect(url, autocommit=True) as admin,
         sync.CoordinationService(stores, journal="memory:") as service,
     ):
-        with pytest.raises(TransactionAborted) as caught:
-            service.retry("order", place, attempts=2)
-        assert admin.execute("SELECT count(*) FROM orders").fetchone() == (1,)
-        assert "could not confirm" in str(caught.value)
+        for number, case in enumerate(itertools.product((False, True), (False, True), failures)):
+            commits, conflicts, failure = case
+            stops = pytest.raises(TransactionAborted, match="may have committed")
+            with stops if commits else nullcontext():
+                service.retry(f"order-{number}", place)
+            assert admin.execute("DELETE FROM orders").rowcount == 1, case
 
 
 @pytest.mark.parametrize("change", ["pending", "flushed", "statement"])
@@ -351,17 +356,18 @@ def test_retry_on_another_connection_keeps_or_reports_earlier_changes(shop, chan
 
     def place(tx):
         session = next(sessions)
-        if tx.coordination_id.startswith("inside"):
-            CHANGES[change](session)
+        CHANGES[inside](session)
         tx.enlist(session)
         tx.on("stock").check("lamp", exists="~" not in tx.coordination_id)
 
     with Session(first.bind) as second:
         sessions = itertools.cycle([first, second])
+        inside = "pending"
         service.retry("inside", place)
-        CHANGES[change](first)
-        with pytest.raises(InvalidUse, match="changes from before retry"):
-            service.retry("before", place)
+        for inside in CHANGES:
+            CHANGES[change](first)
+            with pytest.raises(InvalidUse, match="changes from before retry"):
+                service.retry(inside, place)
     assert first.query(Order).count() == 1
 
 
