@@ -9,15 +9,7 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from page_programs import programs_of, run_program
 from suite import ROOT
-
-
-def test_its_program_prints_what_is_shown(tmp_path: Path) -> None:
-    text = (ROOT / "docs" / "how-to" / "blocking.md").read_text(encoding="utf-8")
-    ((program, shown),) = programs_of(text)
-    done = run_program(program, tmp_path)
-    assert (done.returncode, done.stderr, done.stdout) == (0, "", shown)
 
 
 def test_the_example_answers_each_order_with_its_receipt(tmp_path: Path) -> None:

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from client_stores import pgvector_cluster
 from page_programs import run_program
 from suite import ROOT
 
 DOCS = ROOT / "docs"
 STEP_BY_STEP = [
+    "how-to/blocking",
     "how-to/child-workflows",
     "how-to/choreography",
     "how-to/debounce",
@@ -29,6 +31,8 @@ STEP_BY_STEP = [
     "how-to/streams",
     "how-to/views",
     "operate/workers",
+    pytest.param("how-to/agent-frameworks", marks=pytest.mark.long),
+    pytest.param("how-to/fastapi", marks=pytest.mark.long),
 ]
 # The failures that a page provokes, which are logged.
 FAILURES = {"how-to/debugging": "KeyError: 'address'", "how-to/incidents": "ValueError: no address"}
@@ -36,18 +40,30 @@ FAILURES = {"how-to/debugging": "KeyError: 'address'", "how-to/incidents": "Valu
 RUNNER = """
 import ast, asyncio, pathlib
 source = pathlib.Path("page.py").read_text("utf-8")
-asyncio.run(eval(compile(source, "page.py", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)))
+if coroutine := eval(compile(source, "page.py", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)):
+    asyncio.run(coroutine)
 """
 
 
 @pytest.mark.parametrize("page", STEP_BY_STEP)
 def test_the_examples_run_in_order_and_print_what_is_shown(page: str, tmp_path: Path) -> None:
+    check_examples(page, tmp_path)
+
+
+@pytest.mark.long("clients")
+def test_the_examples_of_vector_stores(tmp_path: Path) -> None:
+    with pgvector_cluster() as cluster:
+        url = cluster.database_with("CREATE EXTENSION vector")
+        check_examples("how-to/vector-stores", tmp_path, DATABASE_URL=url)
+
+
+def check_examples(page: str, tmp_path: Path, **environment: str) -> None:
     """Output is shown in a comment after `print`, or in a text block."""
     text = (DOCS / f"{page}.md").read_text("utf-8")
     source = "\n".join(re.findall(r"```python\n(.*?)```", text, re.S))
     (tmp_path / "page.py").write_text(source, "utf-8")
     shown = re.findall(r"print\(.*\)  # (.*\n)|```text\n([^`]*)```", text)
-    done = run_program(RUNNER, tmp_path)
+    done = run_program(RUNNER, tmp_path, **environment)
     assert done.returncode == 0, done.stderr
     assert done.stderr.partition("\n")[0].endswith(FAILURES.get(page, ""))
     assert page in FAILURES or not done.stderr

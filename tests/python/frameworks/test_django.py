@@ -373,8 +373,10 @@ from celery import Celery
 from django.test import TestCase, TransactionTestCase, override_settings
 from unanimity.contrib.celery import send_after_commit
 from unanimity.contrib.django import atomic, get_service
+from unanimity.sync import CoordinationService
 
 from .models import Order
+from .workflows import report
 
 tasks = Celery(broker="memory://", set_as_current=False)
 
@@ -402,7 +404,10 @@ class InTestCase(SameOrder, TestCase):
 
 
 class InTransactionTestCase(SameOrder, TransactionTestCase):
-    pass
+    def test_workflow(self):
+        self.place()
+        with CoordinationService({}, journal="memory:", workflows=[report]) as service:
+            self.assertEqual(service.start_workflow(report).result(), "1 orders")
 """,
     # The last TestCase before the TransactionTestCase, which Django runs after all of them.
     "shop/tests_with_the_projects_service.py": """
@@ -442,9 +447,24 @@ def test_the_files_of_the_page_pass_their_tests_in_djangos_own_runner(
         text=True,
         check=False,
     )
-    assert done.returncode == 0 and "Ran 8 tests" in done.stderr, done.stdout + done.stderr
+    assert done.returncode == 0 and "Ran 9 tests" in done.stderr, done.stdout + done.stderr
     assert list((tmp_path / "receipts").glob("*.txt"))
     assert not list(tmp_path.glob("journal.db*")), "real orders would be taken for those of tests"
+    with (tmp_path / "settings.py").open("a") as file:
+        file.write('DATABASES["default"]["NAME"] = "postgres"\n')
+    for command in re.findall(r"^python manage.py (.*)", page, re.M):
+        subprocess.run(
+            [
+                "env",
+                "DJANGO_SETTINGS_MODULE=settings",
+                sys.executable,
+                "-m",
+                "django",
+                *command.split(),
+            ],
+            cwd=tmp_path,
+            check=True,
+        )
 
 
 @pytest.mark.long

@@ -23,7 +23,6 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Mount, Route, WebSocketRoute
 from starlette.testclient import TestClient
 
-from page_programs import programs_of, run_program
 from redis_server import RedisServer
 from server_places import free_port
 from unanimity import CoordinationService, InvalidUse, StoreError, UnanimityError, sync
@@ -31,15 +30,6 @@ from unanimity._control.readiness import problems_of
 from unanimity.contrib.starlette import service_lifespan, service_of
 from unanimity.stores import MemoryStore, RedisStore
 from web_orders import ask, order_while_killing
-
-
-@pytest.mark.long
-def test_its_program_prints_what_is_shown(tmp_path: Path) -> None:
-    """Also covers a second TestClient, and plain `def` endpoints."""
-    text = (ROOT / "docs" / "how-to" / "fastapi.md").read_text(encoding="utf-8")
-    ((program, shown),) = programs_of(text)
-    done = run_program(program, tmp_path)
-    assert (done.returncode, done.stderr, done.stdout) == (0, "", shown)
 
 
 def make_service() -> CoordinationService:

@@ -13,7 +13,6 @@ from typing import Any, TypedDict
 import pytest
 
 import suite
-from suite import ROOT
 
 pytest.importorskip("langgraph")
 pytest.importorskip("numpy")
@@ -29,7 +28,6 @@ from langgraph.store.base import (
 )
 from langgraph.store.memory import InMemoryStore
 
-from page_programs import programs_of, run_program
 from unanimity import InvalidRequest, TransactionAborted, sync
 from unanimity.contrib import _langgraph
 from unanimity.contrib.langgraph import LangGraphStore
@@ -294,11 +292,3 @@ def test_an_agent_remembers_in_another_conversation(tmp_path: Path, store: LangG
 def test_a_memory_is_needed(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match=r"memory must be a Memory .* got FileStore"):
         LangGraphStore(FileStore(tmp_path))  # type: ignore[arg-type]
-
-
-@pytest.mark.long
-def test_the_program_of_the_page_prints_what_it_shows(tmp_path: Path) -> None:
-    page = ROOT / "docs/how-to/agent-frameworks.md"
-    [(program, shown)] = programs_of(page.read_text(encoding="utf-8"))
-    ended = run_program(program, tmp_path)
-    assert (ended.stdout, ended.stderr) == (shown, "")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from itertools import takewhile
@@ -13,7 +14,7 @@ import pytest
 if sys.version_info < (3, 11):
     pytest.skip("platform: pydantic-ai needs Python 3.11", allow_module_level=True)
 pytest.importorskip("pydantic_ai")
-from page_programs import programs_of, run_program
+from page_programs import run_program
 from suite import ROOT, SUPPORT
 from unanimity.contrib.pydantic_ai import send_answer
 from unanimity.sync import CoordinationService
@@ -56,7 +57,9 @@ def test_a_person_is_asked_once_and_can_answer_while_the_agent_is_down(tmp_path:
 
 def test_the_program_of_the_page_prints_what_it_shows(tmp_path: Path) -> None:
     page = ROOT / "docs/how-to/pydantic-ai.md"
-    [(program, shown)] = programs_of(page.read_text(encoding="utf-8"))
+    text = page.read_text(encoding="utf-8")
+    program = "\n".join(re.findall(r"```python\n(.*?)```", text, re.S))
+    shown = "".join(map("".join, re.findall(r"print\(.*\)  # (.*\n)|```text\n([^`]*)```", text)))
     ended = run_program(program, tmp_path)
     # That warning measures elapsed time, so it depends on the load of the machine.
     logged = [it for it in ended.stderr.splitlines() if "blocked the event loop" not in it]
