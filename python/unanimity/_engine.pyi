@@ -242,7 +242,7 @@ class Bridge:
 # one.
 @final
 class NativeStore:
-    # The settings for each kind are defined in python/bindings/src/store_kinds.rs.
+    # The settings for each kind are defined in python/bindings/src/stores/store_kinds.rs.
     def __new__(cls, kind: str, name: str, settings: dict[str, Any]) -> NativeStore: ...
     def prepare(
         self,

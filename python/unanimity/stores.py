@@ -154,7 +154,7 @@ class StoreKind:
     """Describes a store class to the engine, the command line and tracing."""
 
     name: str
-    """The name used in `python/bindings/src/store_kinds.rs` and in `--store NAME=KIND:WHERE`."""
+    """The name used in the bindings' `store_kinds.rs` and in `--store NAME=KIND:WHERE`."""
     system: str | None = None
     """The database system according to OpenTelemetry's conventions, for spans."""
     has_server: bool = False

@@ -17,7 +17,7 @@ use super::lock_file::LockFile;
 use super::{private, process};
 use crate::base::sync::lock;
 use crate::model::ids::{ClusterId, InstanceId};
-use crate::model::sleep::REGISTERS;
+use crate::model::workflow::sleep::REGISTERS;
 
 /// The suffix appended to the file's name to form the folder's name.
 pub const FOLDER: &str = "-instances";

@@ -1,5 +1,5 @@
 //! The engine's background tasks: the timer, the maintenance tick, and the cleanup of old
-//! coordinations (`forget`).
+//! coordinations (`retention`).
 //!
 //! Invariant: all of these tasks exit when the engine is closed.
 
@@ -12,22 +12,24 @@ use crate::model::time::Timestamp;
 
 use super::core::Core;
 use super::drive::EngineState;
-use super::forget::remove_old_coordinations;
-use super::reports::Collector;
+use super::recovery::reports::Collector;
+use super::retention::remove_old_coordinations;
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Every fifth recovery pass also lists the stores' prepared transactions.
 const SWEEP_EVERY: u32 = 5;
 
-pub(super) fn start(core: &Arc<Core>) {
+pub(crate) fn start(core: &Arc<Core>) {
     core.ports.runtime.spawn_boxed(run_timer(Arc::downgrade(core)));
     core.ports.runtime.spawn_boxed(run_maintenance(Arc::downgrade(core)));
     if core.manages_runs() {
-        core.ports.runtime.spawn_boxed(super::attendance::run(Arc::downgrade(core)));
+        core.ports
+            .runtime
+            .spawn_boxed(super::workflows::unattended_runs::run(Arc::downgrade(core)));
     }
     if core.declared_queues().next().is_some() {
-        core.ports.runtime.spawn_boxed(super::slot_deadlocks::run(Arc::downgrade(core)));
+        core.ports.runtime.spawn_boxed(super::workflows::slot_deadlocks::run(Arc::downgrade(core)));
     }
     if let Some(age) = core.ports.options.retention {
         core.ports.runtime.spawn_boxed(remove_old_coordinations(Arc::downgrade(core), age));

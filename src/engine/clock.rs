@@ -8,17 +8,17 @@ use crate::base::clock;
 use crate::model::time::Timestamp;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Clock {
+pub(crate) struct Clock {
     wall: Timestamp,
     started: Instant,
 }
 
 impl Clock {
-    pub(super) fn start() -> Self {
+    pub(crate) fn start() -> Self {
         Self { wall: clock::now(), started: clock::monotonic() }
     }
 
-    pub(super) fn now(&self) -> Timestamp {
+    pub(crate) fn now(&self) -> Timestamp {
         self.wall + clock::monotonic().saturating_duration_since(self.started)
     }
 }

@@ -27,50 +27,50 @@ use crate::model::ids::CoordinationId;
 use crate::model::lock::{Grant, LockError, RequesterId};
 use crate::model::operation::Operation;
 use crate::model::request::CoordinationRequest;
-use crate::model::run::Message as RunMessage;
 use crate::model::time::Timestamp;
+use crate::model::workflow::run::Message as RunMessage;
 use crate::participants::Attachment;
 use crate::participants::last_resource::Enlisted;
 use crate::protocol::Input;
 use crate::protocol::lock_plan::PlannedLock;
 use crate::protocol::workflow::RunInput;
 
-use super::attendance::Attendance;
 use super::choreography::Subscriptions;
 use super::clock::Clock;
-use super::commands::Command;
 use super::drive::EngineState;
 use super::error::{EngineError, EngineReply};
-use super::followers::Follower;
-use super::journal_health::JournalHealth;
-use super::late_stores::LateStores;
-use super::messages::SendReply;
-use super::pauses::Pauses;
+use super::monitoring::journal_health::JournalHealth;
+use super::operator::commands::Command;
 use super::projections::Signals;
-use super::rosters::Rosters;
-use super::runs::RunShared;
+use super::recovery::followers::Follower;
+use super::stores::late_stores::LateStores;
+use super::stores::pauses::Pauses;
+use super::stores::whole_reads::ReadMarks;
 use super::table::SlotKey;
-use super::whole_reads::ReadMarks;
+use super::workflows::messages::SendReply;
+use super::workflows::rosters::Rosters;
+use super::workflows::runs::RunShared;
+use super::workflows::unattended_runs::Attendance;
 use super::{Ports, Waiter};
 
 /// A request awaiting admission.
-pub(super) struct Submission {
-    pub(super) request: Arc<CoordinationRequest>,
+pub(crate) struct Submission {
+    pub(crate) request: Arc<CoordinationRequest>,
     /// The operations for the begin record, if large values are omitted from it.
-    pub(super) recorded: Option<Vec<Operation>>,
-    pub(super) attachment: Option<Attachment>,
+    pub(crate) recorded: Option<Vec<Operation>>,
+    pub(crate) attachment: Option<Attachment>,
     /// The caller's open transaction, whose commit is the decision.
-    pub(super) enlisted: Option<Arc<dyn Enlisted>>,
-    pub(super) waiter: Waiter,
+    pub(crate) enlisted: Option<Arc<dyn Enlisted>>,
+    pub(crate) waiter: Waiter,
     /// Whether a step of another coordination, which already has a permit, is waiting for this one.
-    pub(super) is_nested: bool,
+    pub(crate) is_nested: bool,
     /// Whether the candidate stores have already been asked again if they can act as a last
     /// resource.
-    pub(super) has_refreshed_usage: bool,
+    pub(crate) has_refreshed_usage: bool,
 }
 
 /// A command for the engine, or an event that it must handle.
-pub(super) enum Message {
+pub(crate) enum Message {
     /// An input for a run, if this process drives it.
     RunInput(CoordinationId, RunInput),
     Submit(Submission),
@@ -97,7 +97,7 @@ pub(super) enum Message {
     Send(Append, SendReply),
     Adopted {
         open: Vec<crate::journal::OpenCoordination>,
-        report: super::reports::Collector,
+        report: super::recovery::reports::Collector,
     },
     Close(EngineReply<()>),
     /// Anything else, at the cost of an allocation.
@@ -125,48 +125,48 @@ impl Message {
 }
 
 /// The state shared by all parts of the engine.
-pub(super) struct Core {
+pub(crate) struct Core {
     inbox: Mutex<Vec<Message>>,
     state: Mutex<EngineState>,
     /// The error from a panic. Once it is set, the engine handles no more messages.
-    pub(super) broken: OnceLock<EngineError>,
+    pub(crate) broken: OnceLock<EngineError>,
     /// When the timer task wakes next, or `i64::MAX` for never.
-    pub(super) timer_at: AtomicI64,
-    pub(super) timer: Notify,
+    pub(crate) timer_at: AtomicI64,
+    pub(crate) timer: Notify,
     /// When this process resumes looking for ownerless coordinations.
-    pub(super) adopts_from: AtomicI64,
-    pub(super) is_closing: AtomicBool,
+    pub(crate) adopts_from: AtomicI64,
+    pub(crate) is_closing: AtomicBool,
     /// Whether the drain is over, so that no more calls start.
-    pub(super) is_stopped: AtomicBool,
-    pub(super) closed: AtomicBool,
+    pub(crate) is_stopped: AtomicBool,
+    pub(crate) closed: AtomicBool,
     /// Whether the journal saves memory by suspending workflow runs.
-    pub(super) keeps_sleepers: AtomicBool,
-    pub(super) runs: RunShared,
-    pub(super) rosters: Rosters,
-    pub(super) attendance: Attendance,
-    pub(super) clock: Clock,
-    pub(super) ports: Ports,
+    pub(crate) keeps_sleepers: AtomicBool,
+    pub(crate) runs: RunShared,
+    pub(crate) rosters: Rosters,
+    pub(crate) attendance: Attendance,
+    pub(crate) clock: Clock,
+    pub(crate) ports: Ports,
     /// Wakes projections, and callers that are waiting for events.
-    pub(super) signals: Arc<Signals>,
-    pub(super) waits: Arc<Waits>,
+    pub(crate) signals: Arc<Signals>,
+    pub(crate) waits: Arc<Waits>,
     /// Only logged and counted, because `stuck` lists the work of these stores from the journal.
-    pub(super) store_waits: Waits,
+    pub(crate) store_waits: Waits,
     /// An empty lock list, shared by all coordinations without locks.
-    pub(super) no_locks: Arc<[PlannedLock]>,
+    pub(crate) no_locks: Arc<[PlannedLock]>,
     /// The number of deadlocks that the lock manager has reported.
-    pub(super) deadlocks: AtomicU64,
-    pub(super) journal_health: Arc<JournalHealth>,
-    pub(super) read_marks: ReadMarks,
+    pub(crate) deadlocks: AtomicU64,
+    pub(crate) journal_health: Arc<JournalHealth>,
+    pub(crate) read_marks: ReadMarks,
     /// The stores that an operator has paused.
-    pub(super) pauses: Pauses,
-    pub(super) late_stores: LateStores,
+    pub(crate) pauses: Pauses,
+    pub(crate) late_stores: LateStores,
     /// The subscriptions for choreographed sagas.
-    pub(super) subscriptions: Subscriptions,
-    pub(super) this: Weak<Core>,
+    pub(crate) subscriptions: Subscriptions,
+    pub(crate) this: Weak<Core>,
 }
 
 impl Core {
-    pub(super) fn new(ports: Ports, late_stores: LateStores) -> Arc<Self> {
+    pub(crate) fn new(ports: Ports, late_stores: LateStores) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             inbox: Mutex::new(Vec::new()),
             state: Mutex::new(EngineState::default()),
@@ -198,13 +198,13 @@ impl Core {
     }
 
     /// Queues a message, and drains the queue unless another thread is already doing so.
-    pub(super) fn post(&self, message: Message) {
+    pub(crate) fn post(&self, message: Message) {
         lock(&self.inbox).push(message);
         self.run();
     }
 
     /// Queues work on the state. After a panic, it is dropped instead.
-    pub(super) fn post_work(&self, work: impl FnOnce(&mut EngineState, &Self) + Send + 'static) {
+    pub(crate) fn post_work(&self, work: impl FnOnce(&mut EngineState, &Self) + Send + 'static) {
         self.post(Message::Work(Box::new(move |state, core| {
             if let Ok(state) = state {
                 work(state, core);
@@ -213,7 +213,7 @@ impl Core {
     }
 
     /// Queues a caller's request. After a panic, the caller receives the error instead.
-    pub(super) fn post_request<T: 'static>(
+    pub(crate) fn post_request<T: 'static>(
         &self,
         reply: EngineReply<T>,
         serve: impl FnOnce(&mut EngineState, &Self, EngineReply<T>) + Send + 'static,
@@ -225,20 +225,20 @@ impl Core {
     }
 
     /// Lets a caller wait for another process's coordination.
-    pub(super) fn post_follow(&self, id: CoordinationId, Follower { waiter, until }: Follower) {
+    pub(crate) fn post_follow(&self, id: CoordinationId, Follower { waiter, until }: Follower) {
         self.post_request(waiter, move |state, _, waiter| {
             state.followers.add(&id, vec![Follower { waiter, until }]);
         });
     }
 
     /// Queues an input for a state machine, to be handled after the current step.
-    pub(super) fn post_input(&self, key: SlotKey, input: Input) {
+    pub(crate) fn post_input(&self, key: SlotKey, input: Input) {
         self.post(Message::MachineInput { key, input });
     }
 
     /// Creates a reply that calls `then` with the response, unless the engine has been dropped by
     /// then.
-    pub(super) fn reply<T: Lost>(
+    pub(crate) fn reply<T: Lost>(
         &self,
         then: impl FnOnce(&Arc<Self>, T) + Send + 'static,
     ) -> Reply<T> {
@@ -251,7 +251,7 @@ impl Core {
     }
 
     /// Calls `then` after a delay, unless the engine has been closed or dropped by then.
-    pub(super) fn after(&self, delay: Duration, then: impl FnOnce(&Self) + Send + 'static) {
+    pub(crate) fn after(&self, delay: Duration, then: impl FnOnce(&Self) + Send + 'static) {
         let this = self.this.clone();
         self.ports.runtime.spawn_boxed(async move {
             tokio::time::sleep(delay).await;
@@ -262,7 +262,7 @@ impl Core {
     }
 
     /// The engine, unless it has been closed or dropped.
-    pub(super) fn running(this: &Weak<Self>) -> Option<Arc<Self>> {
+    pub(crate) fn running(this: &Weak<Self>) -> Option<Arc<Self>> {
         this.upgrade().filter(|core| !core.closed.load(Ordering::SeqCst))
     }
 
@@ -365,14 +365,14 @@ impl Core {
 }
 
 /// Whether this thread may block. On a multi-threaded runtime, other threads take over its tasks.
-pub(super) fn can_block() -> bool {
+pub(crate) fn can_block() -> bool {
     let here = Handle::try_current();
     here.is_ok_and(|here| here.runtime_flavor() == RuntimeFlavor::MultiThread)
 }
 
 /// Forwards the journal's responses to the engine. Holds a weak reference, because the engine owns
 /// the journal.
-pub(super) struct JournalListener(pub(super) Weak<Core>);
+pub(crate) struct JournalListener(pub(crate) Weak<Core>);
 
 impl AnswerSink for JournalListener {
     fn answered(&self, answers: Vec<(u64, Answer)>) {
@@ -389,7 +389,7 @@ impl AnswerSink for JournalListener {
 
     fn owner_died(&self) {
         if let Some(core) = self.0.upgrade() {
-            core.recover(super::reports::Collector::new(None));
+            core.recover(super::recovery::reports::Collector::new(None));
         }
     }
 

@@ -17,83 +17,83 @@ use crate::model::time::Timestamp;
 use crate::protocol::workflow::{Capacity, RunInput};
 use crate::protocol::{Effect, Input, RouteEnd};
 
+use super::admission::key_queues::KeyOrder;
+use super::admission::permits::Permits;
 use super::core::{Core, Message, can_block};
 use super::error::{EngineError, EngineReply};
-use super::followers::Followers;
-use super::forget::{MarkerCleanup, Markers};
-use super::handover::{Handover, OwnerReads};
-use super::key_queues::KeyOrder;
-use super::left_locks::LeftBehind;
-use super::locking::FirstStarts;
-use super::messages::Senders;
-use super::orphans::Orphans;
-use super::outages::Outages;
-use super::outgoing::Link;
-use super::permits::Permits;
+use super::locks::locking::FirstStarts;
+use super::locks::orphaned_locks::LeftBehind;
 use super::projections::ProjectionWaits;
-use super::reports::Reports;
-use super::standing::Standing;
+use super::recovery::followers::Followers;
+use super::recovery::handover::{Handover, OwnerReads};
+use super::recovery::orphans::Orphans;
+use super::recovery::reports::Reports;
+use super::retention::{MarkerCleanup, Markers};
+use super::stores::outages::Outages;
+use super::stores::whole_reads::EndedHere;
 use super::table::{Entry, PendingRecord, SlotKey, Table};
-use super::whole_reads::EndedHere;
+use super::visibility::Standing;
+use super::workflows::messages::Senders;
+use super::workflows::outgoing::Link;
 
 /// The state protected by the core's lock.
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
-pub(super) struct EngineState {
-    pub(super) table: Table,
-    pub(super) permits: Permits,
-    pub(super) first_starts: FirstStarts,
+pub(crate) struct EngineState {
+    pub(crate) table: Table,
+    pub(crate) permits: Permits,
+    pub(crate) first_starts: FirstStarts,
     /// The buffer from the last batch of messages, reused for the next.
-    pub(super) batch_buffer: Vec<Message>,
+    pub(crate) batch_buffer: Vec<Message>,
     /// Records to send to the journal together after the current batch of messages.
-    pub(super) outgoing: Vec<Append>,
+    pub(crate) outgoing: Vec<Append>,
     /// The positions in `outgoing` of the records that continue a chain.
-    pub(super) chained: Vec<usize>,
-    pub(super) senders: Senders,
-    pub(super) capacity: Capacity,
+    pub(crate) chained: Vec<usize>,
+    pub(crate) senders: Senders,
+    pub(crate) capacity: Capacity,
     /// Whether the current thread must call [`crate::journal::Journal::write_inline`] after
     /// releasing the lock.
-    pub(super) has_journal_work: bool,
+    pub(crate) has_journal_work: bool,
     /// The number of records sent to the journal so far.
     sequence: u64,
-    pub(super) begin_times: BeginTimes,
-    pub(super) marker_cleanup: MarkerCleanup,
-    pub(super) key_order: KeyOrder,
-    pub(super) projection_waits: ProjectionWaits,
-    pub(super) outages: Outages,
-    pub(super) followers: Followers,
+    pub(crate) begin_times: BeginTimes,
+    pub(crate) marker_cleanup: MarkerCleanup,
+    pub(crate) key_order: KeyOrder,
+    pub(crate) projection_waits: ProjectionWaits,
+    pub(crate) outages: Outages,
+    pub(crate) followers: Followers,
     /// Resumed coordinations that have requested their locks and may still be waiting for them.
-    pub(super) resumed_waits: Vec<SlotKey>,
+    pub(crate) resumed_waits: Vec<SlotKey>,
     /// Adopted coordinations whose id is still in the table.
-    pub(super) adopted_conflicts: HashMap<CoordinationId, OpenCoordination>,
-    pub(super) left_behind: LeftBehind,
-    pub(super) handover: Handover,
-    pub(super) owner_reads: OwnerReads,
-    pub(super) ended_here: EndedHere,
-    pub(super) orphans: Orphans,
-    pub(super) reports: Reports,
-    pub(super) closing: Option<EngineReply<()>>,
+    pub(crate) adopted_conflicts: HashMap<CoordinationId, OpenCoordination>,
+    pub(crate) left_behind: LeftBehind,
+    pub(crate) handover: Handover,
+    pub(crate) owner_reads: OwnerReads,
+    pub(crate) ended_here: EndedHere,
+    pub(crate) orphans: Orphans,
+    pub(crate) reports: Reports,
+    pub(crate) closing: Option<EngineReply<()>>,
     /// Remains true after `closing` has been responded to.
-    pub(super) is_closing: bool,
+    pub(crate) is_closing: bool,
     /// Whether the drain is over.
-    pub(super) is_stopped: bool,
+    pub(crate) is_stopped: bool,
     /// Whether the engine is closing and nothing is running any more.
-    pub(super) is_idle: bool,
+    pub(crate) is_idle: bool,
 }
 
 /// Gives each begin record a different time, which is part of the token of its submission.
 #[derive(Default)]
-pub(super) struct BeginTimes(Timestamp);
+pub(crate) struct BeginTimes(Timestamp);
 
 impl BeginTimes {
-    pub(super) fn next(&mut self, now: Timestamp) -> Timestamp {
+    pub(crate) fn next(&mut self, now: Timestamp) -> Timestamp {
         self.0 = now.max(Timestamp(self.0.0 + 1));
         self.0
     }
 }
 
 impl EngineState {
-    pub(super) fn handle(&mut self, core: &Core, message: Message) {
+    pub(crate) fn handle(&mut self, core: &Core, message: Message) {
         match message {
             Message::Submit(submission) => self.submit(core, submission),
             Message::JournalAnswered(answers) => {
@@ -129,20 +129,20 @@ impl EngineState {
         }
     }
 
-    pub(super) fn start_next_key_batch(&mut self, core: &Core) {
+    pub(crate) fn start_next_key_batch(&mut self, core: &Core) {
         for (key, turn) in self.key_order.next_batch() {
             self.machine_input(core, key, Input::TurnCame { turn });
         }
     }
 
-    pub(super) fn route_ended(&mut self, core: &Core, id: &CoordinationId, end: RouteEnd) {
+    pub(crate) fn route_ended(&mut self, core: &Core, id: &CoordinationId, end: RouteEnd) {
         if let Some(key) = self.table.recorded(id) {
             self.step(core, key, Input::RouteEnded(end));
         }
     }
 
     /// Sends the queued records to the journal as one batch.
-    pub(super) fn flush(&mut self, core: &Core) {
+    pub(crate) fn flush(&mut self, core: &Core) {
         if self.outgoing.is_empty() {
             return;
         }
@@ -159,7 +159,7 @@ impl EngineState {
     }
 
     /// Steps a machine and executes its effects. Does nothing if the slot is no longer in use.
-    pub(super) fn step(&mut self, core: &Core, key: SlotKey, input: Input) {
+    pub(crate) fn step(&mut self, core: &Core, key: SlotKey, input: Input) {
         let now = core.clock.now();
         let Some(entry) = self.table.get_mut(key) else { return };
         entry.stepped_at = now;
@@ -181,7 +181,7 @@ impl EngineState {
         }
     }
 
-    pub(super) fn effects(&mut self, core: &Core, key: SlotKey, effects: Vec<Effect>) {
+    pub(crate) fn effects(&mut self, core: &Core, key: SlotKey, effects: Vec<Effect>) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let answers = effects.iter().any(|effect| matches!(effect, Effect::Answer(_)));
         if answers && entry.pending_record.is_some() && entry.machine.run().is_none() {
@@ -241,7 +241,7 @@ impl EngineState {
     }
 
     /// Queues a record. Returns whether subsequent effects must wait for the journal's response.
-    pub(super) fn record(
+    pub(crate) fn record(
         &mut self,
         core: &Core,
         key: SlotKey,
@@ -371,7 +371,7 @@ impl EngineState {
 
     /// Removes a coordination from the table and from all queues. Resumes any coordination that has
     /// since been adopted under the same id, and requeues the tasks that were waiting for it.
-    pub(super) fn remove(&mut self, core: &Core, key: SlotKey) -> Option<Box<Entry>> {
+    pub(crate) fn remove(&mut self, core: &Core, key: SlotKey) -> Option<Box<Entry>> {
         let mut entry = self.table.remove(key)?;
         self.outages.forget(key);
         core.release_run(key, &entry);
@@ -438,7 +438,7 @@ impl EngineState {
         }
     }
 
-    pub(super) fn timer_fired(&mut self, core: &Core) {
+    pub(crate) fn timer_fired(&mut self, core: &Core) {
         let now = core.clock.now();
         while let Some(key) = self.table.pop_due(now) {
             self.expire_postponed(core, key, now);
@@ -460,7 +460,7 @@ impl EngineState {
 
     /// Handles the maintenance tick: removes markers, lends permits, probes unresponsive stores,
     /// lets resumed coordinations bypass parked ones, and polls other processes' coordinations.
-    pub(super) fn maintain(&mut self, core: &Core) {
+    pub(crate) fn maintain(&mut self, core: &Core) {
         self.marker_cleanup.send(core, 1);
         self.lend_permits(core);
         self.probe_stores(core);
@@ -474,7 +474,7 @@ impl EngineState {
     }
 
     /// Empties the table and sends an error to all waiting callers.
-    pub(super) fn fail_callers(&mut self, error: &EngineError) {
+    pub(crate) fn fail_callers(&mut self, error: &EngineError) {
         self.senders.fail(error);
         let mut waiters = Vec::new();
         for mut entry in self.table.drain() {

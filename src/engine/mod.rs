@@ -2,30 +2,13 @@
 //!
 //! This is layer 3, above the ports. It makes no protocol decisions.
 //! [`Coordinator`] is the public handle. `core` contains the inbox, and `drive` steps the state
-//! machines in `table` and executes their effects. `standing` defines what may be reported to
+//! machines in `table` and executes their effects. `visibility` defines what may be reported to
 //! callers about an entry.
 //!
-//! - **Before the begin record:** `admission` admits requests, `plan` builds their state machines,
-//!   and `explain` describes them. `permits` limits concurrency, `locking` acquires and releases
-//!   locks, and `key_queues` orders operations on the same key. `outbox` accepts requests that were
-//!   written to a store's outbox.
-//! - **Stores:** `calls` and `last_resource` call them, `outages` retries promptly after an outage,
-//!   and `late_stores` attaches those that were unavailable at startup. `projections` sends them
-//!   events, and `choreography` handles routing slips.
-//! - **Other processes:** `recovery` resumes the coordinations of dead processes, and `reports`
-//!   collects the results. `orphans` resolves abandoned prepared transactions, and `left_locks`
-//!   handles abandoned locks. `followers` waits for the coordinations of live processes, and
-//!   `handover` passes them coordinations that need other code. `partition` publishes a cluster's
-//!   state.
-//! - **Workflows:** `runs` connects their state machines to the workers, and `messages` writes to
-//!   their inboxes. `outgoing` lets consecutive writes share a commit. `rosters` knows which
-//!   processes have which workflows, and `attendance` looks after the runs that none has.
-//!   `slot_deadlocks` breaks deadlocks in queues.
-//! - **Callers and operators:** `queries`, `gauges`, `open_work` and `dead_letters` serve their
-//!   queries. `commands` executes their commands. `whole_reads` validates their reads from stores,
-//!   and `operator` resolves coordinations without a service. `observing` reports to observers.
-//! - **Maintenance:** `background` runs the timer and the maintenance task, and `forget` removes
-//!   finished coordinations. `planted` contains the injected bugs that the simulation must find.
+//! Each folder adds one role to the engine, and its header says which. The folders are groups, not
+//! layers: all of them extend the same state. `background` runs the timer and the maintenance task,
+//! `retention` removes finished coordinations, and `planted` has the bugs that the simulation must
+//! find.
 //!
 //! Invariant: every waiter receives exactly one response.
 //!
@@ -35,64 +18,34 @@
 //! The consensus service is on the commit path: it is asked before the decision is recorded, and
 //! without its response the coordination is in doubt.
 
-mod admission;
-mod attendance;
+pub mod admission;
 mod background;
-mod calls;
 mod choreography;
 mod clock;
-mod commands;
 mod core;
-pub mod dead_letters;
-mod dispatchers;
 mod drive;
 mod error;
-pub mod explain;
-mod followers;
-mod forget;
-mod gauges;
-mod handover;
-pub mod held_locks;
-mod journal_health;
-mod key_queues;
-mod key_reads;
-mod last_resource;
-mod late_stores;
-mod left_locks;
-mod locking;
-mod messages;
-mod observing;
-pub mod open_work;
+pub mod locks;
+mod monitoring;
 pub mod operator;
 mod options;
-mod orphans;
-pub mod outages;
-mod outbox;
-mod outgoing;
-mod partition;
-mod pauses;
-mod permits;
-mod plan;
 pub(crate) mod planted;
 mod projections;
-mod queries;
 mod recovery;
-mod reports;
-mod rosters;
-mod runs;
+mod retention;
 mod shutdown;
-mod slot_deadlocks;
-mod standing;
+pub mod stores;
 mod table;
-pub mod whole_reads;
+mod visibility;
+mod workflows;
 
-pub use admission::too_large;
+pub use admission::intake::too_large;
 pub use error::{EngineError, EngineReply};
+#[cfg(test)]
+pub(crate) use operator::queries::LIST_WAIT;
 pub use options::Options;
 pub use projections::ProjectionStatus;
-#[cfg(test)]
-pub(crate) use queries::LIST_WAIT;
-pub use runs::RunsAtRest;
+pub use workflows::runs::RunsAtRest;
 
 use std::sync::Arc;
 
@@ -101,18 +54,18 @@ use crate::consensus::Consensus;
 use crate::events::{EventBus, EventSink};
 use crate::journal::{Journal, StoredCoordination};
 use crate::locks::LockManager;
-use crate::model::dispatcher::{OTHER_WORKFLOWS, workflow_of};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::{CoordinationResult, Decision, Outcome};
 use crate::model::request::{CoordinationRequest, RequestParts};
+use crate::model::workflow::dispatcher::{OTHER_WORKFLOWS, workflow_of};
 use crate::observe::{Alerting, Observer};
 use crate::participants::last_resource::Enlisted;
 use crate::participants::{Attachment, Participant};
 
-use self::commands::Command;
 use self::core::{Core, JournalListener, Message};
 use self::drive::EngineState;
-use reports::Collector;
+use self::operator::commands::Command;
+use recovery::reports::Collector;
 
 /// The reply channel of a caller that is waiting for a result.
 pub type Waiter = EngineReply<CoordinationResult>;
@@ -206,11 +159,11 @@ impl Coordinator {
     /// tasks. This blocks while stores open, so it must not be called from a runtime task. `reply`
     /// receives the result of the first recovery, which does not wait for steps.
     pub fn start(ports: Ports, reply: EngineReply<RecoveryReport>) -> Result<Self, EngineError> {
-        let late_stores = late_stores::attach_all(&ports)?;
+        let late_stores = stores::late_stores::attach_all(&ports)?;
         let core = Core::new(ports, late_stores);
         core.ports.journal.attach(Arc::new(JournalListener(Arc::downgrade(&core))));
         if let Some(locks) = &core.ports.locks {
-            locks.listen(Arc::new(locking::LockEventListener(Arc::downgrade(&core))));
+            locks.listen(Arc::new(locks::locking::LockEventListener(Arc::downgrade(&core))));
         }
         let coordinator = Self { core };
         coordinator.recover_into(Collector::for_start(coordinator.core.once_registered(reply)));
@@ -220,7 +173,7 @@ impl Coordinator {
         background::start(&coordinator.core);
         choreography::subscribe_to_sagas(&coordinator.core);
         projections::start(&coordinator.core);
-        late_stores::serve(&coordinator.core);
+        stores::late_stores::serve(&coordinator.core);
         Ok(coordinator)
     }
 
@@ -268,7 +221,7 @@ impl Coordinator {
 
     /// The maximum size of a step's result, as JSON.
     pub fn result_bytes_max(&self) -> usize {
-        self.request_bytes_max() / calls::RESULTS_MIN
+        self.request_bytes_max() / stores::calls::RESULTS_MIN
     }
 
     /// Responds when the coordination has finished or is waiting for an operator.

@@ -79,12 +79,12 @@ impl Default for Options {
 impl Options {
     /// How long a new coordination waits for the lock manager to respond. The manager times out
     /// earlier, after `lock_timeout`, so that its error can name the holder.
-    pub(super) fn lock_answer_timeout(&self) -> Duration {
+    pub(crate) fn lock_answer_timeout(&self) -> Duration {
         let wait = self.lock_timeout.unwrap_or_default();
         self.prepare_timeout.max(wait.saturating_add(wait / 2))
     }
 
-    pub(super) fn backoff(&self, seed: u64) -> Backoff {
+    pub(crate) fn backoff(&self, seed: u64) -> Backoff {
         Backoff { base: self.retry_base, cap: self.retry_cap, seed }
     }
 }

@@ -40,7 +40,7 @@ impl Bug {
         PLANTED.set(Some(self));
     }
 
-    pub(super) fn is_planted(self) -> bool {
+    pub(crate) fn is_planted(self) -> bool {
         cfg!(test) && PLANTED.get() == Some(self)
     }
 }

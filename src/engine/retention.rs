@@ -54,26 +54,26 @@ const TAKEOVER_AGE_MIN: Duration = Duration::from_secs(1);
 const ORPHANED_RETENTION: Duration = Duration::from_secs(365 * 86_400);
 
 /// The markers of one coordination.
-pub(super) struct Markers {
-    pub(super) id: CoordinationId,
-    pub(super) stores: Vec<StoreName>,
-    pub(super) began_at: Timestamp,
+pub(crate) struct Markers {
+    pub(crate) id: CoordinationId,
+    pub(crate) stores: Vec<StoreName>,
+    pub(crate) began_at: Timestamp,
 }
 
 #[derive(Default)]
-pub(super) struct MarkerCleanup {
+pub(crate) struct MarkerCleanup {
     waiting: VecDeque<(u64, Markers)>,
     ready: HashMap<StoreName, Vec<CoordinationId>>,
 }
 
 impl MarkerCleanup {
     /// Notes that a coordination's end record is this process's append number `sequence`.
-    pub(super) fn ended(&mut self, sequence: u64, markers: Markers) {
+    pub(crate) fn ended(&mut self, sequence: u64, markers: Markers) {
         self.waiting.push_back((sequence, markers));
     }
 
     /// Called when everything up to append number `sequence` is on disk.
-    pub(super) fn durable(&mut self, core: &Core, sequence: u64) {
+    pub(crate) fn durable(&mut self, core: &Core, sequence: u64) {
         let (now, mut unconfirmed) = (core.clock.now(), Vec::new());
         while self.waiting.front().is_some_and(|(ended, _)| *ended < sequence) {
             let Some((_, markers)) = self.waiting.pop_front() else { break };
@@ -93,7 +93,7 @@ impl MarkerCleanup {
     }
 
     /// Sends the collected ids to every store that has at least `least` of them.
-    pub(super) fn send(&mut self, core: &Core, least: usize) {
+    pub(crate) fn send(&mut self, core: &Core, least: usize) {
         for (store, ids) in &mut self.ready {
             if ids.len() >= least.max(1)
                 && let Some(participant) = core.ports.store(store)
@@ -147,7 +147,7 @@ impl Core {
 
 /// Periodically removes coordinations that finished more than `age` ago, first from the stores and
 /// then from the journal.
-pub(super) async fn remove_old_coordinations(core: Weak<Core>, age: Duration) {
+pub(crate) async fn remove_old_coordinations(core: Weak<Core>, age: Duration) {
     let Some(interval) = core.upgrade().map(|core| core.ports.options.retention_interval) else {
         return;
     };

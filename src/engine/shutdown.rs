@@ -26,11 +26,11 @@ use super::table::{Entry, SlotKey};
 
 impl Core {
     /// Whether a step that is being drained may be waiting for this request.
-    pub(super) fn is_drained(&self, entry: &Entry) -> bool {
+    pub(crate) fn is_drained(&self, entry: &Entry) -> bool {
         entry.is_nested && self.attempts_running() > 0
     }
 
-    pub(super) fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.is_stopped.load(Ordering::SeqCst)
     }
 
@@ -43,7 +43,7 @@ impl Core {
 
 impl EngineState {
     /// Counts a call to a store. Returns false instead if it must not be made.
-    pub(super) fn call_starts(&mut self, core: &Core, key: SlotKey, effect: &Effect) -> bool {
+    pub(crate) fn call_starts(&mut self, core: &Core, key: SlotKey, effect: &Effect) -> bool {
         let Some(entry) = self.table.get_mut(key) else { return false };
         if !core.gives_up(entry) {
             entry.calls += 1;
@@ -60,7 +60,7 @@ impl EngineState {
     }
 
     /// Counts the end of a call, if this input is one. Returns whether the machine may receive it.
-    pub(super) fn call_ends(&mut self, core: &Core, key: SlotKey, input: &Input) -> bool {
+    pub(crate) fn call_ends(&mut self, core: &Core, key: SlotKey, input: &Input) -> bool {
         let is_certain = match input {
             Input::StepAnswered { answer, .. } => matches!(
                 answer.plain(),
@@ -77,7 +77,7 @@ impl EngineState {
         is_certain || !core.gives_up(entry)
     }
 
-    pub(super) fn close(&mut self, core: &Core, reply: EngineReply<()>) {
+    pub(crate) fn close(&mut self, core: &Core, reply: EngineReply<()>) {
         for key in self.queued_keys() {
             if self.table.get(key).is_some_and(|entry| core.is_drained(entry)) {
                 continue;
@@ -97,7 +97,7 @@ impl EngineState {
     }
 
     /// Lets other processes continue what does not have to wait for the steps that are running.
-    pub(super) fn release_idle_work(&mut self, core: &Core) {
+    pub(crate) fn release_idle_work(&mut self, core: &Core) {
         let is_due = core.is_stopped() || self.is_closing && core.attempts_running() > 0;
         if is_due && core.shares_runs() {
             self.hand_over_runs(core, |_| true);
@@ -126,7 +126,7 @@ impl EngineState {
 
     /// Records whether the engine is idle. The response to `close` is sent only after this batch's
     /// records have gone to the journal, because the caller then closes the journal.
-    pub(super) fn close_when_idle(&mut self) {
+    pub(crate) fn close_when_idle(&mut self) {
         if self.closing.is_none() {
             return;
         }
@@ -153,7 +153,7 @@ impl EngineState {
     }
 
     /// Responds to the caller of `close` if the engine is idle.
-    pub(super) fn respond_to_close(&mut self) {
+    pub(crate) fn respond_to_close(&mut self) {
         if std::mem::take(&mut self.is_idle)
             && let Some(reply) = self.closing.take()
         {

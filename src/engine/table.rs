@@ -18,27 +18,27 @@ use crate::protocol::key_order::OrderingKey;
 use crate::protocol::{Coordination, Effect};
 
 use super::Waiter;
-use super::commands::{Command, Postponed};
+use super::admission::permits::Permit;
 use super::core::Core;
-use super::followers::Follower;
-use super::locking::HeldLocks;
-use super::outgoing::Link;
-use super::permits::Permit;
-use super::standing::Standing;
+use super::locks::locking::HeldLocks;
+use super::operator::commands::{Command, Postponed};
+use super::recovery::followers::Follower;
+use super::visibility::Standing;
+use super::workflows::outgoing::Link;
 
 /// A slot and its generation. The journal returns it with each response, packed into one number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct SlotKey {
+pub(crate) struct SlotKey {
     index: u32,
     generation: u32,
 }
 
 impl SlotKey {
-    pub(super) fn token(self) -> u64 {
+    pub(crate) fn token(self) -> u64 {
         u64::from(self.index) << 32 | u64::from(self.generation)
     }
 
-    pub(super) fn from_token(token: u64) -> Self {
+    pub(crate) fn from_token(token: u64) -> Self {
         let index = u32::try_from(token >> 32).expect("the value fits in 32 bits");
         let generation =
             u32::try_from(token & u64::from(u32::MAX)).expect("the value fits in 32 bits");
@@ -48,84 +48,84 @@ impl SlotKey {
 
 /// A record whose acknowledgement the coordination is waiting for.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PendingRecord {
-    pub(super) durability: Durability,
+pub(crate) struct PendingRecord {
+    pub(crate) durability: Durability,
     /// Whether this is the begin record. No store is called before it.
-    pub(super) is_begin: bool,
+    pub(crate) is_begin: bool,
     /// Whether this is the end record.
-    pub(super) is_end: bool,
+    pub(crate) is_end: bool,
     /// Whether the record hands over the coordination, so that another process can adopt it.
-    pub(super) is_handover: bool,
+    pub(crate) is_handover: bool,
     /// The decision in the record, if any.
-    pub(super) decision: Option<Decision>,
+    pub(crate) decision: Option<Decision>,
     /// The record's sequence number among this process's appends.
-    pub(super) sequence: u64,
+    pub(crate) sequence: u64,
     /// The record kind.
-    pub(super) kind: &'static str,
+    pub(crate) kind: &'static str,
     /// When the record was sent to the journal.
-    pub(super) at: Timestamp,
+    pub(crate) at: Timestamp,
 }
 
 /// A coordination that this process drives, or a request that may become one.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
-pub(super) struct Entry {
-    pub(super) machine: Coordination,
-    pub(super) standing: Standing,
+pub(crate) struct Entry {
+    pub(crate) machine: Coordination,
+    pub(crate) standing: Standing,
     /// The effects that follow the pending record and are waiting for its acknowledgement.
-    pub(super) pending_effects: VecDeque<Effect>,
+    pub(crate) pending_effects: VecDeque<Effect>,
     /// The effects that precede `pending_effects`, and whose writes have been submitted.
-    pub(super) chain: VecDeque<Link>,
-    pub(super) pending_record: Option<PendingRecord>,
+    pub(crate) chain: VecDeque<Link>,
+    pub(crate) pending_record: Option<PendingRecord>,
     /// When the callers time out and receive an in-doubt outcome. Set while a response is waiting
     /// for a record.
-    pub(super) in_doubt_at: Option<Timestamp>,
+    pub(crate) in_doubt_at: Option<Timestamp>,
     /// Callers that are waiting for the initial response.
-    pub(super) waiters: Vec<Waiter>,
+    pub(crate) waiters: Vec<Waiter>,
     /// Callers that are waiting for completion.
-    pub(super) end_waiters: Vec<Waiter>,
+    pub(crate) end_waiters: Vec<Waiter>,
     /// Callers that repeated the request when no response was pending, such as after a restart.
     /// Each waits no longer than its own timeout.
-    pub(super) repeat_waiters: Vec<Follower>,
+    pub(crate) repeat_waiters: Vec<Follower>,
     /// Commands that have been executed and receive a response once their records are written.
-    pub(super) commands: Vec<Command>,
+    pub(crate) commands: Vec<Command>,
     /// Commands and requests that the entry cannot accept yet.
-    pub(super) postponed: Vec<Postponed>,
-    pub(super) attachment: Option<Attachment>,
+    pub(crate) postponed: Vec<Postponed>,
+    pub(crate) attachment: Option<Attachment>,
     /// The operations for the begin record, if large values are omitted from it.
-    pub(super) recorded: Option<Vec<Operation>>,
+    pub(crate) recorded: Option<Vec<Operation>>,
     /// The caller's open transaction, until it is asked to decide.
-    pub(super) enlisted: Option<Arc<dyn Enlisted>>,
+    pub(crate) enlisted: Option<Arc<dyn Enlisted>>,
     /// The global position of the request's last event, once the journal has reported it.
-    pub(super) events_through: Option<u64>,
+    pub(crate) events_through: Option<u64>,
     /// For a resumed coordination: the identities of the stores that it began with.
-    pub(super) store_identities: Vec<Option<Timestamp>>,
+    pub(crate) store_identities: Vec<Option<Timestamp>>,
     /// Whether it was resumed, and this service has none of the stores that it began with.
-    pub(super) is_foreign: bool,
+    pub(crate) is_foreign: bool,
     /// The latest known time at which no store had committed it, once it is being decided.
-    pub(super) decided_at: Option<Timestamp>,
-    pub(super) locks: HeldLocks,
+    pub(crate) decided_at: Option<Timestamp>,
+    pub(crate) locks: HeldLocks,
     /// The keys whose queues the coordination has joined. Most coordinations join none.
-    pub(super) queued_keys: Option<Arc<[OrderingKey]>>,
+    pub(crate) queued_keys: Option<Arc<[OrderingKey]>>,
     /// The time in its begin record, if this process has written that.
-    pub(super) recorded_at: Option<Timestamp>,
+    pub(crate) recorded_at: Option<Timestamp>,
     /// Whether a step of another coordination is waiting for this one, in which case it needs no
     /// permit.
-    pub(super) is_nested: bool,
+    pub(crate) is_nested: bool,
     /// The number of calls to stores that are in flight.
-    pub(super) calls: u32,
+    pub(crate) calls: u32,
     /// The permit state.
-    pub(super) permit: Permit,
+    pub(crate) permit: Permit,
     /// Whether the state machine has been started and reported to observers.
-    pub(super) is_begun: bool,
+    pub(crate) is_begun: bool,
     /// Whether this process started the coordination and has not yet sent commit to any store.
-    pub(super) is_commit_unsent: bool,
+    pub(crate) is_commit_unsent: bool,
     /// When the state machine was last stepped.
-    pub(super) stepped_at: Timestamp,
+    pub(crate) stepped_at: Timestamp,
     timer: Option<Timestamp>,
 }
 
 impl Entry {
-    pub(super) fn new(machine: Coordination, attachment: Option<Attachment>) -> Self {
+    pub(crate) fn new(machine: Coordination, attachment: Option<Attachment>) -> Self {
         Self {
             machine,
             standing: Standing::Waiting,
@@ -158,12 +158,12 @@ impl Entry {
         }
     }
 
-    pub(super) fn id(&self) -> &CoordinationId {
+    pub(crate) fn id(&self) -> &CoordinationId {
         &self.machine.request().id
     }
 
     /// When the entry's next timer is due.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn deadline(&self) -> Option<Timestamp> {
         let of_repeats = self.repeat_waiters.iter().filter_map(|waiter| waiter.until);
         let of_postponed = self.postponed.iter().filter_map(|postponed| postponed.until);
         let own = self.machine.deadline().into_iter().chain(self.in_doubt_at);
@@ -171,7 +171,7 @@ impl Entry {
     }
 
     /// Removes and returns all callers that are waiting for the initial response or for completion.
-    pub(super) fn take_waiters(&mut self) -> Vec<Waiter> {
+    pub(crate) fn take_waiters(&mut self) -> Vec<Waiter> {
         let mut waiters = std::mem::take(&mut self.waiters);
         waiters.append(&mut self.end_waiters);
         waiters.extend(self.repeat_waiters.drain(..).map(|repeat| repeat.waiter));
@@ -179,7 +179,7 @@ impl Entry {
     }
 
     /// Whether the journal has yet to confirm the decision.
-    pub(super) fn awaits_decision(&self) -> bool {
+    pub(crate) fn awaits_decision(&self) -> bool {
         let is_decision = |effect: &Effect| {
             matches!(effect, Effect::Record { record: Record::Decision { .. }, .. })
         };
@@ -195,7 +195,7 @@ struct Slot {
 }
 
 #[derive(Default)]
-pub(super) struct Table {
+pub(crate) struct Table {
     slots: Vec<Slot>,
     free: Vec<u32>,
     by_id: HashMap<CoordinationId, SlotKey, foldhash::fast::RandomState>,
@@ -203,7 +203,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn insert(&mut self, entry: Entry) -> SlotKey {
+    pub(crate) fn insert(&mut self, entry: Entry) -> SlotKey {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
             u32::try_from(self.slots.len() - 1).expect("fewer than 2^32 coordinations are open")
@@ -215,23 +215,23 @@ impl Table {
         key
     }
 
-    pub(super) fn get_mut(&mut self, key: SlotKey) -> Option<&mut Entry> {
+    pub(crate) fn get_mut(&mut self, key: SlotKey) -> Option<&mut Entry> {
         let slot = self.slots.get_mut(key.index as usize)?;
         if slot.generation == key.generation { slot.entry.as_deref_mut() } else { None }
     }
 
-    pub(super) fn get(&self, key: SlotKey) -> Option<&Entry> {
+    pub(crate) fn get(&self, key: SlotKey) -> Option<&Entry> {
         let slot = self.slots.get(key.index as usize)?;
         if slot.generation == key.generation { slot.entry.as_deref() } else { None }
     }
 
     /// The slot for an id, regardless of what the journal knows about its entry. Do not use this to
     /// respond to callers; see `standing`.
-    pub(super) fn slot_of(&self, id: &CoordinationId) -> Option<SlotKey> {
+    pub(crate) fn slot_of(&self, id: &CoordinationId) -> Option<SlotKey> {
         self.by_id.get(id).copied()
     }
 
-    pub(super) fn remove(&mut self, key: SlotKey) -> Option<Box<Entry>> {
+    pub(crate) fn remove(&mut self, key: SlotKey) -> Option<Box<Entry>> {
         self.get_mut(key)?;
         let slot = &mut self.slots[key.index as usize];
         let entry = slot.entry.take()?;
@@ -246,7 +246,7 @@ impl Table {
 
     /// Ensures that the slot's timer fires no later than `deadline`. An earlier timer is kept,
     /// because a spurious wake-up is cheaper than moving the timer on every step.
-    pub(super) fn set_timer(&mut self, key: SlotKey, deadline: Option<Timestamp>) {
+    pub(crate) fn set_timer(&mut self, key: SlotKey, deadline: Option<Timestamp>) {
         let Some(deadline) = deadline else { return };
         let Some(entry) = self.get_mut(key) else { return };
         match entry.timer {
@@ -262,7 +262,7 @@ impl Table {
     }
 
     /// Pops a slot whose timer is due.
-    pub(super) fn pop_due(&mut self, now: Timestamp) -> Option<SlotKey> {
+    pub(crate) fn pop_due(&mut self, now: Timestamp) -> Option<SlotKey> {
         let (at, key) = *self.timers.first()?;
         if at > now {
             return None;
@@ -274,19 +274,19 @@ impl Table {
         Some(key)
     }
 
-    pub(super) fn next_timer(&self) -> Option<Timestamp> {
+    pub(crate) fn next_timer(&self) -> Option<Timestamp> {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    pub(super) fn ids(&self) -> Vec<CoordinationId> {
+    pub(crate) fn ids(&self) -> Vec<CoordinationId> {
         self.entries().map(|entry| entry.id().clone()).collect()
     }
 
-    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.slots.iter().filter_map(|slot| slot.entry.as_deref())
     }
 
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = Box<Entry>> {
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = Box<Entry>> {
         self.by_id.clear();
         self.timers.clear();
         self.slots.iter_mut().filter_map(|slot| slot.entry.take())
@@ -294,7 +294,7 @@ impl Table {
 }
 
 impl Entry {
-    pub(super) fn answer(&self, core: &Core, waiters: Vec<Waiter>, outcome: &Outcome) {
+    pub(crate) fn answer(&self, core: &Core, waiters: Vec<Waiter>, outcome: &Outcome) {
         let began_at = self.machine.began_at();
         for waiter in waiters {
             let request = self.machine.request();
@@ -303,14 +303,14 @@ impl Entry {
     }
 
     /// Sends an unknown outcome to the callers, because the journal has not confirmed the decision.
-    pub(super) fn respond_in_doubt(&mut self, core: &Core) {
+    pub(crate) fn respond_in_doubt(&mut self, core: &Core) {
         self.in_doubt_at = None;
         let waiters = std::mem::take(&mut self.waiters);
         self.answer(core, waiters, &unconfirmed_outcome());
     }
 }
 
-pub(super) fn unconfirmed_outcome() -> Outcome {
+pub(crate) fn unconfirmed_outcome() -> Outcome {
     let message = "in doubt: the journal has not yet confirmed the decision, which is still being \
          written; call wait_for() to wait for the outcome";
     Outcome {

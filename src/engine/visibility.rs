@@ -15,7 +15,7 @@ use super::table::{Entry, SlotKey, Table};
 
 /// What the journal knows about an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(crate) enum Standing {
     /// Nothing: the request is waiting for its locks or for a permit.
     Waiting,
     /// The begin record has been sent, but may still be rejected.
@@ -26,7 +26,7 @@ pub(super) enum Standing {
 
 /// The entry for an id, classified by its [`Standing`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lookup {
+pub(crate) enum Lookup {
     Absent,
     Waiting(SlotKey),
     Beginning(SlotKey),
@@ -34,13 +34,13 @@ pub(super) enum Lookup {
 }
 
 impl Entry {
-    pub(super) fn is_recorded(&self) -> bool {
+    pub(crate) fn is_recorded(&self) -> bool {
         self.standing == Standing::Recorded
     }
 }
 
 impl Table {
-    pub(super) fn lookup(&self, id: &CoordinationId) -> Lookup {
+    pub(crate) fn lookup(&self, id: &CoordinationId) -> Lookup {
         let Some(key) = self.slot_of(id) else { return Lookup::Absent };
         match self.get(key).map(|entry| entry.standing) {
             None => Lookup::Absent,
@@ -51,7 +51,7 @@ impl Table {
     }
 
     /// The coordination with this id, if this process drives it.
-    pub(super) fn recorded(&self, id: &CoordinationId) -> Option<SlotKey> {
+    pub(crate) fn recorded(&self, id: &CoordinationId) -> Option<SlotKey> {
         match self.lookup(id) {
             Lookup::Recorded(key) => Some(key),
             Lookup::Absent | Lookup::Waiting(_) | Lookup::Beginning(_) => None,
@@ -59,7 +59,7 @@ impl Table {
     }
 
     /// The coordinations that this process drives.
-    pub(super) fn recorded_entries(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn recorded_entries(&self) -> impl Iterator<Item = &Entry> {
         self.entries().filter(|entry| entry.is_recorded())
     }
 }

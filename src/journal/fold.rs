@@ -12,11 +12,11 @@ use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::{Reason, Record};
 use crate::model::request::{CoordinationRequest, CoordinationType};
-use crate::model::run::MessageBody;
-use crate::model::sleep::WOKEN;
 use crate::model::step::{StepState, StepSummary, Work};
 use crate::model::time::Timestamp;
-use crate::model::traceback::StepTraceback;
+use crate::model::workflow::run::MessageBody;
+use crate::model::workflow::sleep::WOKEN;
+use crate::model::workflow::traceback::StepTraceback;
 
 /// Returns the initial state for a begin record, or `None` for any other record.
 pub(super) fn from_begin(at: Timestamp, record: &Record) -> Option<StoredCoordination> {

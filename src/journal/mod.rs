@@ -67,9 +67,9 @@ use crate::model::outcome::{Decision, Outcome, StoreSummary, TransactionState};
 pub use crate::model::record::Durability;
 use crate::model::record::{Reason, Record};
 use crate::model::request::{CoordinationRequest, CoordinationType};
-use crate::model::run::{Message, RunSummary};
 use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
+use crate::model::workflow::run::{Message, RunSummary};
 use crate::protocol::whole_reads::{Conflict, ReadSet};
 
 use self::changes::NewChanges;

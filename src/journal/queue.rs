@@ -58,7 +58,7 @@ pub(super) trait Request {
 }
 
 /// The work that the writer takes in one batch.
-pub(super) struct Work<R> {
+pub(crate) struct Work<R> {
     pub(super) batch: Vec<Pending>,
     pub(super) requests: Vec<R>,
     /// Whether the queue is closed and empty.
@@ -184,7 +184,7 @@ impl<R> QueuedWork<R> {
 
 /// The journal's listener. Until one is attached, notifications are dropped.
 #[derive(Clone, Default)]
-pub(super) struct Listener(Arc<OnceLock<Arc<dyn AnswerSink>>>);
+pub(crate) struct Listener(Arc<OnceLock<Arc<dyn AnswerSink>>>);
 
 impl Listener {
     /// Sets the listener. The port allows only one call, so a second listener is ignored.

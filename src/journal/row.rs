@@ -16,10 +16,10 @@ use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Reason;
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, root_of};
-use crate::model::run::RunSummary;
 use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
 use crate::model::value::{Value, detached};
+use crate::model::workflow::run::RunSummary;
 
 /// A request in its stored form: JSON, with the binary data of its arrays stored separately.
 pub(super) struct RequestColumns {

@@ -4,9 +4,9 @@
 //! SELECT, and the adapter merges their results.
 
 use super::runs::RunFilter;
-use crate::model::census::CensusQuery;
-use crate::model::run::RunState;
 use crate::model::time::Timestamp;
+use crate::model::workflow::census::CensusQuery;
+use crate::model::workflow::run::RunState;
 
 /// The value of a placeholder.
 #[derive(Clone, Copy, Debug)]

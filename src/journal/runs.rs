@@ -20,15 +20,15 @@ use super::{
     Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus, OpenCoordination,
     StoredCoordination, Texts,
 };
-use crate::model::census::{CensusQuery, RunCount, RunFacts};
-use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
-use crate::model::older_texts;
 use crate::model::outcome::Decision;
-use crate::model::queue::QueueLoad;
 use crate::model::record::Record;
-use crate::model::run::{Kept, RunLog, RunState, Trouble};
 use crate::model::time::Timestamp;
+use crate::model::workflow::census::{CensusQuery, RunCount, RunFacts};
+use crate::model::workflow::dispatcher;
+use crate::model::workflow::older_texts;
+use crate::model::workflow::queue::QueueLoad;
+use crate::model::workflow::run::{Kept, RunLog, RunState, Trouble};
 use crate::protocol::workflow::Outline;
 
 /// Whether a journal accepts the records of runs.
@@ -244,7 +244,7 @@ pub trait Runs: Journal {
     }
 
     /// The first store of each open coordination, except the runs that sleep beyond
-    /// [`crate::model::sleep::READY`]. A store may be repeated.
+    /// [`crate::model::workflow::sleep::READY`]. A store may be repeated.
     fn unattended(&self, reply: JournalReply<Vec<StoreName>>) {
         reply.send(Ok(Vec::new()));
     }

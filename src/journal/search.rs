@@ -17,9 +17,9 @@ use crate::model::outcome::{Decision, TransactionState};
 use crate::model::privacy::SUBJECT_KEY;
 use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
-use crate::model::run::RunLog;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::value::Value;
+use crate::model::workflow::run::RunLog;
 use crate::protocol::footprint::{
     Change, EarlierGenerations, Footprint, Ids, Mention, Progress, Subject, Syntaxes, texts_in,
 };

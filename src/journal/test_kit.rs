@@ -14,7 +14,6 @@ use unanimity::journal::{
     Answer, AnswerSink, Append, Durability, HistoryFilter, Journal, JournalError, OpenCoordination,
     StoredCoordination,
 };
-use unanimity::model::history::{Definition, Entry, Publication};
 use unanimity::model::ids::{CoordinationId, StoreName, StreamId};
 use unanimity::model::notes::{LABELS_KEY, RUN_KEY, WORKFLOW_KEY};
 use unanimity::model::outcome::{
@@ -22,10 +21,11 @@ use unanimity::model::outcome::{
 };
 use unanimity::model::record::{Reason, Record};
 use unanimity::model::request::{CoordinationRequest, CoordinationType, RequestParts};
-use unanimity::model::run::{Kept, Message, MessageBody, RunLog, RunState, RunStatus};
 use unanimity::model::stream::StreamEvent;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
+use unanimity::model::workflow::history::{Definition, Entry, Publication};
+use unanimity::model::workflow::run::{Kept, Message, MessageBody, RunLog, RunState, RunStatus};
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 

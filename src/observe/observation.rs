@@ -30,9 +30,9 @@ use std::time::Duration;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::{Acknowledgement, Decision, Outcome, OutcomeKind, Vote};
 use crate::model::request::{CoordinationRequest, CoordinationType};
-use crate::model::run::RunState;
 use crate::model::step::{StepAnswer, Work};
 use crate::model::time::Timestamp;
+use crate::model::workflow::run::RunState;
 
 /// A finished unit of work.
 #[derive(Clone, Debug)]

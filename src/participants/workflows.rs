@@ -1,8 +1,8 @@
 //! The port for the worker that runs a workflow's code.
 //!
 //! Each workflow is a participant, so that only a process that has its code executes its runs.
-//! The worker of [`crate::model::dispatcher::OTHER_WORKFLOWS`] handles all others. It is only asked
-//! to convert their records, and to inspect or stop their transactions and children.
+//! The worker of [`crate::model::workflow::dispatcher::OTHER_WORKFLOWS`] handles all others. It is
+//! only asked to convert their records, and to inspect or stop their transactions and children.
 //!
 //! [`crate::protocol::workflow`] defines the requests, and the duties of a worker. No method may
 //! block.
@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use super::Attachment;
 use crate::base::reply::{Lost, Reply};
-use crate::model::history::CallNumber;
-use crate::model::queue::QueueSpec;
 use crate::model::request::CoordinationRequest;
 use crate::model::value::Text;
+use crate::model::workflow::history::CallNumber;
+use crate::model::workflow::queue::QueueSpec;
 use crate::protocol::workflow::{Activation, ActivationReply, Task, TaskAnswer};
 
 /// A run, for as long as this process drives it without interruption.

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use unanimity::base::reply::Reply;
-use unanimity::engine::open_work::OpenWork;
+use unanimity::engine::operator::open_work::OpenWork;
 use unanimity::engine::{Coordinator, EngineError, Options, Ports};
 use unanimity::journal::{
     Answer, AnswerSink, Append, Durability, HistoryFilter, Journal, JournalError, JournalOptions,

@@ -11,8 +11,8 @@ use unanimity::config::{self, Content, Node, Problem};
 use unanimity::db::postgres;
 use unanimity::model::value::Value;
 
-use crate::convert::{from_value, value_or};
 use crate::errors;
+use crate::values::convert::{from_value, value_or};
 
 /// Reads a file. Returns its tree, whose nodes are built with `make(value, line, text)`, and any
 /// problems found.

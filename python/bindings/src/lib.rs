@@ -8,54 +8,19 @@
 //! holds SQLite's locks (`db/sqlite/fork.rs`) and the allocator's thread list (`allocator.rs`).
 
 mod allocator;
-mod answers;
-mod bridge;
-mod budget;
-mod call;
-mod collector;
+mod callbacks;
 mod config;
 mod consensus;
-mod convert;
-mod coordinator;
-mod enlisted;
 mod errors;
 mod events;
-mod explain;
-mod footprints;
-mod futures;
 mod locks;
-mod logging;
-mod moving;
-mod numbers;
+mod observe;
 mod once;
-mod pictures;
-mod plan;
-mod ports;
 mod private;
-mod python_store;
-mod reader;
-mod records;
-mod request;
-mod rows;
-mod runtime;
-mod sagas;
-mod settings;
-mod snapshots;
-mod start;
-mod step_threads;
-mod store_kinds;
-mod store_lease;
+mod service;
 mod stores;
-mod streams;
-mod tagged;
-mod traces;
-mod value_copy;
-mod value_json;
-mod value_size;
-mod waits;
-mod wake;
-mod watch;
-mod whole_reads;
+mod threading;
+mod values;
 mod workflows;
 
 use pyo3::prelude::*;
@@ -77,62 +42,100 @@ mod _engine {
     use unanimity::participants::{postgres, sqlite};
 
     #[pymodule_export]
-    use crate::{
-        bridge::Bridge,
-        call::EarlierResults,
-        config::{
-            is_postgres_address, libpq_address, plain_value, quoted, read_secret, read_yaml,
-            secrets_in, substitute, without_secrets, yaml_scalar,
-        },
-        consensus::backup::{backup_of_node_folder, begin_cluster_with, cluster_backup_facts},
-        consensus::{RaftClient, RaftNode, node_addresses},
-        coordinator::Coordinator,
-        events::{EventBus, EventSubscription, Relay},
-        explain::check_request,
-        footprints::{
-            Change, Search, Trace, changes_in, erase_snapshots, is_short_number, record_empty,
-            texts_in,
-        },
-        locks::{LockManager, LockWait, resource_of_key},
-        moving::JournalMove,
-        numbers::metric_table,
-        pictures::{draw_steps, draw_waits, wait_circles},
-        plan::run_plan,
-        private::{LockFile, make_private_file, make_private_folder, sync_folder},
-        reader::{
-            JournalReader, make_operations_view, migrate_postgres, postgres_ddl,
-            restore_postgres_journal, revive_journal,
-        },
-        rows::Rows,
-        runtime::{leave_all_to_parent, shutdown},
-        sagas::check_saga_order,
-        snapshots::RowSnapshot,
-        step_threads::StepThreads,
-        stores::{ManyRows, NativeStore, files_prepared},
-        streams::Streams,
-        traces::Tracer,
-        value_copy::{copy_value, copy_within},
-        value_json::{values_from_json, values_to_json},
-        value_size::is_small,
-        version,
-        waits::Waits,
-        watch::certificate_expiries,
-        whole_reads::WholeRead,
-        workflows::activation::{Activation, Policy},
-        workflows::dispatch::{
-            QueueMirror, position_in_queue, queue_id, queue_in, request_of_runs,
-            schedule_arguments, schedule_id, schedule_in, workflows_by_roster,
-        },
-        workflows::history::{RecordedCall, RunHistory},
-        workflows::reruns::{children_in, digest_of_call, plan_rerun},
-        workflows::{Runs, stalls::slot_stalls, task::Task},
+    use crate::callbacks::call::EarlierResults;
+    #[pymodule_export]
+    use crate::config::{
+        is_postgres_address, libpq_address, plain_value, quoted, read_secret, read_yaml,
+        secrets_in, substitute, without_secrets, yaml_scalar,
     };
+    #[pymodule_export]
+    use crate::consensus::backup::{
+        backup_of_node_folder, begin_cluster_with, cluster_backup_facts,
+    };
+    #[pymodule_export]
+    use crate::consensus::{RaftClient, RaftNode, node_addresses};
+    #[pymodule_export]
+    use crate::events::{EventBus, EventSubscription, Relay};
+    #[pymodule_export]
+    use crate::locks::{LockManager, LockWait, resource_of_key};
+    #[pymodule_export]
+    use crate::observe::alert_inputs::certificate_expiries;
+    #[pymodule_export]
+    use crate::observe::metric_values::metric_table;
+    #[pymodule_export]
+    use crate::observe::pictures::{draw_steps, draw_waits, wait_circles};
+    #[pymodule_export]
+    use crate::observe::traces::Tracer;
+    #[pymodule_export]
+    use crate::observe::waits::Waits;
+    #[pymodule_export]
+    use crate::private::{LockFile, make_private_file, make_private_folder, sync_folder};
+    #[pymodule_export]
+    use crate::service::coordinator::Coordinator;
+    #[pymodule_export]
+    use crate::service::explain::check_request;
+    #[pymodule_export]
+    use crate::service::footprints::{
+        Change, Search, Trace, changes_in, erase_snapshots, is_short_number, record_empty, texts_in,
+    };
+    #[pymodule_export]
+    use crate::service::moving::JournalMove;
+    #[pymodule_export]
+    use crate::service::reader::{
+        JournalReader, make_operations_view, migrate_postgres, postgres_ddl,
+        restore_postgres_journal, revive_journal,
+    };
+    #[pymodule_export]
+    use crate::service::sagas::check_saga_order;
+    #[pymodule_export]
+    use crate::service::streams::Streams;
+    #[pymodule_export]
+    use crate::service::whole_reads::WholeRead;
+    #[pymodule_export]
+    use crate::stores::native::{ManyRows, NativeStore, files_prepared};
+    #[pymodule_export]
+    use crate::stores::snapshots::RowSnapshot;
+    #[pymodule_export]
+    use crate::threading::bridge::Bridge;
+    #[pymodule_export]
+    use crate::threading::runtime::{leave_all_to_parent, shutdown};
+    #[pymodule_export]
+    use crate::threading::step_threads::StepThreads;
+    #[pymodule_export]
+    use crate::values::plan::run_plan;
+    #[pymodule_export]
+    use crate::values::rows::Rows;
+    #[pymodule_export]
+    use crate::values::value_copy::{copy_value, copy_within};
+    #[pymodule_export]
+    use crate::values::value_json::{values_from_json, values_to_json};
+    #[pymodule_export]
+    use crate::values::value_size::is_small;
+    #[pymodule_export]
+    use crate::version;
+    #[pymodule_export]
+    use crate::workflows::Runs;
+    #[pymodule_export]
+    use crate::workflows::activation::{Activation, Policy};
+    #[pymodule_export]
+    use crate::workflows::dispatch::{
+        QueueMirror, position_in_queue, queue_id, queue_in, request_of_runs, schedule_arguments,
+        schedule_id, schedule_in, workflows_by_roster,
+    };
+    #[pymodule_export]
+    use crate::workflows::history::{RecordedCall, RunHistory};
+    #[pymodule_export]
+    use crate::workflows::reruns::{children_in, digest_of_call, plan_rerun};
+    #[pymodule_export]
+    use crate::workflows::stalls::slot_stalls;
+    #[pymodule_export]
+    use crate::workflows::task::Task;
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
         #[cfg(unix)]
         crate::allocator::protect_from_forks();
-        crate::logging::start();
+        crate::observe::logging::start();
         // No other thread can fork during this call, because this one holds the GIL.
         unanimity::db::sqlite::initialize();
         crate::once::fill_cells_of_pyo3(module.py())?;
@@ -149,6 +152,6 @@ mod _engine {
         module.add("POSTGRES_BARRIER", postgres::CREATE_BARRIER)?;
         module.add("SQLITE_BARRIER", sqlite::CREATE_BARRIER)?;
         crate::workflows::add_constants(module)?;
-        crate::runtime::register(module)
+        crate::threading::runtime::register(module)
     }
 }

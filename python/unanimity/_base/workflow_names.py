@@ -31,11 +31,11 @@ DISPATCHERS = (QUEUE_WORKFLOW, SCHEDULE_WORKFLOW)
 INBOX_STORE = "workflows"
 """The participant through which transactions start runs and send messages."""
 NOBODY = "nobody"
-"""The owner of a coordination that is up for adoption. See `src/engine/handover.rs`."""
+"""The owner of a coordination that is up for adoption. See `src/engine/recovery/handover.rs`."""
 ORIGINAL_KEY = "unanimity.rerun_of"
 """The metadata key of the original in the transaction that starts a rerun, which is its link."""
 _PREFIX = "workflow "
-# A suspended run has a pseudo-owner instead of a process. See `unanimity-core/src/model/sleep.rs`.
+# A suspended run has a pseudo-owner instead of a process. See `model/workflow/sleep.rs`.
 _ASLEEP, _UNTIL = "asleep, ", " until "
 
 

@@ -11,9 +11,9 @@ use crate::model::request::{CoordinationRequest, CoordinationType, RequestParts}
 use crate::protocol::choreography::Route;
 use crate::protocol::{eventual, saga};
 
-use super::Coordinator;
-use super::core::Core;
 use super::plan::{Refusal, invalid};
+use crate::engine::Coordinator;
+use crate::engine::core::Core;
 
 pub use super::plan::Refusal as WouldReject;
 

@@ -19,19 +19,19 @@ use crate::participants::last_resource::Enlisted;
 use crate::protocol::Input;
 use crate::protocol::workflow::running_outcome;
 
-use super::Waiter;
-use super::commands::Task;
-use super::core::{Core, Message, Submission};
-use super::drive::EngineState;
-use super::error::EngineError;
-use super::followers::Follower;
-use super::planted::Bug;
-use super::queries::{found_result, stored_result};
-use super::standing::{Lookup, Standing};
-use super::table::{Entry, SlotKey, unconfirmed_outcome};
+use crate::engine::Waiter;
+use crate::engine::core::{Core, Message, Submission};
+use crate::engine::drive::EngineState;
+use crate::engine::error::EngineError;
+use crate::engine::operator::commands::Task;
+use crate::engine::operator::queries::{found_result, stored_result};
+use crate::engine::planted::Bug;
+use crate::engine::recovery::followers::Follower;
+use crate::engine::table::{Entry, SlotKey, unconfirmed_outcome};
+use crate::engine::visibility::{Lookup, Standing};
 
 /// Responds to a request that is rejected before it has a state machine.
-pub(super) fn refuse(request: &CoordinationRequest, waiter: Waiter, code: &str, message: String) {
+pub(crate) fn refuse(request: &CoordinationRequest, waiter: Waiter, code: &str, message: String) {
     let outcome = Outcome::refused(code, message, request.operations.len());
     waiter.send(Ok(CoordinationResult {
         id: request.id.clone(),
@@ -57,7 +57,7 @@ fn conflict_message(id: &CoordinationId, first: TransactionState) -> String {
 
 /// Responds to callers with the coordination that the journal has under their request's id. Returns
 /// the callers that must keep waiting because another process is driving it.
-pub(super) fn respond_from_journal(
+pub(crate) fn respond_from_journal(
     request: &CoordinationRequest,
     followers: Vec<Follower>,
     stored: &StoredCoordination,
@@ -101,7 +101,7 @@ pub fn too_large(bytes_max: usize) -> String {
 
 impl Core {
     /// Queues a request. The size check can be slow, so it runs here, outside the state lock.
-    pub(super) fn submit(
+    pub(crate) fn submit(
         &self,
         request: Arc<CoordinationRequest>,
         (attachment, enlisted): (Option<Attachment>, Option<Arc<dyn Enlisted>>),
@@ -141,7 +141,7 @@ impl Core {
 }
 
 impl EngineState {
-    pub(super) fn submit(&mut self, core: &Core, mut submission: Submission) {
+    pub(crate) fn submit(&mut self, core: &Core, mut submission: Submission) {
         // The steps that are being drained may still use the service.
         if self.is_closing && !submission.is_nested {
             return submission.waiter.send(Err(EngineError::Closed));
@@ -191,7 +191,7 @@ impl EngineState {
 
     /// Rejects a coordination that could not acquire its locks immediately, because too many are
     /// already waiting for locks.
-    pub(super) fn reject_overloaded(&mut self, core: &Core, key: SlotKey, why: &str) {
+    pub(crate) fn reject_overloaded(&mut self, core: &Core, key: SlotKey, why: &str) {
         let message = format!("{why}{}", self.permits.overload_message());
         self.release(core, key);
         self.reject_released(core, key, "request.overloaded", message);
@@ -258,7 +258,7 @@ impl EngineState {
 
     /// Aborts a coordination that is waiting for a permit. No store has been called, so it finishes
     /// immediately.
-    pub(super) fn abort_queued(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
+    pub(crate) fn abort_queued(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
         self.leave_queue(key);
         let Some(entry) = self.table.get_mut(key) else { return };
         if entry.locks.granted.take().is_some() {
@@ -277,7 +277,7 @@ impl EngineState {
         self.close_when_idle();
     }
 
-    pub(super) fn queue_deadline(&mut self, core: &Core, key: SlotKey, now: Timestamp) {
+    pub(crate) fn queue_deadline(&mut self, core: &Core, key: SlotKey, now: Timestamp) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let deadline = entry.machine.began_at() + entry.machine.request().timeout;
         if now < deadline {
@@ -290,7 +290,7 @@ impl EngineState {
 
     /// Handles a journal that already has a begin record with this id, from another process or an
     /// earlier attempt.
-    pub(super) fn begin_exists(&mut self, core: &Core, key: SlotKey, stored: &StoredCoordination) {
+    pub(crate) fn begin_exists(&mut self, core: &Core, key: SlotKey, stored: &StoredCoordination) {
         if stored.completed_at.is_none() && !Bug::RepeatReleasesLocks.is_planted() {
             self.keep_locks_of_original(core, key);
         }
@@ -303,26 +303,26 @@ impl EngineState {
         self.close_when_idle();
     }
 
-    pub(super) fn begin_failed(&mut self, core: &Core, key: SlotKey, error: &JournalError) {
+    pub(crate) fn begin_failed(&mut self, core: &Core, key: SlotKey, error: &JournalError) {
         let message = format!("not started: {error}");
         self.begin_refused(core, key, "request.journal_unavailable", message);
     }
 
     /// Handles a workflow call that the journal rejected because this process no longer owns the
     /// run.
-    pub(super) fn run_taken_over(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn run_taken_over(&mut self, core: &Core, key: SlotKey) {
         let message = "not started: another process has taken over its workflow run".to_owned();
         self.begin_refused(core, key, "journal.deposed", message);
     }
 
     /// Removes a request whose id belongs to a coordination that this process has just adopted. Its
     /// callers get their response from the journal, like those of any repeated request.
-    pub(super) fn yield_to_adopted(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn yield_to_adopted(&mut self, core: &Core, key: SlotKey) {
         let message = "not started: an earlier request with this id is being recovered".to_owned();
         self.begin_refused(core, key, "request.conflict", message);
     }
 
-    pub(super) fn begin_refused(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
+    pub(crate) fn begin_refused(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
         self.release_unstarted(core, key);
         self.reject_released(core, key, code, message);
     }
@@ -339,7 +339,7 @@ impl EngineState {
 
     /// Handles a permanent journal failure while a record was being written. The next process finds
     /// out whether the record exists. The locks are kept, as are the prepared transactions.
-    pub(super) fn abandoned(&mut self, core: &Core, key: SlotKey, error: &JournalError) {
+    pub(crate) fn abandoned(&mut self, core: &Core, key: SlotKey, error: &JournalError) {
         self.key_order.reads.is_stale = true;
         self.release_permit(core, key);
         let Some(mut entry) = self.remove(core, key) else { return };
@@ -365,7 +365,7 @@ impl EngineState {
     }
 
     /// Stops driving a coordination because another process has adopted it.
-    pub(super) fn deposed(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn deposed(&mut self, core: &Core, key: SlotKey) {
         if let Some(entry) = self.table.get(key) {
             let code = "journal.deposed";
             tracing::warn!(
@@ -383,7 +383,7 @@ impl EngineState {
 
     /// Stops driving a coordination that now belongs to another process. Its callers are still
     /// notified when it finishes.
-    pub(super) fn stop_driving(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn stop_driving(&mut self, core: &Core, key: SlotKey) {
         self.release_permit(core, key);
         let Some(mut entry) = self.remove(core, key) else { return };
         self.keep_locks(core, &mut entry);

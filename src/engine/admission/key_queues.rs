@@ -15,10 +15,10 @@ use crate::model::time::Timestamp;
 use crate::protocol::Input;
 use crate::protocol::key_order::{KeyQueues, OrderingKey};
 
-use super::core::Core;
 use super::key_reads::KeyReads;
-use super::planted::Bug;
-use super::table::{Entry, SlotKey, Table};
+use crate::engine::core::Core;
+use crate::engine::planted::Bug;
+use crate::engine::table::{Entry, SlotKey, Table};
 
 /// The number of a request's keys that are started before yielding to other coordinations.
 const KEYS_PER_BATCH: usize = 64;
@@ -26,27 +26,27 @@ const KEYS_PER_BATCH: usize = 64;
 /// A coordination of this process, with the index of one of its keys.
 type Turn = (SlotKey, usize);
 /// The time of a change's begin record, and its id. The id alone may be used again.
-pub(super) type Change = (Timestamp, CoordinationId);
+pub(crate) type Change = (Timestamp, CoordinationId);
 
 /// The places of one change.
 #[derive(Default)]
-pub(super) struct Places {
+pub(crate) struct Places {
     /// The coordination, if this process drives it.
-    pub(super) slot: Option<SlotKey>,
+    pub(crate) slot: Option<SlotKey>,
     /// The keys whose queues it is in, each with its index in that coordination.
     keys: BTreeMap<Box<OrderingKey>, usize>,
 }
 
 /// The per-key queues of operations.
 #[derive(Default)]
-pub(super) struct KeyOrder {
-    pub(super) queues: KeyQueues<Change>,
-    pub(super) places: BTreeMap<Change, Places>,
+pub(crate) struct KeyOrder {
+    pub(crate) queues: KeyQueues<Change>,
+    pub(crate) places: BTreeMap<Change, Places>,
     /// The keys whose queues move only after a read of the journal.
-    pub(super) awaited: BTreeSet<OrderingKey>,
+    pub(crate) awaited: BTreeSet<OrderingKey>,
     /// The coordinations of this process that have places.
-    pub(super) driven: BTreeMap<SlotKey, Change>,
-    pub(super) reads: KeyReads,
+    pub(crate) driven: BTreeMap<SlotKey, Change>,
+    pub(crate) reads: KeyReads,
     keyless: KeyQueues<Turn>,
     /// The keys of large requests that may run, but whose coordination has not been notified yet.
     later: VecDeque<Turn>,
@@ -54,13 +54,13 @@ pub(super) struct KeyOrder {
     is_batch_scheduled: bool,
 }
 
-pub(super) fn change_of(entry: &Entry) -> Change {
+pub(crate) fn change_of(entry: &Entry) -> Change {
     (entry.recorded_at.unwrap_or_else(|| entry.machine.began_at()), entry.id().clone())
 }
 
 impl KeyOrder {
     /// Adds a recorded coordination to the queues of these keys.
-    pub(super) fn enter(
+    pub(crate) fn enter(
         &mut self,
         core: &Core,
         table: &mut Table,
@@ -85,7 +85,7 @@ impl KeyOrder {
     }
 
     /// Appends a change that the journal has listed, unless it has its places.
-    pub(super) fn append(&mut self, change: &Change, keys: Vec<OrderingKey>) {
+    pub(crate) fn append(&mut self, change: &Change, keys: Vec<OrderingKey>) {
         if keys.is_empty() || self.places.contains_key(change) {
             return;
         }
@@ -98,7 +98,7 @@ impl KeyOrder {
 
     /// Gives a coordination the places of its change, or else the last ones. `is_confirmed` says
     /// whether the journal has just shown that this process owns it.
-    pub(super) fn drive(&mut self, core: &Core, slot: SlotKey, entry: &Entry, is_confirmed: bool) {
+    pub(crate) fn drive(&mut self, core: &Core, slot: SlotKey, entry: &Entry, is_confirmed: bool) {
         let (change, keys) = (change_of(entry), entry.queued_keys.as_deref().unwrap_or_default());
         let mut earlier = self.places.remove(&change).unwrap_or_default().keys;
         let mut own = BTreeMap::new();
@@ -124,12 +124,12 @@ impl KeyOrder {
     }
 
     /// The first in a key's queue, if this process drives it.
-    pub(super) fn first_turn(&self, key: &OrderingKey) -> Option<Turn> {
+    pub(crate) fn first_turn(&self, key: &OrderingKey) -> Option<Turn> {
         let places = self.places.get(self.queues.tickets(key).next()?)?;
         Some((places.slot?, *places.keys.get(key)?))
     }
 
-    pub(super) fn start(&mut self, core: &Core, (slot, turn): Turn) {
+    pub(crate) fn start(&mut self, core: &Core, (slot, turn): Turn) {
         if turn < KEYS_PER_BATCH {
             core.post_input(slot, Input::TurnCame { turn });
         } else {
@@ -144,7 +144,7 @@ impl KeyOrder {
     }
 
     /// Whether this coordination may be queued behind another.
-    pub(super) fn has_predecessor(&self, slot: SlotKey, keys: &[OrderingKey]) -> bool {
+    pub(crate) fn has_predecessor(&self, slot: SlotKey, keys: &[OrderingKey]) -> bool {
         let places = self.driven.get(&slot).and_then(|change| self.places.get(change));
         let mut queued = keys.iter().filter(|key| {
             key.key.is_some() && places.is_none_or(|places| places.keys.contains_key(*key))
@@ -153,21 +153,21 @@ impl KeyOrder {
     }
 
     /// Whether a call of [`Self::next_batch`] must be scheduled now.
-    pub(super) fn schedule_batch(&mut self) -> bool {
+    pub(crate) fn schedule_batch(&mut self) -> bool {
         let is_needed = !self.later.is_empty() && !self.is_batch_scheduled;
         self.is_batch_scheduled |= is_needed;
         is_needed
     }
 
     /// The next batch of keys from large requests that may run.
-    pub(super) fn next_batch(&mut self) -> Vec<Turn> {
+    pub(crate) fn next_batch(&mut self) -> Vec<Turn> {
         self.is_batch_scheduled = false;
         let count = self.later.len().min(KEYS_PER_BATCH);
         self.later.drain(..count).collect()
     }
 
     /// Removes a coordination from one queue, identified by the index of its key.
-    pub(super) fn leave_one(&mut self, core: &Core, table: &Table, slot: SlotKey, turn: usize) {
+    pub(crate) fn leave_one(&mut self, core: &Core, table: &Table, slot: SlotKey, turn: usize) {
         let keys = table.get(slot).and_then(|entry| entry.queued_keys.as_deref());
         if let Some(key) = keys.and_then(|keys| keys.get(turn)) {
             self.leave(core, (slot, turn), key);
@@ -191,7 +191,7 @@ impl KeyOrder {
     }
 
     /// Handles a coordination that has left the table. An unfinished one keeps its places.
-    pub(super) fn release(&mut self, core: &Core, slot: SlotKey, entry: &Entry) {
+    pub(crate) fn release(&mut self, core: &Core, slot: SlotKey, entry: &Entry) {
         let Some(keys) = &entry.queued_keys else { return };
         for (turn, key) in keys.iter().enumerate() {
             // Later operations need not wait for one that belongs to another service's store.
@@ -212,7 +212,7 @@ impl KeyOrder {
 
     /// Removes another process's change from all queues except those of these sorted keys. Returns
     /// whether it has left any.
-    pub(super) fn settle(&mut self, change: &Change, unsettled: &[OrderingKey]) -> bool {
+    pub(crate) fn settle(&mut self, change: &Change, unsettled: &[OrderingKey]) -> bool {
         let Some(places) = self.places.get_mut(change).filter(|it| it.slot.is_none()) else {
             return false;
         };

@@ -17,11 +17,11 @@ use crate::participants::SUBCLASS_IDENTITY;
 use crate::protocol::key_order::OrderingKey;
 use crate::protocol::retry::Backoff;
 
-use super::core::Core;
-use super::drive::EngineState;
 use super::key_queues::{Change, change_of};
-use super::standing::Lookup;
-use super::table::SlotKey;
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::table::SlotKey;
+use crate::engine::visibility::Lookup;
 
 const POLLS: Backoff =
     Backoff { base: Duration::from_millis(1), cap: Duration::from_millis(500), seed: 0 };
@@ -37,12 +37,12 @@ type Progress = (u32, Vec<OrderingKey>);
 
 /// The state of the reads and polls.
 #[derive(Default)]
-pub(super) struct KeyReads {
+pub(crate) struct KeyReads {
     seen: Vec<i64>,
     /// The coordinations that wait for the next read.
     unplaced: Vec<(SlotKey, CoordinationId)>,
     /// Whether the journal may have a change that no read covers.
-    pub(super) is_stale: bool,
+    pub(crate) is_stale: bool,
     is_reading: bool,
     is_polling: bool,
     poll_at: Option<Timestamp>,
@@ -54,12 +54,12 @@ pub(super) struct KeyReads {
 
 impl KeyReads {
     /// Whether the queues have every change that precedes the one just acknowledged.
-    pub(super) fn is_current(&mut self, core: &Core) -> bool {
+    pub(crate) fn is_current(&mut self, core: &Core) -> bool {
         self.is_stale |= core.ports.journal.take_foreign_changes();
         !self.is_stale && !self.is_reading
     }
 
-    pub(super) fn place_later(&mut self, core: &Core, slot: SlotKey, id: &CoordinationId) {
+    pub(crate) fn place_later(&mut self, core: &Core, slot: SlotKey, id: &CoordinationId) {
         self.unplaced.push((slot, id.clone()));
         if !std::mem::replace(&mut self.is_reading, true) {
             // The rest of this batch of messages shares the read.
@@ -85,7 +85,7 @@ impl KeyReads {
         core.ports.runtime.spawn_boxed(async move { journal.new_changes(seen, begun, reply) });
     }
 
-    pub(super) fn poll_soon(&mut self, core: &Core) {
+    pub(crate) fn poll_soon(&mut self, core: &Core) {
         self.fruitless_polls = 0;
         self.schedule_poll(core);
     }
@@ -251,7 +251,7 @@ impl EngineState {
     }
 
     /// Drops the entries that have the ids of adopted changes, since others may wait for those.
-    pub(super) fn make_room_for_adopted(&mut self, core: &Core, open: &[OpenCoordination]) {
+    pub(crate) fn make_room_for_adopted(&mut self, core: &Core, open: &[OpenCoordination]) {
         for adopted in open {
             let is_change = adopted.records.first().is_some_and(|(_, it)| begins_change(it));
             self.key_order.reads.is_stale |= is_change;

@@ -25,16 +25,16 @@ use crate::model::request::CoordinationRequest;
 use crate::model::step::StepState;
 use crate::protocol::Input;
 
-use super::core::Core;
-use super::drive::EngineState;
-use super::table::{Entry, SlotKey};
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::table::{Entry, SlotKey};
 
 /// How long a store may keep a coordination waiting before its permit is lent out.
 const LEND_AFTER: Duration = Duration::from_secs(1);
 
 /// A coordination's permit state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) enum Permit {
+pub(crate) enum Permit {
     /// No permit is needed, because the caller has its response or the coordination was resumed.
     #[default]
     None,
@@ -61,7 +61,7 @@ struct Load {
 
 /// The permit counts and the queue.
 #[derive(Debug, Default)]
-pub(super) struct Permits {
+pub(crate) struct Permits {
     /// Whether coordinations may start. They wait until the recovered ones have queued for their
     /// locks and keys.
     admits: bool,
@@ -80,22 +80,22 @@ pub(super) struct Permits {
 
 impl Permits {
     /// Whether coordinations may start.
-    pub(super) fn admits(&self) -> bool {
+    pub(crate) fn admits(&self) -> bool {
         self.admits
     }
 
     /// The number of coordinations waiting for a permit.
-    pub(super) fn queued(&self) -> usize {
+    pub(crate) fn queued(&self) -> usize {
         self.queued
     }
 
     /// The number of running coordinations, including those that have lent out their permit.
-    pub(super) fn busy(&self) -> usize {
+    pub(crate) fn busy(&self) -> usize {
         self.running + self.lent
     }
 
     /// Explains to a caller why there is no capacity for another request.
-    pub(super) fn overload_message(&self) -> String {
+    pub(crate) fn overload_message(&self) -> String {
         format!(
             "the service is at its limit, with {} running, {} queued and {} waiting for locks; try \
              again later, or raise max_concurrent_coordinations",
@@ -157,7 +157,7 @@ impl Permits {
 
 impl Entry {
     /// Whether the entry is waiting for a permit.
-    pub(super) fn is_queued(&self) -> bool {
+    pub(crate) fn is_queued(&self) -> bool {
         self.permit == Permit::Queued
     }
 
@@ -189,7 +189,7 @@ fn indexes<'a>(core: &'a Core, request: &'a CoordinationRequest) -> impl Iterato
 
 impl EngineState {
     /// Whether a request would get a permit now, without queueing.
-    pub(super) fn has_permit_for(&self, core: &Core, request: &CoordinationRequest) -> bool {
+    pub(crate) fn has_permit_for(&self, core: &Core, request: &CoordinationRequest) -> bool {
         let permits = core.ports.options.concurrent_max;
         self.permits.admits
             && self.permits.running < permits
@@ -197,7 +197,7 @@ impl EngineState {
     }
 
     /// Gives a coordination a permit, or queues it.
-    pub(super) fn request_permit(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn request_permit(&mut self, core: &Core, key: SlotKey) {
         if self.permits.admits
             && let Some(entry) = self.table.get_mut(key)
             && entry.is_nested
@@ -242,7 +242,7 @@ impl EngineState {
     }
 
     /// Starts a coordination that needs locks. It requests them without a permit.
-    pub(super) fn start_locking(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn start_locking(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let locking_max = core.ports.options.concurrent_max + core.ports.options.queued_max;
         entry.locks.may_wait = self.permits.locking < locking_max;
@@ -254,13 +254,13 @@ impl EngineState {
     }
 
     /// Requests a permit for a coordination whose locks were granted.
-    pub(super) fn finish_locking(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn finish_locking(&mut self, core: &Core, key: SlotKey) {
         self.permits.locking -= 1;
         self.request_permit(core, key);
     }
 
     /// Starts admitting new coordinations, now that the recovered ones have requested their locks.
-    pub(super) fn open_admission(&mut self, core: &Core) {
+    pub(crate) fn open_admission(&mut self, core: &Core) {
         if std::mem::replace(&mut self.permits.admits, true) {
             return;
         }
@@ -275,7 +275,7 @@ impl EngineState {
 
     /// Releases the permit of a coordination that has responded or been removed, and starts the
     /// next one.
-    pub(super) fn release_permit(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn release_permit(&mut self, core: &Core, key: SlotKey) {
         let permits = core.ports.options.concurrent_max;
         let Some(entry) = self.table.get_mut(key) else { return };
         match mem::take(&mut entry.permit) {
@@ -316,7 +316,7 @@ impl EngineState {
     }
 
     /// Removes a coordination from the queue.
-    pub(super) fn leave_queue(&mut self, key: SlotKey) {
+    pub(crate) fn leave_queue(&mut self, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key).filter(|entry| entry.is_queued()) else { return };
         entry.permit = Permit::None;
         self.permits.queued -= 1;
@@ -332,14 +332,14 @@ impl EngineState {
     }
 
     /// The queued coordinations, in order.
-    pub(super) fn queued_keys(&self) -> Vec<SlotKey> {
+    pub(crate) fn queued_keys(&self) -> Vec<SlotKey> {
         let held_back = self.permits.loads.iter().flat_map(|load| &load.held_back);
         let all = held_back.chain(&self.permits.queue).copied();
         all.filter(|key| self.table.get(*key).is_some_and(Entry::is_queued)).collect()
     }
 
     /// Lends out the permits of coordinations that are waiting for a store, if others need them.
-    pub(super) fn lend_permits(&mut self, core: &Core) {
+    pub(crate) fn lend_permits(&mut self, core: &Core) {
         let permits = core.ports.options.concurrent_max;
         if self.permits.running < permits || self.permits.queue.is_empty() {
             return;

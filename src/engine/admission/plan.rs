@@ -24,7 +24,7 @@ use crate::protocol::workflow::dispatch::Dispatcher;
 use crate::protocol::workflow::{Settings, Workflow};
 use crate::protocol::{Assignment, Coordination, Machine};
 
-use super::core::Core;
+use crate::engine::core::Core;
 
 /// The maximum id length for a choreographed saga, which keeps the ids of its hops valid too.
 const SAGA_ID_MAX: usize = 110;
@@ -45,7 +45,7 @@ fn is_not_pivot(operation: &Operation) -> bool {
 
 impl Core {
     /// Builds the state machine for a new request.
-    pub(super) fn machine_for(
+    pub(crate) fn machine_for(
         &self,
         request: &Arc<CoordinationRequest>,
         epoch: u32,
@@ -86,7 +86,7 @@ impl Core {
     }
 
     /// Rebuilds a dead process's state machine from its records. Some of its stores may be missing.
-    pub(super) fn rebuild_machine(
+    pub(crate) fn rebuild_machine(
         &self,
         request: &Arc<CoordinationRequest>,
         open: &OpenCoordination,
@@ -167,7 +167,7 @@ impl Core {
     }
 
     /// The locks that a coordination of this type holds until it finishes.
-    pub(super) fn planned_locks(&self, request: &CoordinationRequest) -> Arc<[PlannedLock]> {
+    pub(crate) fn planned_locks(&self, request: &CoordinationRequest) -> Arc<[PlannedLock]> {
         match request.kind {
             CoordinationType::TwoPhaseCommit | CoordinationType::SagaOrchestration => {
                 self.locks_of(request)
@@ -232,13 +232,13 @@ impl Core {
     /// Whether the operation belongs to a hop whose saga delegates compensation to the store, and
     /// the store supports it.
     fn can_compensate_hop(&self, request: &CoordinationRequest, operation: &Operation) -> bool {
-        super::choreography::operation_with_compensation(request, operation)
+        crate::engine::choreography::operation_with_compensation(request, operation)
             .is_some_and(|operation| self.can_compensate(&operation))
     }
 
     /// Whether the operation has a compensation or its store provides one. False if this service
     /// does not have the store.
-    pub(super) fn can_compensate(&self, operation: &Operation) -> bool {
+    pub(crate) fn can_compensate(&self, operation: &Operation) -> bool {
         self.ports.store(&operation.store).is_some_and(|store| store.can_compensate(operation))
     }
 
@@ -302,7 +302,7 @@ fn resend_backoff(request: &CoordinationRequest) -> Backoff {
     Backoff { base, cap, seed: seed_of(&request.id) }
 }
 
-pub(super) fn invalid(error: impl std::fmt::Display) -> Refusal {
+pub(crate) fn invalid(error: impl std::fmt::Display) -> Refusal {
     Refusal { code: "request.invalid", message: error.to_string() }
 }
 

@@ -18,8 +18,8 @@ use crate::model::outcome::{CoordinationResult, OutcomeKind, TransactionState};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, HOP_KEY};
 use crate::model::step::Work;
 use crate::model::trace::trace_entries;
-use crate::model::traceback::StepTraceback;
 use crate::model::value::{Entry, Value};
+use crate::model::workflow::traceback::StepTraceback;
 use crate::protocol::choreography::Route;
 
 use super::slip::{Failure, Next, RoutingSlip, end_event};
@@ -214,7 +214,7 @@ fn is_compensated_by_store(operation: &Operation) -> bool {
 /// Returns a hop's operation with the saga's `compensation` key restored, if the saga delegates
 /// compensation to the store. The hop's own operation omits the key, which stores treat the same
 /// way.
-pub(in crate::engine) fn operation_with_compensation(
+pub(crate) fn operation_with_compensation(
     request: &CoordinationRequest,
     operation: &Operation,
 ) -> Option<Operation> {

@@ -27,7 +27,7 @@ use crate::journal::HistoryFilter;
 use crate::model::request::CoordinationType;
 use crate::protocol::choreography::Route;
 
-pub(super) use self::hop::operation_with_compensation;
+pub(crate) use self::hop::operation_with_compensation;
 use self::slip::{ENDED, RoutingSlip};
 use super::core::Core;
 use super::drive::EngineState;
@@ -44,7 +44,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// This process's subscriptions.
 #[derive(Default)]
-pub(super) struct Subscriptions {
+pub(crate) struct Subscriptions {
     has_begun: AtomicBool,
     ids: Mutex<Vec<SubscriptionId>>,
     first_slips: Mutex<FirstSlips>,
@@ -90,7 +90,7 @@ impl EventHandler for EndHandler {
 }
 
 /// Subscribes to slips. If the bus is opened on demand, this is deferred until there is a saga.
-pub(super) fn subscribe_to_sagas(core: &Arc<Core>) {
+pub(crate) fn subscribe_to_sagas(core: &Arc<Core>) {
     let Some(bus) = core.ports.event_bus.as_ref().filter(|bus| bus.is_durable()) else { return };
     if bus.is_on_demand() {
         core.ports.runtime.spawn_boxed(subscribe_on_demand(Arc::downgrade(core)));
@@ -206,7 +206,7 @@ async fn send(core: Weak<Core>, bus: Arc<dyn EventBus>, event: BusEvent) {
 
 impl EngineState {
     /// Sends a saga's first slip. The result goes to [`Self::route_ended`].
-    pub(super) fn send_slip(&mut self, core: &Core, key: SlotKey, attempt: u32) {
+    pub(crate) fn send_slip(&mut self, core: &Core, key: SlotKey, attempt: u32) {
         let (Some(entry), Some(bus)) = (self.table.get_mut(key), &core.ports.event_bus) else {
             return;
         };
@@ -243,7 +243,7 @@ impl Core {
     }
 
     /// Cancels the subscriptions.
-    pub(super) fn unsubscribe_from_sagas(&self) {
+    pub(crate) fn unsubscribe_from_sagas(&self) {
         let Some(bus) = &self.ports.event_bus else { return };
         for id in lock(&self.subscriptions.ids).drain(..) {
             bus.unsubscribe(id, Reply::new(drop));
@@ -252,7 +252,7 @@ impl Core {
 
     /// Closes the bus if the engine owns it. All handlers have responded by this point. This call
     /// blocks.
-    pub(super) fn close_own_bus(&self) {
+    pub(crate) fn close_own_bus(&self) {
         if let Some(bus) = self.ports.event_bus.as_ref().filter(|bus| bus.is_on_demand()) {
             bus.close();
         }

@@ -10,8 +10,8 @@ use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Reason;
 use crate::model::request::CoordinationRequest;
 use crate::model::step::{StepState, StepSummary, Work};
-use crate::model::traceback::{StepTraceback, TRACEBACK_KEY};
 use crate::model::value::{Entry, Value};
+use crate::model::workflow::traceback::{StepTraceback, TRACEBACK_KEY};
 use crate::protocol::RouteEnd;
 use crate::protocol::choreography::Route;
 

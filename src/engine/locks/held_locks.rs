@@ -11,8 +11,8 @@ use crate::journal::{HistoryFilter, Journal, StoredCoordination};
 use crate::model::lock::{LockId, LockInfo, RequesterId};
 use crate::protocol::lock_plan::locks_of;
 
-use super::error::EngineError;
-use super::operator::query;
+use crate::engine::error::EngineError;
+use crate::engine::operator::offline::query;
 
 /// The maximum number of coordinations to list.
 const OPEN_MAX: usize = 100_000;

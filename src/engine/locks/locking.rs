@@ -35,15 +35,15 @@ use crate::model::time::Timestamp;
 use crate::protocol::lock_plan::{PlannedLock, locks_of};
 use crate::protocol::{Effect, Input};
 
-use super::Found;
-use super::admission::{refuse, respond_from_journal};
-use super::core::{Core, Message};
-use super::drive::EngineState;
-use super::error::EngineError;
-use super::followers::Follower;
-use super::permits::Permit;
-use super::planted::Bug;
-use super::table::{Entry, SlotKey};
+use crate::engine::Found;
+use crate::engine::admission::intake::{refuse, respond_from_journal};
+use crate::engine::admission::permits::Permit;
+use crate::engine::core::{Core, Message};
+use crate::engine::drive::EngineState;
+use crate::engine::error::EngineError;
+use crate::engine::planted::Bug;
+use crate::engine::recovery::followers::Follower;
+use crate::engine::table::{Entry, SlotKey};
 
 /// The maximum number of rejected coordinations whose first start time is remembered.
 const FIRST_STARTS_MAX: usize = 10_000;
@@ -54,24 +54,24 @@ const LOOKUP_MAX: Duration = Duration::from_secs(5);
 /// The locks of one coordination.
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
-pub(super) struct HeldLocks {
-    pub(super) wait: Option<WaitId>,
-    pub(super) grants: Vec<Grant>,
+pub(crate) struct HeldLocks {
+    pub(crate) wait: Option<WaitId>,
+    pub(crate) grants: Vec<Grant>,
     /// The fencing tokens, while the coordination holds its locks and waits for a permit.
-    pub(super) granted: Option<Vec<u64>>,
+    pub(crate) granted: Option<Vec<u64>>,
     /// Whether the coordination may wait for its locks. If not, they are granted immediately or the
     /// request is rejected.
-    pub(super) may_wait: bool,
+    pub(crate) may_wait: bool,
     /// The first start time, if an earlier attempt with this id was rejected.
-    pub(super) first_started: Option<Timestamp>,
+    pub(crate) first_started: Option<Timestamp>,
     /// Whether the coordination was resumed after a restart. An earlier process may have left locks
     /// behind under its id.
-    pub(super) is_resumed: bool,
+    pub(crate) is_resumed: bool,
     /// Whether the coordination was resumed and has not reacquired its locks yet.
-    pub(super) is_reacquiring: bool,
+    pub(crate) is_reacquiring: bool,
     /// Whether the coordination lost a lock, which the manager may keep for the process that takes
     /// over.
-    pub(super) has_lost: bool,
+    pub(crate) has_lost: bool,
     /// The locks that were lost before the manager's response arrived, with the reasons.
     lost_early: Vec<(LockId, String)>,
 }
@@ -80,13 +80,13 @@ pub(super) struct HeldLocks {
 /// same coordination is not repeatedly chosen as a deadlock victim. The size is bounded, and the
 /// oldest entries are evicted first.
 #[derive(Default)]
-pub(super) struct FirstStarts {
+pub(crate) struct FirstStarts {
     at: HashMap<CoordinationId, Timestamp>,
     order: VecDeque<CoordinationId>,
 }
 
 impl FirstStarts {
-    pub(super) fn of(&self, id: &CoordinationId) -> Option<Timestamp> {
+    pub(crate) fn of(&self, id: &CoordinationId) -> Option<Timestamp> {
         // The map is usually empty, so avoid hashing the id.
         if self.at.is_empty() { None } else { self.at.get(id).copied() }
     }
@@ -107,7 +107,7 @@ impl FirstStarts {
 
 /// Forwards a lock manager's events to the engine. Holds a weak reference, because the engine owns
 /// the manager.
-pub(super) struct LockEventListener(pub(super) Weak<Core>);
+pub(crate) struct LockEventListener(pub(crate) Weak<Core>);
 
 impl LockListener for LockEventListener {
     fn lost(&self, lock_id: &LockId, requester: &RequesterId, reason: &str) {
@@ -151,7 +151,7 @@ impl LockListener for LockEventListener {
 
 impl Core {
     /// The request that restores one lock of an open coordination.
-    pub(super) fn lock_request(&self, id: &CoordinationId, lock: &PlannedLock) -> LockRequest {
+    pub(crate) fn lock_request(&self, id: &CoordinationId, lock: &PlannedLock) -> LockRequest {
         LockRequest {
             resource: lock.resource.clone(),
             mode: lock.mode,
@@ -169,7 +169,7 @@ impl Core {
 impl EngineState {
     /// Requests a coordination's locks. This runs under the core's lock, so the manager must not
     /// block.
-    pub(super) fn acquire(
+    pub(crate) fn acquire(
         &mut self,
         core: &Core,
         key: SlotKey,
@@ -218,7 +218,7 @@ impl EngineState {
     /// Lets resumed coordinations proceed if their locks are held by a parked coordination. Both
     /// may have held the same lock, because version 0.1.0 processes did not share their locks. The
     /// lock request stays queued, so that new coordinations come after both.
-    pub(super) fn bypass_parked(&mut self, core: &Core) {
+    pub(crate) fn bypass_parked(&mut self, core: &Core) {
         for key in std::mem::take(&mut self.resumed_waits) {
             let is_waiting = |entry: &&Entry| entry.locks.wait.is_some();
             let Some(entry) = self.table.get(key).filter(is_waiting) else { continue };
@@ -248,7 +248,7 @@ impl EngineState {
 
     /// Handles the manager's response. The coordination may no longer exist, or may have cancelled
     /// the request.
-    pub(super) fn locks_answered(
+    pub(crate) fn locks_answered(
         &mut self,
         core: &Core,
         key: SlotKey,
@@ -313,7 +313,7 @@ impl EngineState {
         }
     }
 
-    pub(super) fn lock_lost(
+    pub(crate) fn lock_lost(
         &mut self,
         core: &Core,
         lock_id: &LockId,
@@ -347,7 +347,7 @@ impl EngineState {
     }
 
     /// Releases a coordination's locks and cancels its pending request.
-    pub(super) fn release(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn release(&mut self, core: &Core, key: SlotKey) {
         let (Some(entry), Some(manager)) = (self.table.get_mut(key), &core.ports.locks) else {
             return;
         };
@@ -365,7 +365,7 @@ impl EngineState {
 
     /// Like [`Self::release`], for a request that ends before the journal has said whether it
     /// repeats an open coordination.
-    pub(super) fn release_unstarted(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn release_unstarted(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let grants = std::mem::take(&mut entry.locks.grants);
         core.give_back(entry.id(), grants);
@@ -375,7 +375,7 @@ impl EngineState {
     /// Releases locks acquired by an earlier owner of this coordination. That is either an engine
     /// in this process that used the same manager, or another process whose session has not expired
     /// yet.
-    pub(super) fn release_left_behind(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn release_left_behind(&mut self, core: &Core, key: SlotKey) {
         let (Some(entry), Some(manager)) = (self.table.get_mut(key), &core.ports.locks) else {
             return;
         };
@@ -396,7 +396,7 @@ impl EngineState {
     }
 
     /// Aborts coordinations that are still waiting for their locks.
-    pub(super) fn abort_lock_waits(&mut self, core: &Core) {
+    pub(crate) fn abort_lock_waits(&mut self, core: &Core) {
         for id in self.table.ids() {
             let Some(key) = self.table.slot_of(&id) else { continue };
             let is_new = |entry: &&mut Entry| !entry.locks.is_resumed && !core.is_drained(entry);
@@ -413,7 +413,7 @@ impl EngineState {
 
     /// Keeps the locks of a coordination that another process has adopted, until its end record is
     /// in the journal. The new owner may not hold them yet.
-    pub(super) fn keep_locks(&mut self, core: &Core, entry: &mut Entry) {
+    pub(crate) fn keep_locks(&mut self, core: &Core, entry: &mut Entry) {
         if let (Some(wait), Some(manager)) = (entry.locks.wait.take(), &core.ports.locks) {
             manager.cancel(wait);
         }
@@ -423,7 +423,7 @@ impl EngineState {
 
     /// Keeps a repeated request's locks until the open coordination with its id has finished. They
     /// may have replaced the locks that a dead process left behind for that coordination.
-    pub(super) fn keep_locks_of_original(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn keep_locks_of_original(&mut self, core: &Core, key: SlotKey) {
         let (Some(entry), Some(manager)) = (self.table.get_mut(key), &core.ports.locks) else {
             return;
         };
@@ -436,7 +436,7 @@ impl EngineState {
 
     /// Releases locks at shutdown. The locks of open coordinations are kept for the next owner,
     /// either in this process or by the manager, if it keeps locks after a session ends.
-    pub(super) fn release_at_shutdown(&mut self, core: &Core) {
+    pub(crate) fn release_at_shutdown(&mut self, core: &Core) {
         let Some(manager) = &core.ports.locks else { return };
         for wait in self.table.entries().filter_map(|entry| entry.locks.wait) {
             manager.cancel(wait);
@@ -503,7 +503,7 @@ impl Entry {
 
 impl Core {
     /// The locks that a request needs. Empty if there is no lock manager.
-    pub(super) fn locks_of(&self, request: &CoordinationRequest) -> Arc<[PlannedLock]> {
+    pub(crate) fn locks_of(&self, request: &CoordinationRequest) -> Arc<[PlannedLock]> {
         if self.ports.locks.is_none() {
             return Arc::clone(&self.no_locks);
         }
@@ -513,7 +513,7 @@ impl Core {
 
     /// The fencing tokens that a store receives with a call. A manager that is not shared restarts
     /// its token sequence, so stores must not remember its tokens.
-    pub(super) fn fences(&self, entry: &Entry, participant: usize) -> Arc<[Fence]> {
+    pub(crate) fn fences(&self, entry: &Entry, participant: usize) -> Arc<[Fence]> {
         if !self.ports.locks.as_ref().is_some_and(|manager| manager.is_shared()) {
             return Arc::default();
         }
@@ -528,7 +528,7 @@ impl Core {
     }
 
     /// Responds to the callers of a request that finished without a record.
-    pub(super) fn respond_unrecorded(&self, entry: &mut Entry, outcome: &Outcome) {
+    pub(crate) fn respond_unrecorded(&self, entry: &mut Entry, outcome: &Outcome) {
         let callers = Follower::of_entry(entry);
         let request = Arc::clone(entry.machine.request());
         self.respond_unless_stored(request, callers, outcome.clone(), entry.machine.began_at());
@@ -537,7 +537,7 @@ impl Core {
     /// Responds to callers with `outcome` if the journal does not know their request's id. Another
     /// attempt with this id may have run, here or in another process. If the journal does not
     /// respond, callers are never assured that nothing happened.
-    pub(super) fn respond_unless_stored(
+    pub(crate) fn respond_unless_stored(
         &self,
         request: Arc<CoordinationRequest>,
         callers: Vec<Follower>,
@@ -586,7 +586,7 @@ impl Core {
 }
 
 /// Releases locks. If a release fails, the manager retries it or ends its session.
-pub(super) fn release_grants(manager: &dyn LockManager, requester: &RequesterId, grants: &[Grant]) {
+pub(crate) fn release_grants(manager: &dyn LockManager, requester: &RequesterId, grants: &[Grant]) {
     if !grants.is_empty() {
         failpoint::hit("before_release", "locks");
     }
@@ -622,7 +622,7 @@ fn tokens_of(planned: &[PlannedLock], grants: &[Grant]) -> Vec<u64> {
 const LOCKS_UNAVAILABLE: &str = "transaction.aborted.locks_unavailable";
 
 /// The outcome code for a failed lock request.
-pub(super) fn code_of(error: &LockError) -> &'static str {
+pub(crate) fn code_of(error: &LockError) -> &'static str {
     match error {
         LockError::Timeout { .. } => "transaction.aborted.lock_timeout",
         LockError::Deadlock(_) => "transaction.aborted.deadlock",

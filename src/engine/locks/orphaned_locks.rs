@@ -21,12 +21,12 @@ use crate::locks::{Grant, OpenLock, RequesterId};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
 
-use super::Found;
-use super::core::Core;
-use super::drive::EngineState;
-use super::error::EngineError;
 use super::locking::release_grants;
-use super::reports::Collector;
+use crate::engine::Found;
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::error::EngineError;
+use crate::engine::recovery::reports::Collector;
 
 /// The maximum number of coordinations looked up per notification. The next notification continues
 /// from there.
@@ -36,7 +36,7 @@ const RETRY_WAIT: Duration = Duration::from_millis(200);
 
 /// The left-behind locks that this engine knows about.
 #[derive(Default)]
-pub(super) struct LeftBehind {
+pub(crate) struct LeftBehind {
     known: HashSet<CoordinationId>,
     /// The index at which the next round of lookups starts.
     next: usize,
@@ -44,7 +44,7 @@ pub(super) struct LeftBehind {
 
 impl EngineState {
     /// Handles a lock manager's list of left-behind locks.
-    pub(super) fn locks_left(&mut self, core: &Core, left: &[RequesterId]) {
+    pub(crate) fn locks_left(&mut self, core: &Core, left: &[RequesterId]) {
         let ids: Vec<CoordinationId> =
             left.iter().filter_map(|left| CoordinationId::new(left.as_str()).ok()).collect();
         let known: HashSet<CoordinationId> = ids.iter().cloned().collect();
@@ -69,7 +69,7 @@ impl Core {
     /// Releases grants that no coordination in this process has used. They may have superseded the
     /// locks that a dead process left behind under this id, so they are kept if the journal has an
     /// open coordination with it.
-    pub(super) fn give_back(&self, id: &CoordinationId, grants: Vec<Grant>) {
+    pub(crate) fn give_back(&self, id: &CoordinationId, grants: Vec<Grant>) {
         let Some(manager) = &self.ports.locks else { return };
         let requester = RequesterId::from(id);
         if !manager.keeps_orphaned() || !grants.iter().any(|it| manager.has_superseded(&it.lock_id))
@@ -90,7 +90,7 @@ impl Core {
         self.find_stored(id, reply);
     }
 
-    pub(super) fn release_if_over(&self, id: &CoordinationId) {
+    pub(crate) fn release_if_over(&self, id: &CoordinationId) {
         let requester = RequesterId::from(id);
         let reply = self.reply(move |core, found: Result<Option<Found>, EngineError>| {
             let is_over = match found {
@@ -108,7 +108,7 @@ impl Core {
 
     /// Reports the locks of all open coordinations in the journal to the lock manager, regardless
     /// of owner.
-    pub(super) fn restore_locks(&self) {
+    pub(crate) fn restore_locks(&self) {
         let reply =
             self.reply(|core, open: Result<Vec<Arc<CoordinationRequest>>, JournalError>| {
                 let Some(manager) = &core.ports.locks else { return };

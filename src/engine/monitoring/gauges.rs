@@ -11,21 +11,21 @@ use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::runs::Census;
 use crate::journal::{HistoryFilter, Journal, StoredCoordination};
-use crate::model::census::CensusQuery;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::TransactionState;
 use crate::model::request::CoordinationType;
-use crate::model::run::RunState;
 use crate::model::step::StepState;
 use crate::model::time::Timestamp;
+use crate::model::workflow::census::CensusQuery;
+use crate::model::workflow::run::RunState;
 use crate::observe::metrics::{self, Sample};
 use crate::protocol::workflow::RunMachine;
 
-use super::Coordinator;
-use super::core::Core;
-use super::drive::EngineState;
-use super::error::{EngineError, EngineReply};
-use super::table::Entry;
+use crate::engine::Coordinator;
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::table::Entry;
 
 /// The states that a run can have while a process drives it.
 const RUN_STATES: [RunState; 6] = [
@@ -38,7 +38,7 @@ const RUN_STATES: [RunState; 6] = [
 ];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Gauges {
+pub(crate) struct Gauges {
     running: u64,
     queued: u64,
     delivering: u64,
@@ -117,7 +117,7 @@ impl Gauges {
 }
 
 impl EngineState {
-    pub(super) fn gauges(&self, core: &Core) -> Vec<Sample> {
+    pub(crate) fn gauges(&self, core: &Core) -> Vec<Sample> {
         let mut gauges = Gauges::default();
         self.table.entries().for_each(|entry| gauges.count(entry));
         gauges.running = self.permits.busy() as u64;

@@ -7,9 +7,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::Coordinator;
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::engine::Coordinator;
 use crate::journal::{JournalError, JournalReply};
 use crate::model::time::Timestamp;
 
@@ -17,7 +17,7 @@ use crate::model::time::Timestamp;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-pub(super) struct JournalHealth(Mutex<Status>);
+pub(crate) struct JournalHealth(Mutex<Status>);
 
 #[derive(Default)]
 struct Status {
@@ -30,7 +30,7 @@ struct Status {
 }
 
 impl JournalHealth {
-    pub(super) fn set_reported(&self, error: Option<&JournalError>) {
+    pub(crate) fn set_reported(&self, error: Option<&JournalError>) {
         lock(&self.0).reported = error.map(ToString::to_string);
     }
 

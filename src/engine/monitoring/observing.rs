@@ -8,48 +8,48 @@ use std::sync::Arc;
 
 use crate::journal::Answer;
 use crate::locks::{Grant, LockError};
-use crate::model::census::RunFacts;
-use crate::model::history::Completion;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::StepAnswer;
 use crate::model::stream::StreamEvent;
 use crate::model::time::Timestamp;
+use crate::model::workflow::census::RunFacts;
+use crate::model::workflow::history::Completion;
 use crate::observe::{Activity, Call, Ending, FinishedRun, Observation};
 use crate::protocol::workflow::TaskAnswer;
 use crate::protocol::{DecisionStatus, TwoPhaseCall};
 
-use super::core::Core;
-use super::locking::code_of;
-use super::table::{Entry, PendingRecord};
+use crate::engine::core::Core;
+use crate::engine::locks::locking::code_of;
+use crate::engine::table::{Entry, PendingRecord};
 
 /// The start time of a call, used to measure its duration.
-pub(super) struct Stopwatch {
-    pub(super) request: Arc<CoordinationRequest>,
+pub(crate) struct Stopwatch {
+    pub(crate) request: Arc<CoordinationRequest>,
     started_at: Timestamp,
 }
 
 impl Core {
-    pub(super) fn is_observed(&self) -> bool {
+    pub(crate) fn is_observed(&self) -> bool {
         !self.ports.observers.is_empty()
     }
 
     /// Starts timing a call. Returns `None` if there is no observer.
-    pub(super) fn stopwatch(&self, request: &Arc<CoordinationRequest>) -> Option<Stopwatch> {
+    pub(crate) fn stopwatch(&self, request: &Arc<CoordinationRequest>) -> Option<Stopwatch> {
         self.is_observed()
             .then(|| Stopwatch { request: Arc::clone(request), started_at: self.clock.now() })
     }
 
     /// Reports an activity and its duration.
-    pub(super) fn observe(&self, watch: Option<&Stopwatch>, act: Activity<'_>, ending: Ending<'_>) {
+    pub(crate) fn observe(&self, watch: Option<&Stopwatch>, act: Activity<'_>, ending: Ending<'_>) {
         if let Some(Stopwatch { request, started_at }) = watch {
             self.observe_since(&request.id, request.kind, act, *started_at, ending);
         }
     }
 
     /// Reports an attempt of a workflow's call, if it has failed.
-    pub(super) fn observe_attempt(&self, stopwatch: &Stopwatch, answer: &TaskAnswer) {
+    pub(crate) fn observe_attempt(&self, stopwatch: &Stopwatch, answer: &TaskAnswer) {
         let (cause, message) = match answer {
             TaskAnswer::Failed { message, is_outage: true, .. } => ("outage", message),
             TaskAnswer::Failed { message, .. }
@@ -62,12 +62,12 @@ impl Core {
     }
 
     /// The start time of a call to apply an event, or `None` if there is no observer.
-    pub(super) fn event_started_at(&self) -> Option<Timestamp> {
+    pub(crate) fn event_started_at(&self) -> Option<Timestamp> {
         self.is_observed().then(|| self.clock.now())
     }
 
     /// Reports whether a store applied an event.
-    pub(super) fn observe_event(
+    pub(crate) fn observe_event(
         &self,
         event: &StreamEvent,
         store: &StoreName,
@@ -82,7 +82,7 @@ impl Core {
     }
 
     /// Reports the consensus service's response to a proposal.
-    pub(super) fn observe_proposal(
+    pub(crate) fn observe_proposal(
         &self,
         stopwatch: Option<&Stopwatch>,
         decision: Decision,
@@ -97,7 +97,7 @@ impl Core {
     }
 
     /// Reports a read of the decision from the consensus service.
-    pub(super) fn observe_decision_read(
+    pub(crate) fn observe_decision_read(
         &self,
         stopwatch: Option<&Stopwatch>,
         status: &DecisionStatus,
@@ -109,7 +109,7 @@ impl Core {
     }
 
     /// Reports the lock manager's response.
-    pub(super) fn observe_locks(
+    pub(crate) fn observe_locks(
         &self,
         stopwatch: Option<&Stopwatch>,
         count: usize,
@@ -124,7 +124,7 @@ impl Core {
         self.observe(stopwatch, Activity::Locks { count }, ending);
     }
 
-    pub(super) fn observe_since(
+    pub(crate) fn observe_since(
         &self,
         coordination: &CoordinationId,
         kind: CoordinationType,
@@ -140,7 +140,7 @@ impl Core {
     }
 
     /// Reports that a coordination is taking its first step in this process.
-    pub(super) fn observe_begin(&self, entry: &Entry) {
+    pub(crate) fn observe_begin(&self, entry: &Entry) {
         if self.is_observed() && !entry.machine.is_dispatcher() {
             let request = entry.machine.request();
             let act = Activity::Began { request, is_resumed: entry.locks.is_resumed };
@@ -150,7 +150,7 @@ impl Core {
     }
 
     /// Reports the end of a coordination, unless it never started.
-    pub(super) fn observe_end(&self, entry: &Entry) {
+    pub(crate) fn observe_end(&self, entry: &Entry) {
         if self.is_observed() && entry.is_begun && !entry.machine.is_dispatcher() {
             let request = entry.machine.request();
             let outcome = entry.machine.outcome();
@@ -173,7 +173,7 @@ impl Core {
     }
 
     /// Reports the journal's response to an awaited record.
-    pub(super) fn observe_record(&self, entry: &Entry, awaited: &PendingRecord, answer: &Answer) {
+    pub(crate) fn observe_record(&self, entry: &Entry, awaited: &PendingRecord, answer: &Answer) {
         if self.is_observed() && !entry.machine.is_dispatcher() {
             let request = entry.machine.request();
             let act = Activity::Record { kind: awaited.kind };
@@ -185,7 +185,7 @@ impl Core {
 }
 
 /// A two-phase commit call. Only prepare has an attempt number, because it is called exactly once.
-pub(super) fn two_phase_call(call: TwoPhaseCall, store: &StoreName) -> Activity<'_> {
+pub(crate) fn two_phase_call(call: TwoPhaseCall, store: &StoreName) -> Activity<'_> {
     let (call, attempt) = match call {
         TwoPhaseCall::Prepare => (Call::Prepare, Some(1)),
         TwoPhaseCall::Commit => (Call::Commit, None),

@@ -14,8 +14,8 @@ use crate::model::event::CoordinationEvent;
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{Effect, Replica};
 
-use super::Coordinator;
-use super::core::Core;
+use crate::engine::Coordinator;
+use crate::engine::core::Core;
 
 /// Receives a node's reports. Holds a weak reference to the engine, because the engine may own the
 /// node.

@@ -34,29 +34,29 @@ use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::time::Timestamp;
 use crate::protocol::{Input, ProtocolError};
 
-use super::admission::refuse;
-use super::core::{Core, Message, Submission};
-use super::drive::EngineState;
-use super::error::{EngineError, EngineReply};
-use super::followers::Follower;
-use super::operator::redrive_reason;
-use super::planted::Bug;
+use super::offline::redrive_reason;
 use super::queries::found_result;
-use super::standing::Lookup;
-use super::table::{Entry, SlotKey};
-use super::{Coordinator, Found, Waiter};
+use crate::engine::admission::intake::refuse;
+use crate::engine::core::{Core, Message, Submission};
+use crate::engine::drive::EngineState;
+use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::planted::Bug;
+use crate::engine::recovery::followers::Follower;
+use crate::engine::table::{Entry, SlotKey};
+use crate::engine::visibility::Lookup;
+use crate::engine::{Coordinator, Found, Waiter};
 
 const NOT_WAITING: &str = "it is not waiting for an operator; wait for it to finish, or abort it";
 
 /// A command for one coordination.
-pub(super) enum Command {
+pub(crate) enum Command {
     Abort { reason: String, reply: EngineReply<bool> },
     Resolve { decision: Decision, reason: String, waiter: Waiter },
     Redrive { operation_id: String, reason: Option<String>, reply: EngineReply<bool> },
 }
 
 impl Command {
-    pub(super) fn fail(self, error: EngineError) {
+    pub(crate) fn fail(self, error: EngineError) {
         match self {
             Self::Abort { reply, .. } | Self::Redrive { reply, .. } => reply.send(Err(error)),
             Self::Resolve { waiter, .. } => waiter.send(Err(error)),
@@ -66,7 +66,7 @@ impl Command {
 
 impl Entry {
     /// Responds to the commands that have been executed. No record may be pending.
-    pub(super) fn confirm_commands(&mut self, core: &Core) {
+    pub(crate) fn confirm_commands(&mut self, core: &Core) {
         // Building a view is expensive, and usually there are no commands.
         if self.commands.is_empty() {
             return;
@@ -86,14 +86,14 @@ impl Entry {
     }
 
     /// Requeues the unconfirmed commands of an entry that has left the table.
-    pub(super) fn repeat_commands(&mut self, core: &Core) {
+    pub(crate) fn repeat_commands(&mut self, core: &Core) {
         for command in std::mem::take(&mut self.commands) {
             core.post(Message::Command { id: self.id().clone(), command });
         }
     }
 
     /// Requeues all tasks that are waiting for this entry, in order.
-    pub(super) fn release_postponed(&mut self, core: &Core) {
+    pub(crate) fn release_postponed(&mut self, core: &Core) {
         for Postponed { task, .. } in std::mem::take(&mut self.postponed) {
             core.post(match task {
                 Task::Command(command) => Message::Command { id: self.id().clone(), command },
@@ -115,7 +115,7 @@ impl Coordinator {
 }
 
 impl EngineState {
-    pub(super) fn command(&mut self, core: &Core, id: CoordinationId, command: Command) {
+    pub(crate) fn command(&mut self, core: &Core, id: CoordinationId, command: Command) {
         match self.table.lookup(&id) {
             Lookup::Absent => {
                 self.flush(core);
@@ -142,7 +142,7 @@ impl EngineState {
     }
 
     /// Passes a command to a recorded coordination.
-    pub(super) fn apply(&mut self, core: &Core, key: SlotKey, command: Command) {
+    pub(crate) fn apply(&mut self, core: &Core, key: SlotKey, command: Command) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let now = core.clock.now();
         entry.stepped_at = now;
@@ -184,14 +184,14 @@ impl EngineState {
         self.effects(core, key, effects);
     }
 
-    pub(super) fn postpone(&mut self, key: SlotKey, task: Task, until: Option<Timestamp>) {
+    pub(crate) fn postpone(&mut self, key: SlotKey, task: Task, until: Option<Timestamp>) {
         let Some(entry) = self.table.get_mut(key) else { return };
         entry.postponed.push(Postponed { task, until });
         self.table.set_timer(key, until);
     }
 
     /// Responds to the postponed tasks whose deadline has passed.
-    pub(super) fn expire_postponed(&mut self, core: &Core, key: SlotKey, now: Timestamp) {
+    pub(crate) fn expire_postponed(&mut self, core: &Core, key: SlotKey, now: Timestamp) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let is_due = |postponed: &mut Postponed| postponed.until.is_some_and(|at| at <= now);
         let due: Vec<Postponed> = entry.postponed.extract_if(.., is_due).collect();
@@ -265,7 +265,7 @@ impl EngineState {
 
 impl Core {
     /// Handles a command for a coordination that this process does not drive.
-    pub(super) fn command_elsewhere(&self, id: CoordinationId, command: Command) {
+    pub(crate) fn command_elsewhere(&self, id: CoordinationId, command: Command) {
         match command {
             Command::Abort { reason, reply } => self.abort_elsewhere(&id, reason, reply),
             Command::Resolve { decision, reason, waiter } => {
@@ -372,16 +372,16 @@ impl Core {
     }
 }
 
-pub(super) fn cannot_resolve(id: &CoordinationId, reason: &impl ToString) -> EngineError {
+pub(crate) fn cannot_resolve(id: &CoordinationId, reason: &impl ToString) -> EngineError {
     EngineError::CannotResolve { id: id.to_string(), reason: reason.to_string() }
 }
 
-pub(super) fn already_finished(id: &CoordinationId, outcome: &Outcome) -> EngineError {
+pub(crate) fn already_finished(id: &CoordinationId, outcome: &Outcome) -> EngineError {
     cannot_resolve(id, &format!("it has already finished as {}", outcome.state.as_str()))
 }
 
 /// Explains why a state machine has rejected an operator's decision.
-pub(super) fn not_resolvable(id: &CoordinationId, error: &ProtocolError) -> EngineError {
+pub(crate) fn not_resolvable(id: &CoordinationId, error: &ProtocolError) -> EngineError {
     match error {
         ProtocolError::Impossible { .. } => cannot_resolve(id, &NOT_WAITING),
         other => cannot_resolve(id, other),
@@ -400,24 +400,24 @@ fn is_open_run(stored: &StoredCoordination) -> bool {
     stored.request.is_workflow_run() && stored.completed_at.is_none()
 }
 
-pub(super) fn is_aborting(stored: &StoredCoordination) -> bool {
+pub(crate) fn is_aborting(stored: &StoredCoordination) -> bool {
     stored.decision == Some(Decision::Abort) && stored.completed_at.is_none()
 }
 
 /// A task that can be postponed.
-pub(super) enum Task {
+pub(crate) enum Task {
     Command(Command),
     /// A different request with the entry's id.
     Submit(Submission),
 }
 
-pub(super) struct Postponed {
+pub(crate) struct Postponed {
     task: Task,
-    pub(super) until: Option<Timestamp>,
+    pub(crate) until: Option<Timestamp>,
 }
 
 impl Postponed {
-    pub(super) fn fail(self, error: EngineError) {
+    pub(crate) fn fail(self, error: EngineError) {
         match self.task {
             Task::Command(command) => command.fail(error),
             Task::Submit(submission) => submission.waiter.send(Err(error)),

@@ -10,22 +10,22 @@ use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::journal::runs::{RunFilter, RunQuery};
 use crate::journal::{HistoryFilter, Journal, JournalError, JournalReply, StoredCoordination};
-use crate::model::history::CallNumber;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::TransactionState;
-use crate::model::run::{MessageBody, RunLog, RunState, call_id};
 use crate::model::step::{StepState, StepSummary, Work};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
+use crate::model::workflow::history::CallNumber;
+use crate::model::workflow::run::{MessageBody, RunLog, RunState, call_id};
 use crate::protocol::workflow::parked_in;
 
-use super::Coordinator;
 use super::commands::Command;
-use super::core::Core;
-use super::drive::EngineState;
-use super::error::{EngineError, EngineReply};
-use super::projections::list_parked;
-use super::table::Entry;
+use crate::engine::Coordinator;
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::projections::list_parked;
+use crate::engine::table::Entry;
 
 /// The response to a query for dead letters.
 pub type Letters = Result<Vec<DeadLetter>, EngineError>;
@@ -59,7 +59,7 @@ impl DeadLetter {
     }
 }
 
-pub(super) fn work_of(step: &StepSummary) -> Work {
+pub(crate) fn work_of(step: &StepSummary) -> Work {
     if step.compensation_started_at.is_some() { Work::Compensate } else { Work::Execute }
 }
 
@@ -190,7 +190,7 @@ pub fn dead_letters(
 }
 
 /// Finds the single dead letter for an operation. If there are several, the error lists them.
-pub(super) fn choose(
+pub(crate) fn choose(
     letters: Vec<DeadLetter>,
     operation_id: &str,
     coordination: Option<&CoordinationId>,
@@ -219,7 +219,7 @@ fn ambiguous(operation_id: &str, ids: &[CoordinationId]) -> EngineError {
 
 impl EngineState {
     /// Finds the coordination of a parked step and forwards the command to it.
-    pub(super) fn redrive(
+    pub(crate) fn redrive(
         &mut self,
         core: &Core,
         operation_id: String,
@@ -245,7 +245,7 @@ impl EngineState {
 
 impl Core {
     /// Rejects a redrive of a step that another process drives, and says where to redrive it.
-    pub(super) fn redrive_elsewhere(
+    pub(crate) fn redrive_elsewhere(
         &self,
         operation_id: &str,
         (coordination, reason): (Option<&CoordinationId>, Option<String>),

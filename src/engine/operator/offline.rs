@@ -18,17 +18,17 @@ use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Reason, Record};
 use crate::model::request::CoordinationType;
-use crate::model::run::{Message, MessageBody};
 use crate::model::step::{StepState, StepSummary};
 use crate::model::value::Text;
+use crate::model::workflow::run::{Message, MessageBody};
 use crate::protocol::two_phase::{contradicted_outcome, is_held};
 
 use super::commands::{already_finished, cannot_resolve};
 use super::dead_letters::{choose, dead_letters, work_of};
-use super::error::EngineError;
-use super::messages::{ONLY_ABORT, append_of, unavailable, unconfirmed};
-use super::projections::is_projection;
-use super::runs::no_runs;
+use crate::engine::error::EngineError;
+use crate::engine::projections::is_projection;
+use crate::engine::workflows::messages::{ONLY_ABORT, append_of, unavailable, unconfirmed};
+use crate::engine::workflows::runs::no_runs;
 
 /// How long the journal may take to write an operator's record.
 const WRITE_WAIT: Duration = Duration::from_secs(30);
@@ -107,7 +107,7 @@ pub fn preview(
 }
 
 /// A human-readable description of a record that an operator's decision produces.
-pub(super) fn describe(steps: &[StepSummary], record: &Record) -> Option<String> {
+pub(crate) fn describe(steps: &[StepSummary], record: &Record) -> Option<String> {
     let name = |index: u32| steps.get(index as usize).map_or("?", |step| &step.operation_id);
     match record {
         Record::Decision { decision, .. } => {
@@ -242,7 +242,7 @@ fn records_for_steps(
 }
 
 /// The reason that the journal stores for a redriven step.
-pub(super) fn redrive_reason(reason: String) -> String {
+pub(crate) fn redrive_reason(reason: String) -> String {
     format!("redriven by an operator: {reason}")
 }
 
@@ -347,7 +347,7 @@ fn operator_record(stored: &StoredCoordination, decision: Decision, stated_reaso
     Record::End { outcome, stores: stored.stores.clone(), steps: stored.steps.clone() }
 }
 
-pub(super) fn find(
+pub(crate) fn find(
     journal: &Arc<dyn Journal>,
     id: &CoordinationId,
 ) -> Result<StoredCoordination, EngineError> {
@@ -355,7 +355,7 @@ pub(super) fn find(
     found.ok_or_else(|| EngineError::NotFound { id: id.to_string() })
 }
 
-pub(super) fn query<T, E>(send: impl FnOnce(Reply<Result<T, E>>)) -> Result<T, E>
+pub(crate) fn query<T, E>(send: impl FnOnce(Reply<Result<T, E>>)) -> Result<T, E>
 where
     Result<T, E>: Lost + Send + 'static,
 {

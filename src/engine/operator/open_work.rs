@@ -12,12 +12,12 @@ use crate::model::outcome::OutcomeKind;
 use crate::model::request::CoordinationType::{EventSourcing, EventualConsistency};
 use crate::model::time::Timestamp;
 
-use super::Coordinator;
-use super::core::Core;
-use super::drive::EngineState;
-use super::error::EngineReply;
-use super::standing::Standing;
-use super::table::Entry;
+use crate::engine::Coordinator;
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::error::EngineReply;
+use crate::engine::table::Entry;
+use crate::engine::visibility::Standing;
 
 /// The maximum number of ids listed.
 const IDS_MAX: usize = 5;
@@ -100,7 +100,7 @@ fn backlog(mut open: Vec<(Timestamp, &CoordinationId)>, now: Timestamp) -> Backl
 
 impl EngineState {
     /// Lists parked coordinations, and others that were accepted more than `age` ago.
-    pub(super) fn open_work(&self, core: &Core, age: Duration) -> OpenWork {
+    pub(crate) fn open_work(&self, core: &Core, age: Duration) -> OpenWork {
         let now = core.clock.now();
         let mut open = [Vec::new(), Vec::new(), Vec::new()];
         let mut views_left = VIEWS_MAX;

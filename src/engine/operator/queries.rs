@@ -1,5 +1,5 @@
 //! Serves queries about coordinations: from memory if the journal has confirmed the state, and
-//! otherwise from the journal (see `standing`).
+//! otherwise from the journal (see `visibility`).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,21 +17,21 @@ use crate::model::time::Timestamp;
 use crate::protocol::{Effect, Input};
 
 use super::commands::not_resolvable;
-use super::core::Core;
-use super::drive::EngineState;
-use super::error::{EngineError, EngineReply};
-use super::followers::Follower;
-use super::operator::describe;
-use super::planted::Bug;
-use super::standing::Lookup;
-use super::table::{Entry, unconfirmed_outcome};
-use super::{Coordinator, Found, Waiter};
+use super::offline::describe;
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::planted::Bug;
+use crate::engine::recovery::followers::Follower;
+use crate::engine::table::{Entry, unconfirmed_outcome};
+use crate::engine::visibility::Lookup;
+use crate::engine::{Coordinator, Found, Waiter};
 
 /// How long listing the active coordinations waits for the journal.
 pub(crate) const LIST_WAIT: Duration = Duration::from_secs(1);
 
 /// Builds a coordination's result from its state in the journal.
-pub(super) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> CoordinationResult {
+pub(crate) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> CoordinationResult {
     let until = stored.completed_at.unwrap_or(stored.updated_at);
     let duration = until.since(stored.created_at).as_millis();
     CoordinationResult {
@@ -74,7 +74,7 @@ fn open_outcome(stored: &StoredCoordination) -> Outcome {
 }
 
 /// Whether the coordination has finished or is waiting for an operator.
-pub(super) fn is_settled(stored: &StoredCoordination) -> bool {
+pub(crate) fn is_settled(stored: &StoredCoordination) -> bool {
     stored.outcome.is_some() || stored.state == TransactionState::Failed
 }
 
@@ -83,13 +83,13 @@ fn is_driven_by(stored: &StoredCoordination, instance: &InstanceId) -> bool {
 }
 
 /// The caller's result for a coordination that may still be open.
-pub(super) fn found_result(stored: &StoredCoordination) -> CoordinationResult {
+pub(crate) fn found_result(stored: &StoredCoordination) -> CoordinationResult {
     let outcome = stored.outcome.clone().unwrap_or_else(|| open_outcome(stored));
     stored_result(stored, outcome)
 }
 
 impl Core {
-    pub(super) fn result_of(
+    pub(crate) fn result_of(
         &self,
         request: &CoordinationRequest,
         outcome: Outcome,
@@ -108,7 +108,7 @@ impl Core {
 
 impl Entry {
     /// The outcome, limited to what the journal has confirmed.
-    pub(super) fn confirmed_outcome(&self) -> Outcome {
+    pub(crate) fn confirmed_outcome(&self) -> Outcome {
         if self.is_outcome_certain() { self.machine.outcome() } else { unconfirmed_outcome() }
     }
 
@@ -130,7 +130,7 @@ impl Entry {
 
     /// Whether all steps have finished, but the journal has yet to confirm that. Until it does, a
     /// process that takes over would run the last step again.
-    pub(super) fn awaits_last_result(&self) -> bool {
+    pub(crate) fn awaits_last_result(&self) -> bool {
         use TransactionState::{Aborted, Committed};
         self.pending_record.is_some()
             && self.machine.request().kind.has_steps()
@@ -150,7 +150,7 @@ impl Entry {
 
     /// Responds to callers that are waiting for completion, if only an operator can finish the
     /// coordination. No record may be pending.
-    pub(super) fn respond_if_parked(&mut self, core: &Core) {
+    pub(crate) fn respond_if_parked(&mut self, core: &Core) {
         if !self.end_waiters.is_empty() && self.machine.is_parked() {
             let waiters = std::mem::take(&mut self.end_waiters);
             self.answer(core, waiters, &self.machine.outcome());
@@ -160,7 +160,7 @@ impl Entry {
     /// Whether a caller that repeats the request must wait even though no response is pending. This
     /// is the case if the outcome is unknown, or if steps started by an earlier process are still
     /// running. The original caller would have waited for those too.
-    pub(super) fn must_repeats_wait(&self) -> bool {
+    pub(crate) fn must_repeats_wait(&self) -> bool {
         if !self.is_outcome_certain() {
             return true;
         }
@@ -176,7 +176,7 @@ impl Entry {
 
     /// Responds to callers that repeated the request, if they no longer need to wait or have timed
     /// out.
-    pub(super) fn respond_to_repeats(&mut self, core: &Core) {
+    pub(crate) fn respond_to_repeats(&mut self, core: &Core) {
         if self.repeat_waiters.is_empty() {
             return;
         }
@@ -217,7 +217,7 @@ impl Entry {
 }
 
 impl EngineState {
-    pub(super) fn find(
+    pub(crate) fn find(
         &mut self,
         core: &Core,
         id: &CoordinationId,
@@ -241,7 +241,7 @@ impl EngineState {
 
     /// Like `find`, but returns only the outcome. A request that is waiting to start is reported as
     /// initiated if the journal does not know its id.
-    pub(super) fn status(
+    pub(crate) fn status(
         &mut self,
         core: &Core,
         id: &CoordinationId,
@@ -270,7 +270,7 @@ impl EngineState {
         core.find_stored(id, reply);
     }
 
-    pub(super) fn driven_ids(&self) -> Vec<CoordinationId> {
+    pub(crate) fn driven_ids(&self) -> Vec<CoordinationId> {
         let work = self.table.recorded_entries().filter(|entry| !entry.machine.is_dispatcher());
         work.map(|entry| entry.id().clone()).collect()
     }
@@ -278,7 +278,7 @@ impl EngineState {
     /// Lists the coordinations that this process drives, and its requests that are not repeats of
     /// another coordination. If the journal does not respond, the requests are omitted. A
     /// coordination whose end record is in flight is listed unless the journal reports its end.
-    pub(super) fn list_active(&mut self, core: &Core, reply: EngineReply<Vec<CoordinationId>>) {
+    pub(crate) fn list_active(&mut self, core: &Core, reply: EngineReply<Vec<CoordinationId>>) {
         let mut active = self.driven_ids();
         let requests = self
             .table
@@ -305,7 +305,7 @@ impl EngineState {
         });
     }
 
-    pub(super) fn wait(&mut self, core: &Core, id: CoordinationId, waiter: Waiter) {
+    pub(crate) fn wait(&mut self, core: &Core, id: CoordinationId, waiter: Waiter) {
         // If the entry is never recorded, its waiters get their response from the journal.
         if let Lookup::Waiting(key) | Lookup::Beginning(key) | Lookup::Recorded(key) =
             self.table.lookup(&id)
@@ -333,7 +333,7 @@ impl EngineState {
 
     /// Describes what an operator's decision would record for one of this process's coordinations,
     /// by applying the decision to a copy of its state machine.
-    pub(super) fn preview(
+    pub(crate) fn preview(
         &mut self,
         core: &Core,
         id: &CoordinationId,
@@ -358,11 +358,11 @@ impl EngineState {
 
 impl Core {
     /// Looks up a coordination, in memory if possible.
-    pub(super) fn describe(&self, id: CoordinationId, reply: EngineReply<Option<Found>>) {
+    pub(crate) fn describe(&self, id: CoordinationId, reply: EngineReply<Option<Found>>) {
         self.post_request(reply, move |state, core, reply| state.find(core, &id, reply));
     }
 
-    pub(super) fn find_stored(&self, id: &CoordinationId, reply: EngineReply<Option<Found>>) {
+    pub(crate) fn find_stored(&self, id: &CoordinationId, reply: EngineReply<Option<Found>>) {
         let own = self.ports.journal.instance().clone();
         let found = move |stored: Option<StoredCoordination>| {
             stored.map(|stored| Found { active: is_driven_by(&stored, &own), stored })

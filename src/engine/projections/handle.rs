@@ -18,9 +18,9 @@ use crate::model::stream::{Snapshot, StreamEvent};
 
 use super::super::Coordinator;
 use super::super::core::Core;
-use super::super::dead_letters::{DeadLetter, Letters};
 use super::super::error::{EngineError, EngineReply};
 use super::{POLL_INTERVAL, ProjectionStatus};
+use crate::engine::operator::dead_letters::{DeadLetter, Letters};
 
 impl Coordinator {
     /// Reads a stream's events in order, starting at version `from`. Empty if the stream does not
@@ -272,12 +272,12 @@ fn letter_of(projection: Projection) -> Option<DeadLetter> {
 }
 
 /// Whether a dead letter belongs to a projection rather than an operation.
-pub(in crate::engine) fn is_projection(letter: &DeadLetter) -> bool {
+pub(crate) fn is_projection(letter: &DeadLetter) -> bool {
     letter.operation_id.strip_prefix(PREFIX) == Some(letter.store.as_str())
 }
 
 /// Lists the dead letters of parked projections.
-pub(in crate::engine) fn list_parked(journal: &dyn Journal, reply: Reply<Letters>) {
+pub(crate) fn list_parked(journal: &dyn Journal, reply: Reply<Letters>) {
     let Some(streams) = journal.streams() else { return reply.send(Ok(Vec::new())) };
     streams.projections(reply.from_answer(|rows: Result<Vec<Projection>, JournalError>| {
         Ok(rows?.into_iter().filter_map(letter_of).collect())

@@ -15,7 +15,7 @@
 mod handle;
 mod run;
 
-pub(super) use handle::{is_projection, list_parked};
+pub(crate) use handle::{is_projection, list_parked};
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,7 +39,7 @@ use super::error::EngineError;
 use super::table::SlotKey;
 
 /// How often to poll for changes by other processes.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a task polls directly while the shared watcher is running.
 const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying a failed journal query.
@@ -47,13 +47,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Notifies tasks that are waiting for events or projections.
 #[derive(Default)]
-pub(super) struct Signals {
+pub(crate) struct Signals {
     /// Signals new events, a restarted projection, or changes by other processes.
-    pub(super) appended: Notify,
+    pub(crate) appended: Notify,
     /// Whether the shared watcher for changes by other processes is running.
     is_watched: AtomicBool,
     /// Signals that one of this process's projections has advanced.
-    pub(super) moved: Notify,
+    pub(crate) moved: Notify,
     /// The stores whose projections are parked.
     parked: Mutex<HashSet<StoreName>>,
     /// The last error of each store whose current event is being retried.
@@ -66,7 +66,7 @@ impl Signals {
         if self.is_watched.load(Ordering::Relaxed) { WATCHED_INTERVAL } else { POLL_INTERVAL }
     }
 
-    pub(in crate::engine) fn parked_projections(&self) -> usize {
+    pub(crate) fn parked_projections(&self) -> usize {
         lock(&self.parked).len()
     }
 
@@ -91,7 +91,7 @@ pub struct ProjectionStatus {
 
 /// The coordinations that are waiting for projections.
 #[derive(Default)]
-pub(super) struct ProjectionWaits {
+pub(crate) struct ProjectionWaits {
     stores: HashMap<StoreName, StoreWaits>,
     /// Resumed coordinations, which do not know the positions of their events. They instead wait
     /// for whichever event is last in the journal after they resume.
@@ -126,7 +126,7 @@ impl EngineState {
     }
 
     /// Notifies the state machine once its stores have applied its events.
-    pub(super) fn await_projections(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn await_projections(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key) else { return };
         if let Some(through) = entry.events_through {
             return self.wait_for_position(core, key, through);
@@ -208,7 +208,7 @@ impl Core {
 }
 
 /// Starts a task for each store that can apply events.
-pub(super) fn start(core: &Arc<Core>) {
+pub(crate) fn start(core: &Arc<Core>) {
     if core.ports.journal.streams().is_none() {
         return;
     }

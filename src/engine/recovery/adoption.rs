@@ -18,16 +18,16 @@ use crate::model::record::Record;
 use crate::protocol::Input;
 use crate::protocol::workflow::RunInput;
 
-use super::core::{Core, Message};
-use super::drive::EngineState;
-use super::error::EngineError;
 use super::reports::Collector;
-use super::standing::Standing;
-use super::table::{Entry, SlotKey};
+use crate::engine::core::{Core, Message};
+use crate::engine::drive::EngineState;
+use crate::engine::error::EngineError;
+use crate::engine::table::{Entry, SlotKey};
+use crate::engine::visibility::Standing;
 
 impl EngineState {
     /// Resumes coordinations that the journal has assigned to this process.
-    pub(super) fn adopt(&mut self, core: &Core, open: Vec<OpenCoordination>, report: Collector) {
+    pub(crate) fn adopt(&mut self, core: &Core, open: Vec<OpenCoordination>, report: Collector) {
         self.make_room_for_adopted(core, &open);
         let keys: Vec<SlotKey> =
             open.into_iter().filter_map(|coordination| self.rebuild(core, coordination)).collect();
@@ -114,7 +114,7 @@ impl EngineState {
     }
 
     /// Resumes a coordination that was adopted while its id was in the table.
-    pub(super) fn resume_adopted(&mut self, core: &Core, id: &CoordinationId) {
+    pub(crate) fn resume_adopted(&mut self, core: &Core, id: &CoordinationId) {
         // The map is usually empty, so avoid hashing the id.
         if !self.adopted_conflicts.is_empty()
             && let Some(open) = self.adopted_conflicts.remove(id)
@@ -126,7 +126,7 @@ impl EngineState {
 
 impl Core {
     /// Adopts the open coordinations of dead processes. `report` receives the results.
-    pub(super) fn recover(&self, report: Collector) {
+    pub(crate) fn recover(&self, report: Collector) {
         if self.is_stopped() {
             return report.fail(EngineError::Closed);
         }

@@ -13,15 +13,15 @@ use crate::model::ids::CoordinationId;
 use crate::model::lock::{Grant, RequesterId};
 use crate::model::outcome::{CoordinationResult, OutcomeKind};
 use crate::model::request::CoordinationRequest;
-use crate::model::sleep::READY;
 use crate::model::time::Timestamp;
+use crate::model::workflow::sleep::READY;
 
-use super::Waiter;
-use super::core::Core;
-use super::error::EngineError;
-use super::locking::release_grants;
-use super::queries::{found_result, is_settled};
-use super::table::Entry;
+use crate::engine::Waiter;
+use crate::engine::core::Core;
+use crate::engine::error::EngineError;
+use crate::engine::locks::locking::release_grants;
+use crate::engine::operator::queries::{found_result, is_settled};
+use crate::engine::table::Entry;
 
 /// Suspended runs are polled only once per this many maintenance ticks.
 const SLEEPERS_EVERY: u32 = 20;
@@ -29,10 +29,10 @@ const SLEEPERS_EVERY: u32 = 20;
 const BATCH_SIZE: usize = 250;
 
 /// A caller that is waiting for another process's coordination.
-pub(super) struct Follower {
-    pub(super) waiter: Waiter,
+pub(crate) struct Follower {
+    pub(crate) waiter: Waiter,
     /// When the response is due, or `None` for `wait_for`, whose caller has its own timeout.
-    pub(super) until: Option<Timestamp>,
+    pub(crate) until: Option<Timestamp>,
 }
 
 /// The extra time that the caller of a repeated request waits. The owning process responds to its
@@ -41,7 +41,7 @@ const GRACE: Duration = Duration::from_secs(1);
 
 impl Follower {
     /// The followers for the callers of a request that started at `began_at`.
-    pub(super) fn of_request(
+    pub(crate) fn of_request(
         waiters: Vec<Waiter>,
         request: &CoordinationRequest,
         began_at: Timestamp,
@@ -51,7 +51,7 @@ impl Follower {
     }
 
     /// Takes all callers that are waiting for an entry that another process now drives.
-    pub(super) fn of_entry(entry: &mut Entry) -> Vec<Self> {
+    pub(crate) fn of_entry(entry: &mut Entry) -> Vec<Self> {
         let until_end = std::mem::take(&mut entry.end_waiters);
         let until_end = until_end.into_iter().map(|waiter| Self { waiter, until: None });
         let mut followers: Vec<Self> = until_end.collect();
@@ -80,7 +80,7 @@ struct Followed {
 
 /// The coordinations of other processes that this process follows.
 #[derive(Default)]
-pub(super) struct Followers {
+pub(crate) struct Followers {
     by_id: HashMap<CoordinationId, Followed>,
     /// The number of maintenance ticks so far.
     ticks: u32,
@@ -90,28 +90,28 @@ pub(super) struct Followers {
 
 impl Followers {
     /// Registers callers as waiting for a coordination.
-    pub(super) fn add(&mut self, id: &CoordinationId, callers: Vec<Follower>) {
+    pub(crate) fn add(&mut self, id: &CoordinationId, callers: Vec<Follower>) {
         if !callers.is_empty() {
             self.by_id.entry(id.clone()).or_default().callers.extend(callers);
         }
     }
 
     /// Keeps these locks until the coordination's end record is in the journal.
-    pub(super) fn keep_locks(&mut self, id: &CoordinationId, grants: Vec<Grant>) {
+    pub(crate) fn keep_locks(&mut self, id: &CoordinationId, grants: Vec<Grant>) {
         if !grants.is_empty() {
             self.by_id.entry(id.clone()).or_default().kept_locks.extend(grants);
         }
     }
 
     /// Marks a run as no longer suspended.
-    pub(super) fn woke(&mut self, id: &CoordinationId) {
+    pub(crate) fn woke(&mut self, id: &CoordinationId) {
         if let Some(followed) = self.by_id.get_mut(id) {
             followed.is_asleep = false;
         }
     }
 
     /// Takes the callers that are waiting for the end of a run that this process has adopted.
-    pub(super) fn take_end_waiters(&mut self, id: &CoordinationId) -> Vec<Waiter> {
+    pub(crate) fn take_end_waiters(&mut self, id: &CoordinationId) -> Vec<Waiter> {
         let Some(followed) = self.by_id.get_mut(id) else { return Vec::new() };
         let callers = followed.callers.extract_if(.., |caller| caller.until.is_none());
         let waiters = callers.map(|caller| caller.waiter).collect();
@@ -122,7 +122,7 @@ impl Followers {
     }
 
     /// Polls a coordination as soon as possible, because it may have ended.
-    pub(super) fn notify(&mut self, core: &Core, id: CoordinationId) {
+    pub(crate) fn notify(&mut self, core: &Core, id: CoordinationId) {
         let Some(followed) = self.by_id.get_mut(&id) else { return };
         followed.is_notified = true;
         self.notified.push(id);
@@ -135,7 +135,7 @@ impl Followers {
     }
 
     /// Polls the journal on a maintenance tick.
-    pub(super) fn query(&mut self, core: &Core) {
+    pub(crate) fn query(&mut self, core: &Core) {
         self.ticks = self.ticks.wrapping_add(1);
         let queries_sleepers = self.ticks.is_multiple_of(SLEEPERS_EVERY);
         let due = self.by_id.iter().filter(|(_, it)| queries_sleepers || !it.is_asleep);
@@ -235,12 +235,12 @@ impl Followers {
     }
 
     /// Removes and returns the kept locks of each coordination.
-    pub(super) fn take_locks(&mut self) -> impl Iterator<Item = (&CoordinationId, Vec<Grant>)> {
+    pub(crate) fn take_locks(&mut self) -> impl Iterator<Item = (&CoordinationId, Vec<Grant>)> {
         self.by_id.iter_mut().map(|(id, followed)| (id, std::mem::take(&mut followed.kept_locks)))
     }
 
     /// Removes and returns all waiting callers.
-    pub(super) fn take_waiters(&mut self) -> impl Iterator<Item = Waiter> {
+    pub(crate) fn take_waiters(&mut self) -> impl Iterator<Item = Waiter> {
         let callers = self.by_id.values_mut().flat_map(|followed| followed.callers.drain(..));
         callers.map(|caller| caller.waiter)
     }

@@ -24,10 +24,10 @@ use crate::model::time::Timestamp;
 use crate::protocol::retry::{Backoff, Delays};
 use crate::protocol::workflow::{RunInput, RunMachine};
 
-use super::core::Core;
-use super::drive::EngineState;
-use super::planted::Bug;
-use super::table::{Entry, SlotKey};
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::planted::Bug;
+use crate::engine::table::{Entry, SlotKey};
 
 const BACKOFF: Delays = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(60));
 /// How long this process refrains from adopting after a handover, in recovery intervals.
@@ -39,7 +39,7 @@ const OFFER_RETENTION: Duration = Duration::from_secs(3_600);
 
 /// The coordinations that are waiting for other code.
 #[derive(Default)]
-pub(super) struct Handover {
+pub(crate) struct Handover {
     offers: HashMap<CoordinationId, Offer>,
     next_round: Option<Timestamp>,
     /// The map size at which old offers are pruned.
@@ -58,7 +58,7 @@ struct Offer {
 impl Handover {
     /// Notes that a coordination is waiting for other code. Returns whether operators must be
     /// alerted.
-    pub(super) fn hold(&mut self, now: Timestamp, id: &CoordinationId, alert: &str) -> bool {
+    pub(crate) fn hold(&mut self, now: Timestamp, id: &CoordinationId, alert: &str) -> bool {
         if self.offers.len() >= self.prune_at_size {
             self.offers.retain(|_, offer| offer.is_due || now.since(offer.at) < OFFER_RETENTION);
             self.prune_at_size = 100 + 2 * self.offers.len();
@@ -86,7 +86,7 @@ impl Handover {
 
 impl EngineState {
     /// Hands over coordinations that other processes may be able to resume.
-    pub(super) fn offer_held(&mut self, core: &Core) {
+    pub(crate) fn offer_held(&mut self, core: &Core) {
         if self.handover.offers.is_empty() {
             return;
         }
@@ -129,7 +129,7 @@ impl EngineState {
         })
     }
 
-    pub(super) fn hand_over(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn hand_over(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get(key) else { return };
         let record =
             Record::Adopted { owner: InstanceId::nobody(), epoch: entry.machine.epoch() + 1 };
@@ -137,7 +137,7 @@ impl EngineState {
     }
 
     /// Called once the journal has recorded that no process drives this coordination.
-    pub(super) fn handed_over(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn handed_over(&mut self, core: &Core, key: SlotKey) {
         if let Some(entry) = self.table.get(key).filter(|entry| entry.machine.is_held()) {
             tracing::info!(
                 coordination = %entry.id(),
@@ -149,7 +149,7 @@ impl EngineState {
     }
 
     /// Polls the journal for the epochs, if a poll is due.
-    pub(super) fn read_owners(&mut self, core: &Core) {
+    pub(crate) fn read_owners(&mut self, core: &Core) {
         let now = core.clock.now();
         if self.owner_reads.at.is_some_and(|at| now.since(at) < INTERVAL) {
             return;
@@ -201,7 +201,7 @@ const BATCH_SIZE: usize = 250;
 
 /// The state of the periodic polling.
 #[derive(Default)]
-pub(super) struct OwnerReads {
+pub(crate) struct OwnerReads {
     at: Option<Timestamp>,
     /// The offset of the next batch of parked coordinations. There may be very many of them.
     next_parked: usize,

@@ -27,18 +27,18 @@ use crate::model::time::Timestamp;
 use crate::participants::{DeliveryCall, Participant};
 use crate::protocol::retry::{Backoff, Delays};
 
-use super::Found;
-use super::core::Core;
-use super::planted::Bug;
-use super::table::Table;
+use crate::engine::Found;
+use crate::engine::core::Core;
+use crate::engine::planted::Bug;
+use crate::engine::table::Table;
 
 /// When each unknown prepared transaction was first seen, keyed by store index and id.
 #[derive(Default)]
-pub(super) struct Orphans(HashMap<(usize, CoordinationId), Timestamp>);
+pub(crate) struct Orphans(HashMap<(usize, CoordinationId), Timestamp>);
 
 impl Orphans {
     /// Looks for orphans among a store's prepared transactions.
-    pub(super) fn listed(
+    pub(crate) fn listed(
         &mut self,
         core: &Core,
         table: &Table,
@@ -70,7 +70,7 @@ impl Orphans {
 
 impl Core {
     /// Lists the prepared transactions of every store that supports it.
-    pub(super) fn sweep(&self) {
+    pub(crate) fn sweep(&self) {
         for (store, (name, participant, _)) in self.ports.stores.iter().enumerate() {
             if !participant.abilities().lists_prepared {
                 continue;
@@ -180,7 +180,7 @@ impl Core {
     }
 
     /// Delivers the decision of a two-phase commit that another process now drives.
-    pub(super) fn deliver_for_successor(&self, request: Arc<CoordinationRequest>) {
+    pub(crate) fn deliver_for_successor(&self, request: Arc<CoordinationRequest>) {
         if !Bug::KeepsPrepared.is_planted() {
             self.ports.runtime.spawn_boxed(deliver_until_ended(self.this.clone(), request));
         }

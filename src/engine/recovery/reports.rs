@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 use crate::base::sync::lock;
 use crate::model::outcome::{OutcomeKind, TransactionState};
 
-use super::RecoveryReport;
-use super::error::{EngineError, EngineReply};
-use super::table::{Entry, SlotKey, Table};
+use crate::engine::RecoveryReport;
+use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::table::{Entry, SlotKey, Table};
 
 /// The reports that are still waiting for coordinations.
 #[derive(Default)]
-pub(super) struct Reports {
+pub(crate) struct Reports {
     open: Vec<Collector>,
     /// Collects the results of the coordinations that startup did not wait for, until a caller asks
     /// for them.
@@ -23,7 +23,7 @@ pub(super) struct Reports {
 
 impl Reports {
     /// Registers resumed coordinations for reporting, if a caller is waiting for the report.
-    pub(super) fn collect(&mut self, table: &Table, keys: &[SlotKey], report: Collector) {
+    pub(crate) fn collect(&mut self, table: &Table, keys: &[SlotKey], report: Collector) {
         let (is_start, is_awaited) =
             report.with_state(|collecting| (collecting.is_start, collecting.reply.is_some()));
         if !is_awaited {
@@ -51,7 +51,7 @@ impl Reports {
     }
 
     /// Updates the reports that are waiting for this coordination.
-    pub(super) fn update(&mut self, table: &Table, key: SlotKey) {
+    pub(crate) fn update(&mut self, table: &Table, key: SlotKey) {
         if self.open.is_empty() {
             return;
         }
@@ -64,7 +64,7 @@ impl Reports {
 
 /// Collects the results of one recovery, and sends them once every coordination has been attempted.
 #[derive(Clone)]
-pub(super) struct Collector(Arc<Mutex<Collecting>>);
+pub(crate) struct Collector(Arc<Mutex<Collecting>>);
 
 #[derive(Default)]
 struct Collecting {
@@ -76,13 +76,13 @@ struct Collecting {
 }
 
 impl Collector {
-    pub(super) fn new(reply: Option<EngineReply<RecoveryReport>>) -> Self {
+    pub(crate) fn new(reply: Option<EngineReply<RecoveryReport>>) -> Self {
         Self(Arc::new(Mutex::new(Collecting { reply, ..Collecting::default() })))
     }
 
     /// The collector for the first recovery, which service startup waits for. It excludes
     /// step-based coordinations, because a step may take an hour or depend on the started service.
-    pub(super) fn for_start(reply: EngineReply<RecoveryReport>) -> Self {
+    pub(crate) fn for_start(reply: EngineReply<RecoveryReport>) -> Self {
         let collecting = Collecting { reply: Some(reply), is_start: true, ..Collecting::default() };
         Self(Arc::new(Mutex::new(collecting)))
     }
@@ -92,7 +92,7 @@ impl Collector {
     }
 
     /// Sends the report if it is complete or `is_due` is set. Returns whether it was sent.
-    pub(super) fn send_if_complete(&self, is_due: bool) -> bool {
+    pub(crate) fn send_if_complete(&self, is_due: bool) -> bool {
         let mut collecting = lock(&self.0);
         if !is_due && !collecting.waiting.is_empty() {
             return false;
@@ -119,7 +119,7 @@ impl Collector {
         waiting
     }
 
-    pub(super) fn fail(&self, error: EngineError) {
+    pub(crate) fn fail(&self, error: EngineError) {
         if let Some(reply) = self.with_state(|collecting| collecting.reply.take()) {
             reply.send(Err(error));
         }

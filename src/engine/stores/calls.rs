@@ -20,16 +20,16 @@ use crate::observe::{Activity, Alert, Severity};
 use crate::participants::{DeliveryCall, ExecuteCall, PrepareCall};
 use crate::protocol::{Effect, Input, TwoPhaseCall};
 
-use super::core::Core;
-use super::drive::EngineState;
-use super::observing::two_phase_call;
-use super::table::{Entry, SlotKey};
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::monitoring::observing::two_phase_call;
+use crate::engine::table::{Entry, SlotKey};
 
 /// The journal can store this many maximum-size results in addition to the request.
-pub(super) const RESULTS_MIN: usize = 4;
+pub(crate) const RESULTS_MIN: usize = 4;
 
 impl EngineState {
-    pub(super) fn call_store(
+    pub(crate) fn call_store(
         &mut self,
         core: &Core,
         key: SlotKey,
@@ -98,7 +98,7 @@ impl EngineState {
     }
 
     /// Calls a store to execute or compensate one operation.
-    pub(super) fn call_step(&mut self, core: &Core, key: SlotKey, effect: Effect) {
+    pub(crate) fn call_step(&mut self, core: &Core, key: SlotKey, effect: Effect) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let Effect::Execute { step, work, attempt, context, timeout } = effect else { return };
         let request = Arc::clone(entry.machine.request());
@@ -141,7 +141,7 @@ impl EngineState {
     }
 
     /// Notifies a store that an operation it is executing is no longer needed.
-    pub(super) fn cancel_step(&mut self, core: &Core, key: SlotKey, step: usize) {
+    pub(crate) fn cancel_step(&mut self, core: &Core, key: SlotKey, step: usize) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let request = entry.machine.request();
         let operation = &request.operations[step];
@@ -150,7 +150,7 @@ impl EngineState {
         }
     }
 
-    pub(super) fn call_decider(&mut self, core: &Core, key: SlotKey, effect: Effect) {
+    pub(crate) fn call_decider(&mut self, core: &Core, key: SlotKey, effect: Effect) {
         if let Some(entry) = self.table.get_mut(key) {
             entry.decided_at.get_or_insert(core.clock.now());
         }
@@ -180,7 +180,7 @@ impl EngineState {
         }
     }
 
-    pub(super) fn alert(&mut self, core: &Core, key: SlotKey, message: String) {
+    pub(crate) fn alert(&mut self, core: &Core, key: SlotKey, message: String) {
         let Some(entry) = self.table.get_mut(key) else { return };
         if entry.machine.is_held() && self.is_closing {
             // The next process will try it, and will alert if it cannot run it either.
@@ -203,7 +203,7 @@ impl EngineState {
 
 impl Core {
     /// Raises an alert that requires operator action.
-    pub(super) fn raise_alert(&self, coordination: &CoordinationId, message: String) {
+    pub(crate) fn raise_alert(&self, coordination: &CoordinationId, message: String) {
         if let Some(alerting) = &self.ports.alerting {
             let title = "Manual intervention required".to_owned();
             let (severity, coordination) = (Severity::High, coordination.clone());
@@ -281,7 +281,7 @@ fn work_at_store(request: &CoordinationRequest, work: Work) -> Work {
 }
 
 /// The subject of a failpoint, such as `prepare:payments`. Empty unless a failpoint is armed.
-pub(super) fn failpoint_subject(call: &str, store: &str) -> String {
+pub(crate) fn failpoint_subject(call: &str, store: &str) -> String {
     if failpoint::is_armed() { format!("{call}:{store}") } else { String::new() }
 }
 

@@ -18,20 +18,20 @@ use crate::participants::last_resource::{DecideAnswer, DecideCall, LastResourceU
 use crate::participants::{Participant, ParticipantError, PrepareCall, committed_before};
 use crate::protocol::{DecisionStatus, Effect, Input, TwoPhaseCall};
 
-use super::admission::refuse;
 use super::calls::failpoint_subject;
-use super::core::{Core, Message, Submission};
-use super::drive::EngineState;
-use super::observing::Stopwatch;
-use super::plan::Refusal;
-use super::table::SlotKey;
+use crate::engine::admission::intake::refuse;
+use crate::engine::admission::plan::Refusal;
+use crate::engine::core::{Core, Message, Submission};
+use crate::engine::drive::EngineState;
+use crate::engine::monitoring::observing::Stopwatch;
+use crate::engine::table::SlotKey;
 
 /// The chosen last resource, if any, and the reason for the choice.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Choice {
+pub(crate) struct Choice {
     /// Its index among the request's stores.
-    pub(super) last: Option<usize>,
-    pub(super) why: String,
+    pub(crate) last: Option<usize>,
+    pub(crate) why: String,
 }
 
 impl Choice {
@@ -46,7 +46,7 @@ impl Choice {
 
 impl Core {
     /// Stores the name of the last resource in the request, if it should have one.
-    pub(super) fn choose_last_resource(
+    pub(crate) fn choose_last_resource(
         &self,
         request: &mut Arc<CoordinationRequest>,
     ) -> Result<(), Refusal> {
@@ -71,7 +71,7 @@ impl Core {
 
     /// Rejects a request because of its last resources. A restart may have changed what their
     /// servers support, so they are first queried again and the request is rechecked once.
-    pub(super) fn refresh_usage_or_reject(&self, mut submission: Submission, refusal: Refusal) {
+    pub(crate) fn refresh_usage_or_reject(&self, mut submission: Submission, refusal: Refusal) {
         let request = Arc::clone(&submission.request);
         let always = self.candidates(&request, LastResourceUse::Always).into_iter();
         let stores = always.filter_map(|index| self.ports.store(&request.stores[index]).cloned());
@@ -133,7 +133,7 @@ impl Core {
     }
 
     /// Chooses a request's last resource.
-    pub(super) fn last_resource_of(
+    pub(crate) fn last_resource_of(
         &self,
         request: &CoordinationRequest,
     ) -> Result<Choice, Refusal> {
@@ -224,7 +224,7 @@ fn last_resource_with_consensus(store: &StoreName) -> Refusal {
 
 impl EngineState {
     /// Calls the last resource to make the decision or to read it.
-    pub(super) fn call_last_resource(
+    pub(crate) fn call_last_resource(
         &mut self,
         core: &Core,
         key: SlotKey,
@@ -302,7 +302,7 @@ impl EngineState {
 
     /// Delivers a decision to the last resource, which may have decided differently or removed its
     /// row.
-    pub(super) fn deliver_to_last_resource(
+    pub(crate) fn deliver_to_last_resource(
         &self,
         core: &Core,
         key: SlotKey,

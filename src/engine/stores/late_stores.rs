@@ -17,23 +17,24 @@ use std::time::Duration;
 
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
-use crate::model::history::StoreIdentities;
 use crate::model::ids::StoreName;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
+use crate::model::workflow::history::StoreIdentities;
 use crate::participants::SUBCLASS_IDENTITY;
 
-use super::core::Core;
-use super::error::EngineError;
-use super::table::Entry;
-use super::{Coordinator, Ports, outbox};
+use super::outbox;
+use crate::engine::core::Core;
+use crate::engine::error::EngineError;
+use crate::engine::table::Entry;
+use crate::engine::{Coordinator, Ports};
 
 /// How often the service tries to connect to an unreachable store.
 const TRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The stores that have not been reached yet, each with its error.
 #[derive(Default)]
-pub(super) struct LateStores(Mutex<BTreeMap<StoreName, String>>);
+pub(crate) struct LateStores(Mutex<BTreeMap<StoreName, String>>);
 
 impl LateStores {
     fn has(&self, store: &StoreName) -> bool {
@@ -42,7 +43,7 @@ impl LateStores {
 }
 
 /// Attaches all stores. This call blocks.
-pub(super) fn attach_all(ports: &Ports) -> Result<LateStores, EngineError> {
+pub(crate) fn attach_all(ports: &Ports) -> Result<LateStores, EngineError> {
     let mut late = BTreeMap::new();
     for (name, store, _) in &ports.stores {
         match store.attach(ports.journal.cluster(), name) {
@@ -62,7 +63,7 @@ pub(super) fn attach_all(ports: &Ports) -> Result<LateStores, EngineError> {
 }
 
 /// Opens the outboxes of the attached stores and keeps trying to attach the others.
-pub(super) fn serve(core: &Arc<Core>) {
+pub(crate) fn serve(core: &Arc<Core>) {
     for (index, (name, store, _)) in core.ports.stores.iter().enumerate() {
         if core.late_stores.has(name) {
             core.ports.runtime.spawn_boxed(attach_later(Arc::downgrade(core), index));
@@ -123,7 +124,7 @@ impl Core {
     }
 
     /// The identities for the history of a workflow run, which may use any store.
-    pub(super) fn identities_for_runs(&self) -> StoreIdentities {
+    pub(crate) fn identities_for_runs(&self) -> StoreIdentities {
         let stores = self.ports.stores.iter();
         let identified =
             stores.filter_map(|(name, store, _)| store.created_at().map(|at| (name.clone(), at)));
@@ -133,7 +134,7 @@ impl Core {
     }
 
     /// The identities for the begin record of a request.
-    pub(super) fn identities_of(&self, request: &CoordinationRequest) -> Vec<Option<Timestamp>> {
+    pub(crate) fn identities_of(&self, request: &CoordinationRequest) -> Vec<Option<Timestamp>> {
         let mut all: Vec<_> = request.stores.iter().map(|store| self.identity_of(store)).collect();
         // Other services execute the steps of a choreographed saga.
         if !request.needs_stores_here() || all.iter().all(Option::is_none) {
@@ -144,12 +145,12 @@ impl Core {
 
     /// Explains why a store cannot be the one that an earlier process's coordination used, or
     /// returns `None` if it may be. A store without an identity is judged by the others.
-    pub(super) fn store_mismatch(&self, entry: &Entry, store: &StoreName) -> Option<String> {
+    pub(crate) fn store_mismatch(&self, entry: &Entry, store: &StoreName) -> Option<String> {
         self.own_mismatch(entry, &self.replaced_store(entry, store)?)
     }
 
     /// The store that [`Self::store_mismatch`] is about.
-    pub(super) fn replaced_store(&self, entry: &Entry, store: &StoreName) -> Option<StoreName> {
+    pub(crate) fn replaced_store(&self, entry: &Entry, store: &StoreName) -> Option<StoreName> {
         if !entry.locks.is_resumed {
             return None;
         }
@@ -187,13 +188,13 @@ impl Core {
     }
 
     /// Whether a resumed coordination changes none of the stores that this service can identify.
-    pub(super) fn is_of_other_stores(&self, entry: &Entry) -> bool {
+    pub(crate) fn is_of_other_stores(&self, entry: &Entry) -> bool {
         let mut stores = entry.machine.request().stores.iter();
         stores.all(|store| self.store_mismatch(entry, store).is_some())
     }
 
     /// Why a resumed coordination cannot be finished with this service's stores, if it cannot.
-    pub(super) fn first_store_mismatch(&self, entry: &Entry) -> Option<String> {
+    pub(crate) fn first_store_mismatch(&self, entry: &Entry) -> Option<String> {
         let mut stores = entry.machine.request().stores.iter().filter(|_| entry.locks.is_resumed);
         stores.find_map(|store| self.own_mismatch(entry, store))
     }

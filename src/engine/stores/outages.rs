@@ -24,11 +24,11 @@ use crate::model::step::TransientCause::{ConnectionLost, Paused, Unreachable};
 use crate::model::time::Timestamp;
 use crate::protocol::Input;
 
-use super::Coordinator;
-use super::core::Core;
-use super::drive::EngineState;
-use super::error::EngineReply;
-use super::table::SlotKey;
+use crate::engine::Coordinator;
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::error::EngineReply;
+use crate::engine::table::SlotKey;
 
 /// How often an unresponsive store is probed.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -56,7 +56,7 @@ pub struct Outage {
 
 /// The coordinations that are waiting for each store.
 #[derive(Default)]
-pub(super) struct Outages(BTreeMap<StoreName, StoreWaiters>);
+pub(crate) struct Outages(BTreeMap<StoreName, StoreWaiters>);
 
 #[derive(Default)]
 struct StoreWaiters {
@@ -113,7 +113,7 @@ impl Outages {
     }
 
     /// Removes a finished coordination.
-    pub(super) fn forget(&mut self, key: SlotKey) {
+    pub(crate) fn forget(&mut self, key: SlotKey) {
         self.0.retain(|_, waiting| {
             waiting.calling.remove(&key);
             waiting.unanswered.remove(&key);
@@ -130,7 +130,7 @@ impl Outages {
     }
 
     /// Lists the unresponsive stores.
-    pub(super) fn list(&self) -> Vec<Outage> {
+    pub(crate) fn list(&self) -> Vec<Outage> {
         let outages = self.0.iter().filter_map(|(store, waiting)| {
             let outage = waiting.outage.as_ref()?;
             let replaced = waiting.replaced.clone();
@@ -164,7 +164,7 @@ fn subject_of(store: &StoreName) -> String {
 impl EngineState {
     /// Passes an input to a state machine. A store's response also reveals whether the store is
     /// reachable.
-    pub(super) fn machine_input(&mut self, core: &Core, key: SlotKey, input: Input) {
+    pub(crate) fn machine_input(&mut self, core: &Core, key: SlotKey, input: Input) {
         let change = self.outage_change(key, &input);
         let replaced = change.as_ref().and_then(|(store, _)| {
             let entry = self.table.get(key)?;
@@ -234,7 +234,7 @@ impl EngineState {
     }
 
     /// Probes each unresponsive store through one of the coordinations that are waiting for it.
-    pub(super) fn probe_stores(&mut self, core: &Core) {
+    pub(crate) fn probe_stores(&mut self, core: &Core) {
         let now = core.clock.now();
         self.outages.expire(now);
         for store in self.outages.due(now) {
@@ -251,7 +251,7 @@ impl EngineState {
         {
             // Skip coordinations that have already retried on their own timer.
             let is_retry_due =
-                |entry: &mut super::table::Entry| entry.machine.retry_now(now, store);
+                |entry: &mut crate::engine::table::Entry| entry.machine.retry_now(now, store);
             if self.table.get_mut(key).is_some_and(is_retry_due) {
                 self.step(core, key, Input::TimeReached);
                 left -= 1;

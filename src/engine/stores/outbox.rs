@@ -15,9 +15,9 @@ use crate::model::request::CoordinationRequest;
 use crate::participants::Participant;
 use crate::participants::outbox::{Acceptance, OutboxSink};
 
-use super::core::{Core, Message};
-use super::error::EngineError;
-use super::{Found, Waiter};
+use crate::engine::core::{Core, Message};
+use crate::engine::error::EngineError;
+use crate::engine::{Found, Waiter};
 
 /// Rejections that are caused by this service rather than by the request.
 const CAUSED_BY_SERVICE: [&str; 7] = [
@@ -35,7 +35,7 @@ const FINAL_ABORT: &str = "transaction.aborted.version";
 
 struct Sink(Weak<Core>);
 
-pub(super) fn open(core: &Arc<Core>, store: &dyn Participant) {
+pub(crate) fn open(core: &Arc<Core>, store: &dyn Participant) {
     store.open_outbox(Arc::new(Sink(Arc::downgrade(core))));
 }
 

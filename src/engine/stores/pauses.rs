@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::base::sync::lock;
 use crate::model::ids::StoreName;
 
-use super::Coordinator;
+use crate::engine::Coordinator;
 
 /// The paused stores, each with the operator's reason.
 #[derive(Default)]
-pub(super) struct Pauses {
+pub(crate) struct Pauses {
     /// Whether any store is paused, so that the usual check needs no lock.
     has_any: AtomicBool,
     reasons: Mutex<BTreeMap<StoreName, String>>,
@@ -24,7 +24,7 @@ pub(super) struct Pauses {
 
 impl Pauses {
     /// The message that explains why this store is paused, or `None` if it is not.
-    pub(super) fn of(&self, store: &StoreName) -> Option<String> {
+    pub(crate) fn of(&self, store: &StoreName) -> Option<String> {
         if !self.has_any.load(Ordering::Relaxed) {
             return None;
         }

@@ -14,10 +14,10 @@ use crate::journal::{JournalError, WatchedRead};
 use crate::model::ids::CoordinationId;
 use crate::protocol::whole_reads::{Conflict, OwnDelivery, ReadSet};
 
-use super::Coordinator;
-use super::core::Core;
-use super::drive::EngineState;
-use super::error::{EngineError, EngineReply};
+use crate::engine::Coordinator;
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::error::{EngineError, EngineReply};
 
 /// The number of finished coordinations to remember. A reader waits slightly longer for an older
 /// one.
@@ -28,14 +28,14 @@ pub type ConflictReply = EngineReply<Option<Conflict>>;
 
 /// Counts the coordinations that have finished in this process, starting with the first read.
 #[derive(Default)]
-pub(super) struct ReadMarks {
+pub(crate) struct ReadMarks {
     has_readers: AtomicBool,
     ended: AtomicU64,
 }
 
 /// The most recent coordinations to finish in this process, with their sequence numbers.
 #[derive(Default)]
-pub(super) struct EndedHere {
+pub(crate) struct EndedHere {
     numbers: HashMap<CoordinationId, u64>,
     order: VecDeque<CoordinationId>,
 }
@@ -79,7 +79,7 @@ impl WholeRead {
 
 impl EngineState {
     /// Records the end of a coordination whose stores have all acknowledged.
-    pub(super) fn note_end(&mut self, core: &Core, id: &CoordinationId) {
+    pub(crate) fn note_end(&mut self, core: &Core, id: &CoordinationId) {
         if !core.read_marks.has_readers.load(Ordering::Relaxed) {
             return;
         }
@@ -96,7 +96,7 @@ impl EngineState {
     }
 
     /// Chooses the conflict to report to the reader, preferring one that is still listed.
-    pub(super) fn choose_conflict(&self, conflicts: Vec<Conflict>, mark: u64) -> Option<Conflict> {
+    pub(crate) fn choose_conflict(&self, conflicts: Vec<Conflict>, mark: u64) -> Option<Conflict> {
         let mut over = None;
         for conflict in conflicts {
             let entry =

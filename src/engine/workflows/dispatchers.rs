@@ -5,34 +5,34 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::base::sync::lock;
-use crate::model::dispatcher::{queue_id, schedule_id};
 use crate::model::ids::CoordinationId;
-use crate::model::queue::{QueueSpec, RunOptions};
-use crate::model::run::{MessageBody, RunLog};
 use crate::model::value::Text;
+use crate::model::workflow::dispatcher::{queue_id, schedule_id};
+use crate::model::workflow::queue::{QueueSpec, RunOptions};
+use crate::model::workflow::run::{MessageBody, RunLog};
 use crate::protocol::Input;
 use crate::protocol::workflow::dispatch::{Schedule, run_of_schedule};
 use crate::protocol::workflow::{Capacity, Reserver, RunInput};
 
-use super::Coordinator;
-use super::core::Core;
-use super::drive::EngineState;
-use super::error::{EngineError, EngineReply};
-use super::table::SlotKey;
+use crate::engine::Coordinator;
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::table::SlotKey;
 
 impl Core {
-    pub(super) fn declared_queues(&self) -> impl Iterator<Item = &QueueSpec> {
+    pub(crate) fn declared_queues(&self) -> impl Iterator<Item = &QueueSpec> {
         self.own_workers().flat_map(|(_, it)| it.queue().into_iter().chain(it.step_queues()))
     }
 
     /// The queue of a run, as the code of this process declares it.
-    pub(super) fn declared_queue(&self, options: &RunOptions) -> Option<QueueSpec> {
+    pub(crate) fn declared_queue(&self, options: &RunOptions) -> Option<QueueSpec> {
         let recorded = options.queue.as_ref()?;
         self.declared_queues().find(|it| it.name == recorded.name).cloned()
     }
 
     /// Registers this process's workflows, and sends their limits to their queues, once.
-    pub(super) fn declare_queues(&self) {
+    pub(crate) fn declare_queues(&self) {
         if !self.are_runs_enabled() || self.runs.has_declared.swap(true, Ordering::SeqCst) {
             return;
         }
@@ -62,7 +62,7 @@ impl Core {
 }
 
 impl EngineState {
-    pub(super) fn reserve(&mut self, core: &Core, key: SlotKey, number: u64, queue: (Text, usize)) {
+    pub(crate) fn reserve(&mut self, core: &Core, key: SlotKey, number: u64, queue: (Text, usize)) {
         let Some(entry) = self.table.get(key) else { return };
         let workflow = &entry.machine.request().stores[0];
         let is_granted = self.capacity.reserve((key.token(), number), workflow, queue);
@@ -70,7 +70,7 @@ impl EngineState {
         core.post_input(key, Input::Run(RunInput::Reserved(number, is_granted)));
     }
 
-    pub(super) fn vacate(&mut self, core: &Core, reserver: Reserver) {
+    pub(crate) fn vacate(&mut self, core: &Core, reserver: Reserver) {
         if let Some((token, number)) = self.capacity.vacate(reserver) {
             core.post_input(
                 SlotKey::from_token(token),
@@ -81,7 +81,7 @@ impl EngineState {
     }
 
     /// Ends the reservations of a run that has left this process.
-    pub(super) fn vacate_all(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn vacate_all(&mut self, core: &Core, key: SlotKey) {
         for reserver in self.capacity.of_run(key.token()) {
             self.vacate(core, reserver);
         }

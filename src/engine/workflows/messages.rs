@@ -10,22 +10,22 @@ use std::time::Duration;
 use crate::base::reply::Reply;
 use crate::journal::runs::RunSupport;
 use crate::journal::{Answer, Append, JournalError};
-use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::notes::SCHEDULE_KEY;
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
-use crate::model::run::{Message as RunMessage, MessageBody};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
+use crate::model::workflow::dispatcher;
+use crate::model::workflow::run::{Message as RunMessage, MessageBody};
 
-use super::commands::{Command, already_finished, cannot_resolve, is_aborting};
-use super::core::{Core, Message};
-use super::drive::EngineState;
-use super::error::{EngineError, EngineReply};
-use super::queries::found_result;
 use super::runs::no_runs;
-use super::{Coordinator, Found};
+use crate::engine::core::{Core, Message};
+use crate::engine::drive::EngineState;
+use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::operator::commands::{Command, already_finished, cannot_resolve, is_aborting};
+use crate::engine::operator::queries::found_result;
+use crate::engine::{Coordinator, Found};
 
 /// How long a sender waits for a journal that does not respond.
 const SEND_WAIT: Duration = Duration::from_secs(30);
@@ -35,26 +35,26 @@ const UNCONFIRMED: &str = "it has not confirmed the message, which may still be 
 const FIRST_TOKEN: u64 = 1 << 63;
 
 /// Receives false if the run has finished.
-pub(super) type SendReply = EngineReply<bool>;
+pub(crate) type SendReply = EngineReply<bool>;
 
 /// The senders that are waiting for the journal.
 #[derive(Default)]
-pub(super) struct Senders {
+pub(crate) struct Senders {
     /// By token, and therefore in the order of their deadlines.
     waiting: BTreeMap<u64, (Timestamp, SendReply)>,
     count: u64,
 }
 
 impl Senders {
-    pub(super) fn owns(token: u64) -> bool {
+    pub(crate) fn owns(token: u64) -> bool {
         token >= FIRST_TOKEN
     }
 
-    pub(super) fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    pub(super) fn answered(&mut self, token: u64, answer: Answer) {
+    pub(crate) fn answered(&mut self, token: u64, answer: Answer) {
         if let Some((_, reply)) = self.waiting.remove(&token) {
             reply.send(match answer {
                 Answer::Recorded => Ok(true),
@@ -71,34 +71,34 @@ impl Senders {
         }
     }
 
-    pub(super) fn expire(&mut self, now: Timestamp) {
+    pub(crate) fn expire(&mut self, now: Timestamp) {
         while let Some(first) = self.waiting.first_entry().filter(|first| first.get().0 <= now) {
             first.remove().1.send(Err(unavailable(UNCONFIRMED.to_owned())));
         }
     }
 
-    pub(super) fn fail(&mut self, error: &EngineError) {
+    pub(crate) fn fail(&mut self, error: &EngineError) {
         for (_, reply) in std::mem::take(&mut self.waiting).into_values() {
             reply.send(Err(error.clone()));
         }
     }
 }
 
-pub(super) fn unavailable(reason: String) -> EngineError {
+pub(crate) fn unavailable(reason: String) -> EngineError {
     JournalError::Unavailable { path: "of this service".to_owned(), reason }.into()
 }
 
-pub(super) fn unconfirmed(error: &JournalError) -> EngineError {
+pub(crate) fn unconfirmed(error: &JournalError) -> EngineError {
     unavailable(format!("{UNCONFIRMED} ({error})"))
 }
 
 /// The append for a message.
-pub(super) fn append_of(run: CoordinationId, at: Timestamp, message: Arc<RunMessage>) -> Append {
+pub(crate) fn append_of(run: CoordinationId, at: Timestamp, message: Arc<RunMessage>) -> Append {
     Append::forced(run, 0, at, Record::Message { number: 0, message })
 }
 
 impl EngineState {
-    pub(super) fn send(&mut self, core: &Core, mut append: Append, reply: SendReply) {
+    pub(crate) fn send(&mut self, core: &Core, mut append: Append, reply: SendReply) {
         append.token = FIRST_TOKEN + self.senders.count;
         self.senders.count += 1;
         if matches!(append.record, Record::Begin { .. }) {
@@ -111,7 +111,7 @@ impl EngineState {
 
 impl Core {
     /// Sends a message. Responds with false if there is no open run with this id.
-    pub(super) fn send(&self, run: CoordinationId, id: Text, body: MessageBody, reply: SendReply) {
+    pub(crate) fn send(&self, run: CoordinationId, id: Text, body: MessageBody, reply: SendReply) {
         let message = Arc::new(RunMessage { id, sent_at: self.run_time(), body });
         let append = append_of(run, self.clock.now(), message);
         let reply = self.redirected(&append, reply);
@@ -128,7 +128,7 @@ impl Core {
     }
 
     /// Executes a command for a workflow run.
-    pub(super) fn command_run(&self, id: CoordinationId, command: Command) {
+    pub(crate) fn command_run(&self, id: CoordinationId, command: Command) {
         let (reason, is_valid) = match &command {
             Command::Abort { reason, .. } => (format!("aborted on request: {reason}"), true),
             Command::Resolve { decision, reason, .. } => {
@@ -174,7 +174,7 @@ impl Core {
     }
 }
 
-pub(super) const ONLY_ABORT: &str =
+pub(crate) const ONLY_ABORT: &str =
     "only its function can complete a workflow run; resolve one of its steps, or abort the run";
 
 impl Coordinator {

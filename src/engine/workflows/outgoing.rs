@@ -16,30 +16,30 @@ use crate::model::ids::InstanceId;
 use crate::model::outcome::{CoordinationResult, OutcomeKind};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationRequest;
-use crate::model::run::MessageBody;
-use crate::model::schedule::ScheduleCommand;
+use crate::model::workflow::run::MessageBody;
+use crate::model::workflow::schedule::ScheduleCommand;
 use crate::protocol::workflow::{Outgoing, RunEffect, RunInput, Sent};
 use crate::protocol::{Effect, Input};
 
-use super::Found;
-use super::core::{Core, Message};
-use super::drive::EngineState;
-use super::error::EngineError;
 use super::messages::{SendReply, append_of, unavailable};
-use super::table::{PendingRecord, SlotKey};
+use crate::engine::Found;
+use crate::engine::core::{Core, Message};
+use crate::engine::drive::EngineState;
+use crate::engine::error::EngineError;
+use crate::engine::table::{PendingRecord, SlotKey};
 
 /// The writes of one [`crate::protocol::workflow::RunEffect::Send`]. The machine gets one response,
 /// when they have all ended and [`Sending::release`] has been called.
 #[derive(Clone)]
 #[must_use]
-pub(super) struct Sending {
+pub(crate) struct Sending {
     key: SlotKey,
     /// The results, and the number of calls of `release` that are still expected.
     progress: Arc<Mutex<(Vec<Sent>, usize)>>,
 }
 
 impl Sending {
-    pub(super) fn release(self, core: &Core) {
+    pub(crate) fn release(self, core: &Core) {
         let complete = {
             let (results, left) = &mut *lock(&self.progress);
             *left -= 1;
@@ -52,7 +52,7 @@ impl Sending {
 }
 
 impl EngineState {
-    pub(super) fn send_all(
+    pub(crate) fn send_all(
         &mut self,
         core: &Core,
         key: SlotKey,
@@ -84,7 +84,7 @@ impl EngineState {
     }
 
     /// Submits the writes that follow the record for which a run has just begun to wait.
-    pub(super) fn extend_chain(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn extend_chain(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key).filter(|it| it.machine.run().is_some()) else {
             return;
         };
@@ -119,7 +119,7 @@ impl EngineState {
 
 impl Core {
     /// Starts a run or a dispatcher, unless it exists. Responds with whether it is open.
-    pub(super) fn start_run(&self, request: Arc<CoordinationRequest>, reply: SendReply) {
+    pub(crate) fn start_run(&self, request: Arc<CoordinationRequest>, reply: SendReply) {
         if self.worker_of(&request).is_none() && !request.is_dispatcher() {
             // A process that has the workflow adopts the run.
             let id = request.id.clone();
@@ -142,7 +142,7 @@ impl Core {
 
     /// Wraps the reply for a message. If the journal rejects the message, it is sent again: after
     /// its dispatcher has been created, or to the run that its run has joined.
-    pub(super) fn redirected(&self, append: &Append, reply: SendReply) -> SendReply {
+    pub(crate) fn redirected(&self, append: &Append, reply: SendReply) -> SendReply {
         let Record::Message { message, .. } = &append.record else { return reply };
         let reply = self.attending(&message.body, reply);
         let resend = match message.body {
@@ -202,7 +202,7 @@ impl Core {
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// What is left to do for an effect in a chain, once the previous ones are done.
-pub(super) enum Link {
+pub(crate) enum Link {
     /// Execute it.
     Effect(Effect),
     /// Wait for the response to its record.

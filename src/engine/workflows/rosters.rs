@@ -13,18 +13,18 @@ use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::runs::RunQuery;
 use crate::journal::{Append, Durability, JournalError};
-use crate::model::dispatcher::{OTHER_WORKFLOWS, REGISTRY, queue_id, workflow_of};
 use crate::model::ids::InstanceId;
-use crate::model::queue::{Declaration, Signature};
-use crate::model::run::{Message as RunMessage, MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
+use crate::model::workflow::dispatcher::{OTHER_WORKFLOWS, REGISTRY, queue_id, workflow_of};
+use crate::model::workflow::queue::{Declaration, Signature};
+use crate::model::workflow::run::{Message as RunMessage, MessageBody, RunLog};
 use crate::protocol::workflow::dispatch::Roster;
 
-use super::Coordinator;
-use super::core::Core;
-use super::error::{EngineError, EngineReply};
 use super::messages::append_of;
+use crate::engine::Coordinator;
+use crate::engine::core::Core;
+use crate::engine::error::{EngineError, EngineReply};
 
 /// How often a workflow without a process is logged.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -34,7 +34,7 @@ const REGISTRATION_WAIT: (u32, Duration) = (500, Duration::from_millis(2));
 type RosterReply = EngineReply<Arc<Roster>>;
 
 #[derive(Default)]
-pub(super) struct Rosters {
+pub(crate) struct Rosters {
     own: OnceLock<Arc<Roster>>,
     latest: Mutex<Option<Arc<Roster>>>,
     /// The callers that share the next read. `None` unless a read is in progress.
@@ -42,28 +42,28 @@ pub(super) struct Rosters {
     warned_at: Mutex<BTreeMap<Text, Timestamp>>,
     is_registering: AtomicBool,
     /// Whether another process executed workflows when the roster was last read.
-    pub(super) has_peers: AtomicBool,
+    pub(crate) has_peers: AtomicBool,
 }
 
 impl Rosters {
-    pub(super) fn latest(&self) -> Option<Arc<Roster>> {
+    pub(crate) fn latest(&self) -> Option<Arc<Roster>> {
         lock(&self.latest).clone()
     }
 }
 
 impl Core {
     /// Whether this process can manage runs whose code it lacks.
-    pub(super) fn manages_runs(&self) -> bool {
+    pub(crate) fn manages_runs(&self) -> bool {
         self.ports.stores.iter().any(|(name, ..)| name.as_str() == OTHER_WORKFLOWS)
     }
 
     /// Whether other processes can share the runs. A journal in memory has none.
-    pub(super) fn shares_runs(&self) -> bool {
+    pub(crate) fn shares_runs(&self) -> bool {
         self.manages_runs() && self.are_runs_enabled() && self.ports.journal.keeps_sleepers()
     }
 
     /// The roster with only this process.
-    pub(super) fn own_roster(&self) -> &Arc<Roster> {
+    pub(crate) fn own_roster(&self) -> &Arc<Roster> {
         self.rosters.own.get_or_init(|| {
             let own = self.ports.journal.instance();
             let workflows = self.own_workers().map(|(store, worker)| Signature {
@@ -89,7 +89,7 @@ impl Core {
     }
 
     /// Tells other processes which workflows this one executes.
-    pub(super) fn register(&self) {
+    pub(crate) fn register(&self) {
         let own = self.own_roster().workers.first_key_value().filter(|_| self.shares_runs());
         if let Some((instance, declaration)) = own {
             let is_closing = self.is_closing.load(Ordering::SeqCst);
@@ -100,7 +100,7 @@ impl Core {
 
     /// Removes this process from the registry, if closing the journal would not show that it is
     /// gone. The engine has stopped, so the message goes directly to the journal.
-    pub(super) fn deregister(&self) {
+    pub(crate) fn deregister(&self) {
         let journal = &self.ports.journal;
         if journal.instance_outlives_close() && self.shares_runs() && self.has_workflows() {
             let body = MessageBody::Declare(journal.instance().clone(), Declaration::default());
@@ -111,7 +111,7 @@ impl Core {
     }
 
     /// Delays a reply briefly, so that a process that has started is on the roster.
-    pub(super) fn once_registered<T: Send + 'static>(
+    pub(crate) fn once_registered<T: Send + 'static>(
         &self,
         reply: EngineReply<T>,
     ) -> EngineReply<T> {
@@ -135,7 +135,7 @@ impl Core {
     }
 
     /// Responds with a roster that is read after this call.
-    pub(super) fn read_roster(&self, reply: RosterReply) {
+    pub(crate) fn read_roster(&self, reply: RosterReply) {
         let mut waiting = lock(&self.rosters.waiting);
         if let Some(waiting) = &mut *waiting {
             return waiting.push(reply);
@@ -191,7 +191,7 @@ impl Core {
     }
 
     /// Logs that a workflow has work but no process, and makes it known to `unanimity stuck`.
-    pub(super) fn report_unserved(&self, workflow: &str, roster: &Roster) {
+    pub(crate) fn report_unserved(&self, workflow: &str, roster: &Roster) {
         let (now, mut warned_at) = (self.clock.now(), lock(&self.rosters.warned_at));
         warned_at.retain(|_, at| now.since(*at) < WARNING_INTERVAL);
         if warned_at.contains_key(workflow) {

@@ -17,29 +17,29 @@ use crate::base::{clock, failpoint};
 use crate::journal::JournalError;
 use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{OpenCoordination, StoredCoordination};
-use crate::model::dispatcher::{self, OTHER_WORKFLOWS};
-use crate::model::history::{CallKind, CallNumber};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::notes::OPTIONS_KEY;
 use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
-use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::dispatcher::{self, OTHER_WORKFLOWS};
+use crate::model::workflow::history::{CallKind, CallNumber};
+use crate::model::workflow::run::RunLog;
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
 use crate::protocol::Input;
 use crate::protocol::workflow::{
     Purpose, Role, RunEffect, RunInput, Settings, Suspension, Task, TaskAnswer,
 };
 
-use super::Coordinator;
-use super::calls::failpoint_subject;
-use super::core::{Core, Message};
-use super::drive::EngineState;
-use super::error::{EngineError, EngineReply};
-use super::reports::Collector;
-use super::standing::{Lookup, Standing};
-use super::table::{Entry, SlotKey};
+use crate::engine::Coordinator;
+use crate::engine::core::{Core, Message};
+use crate::engine::drive::EngineState;
+use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::recovery::reports::Collector;
+use crate::engine::stores::calls::failpoint_subject;
+use crate::engine::table::{Entry, SlotKey};
+use crate::engine::visibility::{Lookup, Standing};
 
 /// The difference between the wall clock and the engine's from which runs are told about it.
 const CLOCK_DRIFT_MAX: u64 = 500_000;
@@ -51,7 +51,7 @@ const RESERVATION_WAIT: Duration = Duration::from_millis(5);
 
 /// What the engine knows about runs outside its state lock.
 #[derive(Default)]
-pub(super) struct RunShared {
+pub(crate) struct RunShared {
     settings: Mutex<Settings>,
     /// How far a test has advanced the time of runs.
     skipped: Mutex<Duration>,
@@ -63,17 +63,17 @@ pub(super) struct RunShared {
     /// The number of such adoptions whose runs are not in the table yet.
     adoptions: AtomicUsize,
     /// Whether the queues of this process's workflows have received their limits.
-    pub(super) has_declared: AtomicBool,
-    pub(super) watchers: Watchers,
+    pub(crate) has_declared: AtomicBool,
+    pub(crate) watchers: Watchers,
     /// The number of attempts of steps that the workers have not answered.
     attempts: AtomicUsize,
     /// The number of this process's slots in use, and the free ones of each limited workflow.
-    pub(super) reserved: AtomicUsize,
-    pub(super) free: Mutex<BTreeMap<StoreName, usize>>,
+    pub(crate) reserved: AtomicUsize,
+    pub(crate) free: Mutex<BTreeMap<StoreName, usize>>,
 }
 
 impl RunShared {
-    pub(super) fn new(settings: Settings) -> Self {
+    pub(crate) fn new(settings: Settings) -> Self {
         let skipped = Duration::from_micros(settings.clock_offset.try_into().unwrap_or(0));
         Self { settings: settings.into(), skipped: skipped.into(), ..Self::default() }
     }
@@ -93,7 +93,7 @@ fn has_store(open: &OpenCoordination, store: &StoreName) -> bool {
     request.stores.contains(store)
 }
 
-pub(super) fn no_runs(support: Option<&RunSupport>) -> String {
+pub(crate) fn no_runs(support: Option<&RunSupport>) -> String {
     match support {
         Some(RunSupport::OlderProcess(name)) => format!(
             "the journal is still open in an older release of unanimity ({name}), which runs all \
@@ -105,7 +105,7 @@ pub(super) fn no_runs(support: Option<&RunSupport>) -> String {
 }
 
 impl Core {
-    pub(super) fn worker_of(&self, request: &CoordinationRequest) -> Option<&dyn WorkflowWorker> {
+    pub(crate) fn worker_of(&self, request: &CoordinationRequest) -> Option<&dyn WorkflowWorker> {
         self.ports
             .store(request.stores.first()?)?
             .workflow_worker()
@@ -113,17 +113,17 @@ impl Core {
     }
 
     /// The workflows that this process executes.
-    pub(super) fn own_workers(&self) -> impl Iterator<Item = (&StoreName, &dyn WorkflowWorker)> {
+    pub(crate) fn own_workers(&self) -> impl Iterator<Item = (&StoreName, &dyn WorkflowWorker)> {
         let stores = self.ports.stores.iter().filter(|(name, ..)| name.as_str() != OTHER_WORKFLOWS);
         stores.filter_map(|(name, store, _)| Some((name, store.workflow_worker()?)))
     }
 
     /// Whether this process adopts the run or dispatcher as a matter of course.
-    pub(super) fn has_code_for(&self, request: &CoordinationRequest) -> bool {
+    pub(crate) fn has_code_for(&self, request: &CoordinationRequest) -> bool {
         self.own_workers().any(|(store, _)| *store == request.stores[0] || request.is_dispatcher())
     }
 
-    pub(super) fn role_for(&self, request: &CoordinationRequest, is_new: bool) -> Role {
+    pub(crate) fn role_for(&self, request: &CoordinationRequest, is_new: bool) -> Role {
         let is_unserved = || {
             let roster = self.rosters.latest();
             roster.is_some_and(|roster| !roster.has(&request.operations[0].kind))
@@ -139,29 +139,29 @@ impl Core {
         }
     }
 
-    pub(super) fn attempts_running(&self) -> usize {
+    pub(crate) fn attempts_running(&self) -> usize {
         self.runs.attempts.load(Ordering::SeqCst)
     }
 
-    pub(super) fn runs_port(&self) -> Result<&dyn Runs, EngineError> {
+    pub(crate) fn runs_port(&self) -> Result<&dyn Runs, EngineError> {
         let missing = || JournalError::Unavailable { path: String::new(), reason: no_runs(None) };
         Ok(self.ports.journal.runs().ok_or_else(missing)?)
     }
 
-    pub(super) fn are_runs_enabled(&self) -> bool {
+    pub(crate) fn are_runs_enabled(&self) -> bool {
         self.ports.journal.runs().is_some_and(Runs::is_enabled)
     }
 
-    pub(super) fn writes_chains(&self) -> bool {
+    pub(crate) fn writes_chains(&self) -> bool {
         self.ports.journal.runs().is_some_and(Runs::writes_chains)
     }
 
-    pub(super) fn has_workflows(&self) -> bool {
+    pub(crate) fn has_workflows(&self) -> bool {
         self.own_workers().next().is_some()
     }
 
     /// The stores whose coordinations this process may adopt.
-    pub(super) fn adoptable_stores(&self) -> Vec<StoreName> {
+    pub(crate) fn adoptable_stores(&self) -> Vec<StoreName> {
         let has_runs = self.are_runs_enabled();
         let stores = self.ports.stores.iter().filter(|(name, ..)| name.as_str() != OTHER_WORKFLOWS);
         let stores = stores.filter(|(_, store, _)| has_runs || store.workflow_worker().is_none());
@@ -170,7 +170,7 @@ impl Core {
     }
 
     /// Enables the journal for runs if this process has workflows, and then calls `then`.
-    pub(super) fn with_runs_enabled(&self, then: impl FnOnce(&Self) + Send + 'static) {
+    pub(crate) fn with_runs_enabled(&self, then: impl FnOnce(&Self) + Send + 'static) {
         let Some(runs) =
             self.ports.journal.runs().filter(|it| !it.is_enabled() && self.has_workflows())
         else {
@@ -191,7 +191,7 @@ impl Core {
     }
 
     /// The settings for a run's machine, or the reason why this process cannot start a run.
-    pub(super) fn run_settings(&self, request: &CoordinationRequest) -> Result<Settings, String> {
+    pub(crate) fn run_settings(&self, request: &CoordinationRequest) -> Result<Settings, String> {
         if self.worker_of(request).is_none() && !request.is_dispatcher() {
             return Err(format!("store '{}' is not a workflow", request.stores[0]));
         }
@@ -214,7 +214,7 @@ impl Core {
     }
 
     /// The time of runs: the wall clock, and the time that a test has skipped.
-    pub(super) fn run_time(&self) -> Timestamp {
+    pub(crate) fn run_time(&self) -> Timestamp {
         Timestamp(self.clock.now().0.saturating_add(lock(&self.runs.settings).clock_offset))
     }
 
@@ -231,16 +231,16 @@ impl Core {
         }
     }
 
-    pub(super) fn check_wall_clock(&self) {
+    pub(crate) fn check_wall_clock(&self) {
         self.follow_wall_clock(CLOCK_DRIFT_MAX);
     }
 
     /// Queues an input for a run, if this process drives it.
-    pub(super) fn post_to_run(&self, id: CoordinationId, input: RunInput) {
+    pub(crate) fn post_to_run(&self, id: CoordinationId, input: RunInput) {
         self.post(Message::RunInput(id, input));
     }
 
-    pub(super) fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
+    pub(crate) fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
         if !is_suspended {
             return self.post_to_run(run.clone(), RunInput::Notified(messages));
         }
@@ -256,7 +256,7 @@ impl Core {
         }
     }
 
-    pub(super) fn look_for_woken(&self) {
+    pub(crate) fn look_for_woken(&self) {
         self.runs.wakes_again.store(true, Ordering::SeqCst);
         self.adopt_woken();
     }
@@ -353,7 +353,7 @@ impl Core {
     }
 
     /// Tells the worker that a run has left the table.
-    pub(super) fn release_run(&self, key: SlotKey, entry: &Entry) {
+    pub(crate) fn release_run(&self, key: SlotKey, entry: &Entry) {
         if entry.machine.run().is_some()
             && let Some(worker) = self.worker_of(entry.machine.request())
         {
@@ -368,7 +368,7 @@ impl Core {
 
 impl Entry {
     /// Tells a run's machine whether it may be suspended by its next step.
-    pub(super) fn update_suspension(&mut self, core: &Core) {
+    pub(crate) fn update_suspension(&mut self, core: &Core) {
         if let Some(run) = self.machine.run_mut() {
             let can_leave =
                 core.keeps_sleepers.load(Ordering::Relaxed) && lock(&core.runs.skipped).is_zero();
@@ -384,7 +384,7 @@ impl Entry {
 }
 
 impl EngineState {
-    pub(super) fn run_effect(&mut self, core: &Core, key: SlotKey, effect: RunEffect) {
+    pub(crate) fn run_effect(&mut self, core: &Core, key: SlotKey, effect: RunEffect) {
         let Some(entry) = self.table.get(key) else { return };
         let (request, token) = (entry.machine.request(), key.token());
         let run = || DrivenRun {
@@ -435,7 +435,7 @@ impl EngineState {
     }
 
     /// Makes a run write a begin record that it is holding back, so that a message can follow it.
-    pub(super) fn hasten_begin(&mut self, core: &Core, id: &CoordinationId) {
+    pub(crate) fn hasten_begin(&mut self, core: &Core, id: &CoordinationId) {
         if let Lookup::Beginning(key) = self.table.lookup(id)
             && self.table.get(key).is_some_and(|entry| entry.pending_record.is_none())
         {
@@ -458,7 +458,7 @@ impl EngineState {
     }
 
     /// Gives an input to a run, if this process drives it.
-    pub(super) fn step_run(&mut self, core: &Core, id: &CoordinationId, input: RunInput) {
+    pub(crate) fn step_run(&mut self, core: &Core, id: &CoordinationId, input: RunInput) {
         let is_run =
             |key: &SlotKey| self.table.get(*key).is_some_and(|it| it.machine.run().is_some());
         // A run whose begin record is in flight may already have a message.
@@ -467,7 +467,7 @@ impl EngineState {
         }
     }
 
-    pub(super) fn step_all_runs(&mut self, core: &Core, input: &RunInput) {
+    pub(crate) fn step_all_runs(&mut self, core: &Core, input: &RunInput) {
         let runs = self.table.entries().filter(|entry| entry.machine.run().is_some());
         for id in runs.map(|entry| entry.id().clone()).collect::<Vec<_>>() {
             self.step_run(core, &id, input.clone());
@@ -515,7 +515,7 @@ impl Coordinator {
     }
 
     /// Calls `then` once the queued records have gone to the journal.
-    pub(super) fn after_records(&self, then: impl FnOnce(&Core) + Send + 'static) {
+    pub(crate) fn after_records(&self, then: impl FnOnce(&Core) + Send + 'static) {
         self.core.post_work(|state, core| {
             state.flush(core);
             then(core);
@@ -599,10 +599,10 @@ impl Coordinator {
 
 /// The readers that are waiting for the next value of each run.
 #[derive(Default)]
-pub(super) struct Watchers(Mutex<HashMap<CoordinationId, Vec<EngineReply<()>>>>);
+pub(crate) struct Watchers(Mutex<HashMap<CoordinationId, Vec<EngineReply<()>>>>);
 
 impl Watchers {
-    pub(super) fn wake(&self, run: &CoordinationId) {
+    pub(crate) fn wake(&self, run: &CoordinationId) {
         let watchers = lock(&self.0).remove(run);
         watchers.into_iter().flatten().for_each(|watcher| watcher.send(Ok(())));
     }

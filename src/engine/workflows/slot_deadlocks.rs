@@ -14,15 +14,15 @@ use tokio::time::Instant;
 use crate::base::reply::answer_of;
 use crate::journal::StoredCoordination;
 use crate::journal::runs::RunQuery;
-use crate::model::dispatcher::queue_id;
 use crate::model::ids::CoordinationId;
-use crate::model::run::RunLog;
 use crate::model::value::Text;
+use crate::model::workflow::dispatcher::queue_id;
+use crate::model::workflow::run::RunLog;
 use crate::protocol::workflow::dispatch::Roster;
 use crate::protocol::workflow::{Examination, Findings, Need, SlotDeadlock, Stall};
 
-use super::core::Core;
-use super::error::EngineError;
+use crate::engine::core::Core;
+use crate::engine::error::EngineError;
 
 /// The shortest and the longest time between two passes without a finding, in recovery intervals.
 const INTERVALS: (u32, u32) = (2, 16);
@@ -34,7 +34,7 @@ const RUNS_NAMED: usize = 10;
 /// The number of stalls that are remembered while the queues stay busy.
 const STALLS_MAX: usize = 1_000;
 
-pub(super) async fn run(this: Weak<Core>) {
+pub(crate) async fn run(this: Weak<Core>) {
     let (mut suspected, mut intervals) = (Vec::new(), INTERVALS.0);
     let mut sightings = BTreeMap::<Stall, u64>::new();
     while let Some(core) = Core::running(&this) {

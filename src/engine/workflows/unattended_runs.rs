@@ -15,18 +15,18 @@ use crate::base::reply::{Reply, answer_of};
 use crate::base::sync::lock;
 use crate::journal::runs::{RunFilter, Runs};
 use crate::journal::{Append, StoredCoordination};
-use crate::model::dispatcher::{self, workflow_of};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
-use crate::model::run::{MessageBody, RunState};
 use crate::model::value::Text;
+use crate::model::workflow::dispatcher::{self, workflow_of};
+use crate::model::workflow::run::{MessageBody, RunState};
 use crate::protocol::workflow::dispatch::{Progress, Remedy, Roster, Watchdog};
 use crate::protocol::workflow::{Role, RunMachine};
 
-use super::core::{Core, Message};
-use super::drive::EngineState;
-use super::error::{EngineError, EngineReply};
-use super::reports::Collector;
+use crate::engine::core::{Core, Message};
+use crate::engine::drive::EngineState;
+use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::recovery::reports::Collector;
 
 /// The time between two passes, in recovery intervals.
 const INTERVALS: u32 = 3;
@@ -38,21 +38,21 @@ const ROSTER_EVERY: u32 = 10;
 const STRAY_PASSES: u32 = 100;
 
 #[derive(Default)]
-pub(super) struct Attendance {
+pub(crate) struct Attendance {
     /// Requests a pass.
-    pub(super) wanted: Arc<Notify>,
+    pub(crate) wanted: Arc<Notify>,
     /// The runs that this process may own without driving them, each with the passes since.
     strays: Mutex<BTreeMap<CoordinationId, u32>>,
 }
 
 impl Attendance {
     /// Notes a run whose record was not confirmed. Without its code, recovery would not adopt it.
-    pub(super) fn may_have_strayed(&self, id: &CoordinationId) {
+    pub(crate) fn may_have_strayed(&self, id: &CoordinationId) {
         lock(&self.strays).insert(id.clone(), 0);
     }
 }
 
-pub(super) async fn run(this: Weak<Core>) {
+pub(crate) async fn run(this: Weak<Core>) {
     let (mut watchdogs, mut passes) = (BTreeMap::new(), 0_u32);
     while let Some(core) = Core::running(&this) {
         let (wanted, interval) =
@@ -188,7 +188,7 @@ impl Core {
 
 impl EngineState {
     /// Offers a coordination for adoption, unless it is driven here or has changed its owner.
-    pub(super) fn disown(&mut self, core: &Core, id: CoordinationId, epoch: u32) {
+    pub(crate) fn disown(&mut self, core: &Core, id: CoordinationId, epoch: u32) {
         if self.table.slot_of(&id).is_none() {
             let record = Record::Adopted { owner: InstanceId::nobody(), epoch: epoch + 1 };
             self.outgoing.push(Append::forced(id, epoch + 1, core.clock.now(), record));
@@ -196,7 +196,7 @@ impl EngineState {
     }
 
     /// Hands over the parked runs whose workflows have a process again.
-    pub(super) fn relieve_stewards(&mut self, core: &Core, roster: &Roster) {
+    pub(crate) fn relieve_stewards(&mut self, core: &Core, roster: &Roster) {
         self.hand_over_runs(core, |run| {
             run.role() != Role::Executor
                 && run.status().state == RunState::Parked
@@ -205,7 +205,7 @@ impl EngineState {
     }
 
     /// Hands over the chosen runs and dispatchers, except those with work in progress.
-    pub(super) fn hand_over_runs(
+    pub(crate) fn hand_over_runs(
         &mut self,
         core: &Core,
         is_chosen: impl Fn(&dyn RunMachine) -> bool,

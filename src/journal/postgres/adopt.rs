@@ -18,9 +18,10 @@ use tokio_postgres::types::ToSql;
 use super::error::{Connection, Result, StorageError};
 use super::shared::Inner;
 use super::table::{self, COLUMNS, StoredRow, get};
-use super::validation::CachedCoordination;
 use super::values::Timestamptz;
-use super::{instances, run_table, tails};
+use super::writing::tails;
+use super::writing::validation::CachedCoordination;
+use super::{instances, run_table};
 use crate::base::clock::now;
 use crate::base::failpoint;
 use crate::journal::queue::Pending;
@@ -29,8 +30,8 @@ use crate::journal::{OpenCoordination, row};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
 use crate::model::request::CoordinationType;
-use crate::model::sleep::ASLEEP;
 use crate::model::time::Timestamp;
+use crate::model::workflow::sleep::ASLEEP;
 
 /// Selects the owners of open coordinations. Skips the pseudo-owners of sleeping runs, of which
 /// there may be millions.
@@ -48,10 +49,10 @@ const OPEN: &str = "SELECT coordination_id, coordination_type, participating_sto
 const DELETE_DEAD_EVERY: u32 = 60;
 
 /// The stores of the adopting process, and the time by which a run must be due, if not now.
-pub(super) type Wanted<'a> = (&'a [StoreName], Option<Timestamp>);
+pub(crate) type Wanted<'a> = (&'a [StoreName], Option<Timestamp>);
 
 /// Adopts the coordinations whose stores are all in `stores`, in begin order.
-pub(super) async fn adopt(
+pub(crate) async fn adopt(
     connection: &Connection,
     inner: &Inner,
     (stores, due_by): Wanted<'_>,
@@ -111,7 +112,7 @@ pub(super) async fn adopt(
 }
 
 /// Adopts the runs that were reported as woken, up to the given number for each workflow.
-pub(super) async fn adopt_woken(
+pub(crate) async fn adopt_woken(
     connection: &Connection,
     inner: &Inner,
     wanted: &[(StoreName, usize)],
@@ -320,7 +321,7 @@ const MESSAGES: &str = "SELECT run_id, recorded_at, body FROM workflow_records \
 /// Returns the positions of the records that a failed attempt has written. Call this after loading
 /// their coordinations, so that a write which commits in between causes a conflict, unless it only
 /// has messages for `tails`.
-pub(super) async fn find_written(
+pub(crate) async fn find_written(
     connection: &Connection,
     batch: &[&Pending],
 ) -> Result<Vec<usize>> {
@@ -351,7 +352,7 @@ pub(super) async fn find_written(
 /// The coordinations that this process may own without driving them, because the confirmation of
 /// their begin or adoption was lost. It adopts them like those of a dead process.
 #[derive(Default)]
-pub(super) struct Undriven(HashMap<CoordinationId, LostWrites>);
+pub(crate) struct Undriven(HashMap<CoordinationId, LostWrites>);
 
 #[derive(Default)]
 struct LostWrites {
@@ -363,21 +364,21 @@ struct LostWrites {
 }
 
 impl Undriven {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(super) fn ids(&self) -> Vec<&str> {
+    pub(crate) fn ids(&self) -> Vec<&str> {
         self.0.keys().map(CoordinationId::as_str).collect()
     }
 
     /// Whether the coordination that began at this time is one of them.
-    pub(super) fn contains(&self, id: &str, created_at: Timestamp) -> bool {
+    pub(crate) fn contains(&self, id: &str, created_at: Timestamp) -> bool {
         let lost = CoordinationId::new(id).ok().and_then(|id| self.0.get(&id));
         lost.is_some_and(|it| it.has_adoption || it.begins.contains(&created_at))
     }
 
-    pub(super) fn add_begin(&mut self, id: CoordinationId, at: Timestamp) {
+    pub(crate) fn add_begin(&mut self, id: CoordinationId, at: Timestamp) {
         self.writes_of(id).begins.push(at);
     }
 
@@ -392,7 +393,7 @@ impl Undriven {
     }
 
     /// Notes that the engine now drives this coordination.
-    pub(super) fn remove(&mut self, id: &CoordinationId) {
+    pub(crate) fn remove(&mut self, id: &CoordinationId) {
         // The map is usually empty, so avoid hashing the id.
         if !self.0.is_empty() {
             self.0.remove(id);
@@ -400,7 +401,7 @@ impl Undriven {
     }
 
     /// Forgets the writes that can no longer take effect. Call this after an adoption pass.
-    pub(super) fn expire(&mut self) {
+    pub(crate) fn expire(&mut self) {
         self.0.retain(|_, it| {
             it.missing_since.get_or_insert_with(Instant::now).elapsed() < LATE_WRITE_MAX
         });

@@ -12,16 +12,16 @@ use bytes::Bytes;
 use futures_util::SinkExt as _;
 use tokio::runtime::Runtime;
 
-use super::batch::{self, Statements};
 use super::error::{Connection, Result, StorageError};
 use super::event_table;
-use super::events::signed;
 use super::options::PostgresJournalOptions;
 use super::run_table;
 use super::shared::Inner;
 use super::table::{first, get};
-use super::validation::{RecordRow, RowChange};
 use super::values::Timestamptz;
+use super::writing::batch::{self, Statements};
+use super::writing::events::signed;
+use super::writing::validation::{RecordRow, RowChange};
 use super::{COMPONENT, instances};
 use crate::base::failpoint;
 use crate::db::postgres::copy::TableRows;
@@ -49,7 +49,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits for a move to this database to finish, since the final phase of a move is short. Fails
 /// after `patience`.
-pub(super) async fn wait_until_arrived(
+pub(crate) async fn wait_until_arrived(
     connection: &Connection,
     label: &str,
     patience: Duration,

@@ -73,7 +73,7 @@ impl ChecksummedFile {
 }
 
 /// Writes a consistent snapshot of every table to `file`.
-pub(super) async fn write(connection: &Connection, file: &Path) -> Result<BackupSummary> {
+pub(crate) async fn write(connection: &Connection, file: &Path) -> Result<BackupSummary> {
     let failed = |error: io::Error| {
         let message = format!("cannot write the backup {}: {error}", file.display());
         StorageError::InvalidData(message)

@@ -8,7 +8,7 @@ use super::error::{Connection, Result};
 use super::table::{self, first, get};
 use crate::journal::changes::{NewChanges, is_ordered};
 use crate::model::request::CoordinationRequest;
-use crate::model::sleep::ASLEEP;
+use crate::model::workflow::sleep::ASLEEP;
 
 /// Bounds the locks in the server's shared table. All releases must use the same buckets.
 const BUCKETS: u32 = 509;
@@ -30,7 +30,7 @@ const HAS_FOREIGN: &str = "SELECT EXISTS (SELECT FROM (\
      WHERE coordination_type = 'eventual_consistency')";
 
 /// The buckets of a request's ordered keys.
-pub(super) fn buckets_of(request: &CoordinationRequest) -> impl Iterator<Item = i32> {
+pub(crate) fn buckets_of(request: &CoordinationRequest) -> impl Iterator<Item = i32> {
     let operations = if is_ordered(request) { &request.operations[..] } else { &[] };
     operations.iter().filter_map(|operation| {
         let add = |sum: u32, byte: u8| (sum * 31 + u32::from(byte)) % BUCKETS;
@@ -39,13 +39,13 @@ pub(super) fn buckets_of(request: &CoordinationRequest) -> impl Iterator<Item = 
 }
 
 /// Whether another owner may have an open change.
-pub(super) async fn has_foreign(connection: &Connection, own: &str) -> bool {
+pub(crate) async fn has_foreign(connection: &Connection, own: &str) -> bool {
     let [from, to] = ASLEEP;
     let rows = connection.query_prepared(HAS_FOREIGN, &[&from, &to, &own]).await;
     rows.and_then(|rows| first::<bool>(&rows)).unwrap_or(true)
 }
 
-pub(super) async fn read(connection: &Connection, seen: &[i64]) -> Result<NewChanges> {
+pub(crate) async fn read(connection: &Connection, seen: &[i64]) -> Result<NewChanges> {
     let [from, to] = ASLEEP;
     let rows = connection.query_by_key(OPEN, &[&from, &to]).await?;
     let (mut open, mut new) = (Vec::<i64>::new(), Vec::<&str>::new());

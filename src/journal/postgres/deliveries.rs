@@ -10,10 +10,10 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use super::error::{Connection, Result, StorageError};
-use super::queue::Request;
 use super::reader::boxed;
 use super::shared::Inner;
 use super::table::{COLUMNS, StoredRow, first, get};
+use super::writing::queue::Request;
 use crate::base::tasks::spawn_boxed;
 use crate::journal::{JournalReply, WatchedRead};
 use crate::model::ids::StoreName;
@@ -82,7 +82,7 @@ impl WatchedRead for PostgresRead {
 }
 
 /// Begins a read.
-pub(super) fn begin_read(inner: &Arc<Inner>, reply: JournalReply<Box<dyn WatchedRead>>) {
+pub(crate) fn begin_read(inner: &Arc<Inner>, reply: JournalReply<Box<dyn WatchedRead>>) {
     let shared = Arc::clone(inner);
     let begin = boxed(reply, async move |connection, _| {
         create_index(Arc::clone(&shared));

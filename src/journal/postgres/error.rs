@@ -5,7 +5,7 @@ use crate::journal::JournalError;
 
 /// Why a database operation failed.
 #[derive(Clone, Debug)]
-pub(super) enum StorageError {
+pub(crate) enum StorageError {
     /// The connection or the server failed. A retry may succeed.
     Unavailable(String),
     /// The statement was sent, but no response arrived. It may have been executed.
@@ -22,17 +22,17 @@ pub(super) enum StorageError {
     Corrupt(String),
 }
 
-pub(super) type Result<T, E = StorageError> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = StorageError> = std::result::Result<T, E>;
 
 /// A connection to the journal's database.
-pub(super) type Connection = postgres::Connection<StorageError>;
+pub(crate) type Connection = postgres::Connection<StorageError>;
 
 /// The connection that sends heartbeats and receives notifications.
-pub(super) type Session = postgres::Session<StorageError>;
+pub(crate) type Session = postgres::Session<StorageError>;
 
 impl StorageError {
     /// Names the row in which a value is corrupt.
-    pub(super) fn in_row(self, table: &str, row: &str) -> Self {
+    pub(crate) fn in_row(self, table: &str, row: &str) -> Self {
         match self {
             Self::Corrupt(found) => Self::Corrupt(format!("row '{row}' of {table}: {found}")),
             other => other,
@@ -40,7 +40,7 @@ impl StorageError {
     }
 
     /// Converts the error for callers. `label` identifies the server and database.
-    pub(super) fn at(&self, label: &str) -> JournalError {
+    pub(crate) fn at(&self, label: &str) -> JournalError {
         let path = label.to_owned();
         let reason = match self {
             Self::Corrupt(found) => {

@@ -7,11 +7,11 @@
 use tokio_postgres::Row;
 
 use super::error::{Connection, Result, StorageError};
-use super::events::{signed, unsigned};
 use super::shared::Inner;
-use super::statement::Parameter;
 use super::table::{first, get};
 use super::values::{Timestamptz, without_nul};
+use super::writing::events::{signed, unsigned};
+use super::writing::statement::Parameter;
 use super::{PostgresJournal, instances};
 use crate::base::clock::now;
 use crate::journal::JournalReply;
@@ -72,7 +72,7 @@ const ADVANCE: &str = "WITH durability AS MATERIALIZED (SELECT CASE WHEN $5::big
      FROM durability WHERE p.store_name = $1::text AND p.owner = $2::text AND p.generation = $3 \
      RETURNING 1";
 
-pub(super) const INSERT: &str = "INSERT INTO coordination_projections (store_name, owner, \
+pub(crate) const INSERT: &str = "INSERT INTO coordination_projections (store_name, owner, \
     generation, position, parked_position, parked_coordination, parked_event_type, \
     parked_attempts, parked_message, parked_at, updated_at) \
     VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
@@ -216,7 +216,7 @@ async fn claim_projection(
 }
 
 /// Runs [`INSERT`] or [`ADVANCE`]. Returns whether the latter found the same owner and generation.
-pub(super) async fn write_projection(
+pub(crate) async fn write_projection(
     connection: &Connection,
     sql: &'static str,
     projection: &Projection,
@@ -240,7 +240,7 @@ pub(super) async fn write_projection(
 
 /// Erases the data and metadata of events, and deletes the snapshots of their streams. Returns the
 /// number of events that were not already empty.
-pub(super) async fn remove_data(connection: &Connection, positions: &[u64]) -> Result<u64> {
+pub(crate) async fn remove_data(connection: &Connection, positions: &[u64]) -> Result<u64> {
     let positions: Vec<i64> = positions.iter().copied().map(signed).collect();
     first(&connection.query(REMOVE_DATA, &[&positions]).await?).map(unsigned)
 }

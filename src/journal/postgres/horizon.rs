@@ -40,17 +40,17 @@ const OLDEST: &str = "SELECT held::text, age(held), \
      WHERE held IS NOT NULL AND age(held) >= 1000 ORDER BY age(held) DESC, rank, since LIMIT 1";
 
 /// Whatever has the oldest transaction id or snapshot.
-pub(super) struct Holder {
+pub(crate) struct Holder {
     /// The transaction id from which on the server keeps all row versions.
     held: String,
     age: Option<Duration>,
     transactions: i32,
-    pub(super) problem: String,
-    pub(super) remedy: String,
+    pub(crate) problem: String,
+    pub(crate) remedy: String,
 }
 
 impl Holder {
-    pub(super) async fn find(connection: &Connection) -> Result<Option<Self>> {
+    pub(crate) async fn find(connection: &Connection) -> Result<Option<Self>> {
         let rows = connection.query_by_key(OLDEST, &[]).await?;
         let Some(row) = rows.first() else { return Ok(None) };
         let (transactions, holder): (i32, &str) = (get(row, 1)?, get(row, 3)?);
@@ -63,25 +63,25 @@ impl Holder {
         Ok(Some(Self { held: get(row, 0)?, age, transactions, problem, remedy: get(row, 4)? }))
     }
 
-    pub(super) fn is_old(&self) -> bool {
+    pub(crate) fn is_old(&self) -> bool {
         self.age.map_or(self.transactions >= TRANSACTIONS_MIN, |age| age >= AGE_MIN)
     }
 }
 
 /// The periodic check.
-pub(super) struct Watch {
+pub(crate) struct Watch {
     check_at: Instant,
     /// The latest holder's transaction id, and when it was first seen.
     seen: Option<(String, Instant)>,
 }
 
 impl Watch {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { check_at: Instant::now() + CHECK_INTERVAL, seen: None }
     }
 
     /// Checks the server if that is due.
-    pub(super) async fn poll(&mut self, connection: &Connection, server: &str) {
+    pub(crate) async fn poll(&mut self, connection: &Connection, server: &str) {
         let now = Instant::now();
         if now < self.check_at {
             return;

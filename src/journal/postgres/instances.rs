@@ -24,7 +24,7 @@ use super::table::{first, get};
 use crate::db::postgres::migration::{HAS_QUEUE_TAILS, PendingAddition};
 use crate::db::process;
 use crate::model::ids::InstanceId;
-use crate::model::sleep::REGISTERS;
+use crate::model::workflow::sleep::REGISTERS;
 
 const RETRY_WAIT: Duration = Duration::from_millis(100);
 /// The timeout for deleting this instance's row on shutdown. If that fails, other instances detect
@@ -72,16 +72,16 @@ static DELETE_DEAD: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// The instances that have a row.
-pub(super) struct Instances {
+pub(crate) struct Instances {
     /// The live instances, starting with this one.
-    pub(super) alive: Vec<InstanceId>,
-    pub(super) dead: Vec<InstanceId>,
+    pub(crate) alive: Vec<InstanceId>,
+    pub(crate) dead: Vec<InstanceId>,
     /// The operating-system process of each instance, for display.
-    pub(super) processes: HashMap<InstanceId, String>,
+    pub(crate) processes: HashMap<InstanceId, String>,
 }
 
 /// Opens the connection that holds this instance's lock, and writes its row.
-pub(super) async fn join(inner: &Inner) -> Result<Session> {
+pub(crate) async fn join(inner: &Inner) -> Result<Session> {
     let mut session = inner.connect_to_listen().await?;
     keep_alive(inner, &mut session).await?;
     Ok(session)
@@ -89,7 +89,7 @@ pub(super) async fn join(inner: &Inner) -> Result<Session> {
 
 /// Sends heartbeats and notifications until the writer exits, then deletes this instance's row.
 /// Also applies the additions whose tables were locked when the journal was opened.
-pub(super) async fn run(inner: &Inner, joined: Session, additions: [PendingAddition; 2]) {
+pub(crate) async fn run(inner: &Inner, joined: Session, additions: [PendingAddition; 2]) {
     let ([mut bytes, mut tails], mut watch) = (additions, Watch::new());
     let (mut connection, channel) = (Some(joined), inner.channel());
     let mut ended = inner.has_writer_exited.subscribe();
@@ -172,7 +172,7 @@ async fn keep_alive(inner: &Inner, session: &mut Session) -> Result<()> {
 }
 
 /// Deletes the rows of instances that died long ago and own nothing.
-pub(super) async fn delete_dead(connection: &Connection, dead: &[InstanceId]) -> Result<()> {
+pub(crate) async fn delete_dead(connection: &Connection, dead: &[InstanceId]) -> Result<()> {
     if dead.is_empty() {
         return Ok(());
     }
@@ -181,7 +181,7 @@ pub(super) async fn delete_dead(connection: &Connection, dead: &[InstanceId]) ->
 }
 
 /// Classifies the named instances, or all instances, as live or dead.
-pub(super) async fn list(
+pub(crate) async fn list(
     connection: &Connection,
     inner: &Inner,
     named: Option<&[String]>,

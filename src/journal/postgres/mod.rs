@@ -20,28 +20,22 @@
 mod adopt;
 mod arrival;
 mod backup;
-mod batch;
 mod changes;
 mod deliveries;
 mod error;
 mod event_table;
-mod events;
 mod horizon;
 mod instances;
 mod notifications;
 mod options;
 mod pool;
-mod queue;
 mod reader;
 mod run_table;
 mod runs;
 mod shared;
-mod statement;
 mod table;
-mod tails;
-mod validation;
 mod values;
-mod writer;
+mod writing;
 
 use std::panic::{self, AssertUnwindSafe};
 use std::path::PathBuf;
@@ -57,14 +51,14 @@ pub use self::backup::restore;
 pub use self::options::{ConnectionPool, PostgresJournalOptions};
 pub use crate::db::postgres::is_address as is_postgres;
 
-use self::batch::Statements;
 use self::error::{Connection, Result, Session, StorageError};
 use self::pool::Pool;
-use self::queue::Request;
 use self::reader::Reader;
 use self::shared::Inner;
 use self::values::Timestamptz;
-use self::writer::Writer;
+use self::writing::batch::Statements;
+use self::writing::queue::Request;
+use self::writing::writer::Writer;
 use super::changes::NewChanges;
 use super::runs::Runs;
 use super::streams::Streams;
@@ -216,7 +210,7 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
         }
         let cluster = cluster(&connection).await?;
         let joined = instances::join(inner).await?;
-        let statements = batch::prepare(&connection, has_bytes, has_events).await?;
+        let statements = writing::batch::prepare(&connection, has_bytes, has_events).await?;
         Ok(Opened { cluster, writer: (connection, statements), joined, additions: [bytes, tails] })
     };
     let opened = opened.await.map_err(cannot)?;

@@ -16,7 +16,7 @@ use crate::journal::queue::Listener;
 use crate::model::ids::CoordinationId;
 
 /// The channel, without its scope.
-pub(super) const CHANNEL: &str = "unanimity_runs";
+pub(crate) const CHANNEL: &str = "unanimity_runs";
 /// The prefix of the notification that a run has published a value.
 const PUBLISHED: &str = "published:";
 const SEND: &str = "SELECT count(pg_notify($1, it)) FROM unnest($2::text[]) AS it";
@@ -25,30 +25,30 @@ const WOKEN_IDS_MAX: usize = 256;
 
 /// The notifications that have not been sent, by their run and whether they are for its readers.
 #[derive(Default)]
-pub(super) struct Outbox {
+pub(crate) struct Outbox {
     payloads: Mutex<BTreeMap<(CoordinationId, bool), String>>,
     added: Notify,
 }
 
 impl Outbox {
-    pub(super) fn message(&self, run: &CoordinationId, messages: u64, is_asleep: bool) {
+    pub(crate) fn message(&self, run: &CoordinationId, messages: u64, is_asleep: bool) {
         let payload = format!("{} {messages} {run}", u8::from(is_asleep));
         lock(&self.payloads).insert((run.clone(), false), payload);
         self.added.notify_one();
     }
 
-    pub(super) fn published(&self, run: &CoordinationId) {
+    pub(crate) fn published(&self, run: &CoordinationId) {
         lock(&self.payloads).insert((run.clone(), true), format!("{PUBLISHED}{run}"));
         self.added.notify_one();
     }
 
     /// Waits until there may be something to send.
-    pub(super) async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         self.added.notified().await;
     }
 
     /// Sends the notifications. If the connection is lost, they are kept for the next one.
-    pub(super) async fn send(&self, connection: &Connection, channel: &str) -> Result<()> {
+    pub(crate) async fn send(&self, connection: &Connection, channel: &str) -> Result<()> {
         let taken = std::mem::take(&mut *lock(&self.payloads));
         if taken.is_empty() {
             return Ok(());
@@ -67,7 +67,7 @@ impl Outbox {
 }
 
 /// Passes a notification to the listener.
-pub(super) fn receive(payload: &str, listener: &Listener, woken: &Woken) -> Option<()> {
+pub(crate) fn receive(payload: &str, listener: &Listener, woken: &Woken) -> Option<()> {
     if let Some(run) = payload.strip_prefix(PUBLISHED) {
         listener.published(&CoordinationId::new(run).ok()?);
         return Some(());
@@ -85,10 +85,10 @@ pub(super) fn receive(payload: &str, listener: &Listener, woken: &Woken) -> Opti
 /// The suspended runs that were reported as woken, and that may not have been adopted. Finding them
 /// by id costs the same however many dead entries the index of due runs has.
 #[derive(Default)]
-pub(super) struct Woken(Mutex<BTreeSet<String>>);
+pub(crate) struct Woken(Mutex<BTreeSet<String>>);
 
 impl Woken {
-    pub(super) fn add(&self, run: &str) {
+    pub(crate) fn add(&self, run: &str) {
         let mut ids = lock(&self.0);
         if ids.len() <= WOKEN_IDS_MAX {
             ids.insert(run.to_owned());
@@ -96,7 +96,7 @@ impl Woken {
     }
 
     /// Takes the ids. `None` if there were too many.
-    pub(super) fn take(&self) -> Option<Vec<String>> {
+    pub(crate) fn take(&self) -> Option<Vec<String>> {
         let ids = std::mem::take(&mut *lock(&self.0));
         (ids.len() <= WOKEN_IDS_MAX).then(|| ids.into_iter().collect())
     }

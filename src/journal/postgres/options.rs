@@ -57,11 +57,11 @@ impl Default for ConnectionPool {
 impl ConnectionPool {
     const FOR_WRITER_AND_HEARTBEAT: usize = 2;
 
-    pub(super) fn for_queries(&self) -> usize {
+    pub(crate) fn for_queries(&self) -> usize {
         self.most.saturating_sub(Self::FOR_WRITER_AND_HEARTBEAT).max(1)
     }
 
-    pub(super) fn kept_for_queries(&self) -> usize {
+    pub(crate) fn kept_for_queries(&self) -> usize {
         self.least.saturating_sub(Self::FOR_WRITER_AND_HEARTBEAT).min(self.for_queries())
     }
 }

@@ -15,7 +15,7 @@ const TRIM_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// How long to wait when there are no surplus connections. Returning a connection ends the wait.
 const NOTHING_TO_TRIM: Duration = Duration::from_secs(3_600);
 
-pub(super) struct Pool<'a> {
+pub(crate) struct Pool<'a> {
     inner: &'a Inner,
     /// Whether the pool's queries select by key.
     is_for_keys: bool,
@@ -24,18 +24,18 @@ pub(super) struct Pool<'a> {
 }
 
 impl<'a> Pool<'a> {
-    pub(super) fn new(inner: &'a Inner) -> Self {
+    pub(crate) fn new(inner: &'a Inner) -> Self {
         Self { inner, is_for_keys: false, idle: RefCell::new(Vec::new()) }
     }
 
     /// A pool for queries that select by key.
-    pub(super) fn for_keys(inner: &'a Inner) -> Self {
+    pub(crate) fn for_keys(inner: &'a Inner) -> Self {
         Self { is_for_keys: true, ..Self::new(inner) }
     }
 
     /// Opens the permanent connections. Errors are ignored, because a missing connection is opened
     /// on demand.
-    pub(super) async fn warm(&self) {
+    pub(crate) async fn warm(&self) {
         let kept = self.inner.options.pool.kept_for_queries();
         // If only one connection is kept, wait for the first query, which often never comes.
         for _ in (0..kept).filter(|_| kept > 1) {
@@ -44,7 +44,7 @@ impl<'a> Pool<'a> {
         }
     }
 
-    pub(super) async fn take(&self) -> Result<Connection> {
+    pub(crate) async fn take(&self) -> Result<Connection> {
         while let Some((connection, _)) = self.pop() {
             if !connection.client.is_closed() {
                 return Ok(connection);
@@ -57,12 +57,12 @@ impl<'a> Pool<'a> {
         }
     }
 
-    pub(super) fn check_in(&self, connection: Connection) {
+    pub(crate) fn check_in(&self, connection: Connection) {
         self.idle.borrow_mut().push((connection, Instant::now()));
     }
 
     /// Closes surplus connections that have been idle for too long.
-    pub(super) fn trim(&self) {
+    pub(crate) fn trim(&self) {
         let pool = self.inner.options.pool;
         let mut idle = self.idle.borrow_mut();
         while idle.len() > pool.kept_for_queries()
@@ -73,7 +73,7 @@ impl<'a> Pool<'a> {
     }
 
     /// How long to wait before the next [`Self::trim`].
-    pub(super) fn next_trim(&self) -> Duration {
+    pub(crate) fn next_trim(&self) -> Duration {
         let pool = self.inner.options.pool;
         let idle = self.idle.borrow();
         let surplus = idle.first().filter(|_| idle.len() > pool.kept_for_queries());

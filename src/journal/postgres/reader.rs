@@ -20,13 +20,13 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::error::{Connection, Result, StorageError};
-use super::events::unsigned;
 use super::horizon::Holder;
 use super::pool::Pool;
-use super::queue::Request;
 use super::shared::Inner;
 use super::table::{self, COLUMNS, StoredRow, first, get};
 use super::values::Timestamptz;
+use super::writing::events::unsigned;
+use super::writing::queue::Request;
 use super::{PostgresJournal, event_table, instances, run_table};
 use crate::journal::queue::Request as _;
 use crate::journal::{
@@ -36,8 +36,8 @@ use crate::model::ids::CoordinationId;
 use crate::model::outcome::TransactionState;
 use crate::model::privacy::TOMBSTONE_PREFIX;
 use crate::model::request::CoordinationType;
-use crate::model::sleep::ASLEEP;
 use crate::model::time::Timestamp;
+use crate::model::workflow::sleep::ASLEEP;
 
 const RETRY_WAIT: Duration = Duration::from_millis(100);
 /// The number of rows fetched per page in a text search.
@@ -81,16 +81,16 @@ const COUNT_ENDED: &str = "SELECT count(*) FROM coordination_transactions ended 
      WHERE created_at < $1 AND completed_at < $1 AND NOT {is_needed} AND {kinds}";
 
 /// Serves requests, each on a separate connection.
-pub(super) struct Reader<'a> {
-    pub(super) inner: &'a Inner,
-    pub(super) pool: Pool<'a>,
+pub(crate) struct Reader<'a> {
+    pub(crate) inner: &'a Inner,
+    pub(crate) pool: Pool<'a>,
     /// The connections for statements that select by key.
-    pub(super) by_key: Pool<'a>,
+    pub(crate) by_key: Pool<'a>,
 }
 
 impl Reader<'_> {
     /// Runs until the writer has exited and every request has been served.
-    pub(super) async fn run(self, mut requests: UnboundedReceiver<Request>) {
+    pub(crate) async fn run(self, mut requests: UnboundedReceiver<Request>) {
         let mut ended = self.inner.has_writer_exited.subscribe();
         let most = self.inner.options.pool.for_queries();
         let mut working: FuturesUnordered<LocalBoxFuture<'_, ()>> = FuturesUnordered::new();
@@ -137,7 +137,7 @@ impl Reader<'_> {
 
 /// A request that removes one batch, and queues the next one behind other requests. `before` is the
 /// number removed so far.
-pub(super) fn removal(
+pub(crate) fn removal(
     inner: &Arc<Inner>,
     cutoff: Timestamp,
     removable: Removable,
@@ -188,7 +188,7 @@ async fn with_retries<T>(
     }
 }
 
-pub(super) async fn find_unknown(
+pub(crate) async fn find_unknown(
     connection: &Connection,
     ids: &[CoordinationId],
 ) -> Result<Vec<CoordinationId>> {
@@ -201,7 +201,7 @@ pub(super) async fn find_unknown(
     Ok(unknown.cloned().collect())
 }
 
-pub(super) async fn unsettled(
+pub(crate) async fn unsettled(
     connection: &Connection,
     ids: &[CoordinationId],
 ) -> Result<Vec<crate::journal::Unsettled>> {
@@ -234,7 +234,7 @@ fn awake() -> String {
     format!("t.coordination_id = ANY(ARRAY({before} UNION ALL {behind}))")
 }
 
-pub(super) async fn history(
+pub(crate) async fn history(
     connection: &Connection,
     filter: &HistoryFilter,
 ) -> Result<Vec<StoredCoordination>> {
@@ -286,7 +286,7 @@ pub(super) async fn history(
     }
 }
 
-pub(super) async fn status(connection: &Connection, inner: &Inner) -> Result<JournalStatus> {
+pub(crate) async fn status(connection: &Connection, inner: &Inner) -> Result<JournalStatus> {
     let sql =
         format!("SELECT state, count(*) FROM coordination_transactions WHERE {IS_WORK} GROUP BY 1");
     let mut states = HashMap::new();
@@ -299,7 +299,7 @@ pub(super) async fn status(connection: &Connection, inner: &Inner) -> Result<Jou
     Ok(JournalStatus { states, ..status_without_counts(connection, inner).await? })
 }
 
-pub(super) async fn status_without_counts(
+pub(crate) async fn status_without_counts(
     connection: &Connection,
     inner: &Inner,
 ) -> Result<JournalStatus> {
@@ -317,7 +317,7 @@ pub(super) async fn status_without_counts(
     })
 }
 
-pub(super) async fn server_facts(connection: &Connection) -> Result<Vec<(String, String)>> {
+pub(crate) async fn server_facts(connection: &Connection) -> Result<Vec<(String, String)>> {
     let rows = connection.query(SERVER_FACTS, &[]).await?;
     let facts = rows.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?)));
     let mut facts: Vec<(String, String)> = facts.collect::<Result<_>>()?;
@@ -327,7 +327,7 @@ pub(super) async fn server_facts(connection: &Connection) -> Result<Vec<(String,
     Ok(facts)
 }
 
-pub(super) async fn count_ended(
+pub(crate) async fn count_ended(
     connection: &Connection,
     cutoff: Timestamptz,
     removable: &Removable,
@@ -360,7 +360,7 @@ async fn remove(
 }
 
 /// A query, together with its caller's reply.
-pub(super) trait Query: Send {
+pub(crate) trait Query: Send {
     /// Runs the query, retrying while the server is unreachable.
     fn run<'a>(self: Box<Self>, inner: &'a Inner, pool: &'a Pool<'a>) -> LocalBoxFuture<'a, ()>;
 
@@ -390,7 +390,7 @@ where
 }
 
 /// Runs the queries of the `Streams` port until the writer, which sends them, exits.
-pub(super) async fn run_streams(inner: &Inner, mut queries: UnboundedReceiver<Box<dyn Query>>) {
+pub(crate) async fn run_streams(inner: &Inner, mut queries: UnboundedReceiver<Box<dyn Query>>) {
     let pool = Pool::for_keys(inner);
     loop {
         tokio::select! {
@@ -404,7 +404,7 @@ pub(super) async fn run_streams(inner: &Inner, mut queries: UnboundedReceiver<Bo
     }
 }
 
-pub(super) fn boxed<T: 'static>(
+pub(crate) fn boxed<T: 'static>(
     reply: JournalReply<T>,
     query: impl AsyncFn(&Connection, &Inner) -> Result<T> + Send + 'static,
 ) -> Box<dyn Query> {
@@ -412,7 +412,7 @@ pub(super) fn boxed<T: 'static>(
 }
 
 impl PostgresJournal {
-    pub(super) fn query<T: 'static>(
+    pub(crate) fn query<T: 'static>(
         &self,
         reply: JournalReply<T>,
         query: impl AsyncFn(&Connection, &Inner) -> Result<T> + Send + 'static,
@@ -420,7 +420,7 @@ impl PostgresJournal {
         self.inner.queue.submit(Request::Query(boxed(reply, query)));
     }
 
-    pub(super) fn query_streams<T: 'static>(
+    pub(crate) fn query_streams<T: 'static>(
         &self,
         reply: JournalReply<T>,
         query: impl AsyncFn(&Connection, &Inner) -> Result<T> + Send + 'static,

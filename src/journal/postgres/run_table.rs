@@ -14,30 +14,30 @@ use std::sync::{Arc, LazyLock};
 use tokio_postgres::types::ToSql;
 
 use super::error::{Connection, Result, StorageError};
-use super::statement::{self, Composition, Parameter};
 use super::table::{self, COLUMN_COUNT, COLUMNS, StoredRow, first, get};
-use super::tails;
-use super::validation::{CachedCoordination, RowChange, View};
 use super::values::Timestamptz;
+use super::writing::statement::{self, Composition, Parameter};
+use super::writing::tails;
+use super::writing::validation::{CachedCoordination, RowChange, View};
 use crate::db::postgres::migration::{JOURNAL, JOURNAL_SCHEMA_WITH_RUNS};
 use crate::journal::run_list::{self, Argument};
 use crate::journal::runs::{self, RunFilter, RunQuery};
 use crate::journal::{StoredCoordination, Texts, row};
-use crate::model::census::{CensusQuery, RunCount};
 use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
-use crate::model::run::{RunLog, RunState};
-use crate::model::sleep::WOKEN_MAX;
 use crate::model::time::Timestamp;
+use crate::model::workflow::census::{CensusQuery, RunCount};
+use crate::model::workflow::run::{RunLog, RunState};
+use crate::model::workflow::sleep::WOKEN_MAX;
 
-pub(super) const TABLES: [&str; 3] = ["workflow_records", "workflow_runs", "workflow_labels"];
+pub(crate) const TABLES: [&str; 3] = ["workflow_records", "workflow_runs", "workflow_labels"];
 /// The number of records read per query in a text search.
 const RECORDS_PER_PAGE: i64 = 500;
 
 /// The rows that a batch adds to the tables, one array per column.
 #[derive(Default)]
 #[expect(clippy::type_complexity, reason = "each table is a tuple of its columns")]
-pub(super) struct RunColumns<'a> {
+pub(crate) struct RunColumns<'a> {
     records: (Vec<&'a str>, Vec<&'static str>, Vec<i64>, Vec<Timestamptz>, Vec<&'a str>),
     runs: (Vec<&'a str>, Vec<&'a str>, Vec<&'static str>, Vec<Timestamptz>, Vec<Option<String>>),
     labels: (Vec<&'a str>, Vec<&'a str>, Vec<&'a str>, Vec<Timestamptz>),
@@ -45,7 +45,7 @@ pub(super) struct RunColumns<'a> {
 }
 
 impl<'a> RunColumns<'a> {
-    pub(super) fn push(&mut self, change: &'a RowChange) {
+    pub(crate) fn push(&mut self, change: &'a RowChange) {
         let (stored, request) = (&change.stored, &*change.stored.request);
         let (id, created_at) = (request.id.as_str(), Timestamptz(stored.created_at));
         if let Some(before) = change.before.as_ref().filter(|it| it.kept() != stored.kept()) {
@@ -91,7 +91,7 @@ impl<'a> RunColumns<'a> {
     }
 
     #[expect(clippy::many_single_char_names, reason = "they are the columns, in order")]
-    pub(super) fn add_to<'b>(&'b self, parts: &mut Composition<'b>) {
+    pub(crate) fn add_to<'b>(&'b self, parts: &mut Composition<'b>) {
         let (a, b, c, d, e) = &self.records;
         parts.add(!a.is_empty(), &statement::RUN_RECORDS, &[a, b, c, d, e]);
         let (a, b, c, d, e) = &self.runs;
@@ -104,18 +104,18 @@ impl<'a> RunColumns<'a> {
 }
 
 /// The schema version of the journal.
-pub(super) async fn version(connection: &Connection) -> Result<u32> {
+pub(crate) async fn version(connection: &Connection) -> Result<u32> {
     let sql = format!("SELECT version FROM {}", JOURNAL.version_table);
     Ok(u32::try_from(first::<i32>(&connection.query(&sql, &[]).await?)?).unwrap_or(0))
 }
 
 /// Whether the tables are in use, so that the index has every run.
-pub(super) async fn are_enabled(connection: &Connection) -> Result<bool> {
+pub(crate) async fn are_enabled(connection: &Connection) -> Result<bool> {
     Ok(version(connection).await? == JOURNAL_SCHEMA_WITH_RUNS)
 }
 
 /// Sets the schema version that goes with the contents, after a restore or a move.
-pub(super) fn version_sql() -> String {
+pub(crate) fn version_sql() -> String {
     format!(
         "UPDATE {} SET version = {JOURNAL_SCHEMA_WITH_RUNS} \
          WHERE EXISTS (SELECT FROM workflow_records)",
@@ -124,7 +124,7 @@ pub(super) fn version_sql() -> String {
 }
 
 /// Indexes the runs of earlier releases, and sets the version that those releases cannot open.
-pub(super) fn enable_sql() -> String {
+pub(crate) fn enable_sql() -> String {
     let (table, version) = (JOURNAL.version_table, JOURNAL_SCHEMA_WITH_RUNS);
     format!(
         "WITH enabled AS (UPDATE {table} SET version = {version} WHERE version < {version} \
@@ -148,7 +148,7 @@ pub(super) fn enable_sql() -> String {
 
 /// The suspended runs of these workflows that are due, each with its workflow. With `among`, only
 /// those with these ids.
-pub(super) async fn due(
+pub(crate) async fn due(
     connection: &Connection,
     stores: &[&str],
     now: Timestamp,
@@ -170,7 +170,7 @@ pub(super) async fn due(
 }
 
 /// Reads a run's records.
-pub(super) async fn read(
+pub(crate) async fn read(
     connection: &Connection,
     id: &CoordinationId,
     query: RunQuery,
@@ -213,7 +213,7 @@ pub(super) async fn read(
 }
 
 /// Lists runs, newest first.
-pub(super) async fn list(
+pub(crate) async fn list(
     connection: &Connection,
     filter: &RunFilter,
 ) -> Result<Vec<StoredCoordination>> {
@@ -246,7 +246,7 @@ pub(super) async fn list(
 }
 
 /// Counts runs.
-pub(super) async fn count(connection: &Connection, query: &CensusQuery) -> Result<Vec<RunCount>> {
+pub(crate) async fn count(connection: &Connection, query: &CensusQuery) -> Result<Vec<RunCount>> {
     // With a plain equality, the planner might scan the runs of all workflows in the order of time.
     let Some(counts) = run_list::counts(query, "ANY(ARRAY[w.workflow])") else {
         return Ok(Vec::new());
@@ -307,14 +307,14 @@ static INBOXES: LazyLock<String> = LazyLock::new(|| {
 
 /// Whether the writer serves this read. Only the history of a run that has not begun is certain to
 /// be short.
-pub(super) fn is_for_writer(cached: &CachedCoordination, query: RunQuery) -> bool {
+pub(crate) fn is_for_writer(cached: &CachedCoordination, query: RunQuery) -> bool {
     let is_queued =
         cached.stored.run.as_ref().is_some_and(|it| it.status.state == RunState::Queued);
     !query.with_history || is_queued
 }
 
 /// Reads the records of runs that are in `view`. A result is `None` if some are missing.
-pub(super) async fn read_inboxes(
+pub(crate) async fn read_inboxes(
     connection: &Connection,
     view: &mut View,
     reads: &[(CoordinationId, RunQuery)],

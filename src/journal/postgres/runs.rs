@@ -6,19 +6,19 @@
 use std::sync::atomic::Ordering;
 
 use super::error::{Connection, Result, StorageError};
-use super::queue::Request;
 use super::shared::Inner;
 use super::table::get;
 use super::values::Timestamptz;
+use super::writing::queue::Request;
 use super::{PostgresJournal, instances, reader, run_table};
 use crate::db::instance::can_read_runs;
 use crate::db::postgres::migration::{JOURNAL_SCHEMA_WITH_RUNS, create_run_tables};
 use crate::journal::runs::{Census, DUE_WORKFLOWS, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{Append, JournalReply, OpenCoordination, StoredCoordination};
-use crate::model::census::CensusQuery;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
-use crate::model::run::RunLog;
-use crate::model::sleep::{ASLEEP, READY, WOKEN};
+use crate::model::workflow::census::CensusQuery;
+use crate::model::workflow::run::RunLog;
+use crate::model::workflow::sleep::{ASLEEP, READY, WOKEN};
 
 const NO_TABLES: &str = "the journal's tables for workflows are missing, or the database user \
     lacks privileges on them; have the owner of the journal's tables run the output of \

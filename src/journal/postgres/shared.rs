@@ -13,7 +13,7 @@ use super::COMPONENT;
 use super::error::{Connection, Result, Session, StorageError};
 use super::notifications::{self, CHANNEL, Outbox, Woken};
 use super::options::PostgresJournalOptions;
-use super::queue::{Queue, Request};
+use super::writing::queue::{Queue, Request};
 use crate::base::sync::lock;
 use crate::db::instance::mint_instance_id;
 use crate::db::postgres::{
@@ -30,39 +30,39 @@ const CONNECTION_OPTIONS: ConnectionOptions = ConnectionOptions {
 };
 
 /// Inserts a row for a write that is rolled back.
-pub(super) const TEST_ROW: &str = "INSERT INTO coordination_records \
+pub(crate) const TEST_ROW: &str = "INSERT INTO coordination_records \
      (coordination_id, version, epoch, kind, recorded_at, body) \
      VALUES ('test of process ' || pg_backend_pid(), 0, 0, 'test', now(), repeat('x', 1000))";
 
 /// The state of an open journal.
-pub(super) struct Inner {
-    pub(super) server: Server,
-    pub(super) own: InstanceId,
-    pub(super) queue: Queue,
-    pub(super) options: PostgresJournalOptions,
+pub(crate) struct Inner {
+    pub(crate) server: Server,
+    pub(crate) own: InstanceId,
+    pub(crate) queue: Queue,
+    pub(crate) options: PostgresJournalOptions,
     /// Whether the writer has written its last record.
-    pub(super) has_writer_exited: watch::Sender<bool>,
+    pub(crate) has_writer_exited: watch::Sender<bool>,
     /// Whether the tables have the column for binary data stored outside the JSON.
-    pub(super) has_bytes: AtomicBool,
+    pub(crate) has_bytes: AtomicBool,
     /// Whether the event tables existed when the journal was opened.
-    pub(super) has_events: AtomicBool,
+    pub(crate) has_events: AtomicBool,
     /// Whether the tables of workflow runs exist, and whether runs may be recorded.
-    pub(super) has_run_tables: AtomicBool,
-    pub(super) are_runs_enabled: AtomicBool,
+    pub(crate) has_run_tables: AtomicBool,
+    pub(crate) are_runs_enabled: AtomicBool,
     /// Whether queues could have tails at the latest heartbeat.
-    pub(super) has_tails: AtomicBool,
-    pub(super) outbox: Outbox,
-    pub(super) woken: Arc<Woken>,
+    pub(crate) has_tails: AtomicBool,
+    pub(crate) outbox: Outbox,
+    pub(crate) woken: Arc<Woken>,
     /// Whether this process has tried to create the index for reads of the stores.
-    pub(super) has_tried_index: AtomicBool,
+    pub(crate) has_tried_index: AtomicBool,
     /// See [`crate::journal::Journal::take_foreign_changes`].
-    pub(super) has_foreign_changes: AtomicBool,
+    pub(crate) has_foreign_changes: AtomicBool,
     /// The scope of the journal's schema, once it has been opened.
     scope: OnceLock<Scope>,
     /// The reader's channel, for requests that need not wait for queued records.
-    pub(super) reader: OnceLock<UnboundedSender<Request>>,
+    pub(crate) reader: OnceLock<UnboundedSender<Request>>,
     /// How many times this process has checked for coordinations to adopt.
-    pub(super) adoptions: AtomicU32,
+    pub(crate) adoptions: AtomicU32,
     reconnected_at: Mutex<Option<Instant>>,
     /// The last error from each source, indexed by [`HealthSource`].
     errors: Mutex<[Option<JournalError>; 2]>,
@@ -71,13 +71,13 @@ pub(super) struct Inner {
 /// The task that reports whether the journal is writable. The heartbeat is needed because an idle
 /// writer cannot detect a failure.
 #[derive(Clone, Copy)]
-pub(super) enum HealthSource {
+pub(crate) enum HealthSource {
     Writer,
     Heartbeat,
 }
 
 impl Inner {
-    pub(super) fn new(server: Server, own: InstanceId, options: PostgresJournalOptions) -> Self {
+    pub(crate) fn new(server: Server, own: InstanceId, options: PostgresJournalOptions) -> Self {
         Self {
             server,
             own,
@@ -102,7 +102,7 @@ impl Inner {
     }
 
     /// The state of a new instance in the database at `dsn`. Errors name `path`.
-    pub(super) fn at(
+    pub(crate) fn at(
         dsn: &str,
         options: PostgresJournalOptions,
         path: &str,
@@ -113,7 +113,7 @@ impl Inner {
     }
 
     /// Sends a request straight to the reader, without waiting for queued records.
-    pub(super) fn send_to_reader(&self, request: Request) {
+    pub(crate) fn send_to_reader(&self, request: Request) {
         match self.reader.get() {
             Some(reader) if !self.queue.is_shut() => {
                 if let Err(unsent) = reader.send(request) {
@@ -125,12 +125,12 @@ impl Inner {
     }
 
     /// Why the journal cannot be written, if a failure is known.
-    pub(super) fn error(&self) -> Option<JournalError> {
+    pub(crate) fn error(&self) -> Option<JournalError> {
         lock(&self.errors).iter().flatten().next().cloned()
     }
 
     /// Records a source's status, and notifies the listener if the journal's health has changed.
-    pub(super) fn report_health(&self, source: HealthSource, error: Option<JournalError>) {
+    pub(crate) fn report_health(&self, source: HealthSource, error: Option<JournalError>) {
         let was_healthy = self.error().is_none();
         lock(&self.errors)[source as usize] = error;
         let error = self.error();
@@ -140,17 +140,17 @@ impl Inner {
     }
 
     /// The server and database, for display.
-    pub(super) fn label(&self) -> &str {
+    pub(crate) fn label(&self) -> &str {
         &self.server.label
     }
 
     /// Opens a general-purpose connection.
-    pub(super) async fn connect(&self) -> Result<Connection> {
+    pub(crate) async fn connect(&self) -> Result<Connection> {
         self.open_confirmed(&CONNECTION_OPTIONS).await
     }
 
     /// Opens a connection for statements that select by key.
-    pub(super) async fn connect_for_keys(&self) -> Result<Connection> {
+    pub(crate) async fn connect_for_keys(&self) -> Result<Connection> {
         let options = ConnectionOptions { forces_indexes: true, ..CONNECTION_OPTIONS };
         self.open_confirmed(&options).await
     }
@@ -166,12 +166,12 @@ impl Inner {
     }
 
     /// The channel on which messages and published values are announced.
-    pub(super) fn channel(&self) -> String {
+    pub(crate) fn channel(&self) -> String {
         self.scope.get().cloned().unwrap_or_default().name(CHANNEL)
     }
 
     /// Like [`Self::connect_for_keys`], and reports the messages that other processes announce.
-    pub(super) async fn connect_to_listen(&self) -> Result<Session> {
+    pub(crate) async fn connect_to_listen(&self) -> Result<Session> {
         let options = ConnectionOptions { forces_indexes: true, ..CONNECTION_OPTIONS };
         let (listener, woken) = (self.queue.listener.clone(), Arc::clone(&self.woken));
         let notified = move |notification: tokio_postgres::Notification| {
@@ -192,11 +192,11 @@ impl Inner {
     }
 
     /// When this instance last reconnected, if it has ever lost its connection.
-    pub(super) fn reconnected_at(&self) -> Option<Instant> {
+    pub(crate) fn reconnected_at(&self) -> Option<Instant> {
         *lock(&self.reconnected_at)
     }
 
-    pub(super) fn set_reconnected(&self) {
+    pub(crate) fn set_reconnected(&self) {
         *lock(&self.reconnected_at) = Some(Instant::now());
         self.queue.listener.notifications_lost();
     }

@@ -8,8 +8,8 @@ use std::sync::{Arc, LazyLock};
 use tokio_postgres::Row;
 
 use super::error::{Connection, Result, StorageError};
-use super::tails;
 use super::values::{Timestamptz, stores_in};
+use super::writing::tails;
 use crate::journal::queue::Pending;
 use crate::journal::row::{CoordinationRow, invalid, json};
 use crate::journal::texts::SEARCHED_COLUMNS;
@@ -20,30 +20,30 @@ use crate::model::time::Timestamp;
 
 /// The columns of table `t` that [`StoredRow::read`] needs. The last one is NULL if the table has
 /// no `bytes` column, because the name then resolves to the outer query's column.
-pub(super) const COLUMNS: &str = "t.coordination_id, t.coordination_type, \
+pub(crate) const COLUMNS: &str = "t.coordination_id, t.coordination_type, \
     t.participating_stores, t.operations::text, t.state, t.timeout_us, t.consistency_level, \
     t.metadata::text, t.created_at, t.updated_at, t.completed_at, t.owner, t.epoch, t.decision, \
     t.reason_code, t.reason_message, t.outcome::text, t.stores_summary::text, \
     t.steps_summary::text, t.lock_tokens, t.version, t.begun_by, t.begun_epoch, t.position, \
     (SELECT (SELECT bytes FROM (SELECT t.*) AS own) FROM (SELECT NULL::bytea AS bytes) AS absent)";
 
-pub(super) const COLUMN_COUNT: usize = 25;
+pub(crate) const COLUMN_COUNT: usize = 25;
 
 /// A decoded row.
-pub(super) struct StoredRow {
-    pub(super) stored: StoredCoordination,
+pub(crate) struct StoredRow {
+    pub(crate) stored: StoredCoordination,
     /// The number of records of the coordination.
-    pub(super) version: i64,
+    pub(crate) version: i64,
     begun_by: InstanceId,
     begun_epoch: u32,
     /// The identities of the stores, from the begin record.
-    pub(super) identities: Vec<Option<Timestamp>>,
-    pub(super) position: i64,
+    pub(crate) identities: Vec<Option<Timestamp>>,
+    pub(crate) position: i64,
 }
 
 impl StoredRow {
     /// Decodes a row selected with [`COLUMNS`].
-    pub(super) fn read(row: &Row) -> Result<Self> {
+    pub(crate) fn read(row: &Row) -> Result<Self> {
         let id: &str = get(row, 0)?;
         Self::columns(row, id).map_err(|error| error.in_row("coordination_transactions", id))
     }
@@ -91,7 +91,7 @@ impl StoredRow {
     }
 
     /// Rebuilds the begin record from the row, and prepends it to the later records.
-    pub(super) fn open(self, records: Vec<(Timestamp, Record)>) -> OpenCoordination {
+    pub(crate) fn open(self, records: Vec<(Timestamp, Record)>) -> OpenCoordination {
         let stored = self.stored;
         let begin = Record::Begin {
             request: Arc::clone(&stored.request),
@@ -110,7 +110,7 @@ impl StoredRow {
 }
 
 /// Whether a row selected with [`COLUMNS`] may contain the filter's search strings.
-pub(super) fn may_match(row: &Row, filter: &HistoryFilter) -> Result<bool> {
+pub(crate) fn may_match(row: &Row, filter: &HistoryFilter) -> Result<bool> {
     let Some(texts) = &filter.texts else { return Ok(true) };
     for index in SEARCHED_COLUMNS {
         if get::<Option<&str>>(row, index)?.is_some_and(|column| texts.match_json(column)) {
@@ -121,12 +121,12 @@ pub(super) fn may_match(row: &Row, filter: &HistoryFilter) -> Result<bool> {
 }
 
 /// The row's sort key in chronological order.
-pub(super) fn sort_key_of(row: &Row) -> Result<(Option<Timestamptz>, i64)> {
+pub(crate) fn sort_key_of(row: &Row) -> Result<(Option<Timestamptz>, i64)> {
     Ok((Some(get(row, 8)?), get(row, 23)?))
 }
 
 /// Loads the rows with these ids.
-pub(super) async fn find(connection: &Connection, ids: &[&str]) -> Result<Vec<StoredRow>> {
+pub(crate) async fn find(connection: &Connection, ids: &[&str]) -> Result<Vec<StoredRow>> {
     static SQL: LazyLock<String> = LazyLock::new(|| {
         format!(
             "SELECT {COLUMNS} FROM unnest($1::text[]) AS id \
@@ -140,7 +140,7 @@ pub(super) async fn find(connection: &Connection, ids: &[&str]) -> Result<Vec<St
 }
 
 /// Loads the tombstones that reject begins of this batch.
-pub(super) async fn tombstones_of(
+pub(crate) async fn tombstones_of(
     connection: &Connection,
     batch: &[&Pending],
 ) -> Result<Vec<StoredRow>> {
@@ -155,7 +155,7 @@ pub(super) async fn tombstones_of(
 }
 
 /// Loads the records of open coordinations, except their begins, each with its coordination id.
-pub(super) async fn records(
+pub(crate) async fn records(
     connection: &Connection,
     ids: &[&str],
 ) -> Result<Vec<(String, Timestamp, Record)>> {
@@ -171,7 +171,7 @@ pub(super) async fn records(
     rows.iter().map(read).collect()
 }
 
-pub(super) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(
+pub(crate) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(
     row: &'a Row,
     index: usize,
 ) -> Result<T> {
@@ -179,7 +179,7 @@ pub(super) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(
 }
 
 /// The first column of the first row, or the default value if there are no rows.
-pub(super) fn first<'a, T: tokio_postgres::types::FromSql<'a> + Default>(
+pub(crate) fn first<'a, T: tokio_postgres::types::FromSql<'a> + Default>(
     rows: &'a [Row],
 ) -> Result<T> {
     rows.first().map_or_else(|| Ok(T::default()), |row| get(row, 0))

@@ -15,7 +15,7 @@ const SERVER_EPOCH: i64 = 946_684_800_000_000;
 
 /// A timestamp, encoded as `timestamptz`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Timestamptz(pub(super) Timestamp);
+pub(crate) struct Timestamptz(pub(crate) Timestamp);
 
 impl ToSql for Timestamptz {
     fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
@@ -37,13 +37,13 @@ impl FromSql<'_> for Timestamptz {
 }
 
 /// Replaces NUL characters, which PostgreSQL does not allow in text.
-pub(super) fn without_nul(text: &str) -> String {
+pub(crate) fn without_nul(text: &str) -> String {
     text.replace('\0', "\u{fffd}")
 }
 
 /// Formats names as a PostgreSQL array literal. An array of arrays would require all inner arrays
 /// to have the same length.
-pub(super) fn text_array(names: &[StoreName]) -> String {
+pub(crate) fn text_array(names: &[StoreName]) -> String {
     let mut list = String::from("{");
     for name in names {
         list.push_str(if list.len() > 1 { ",\"" } else { "\"" });
@@ -61,14 +61,14 @@ pub(super) fn text_array(names: &[StoreName]) -> String {
 
 /// Formats the column `lock_tokens`: the fencing tokens, followed by the identities of the stores
 /// as negative numbers, which earlier releases skip.
-pub(super) fn token_array(locks: &[u64], stores: &[Option<Timestamp>]) -> String {
+pub(crate) fn token_array(locks: &[u64], stores: &[Option<Timestamp>]) -> String {
     let stores = stores.iter().map(|it| (-1 - it.map_or(0, |at| at.0.max(0))).to_string());
     let numbers: Vec<String> = locks.iter().map(u64::to_string).chain(stores).collect();
     format!("{{{}}}", numbers.join(","))
 }
 
 /// The identities of the stores in a [`token_array`].
-pub(super) fn stores_in(tokens: &[i64]) -> Vec<Option<Timestamp>> {
+pub(crate) fn stores_in(tokens: &[i64]) -> Vec<Option<Timestamp>> {
     let stores = tokens.iter().filter(|token| **token < 0);
     stores.map(|token| (*token != -1).then(|| Timestamp(-1 - token))).collect()
 }

@@ -17,10 +17,10 @@ use crate::journal::{
 use crate::model::ids::InstanceId;
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
-use crate::model::run::RunState;
-use crate::model::sleep::wake_key;
 use crate::model::stream::Snapshot;
 use crate::model::time::Timestamp;
+use crate::model::workflow::run::RunState;
+use crate::model::workflow::sleep::wake_key;
 use crate::protocol::replica::{self, Command, MoveChange, MoveState, MoveStep, Rules};
 
 /// Sends every step twice, as if a response had been lost.

@@ -9,12 +9,12 @@ use crate::journal::runs::{self, Census, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{
     JournalError, JournalReply, JournalStatus, OpenCoordination, StoredCoordination, fold,
 };
-use crate::model::census::CensusQuery;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
-use crate::model::run::{RunLog, RunState};
-use crate::model::sleep::WOKEN;
 use crate::model::time::Timestamp;
+use crate::model::workflow::census::CensusQuery;
+use crate::model::workflow::run::{RunLog, RunState};
+use crate::model::workflow::sleep::WOKEN;
 use crate::protocol::replica::{Command, Coordination, Replica, Rules, RunKey};
 
 impl Runs for ReplicatedJournal {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use rusqlite::{Connection, Transaction};
 
 use super::error::{LOG_FOLDER, Result, StorageError};
-use super::portion::TableBatch;
-use super::table_writer::Tables;
+use super::tables::table_batch::TableBatch;
+use super::tables::table_writer::Tables;
 use super::view::View;
 use super::writer::Writer;
 use super::{JournalOptions, log, tag_of};
@@ -27,7 +27,7 @@ const RELOADS_MAX: u32 = 20;
 impl Writer {
     /// Takes the log lock and runs `work` with an up-to-date view. After a failure the view is
     /// reloaded, because it may contain records that were not written.
-    pub(super) fn under_lock<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+    pub(crate) fn under_lock<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         if let Some(log) = &self.log {
             log.lock(self.options.busy_timeout)?;
         }
@@ -35,7 +35,7 @@ impl Writer {
     }
 
     /// Like [`Self::under_lock`], for a caller that already holds the lock. Releases the lock.
-    pub(super) fn under_held_lock<T>(
+    pub(crate) fn under_held_lock<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T>,
     ) -> Result<T> {
@@ -48,7 +48,7 @@ impl Writer {
     }
 
     /// Adds the records written by other processes to the view.
-    pub(super) fn catch_up(&mut self) -> Result<()> {
+    pub(crate) fn catch_up(&mut self) -> Result<()> {
         let (Some(log), Some(tables)) = (&mut self.log, self.tables.reading()) else {
             return Ok(());
         };
@@ -97,7 +97,7 @@ fn read_new_records(log: &mut SegmentLog, view: &mut View, tables: &Connection) 
 
 /// Like [`read_new_records`], but reloads the tables if another process has moved records into
 /// them.
-pub(super) fn read_all(log: &mut SegmentLog, view: &mut View, tables: &Connection) -> Result<()> {
+pub(crate) fn read_all(log: &mut SegmentLog, view: &mut View, tables: &Connection) -> Result<()> {
     match read_new_records(log, view, tables) {
         Err(StorageError::Log(LogError::Gap)) => reload(log, view, tables),
         read => read,
@@ -105,7 +105,7 @@ pub(super) fn read_all(log: &mut SegmentLog, view: &mut View, tables: &Connectio
 }
 
 /// Applies the log of `file` to its tables. Returns the address in the log's end marker, if any.
-pub(super) fn apply_log(
+pub(crate) fn apply_log(
     tables: &Transaction<'_>,
     file: &Path,
     cluster: &ClusterId,
@@ -131,7 +131,7 @@ pub(super) fn apply_log(
 
 /// Removes the log when the last process closes the journal, leaving a single file. The tables must
 /// already contain every record.
-pub(super) fn remove_log(
+pub(crate) fn remove_log(
     log: &mut SegmentLog,
     tables: &mut Tables,
     instances: &Instances,
@@ -152,6 +152,6 @@ pub(super) fn remove_log(
 
 /// Syncs the tables, which contain every record, after the log was removed. The last process that
 /// has the journal open also records that there is no log.
-pub(super) fn finish_without_log(tables: &mut Tables, instances: &Instances) -> Result<()> {
+pub(crate) fn finish_without_log(tables: &mut Tables, instances: &Instances) -> Result<()> {
     if instances.is_alone() { tables.mark_without_segments() } else { tables.sync() }
 }

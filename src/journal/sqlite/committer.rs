@@ -18,7 +18,7 @@ use crate::base::sync::lock;
 use crate::journal::JournalError;
 
 /// Gives one thread at a time access to the writer.
-pub(super) struct Committer {
+pub(crate) struct Committer {
     /// `None` once the journal has shut down. A panic removes it, so it is never inconsistent.
     writer: Mutex<Option<Writer>>,
     queue: Arc<Queue>,
@@ -26,13 +26,13 @@ pub(super) struct Committer {
 }
 
 impl Committer {
-    pub(super) fn new(writer: Writer) -> Self {
+    pub(crate) fn new(writer: Writer) -> Self {
         let (queue, path) = (Arc::clone(&writer.queue), writer.path.clone());
         Self { writer: Mutex::new(Some(writer)), queue, path }
     }
 
     /// The writer thread. Runs until the queue is closed and empty.
-    pub(super) fn run(&self) {
+    pub(crate) fn run(&self) {
         loop {
             let wait = lock(&self.writer).as_ref().map(Writer::wait);
             let Some(wait) = wait else { return };
@@ -50,7 +50,7 @@ impl Committer {
 
     /// Writes the records from [`Queue::append_inline`] on the calling thread, or wakes the writer
     /// thread.
-    pub(super) fn run_inline(&self, can_wait: bool) {
+    pub(crate) fn run_inline(&self, can_wait: bool) {
         let mut writer = match self.writer.try_lock() {
             Ok(writer) => writer,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),

@@ -30,18 +30,18 @@ struct TailState {
 }
 
 /// Tracks the commits that are being delivered to stores.
-pub(super) struct Deliveries {
+pub(crate) struct Deliveries {
     followed: Mutex<TailState>,
     /// Whether there is a log. In an in-memory journal, the writer reports each record instead.
     has_log: bool,
     /// The journal's location, for display.
     path: String,
     /// See [`crate::journal::Journal::take_foreign_changes`].
-    pub(super) has_foreign_changes: AtomicBool,
+    pub(crate) has_foreign_changes: AtomicBool,
 }
 
 impl Deliveries {
-    pub(super) fn new(has_log: bool, path: &str) -> Self {
+    pub(crate) fn new(has_log: bool, path: &str) -> Self {
         let followed = TailState { list: DeliveryList::default(), log: None, at: Instant::now() };
         Self {
             followed: Mutex::new(followed),
@@ -52,14 +52,14 @@ impl Deliveries {
     }
 
     /// Tracks a record of an in-memory journal.
-    pub(super) fn note(&self, append: &Append) {
+    pub(crate) fn note(&self, append: &Append) {
         if !self.has_log {
             lock(&self.followed).list.record(&append.id, &append.record);
         }
     }
 
     /// Begins a read. Returns `None` if the list must first be copied from the writer.
-    pub(super) fn begin_read(self: &Arc<Self>) -> Option<FileRead> {
+    pub(crate) fn begin_read(self: &Arc<Self>) -> Option<FileRead> {
         let mut followed = lock(&self.followed);
         if self.has_log {
             let is_old = followed.list.is_idle() && followed.at.elapsed() > TAIL_GAP_MAX;
@@ -72,7 +72,7 @@ impl Deliveries {
 
     /// Rebuilds the list from the writer's view and begins a read. `log` must be positioned at the
     /// end of the view.
-    pub(super) fn begin_read_from(
+    pub(crate) fn begin_read_from(
         self: &Arc<Self>,
         view: &View,
         log: Option<&SegmentLog>,
@@ -94,7 +94,7 @@ impl Deliveries {
     }
 
     /// Closes the log files. The writer rejects any later reads.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut followed = lock(&self.followed);
         followed.log = None;
         followed.list.restart();
@@ -137,7 +137,7 @@ impl TailState {
 }
 
 /// A read in progress.
-pub(super) struct FileRead {
+pub(crate) struct FileRead {
     mark: u64,
     deliveries: Arc<Deliveries>,
 }

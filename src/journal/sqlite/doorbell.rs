@@ -14,7 +14,7 @@ use crate::model::ids::InstanceId;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The thread that waits for rings. It stops when this is dropped.
-pub(super) struct Doorbell {
+pub(crate) struct Doorbell {
     own: InstanceId,
     is_stopped: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -23,7 +23,7 @@ pub(super) struct Doorbell {
 impl Doorbell {
     /// Calls `rung` after each ring, and periodically. Without a thread, messages are still noticed
     /// by the periodic recovery.
-    pub(super) fn start(own: &InstanceId, rung: impl Fn() + Send + 'static) -> Option<Self> {
+    pub(crate) fn start(own: &InstanceId, rung: impl Fn() + Send + 'static) -> Option<Self> {
         let (is_stopped, socket) = (Arc::new(AtomicBool::new(false)), socket::listen(own));
         let must_stop = Arc::clone(&is_stopped);
         let listen = move || {
@@ -53,7 +53,7 @@ impl Drop for Doorbell {
 }
 
 /// Makes a process read the log. Never blocks, and does nothing if the process is not listening.
-pub(super) fn ring(instance: &InstanceId) {
+pub(crate) fn ring(instance: &InstanceId) {
     socket::ring(instance);
 }
 
@@ -69,14 +69,14 @@ mod socket {
         SocketAddr::from_abstract_name(format!("unanimity-{instance}"))
     }
 
-    pub(super) fn listen(own: &InstanceId) -> Option<UnixDatagram> {
+    pub(crate) fn listen(own: &InstanceId) -> Option<UnixDatagram> {
         let socket = UnixDatagram::bind_addr(&address(own).ok()?).ok()?;
         socket.set_read_timeout(Some(POLL_INTERVAL)).ok()?;
         Some(socket)
     }
 
     /// Waits for a ring or for the interval. Returns false if the socket has failed.
-    pub(super) fn wait(socket: &UnixDatagram) -> bool {
+    pub(crate) fn wait(socket: &UnixDatagram) -> bool {
         let is_timeout = |error: io::Error| {
             matches!(
                 error.kind(),
@@ -86,7 +86,7 @@ mod socket {
         socket.recv(&mut [0]).map_or_else(is_timeout, |_| true)
     }
 
-    pub(super) fn ring(instance: &InstanceId) {
+    pub(crate) fn ring(instance: &InstanceId) {
         let send = |socket: UnixDatagram| {
             socket.set_nonblocking(true)?;
             socket.send_to_addr(&[0], &address(instance)?)
@@ -102,13 +102,13 @@ mod socket {
 
     use super::InstanceId;
 
-    pub(super) fn listen(_: &InstanceId) -> Option<Infallible> {
+    pub(crate) fn listen(_: &InstanceId) -> Option<Infallible> {
         None
     }
 
-    pub(super) fn wait(_: &Infallible) -> bool {
+    pub(crate) fn wait(_: &Infallible) -> bool {
         false
     }
 
-    pub(super) fn ring(_: &InstanceId) {}
+    pub(crate) fn ring(_: &InstanceId) {}
 }

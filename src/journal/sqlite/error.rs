@@ -15,7 +15,7 @@ use crate::journal::JournalError;
 
 /// Why an operation on the journal's files failed.
 #[derive(Debug)]
-pub(super) enum StorageError {
+pub(crate) enum StorageError {
     /// An SQLite error.
     Sqlite(rusqlite::Error),
     /// A row or a record is corrupt.
@@ -42,7 +42,7 @@ pub(super) enum StorageError {
     Thread(io::Error),
 }
 
-pub(super) type Result<T, E = StorageError> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = StorageError> = std::result::Result<T, E>;
 
 impl From<LogError> for StorageError {
     fn from(error: LogError) -> Self {
@@ -58,7 +58,7 @@ impl From<rusqlite::Error> for StorageError {
 
 impl StorageError {
     /// Whether the connection's cached state of the file may be wrong after this error.
-    pub(super) fn breaks_connection(&self) -> bool {
+    pub(crate) fn breaks_connection(&self) -> bool {
         match self {
             Self::Sqlite(error) => !matches!(
                 error.sqlite_error_code(),
@@ -69,7 +69,7 @@ impl StorageError {
     }
 
     /// Names the row in which a value is corrupt.
-    pub(super) fn in_row(self, table: &str, row: &str) -> Self {
+    pub(crate) fn in_row(self, table: &str, row: &str) -> Self {
         match self {
             Self::Corrupt(found) => Self::Corrupt(format!("row '{row}' of {table}: {found}")),
             other => other,
@@ -77,7 +77,7 @@ impl StorageError {
     }
 
     /// Whether another process has locked the tables.
-    pub(super) fn is_locked(&self) -> bool {
+    pub(crate) fn is_locked(&self) -> bool {
         matches!(self, Self::Sqlite(error) if matches!(
             error.sqlite_error_code(),
             Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked)
@@ -85,7 +85,7 @@ impl StorageError {
     }
 
     /// Converts the error for callers, and adds the journal's path.
-    pub(super) fn at(&self, path: &str) -> JournalError {
+    pub(crate) fn at(&self, path: &str) -> JournalError {
         match self {
             Self::Sqlite(error) => from_sqlite(path, error),
             Self::Corrupt(found) => damaged(path, found),
@@ -143,7 +143,7 @@ fn unsynced(path: &str, message: &str) -> JournalError {
 }
 
 /// The suffix appended to the journal's file name to form the name of the segment folder.
-pub(super) const LOG_FOLDER: &str = "-log";
+pub(crate) const LOG_FOLDER: &str = "-log";
 
 fn from_log(path: &str, error: &LogError) -> JournalError {
     let advice = match error {

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use rusqlite::{Connection, TransactionBehavior};
 
-use super::ahead::Overlay;
 use super::error::{Result, StorageError};
-use super::{JournalOptions, ResolvedLocation, catch_up, log, query, run_table, table};
+use super::tables::overlay::Overlay;
+use super::tables::{query, run_table, table};
+use super::{JournalOptions, ResolvedLocation, catch_up, log};
 use crate::base::clock::now;
 use crate::db::instance::Instances;
 use crate::db::sqlite::migration::JOURNAL;
@@ -24,9 +25,9 @@ use crate::journal::{
     AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus,
     OpenCoordination, Removable, StoredCoordination,
 };
-use crate::model::census::CensusQuery;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
-use crate::model::run::RunLog;
+use crate::model::workflow::census::CensusQuery;
+use crate::model::workflow::run::RunLog;
 
 /// Runs a query on tables that are brought up to date in memory.
 fn read<T>(

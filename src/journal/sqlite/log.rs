@@ -23,18 +23,18 @@ const FIXED_BYTES: usize = 4 + 8 + 2;
 
 /// A log record.
 #[derive(Clone, Debug)]
-pub(super) struct LogEntry {
-    pub(super) position: i64,
-    pub(super) id: CoordinationId,
-    pub(super) epoch: u32,
-    pub(super) at: Timestamp,
-    pub(super) record: Record,
+pub(crate) struct LogEntry {
+    pub(crate) position: i64,
+    pub(crate) id: CoordinationId,
+    pub(crate) epoch: u32,
+    pub(crate) at: Timestamp,
+    pub(crate) record: Record,
 }
 
 /// Appends a record's payload to `bytes`: the epoch, time and id, then the record as JSON, so that
 /// it can be inspected with just `strings`. The binary data of arrays comes last
 /// (`model::value::detached`).
-pub(super) fn encode(append: &Append, bytes: &mut Vec<u8>) -> Result<()> {
+pub(crate) fn encode(append: &Append, bytes: &mut Vec<u8>) -> Result<()> {
     let id = append.id.as_str().as_bytes();
     let length = u16::try_from(id.len())
         .map_err(|_| StorageError::Corrupt(format!("cannot write an id of {} bytes", id.len())))?;
@@ -57,7 +57,7 @@ pub(super) fn encode(append: &Append, bytes: &mut Vec<u8>) -> Result<()> {
 
 /// Appends the payload of the end marker, which says that the journal has moved to `to`. No
 /// coordination uses the marker's id, and version 0.1.0 does not recognize its record type.
-pub(super) fn encode_end_marker(to: &str, bytes: &mut Vec<u8>) -> Result<()> {
+pub(crate) fn encode_end_marker(to: &str, bytes: &mut Vec<u8>) -> Result<()> {
     let id = "unanimity: moved";
     bytes.extend_from_slice(&0_u32.to_le_bytes());
     bytes.extend_from_slice(&now().0.to_le_bytes());
@@ -81,7 +81,7 @@ fn moved_error_in(body: &[u8]) -> Option<StorageError> {
 
 /// Decodes only the parts of a payload that delivery tracking needs, which is faster than a full
 /// decode.
-pub(super) fn read_outline(position: i64, payload: &[u8]) -> Result<(CoordinationId, Outline)> {
+pub(crate) fn read_outline(position: i64, payload: &[u8]) -> Result<(CoordinationId, Outline)> {
     let read = || {
         let (_, _, id, body) = split(payload)?;
         let found = outline(&detached::unpack(body)?).map_err(|error| error.to_string())?;
@@ -91,7 +91,7 @@ pub(super) fn read_outline(position: i64, payload: &[u8]) -> Result<(Coordinatio
 }
 
 /// Decodes a payload. The end marker yields the error [`StorageError::Moved`].
-pub(super) fn decode(position: i64, payload: &[u8]) -> Result<LogEntry> {
+pub(crate) fn decode(position: i64, payload: &[u8]) -> Result<LogEntry> {
     let corrupt = |found| StorageError::Corrupt(format!("record {position}: {found}"));
     let (epoch, at, id, body) = split(payload).map_err(corrupt)?;
     if let Some(ended) = moved_error_in(body) {
@@ -119,7 +119,7 @@ fn record(packed: &[u8]) -> Result<Record, String> {
 
 /// Copies a record of an open coordination to `journal_log`, in the caller's transaction. An
 /// existing row is left unchanged.
-pub(super) fn insert_row(
+pub(crate) fn insert_row(
     connection: &Connection,
     owner: &InstanceId,
     entry: &LogEntry,
@@ -143,7 +143,7 @@ pub(super) fn insert_row(
 }
 
 /// Replaces the record in a row. The journal must not be in use.
-pub(super) fn replace_record(connection: &Connection, entry: &LogEntry) -> Result<()> {
+pub(crate) fn replace_record(connection: &Connection, entry: &LogEntry) -> Result<()> {
     let body = body_of(&entry.record)?;
     let mut statement =
         connection.prepare_cached("UPDATE journal_log SET body = ?2 WHERE position = ?1")?;
@@ -165,7 +165,7 @@ fn column_of(body: &[u8]) -> ToSqlOutput<'_> {
 }
 
 /// The rows of `journal_log`, in order.
-pub(super) fn read_rows(connection: &Connection) -> Result<Vec<LogEntry>> {
+pub(crate) fn read_rows(connection: &Connection) -> Result<Vec<LogEntry>> {
     let mut statement = connection.prepare_cached(
         "SELECT position, coordination_id, epoch, recorded_at, body FROM journal_log \
          ORDER BY position",
@@ -177,15 +177,15 @@ fn read_row(row: &SqlRow<'_>) -> Result<LogEntry> {
     let position: i64 = row.get(0)?;
     let corrupt =
         |error: String| StorageError::Corrupt(format!("row {position} of journal_log: {error}"));
-    let id =
-        CoordinationId::new(super::table::text(row, 1)?).map_err(|it| corrupt(it.to_string()))?;
+    let id = CoordinationId::new(super::tables::table::text(row, 1)?)
+        .map_err(|it| corrupt(it.to_string()))?;
     let body = row.get_ref(4)?.as_bytes().map_err(rusqlite::Error::from)?;
     let record = record(body).map_err(corrupt)?;
     Ok(LogEntry { position, id, epoch: row.get(2)?, at: Timestamp(row.get(3)?), record })
 }
 
 /// Deletes rows of `journal_log`, given in ascending order.
-pub(super) fn delete_rows(connection: &Connection, positions: &[i64]) -> Result<()> {
+pub(crate) fn delete_rows(connection: &Connection, positions: &[i64]) -> Result<()> {
     let mut statement = connection.prepare_cached("DELETE FROM journal_log WHERE position = ?1")?;
     for position in positions {
         statement.execute([position])?;
@@ -194,25 +194,25 @@ pub(super) fn delete_rows(connection: &Connection, positions: &[i64]) -> Result<
 }
 
 /// The log position up to which the tables are complete.
-pub(super) fn watermark(connection: &Connection) -> Result<i64> {
+pub(crate) fn watermark(connection: &Connection) -> Result<i64> {
     let text = Meta("watermark").get(connection)?.unwrap_or_default();
     text.parse()
         .map_err(|error| StorageError::Corrupt(format!("invalid watermark {text:?}: {error}")))
 }
 
 /// Stores the log position up to which the tables are complete.
-pub(super) fn set_watermark(connection: &Connection, position: i64) -> Result<()> {
+pub(crate) fn set_watermark(connection: &Connection, position: i64) -> Result<()> {
     Meta("watermark").set(connection, &position.to_string())
 }
 
 /// Whether the journal has log segments, and is incomplete without them.
-pub(super) fn has_segments(connection: &Connection) -> Result<bool> {
+pub(crate) fn has_segments(connection: &Connection) -> Result<bool> {
     Ok(Meta("segments").get(connection)?.is_some_and(|value| value == "1"))
 }
 
 /// Records that there are segments, and checkpoints that fact into the main file. A copy of only
 /// that file, without the write-ahead log, must not look complete.
-pub(super) fn mark_with_segments(connection: &Connection) -> Result<()> {
+pub(crate) fn mark_with_segments(connection: &Connection) -> Result<()> {
     if has_segments(connection)? {
         return Ok(());
     }
@@ -223,23 +223,23 @@ pub(super) fn mark_with_segments(connection: &Connection) -> Result<()> {
 }
 
 /// Records whether there are segments.
-pub(super) fn set_has_segments(connection: &Connection, has: bool) -> Result<()> {
+pub(crate) fn set_has_segments(connection: &Connection, has: bool) -> Result<()> {
     Meta("segments").set(connection, if has { "1" } else { "0" })
 }
 
 /// A lower bound for event positions: the next event gets a higher one. Set when a backup is
 /// restored.
-pub(super) fn event_floor(connection: &Connection) -> Result<u64> {
+pub(crate) fn event_floor(connection: &Connection) -> Result<u64> {
     Ok(Meta("event_floor").get(connection)?.and_then(|value| value.parse().ok()).unwrap_or(0))
 }
 
 /// Sets the [`event_floor`].
-pub(super) fn set_event_floor(connection: &Connection, position: u64) -> Result<()> {
+pub(crate) fn set_event_floor(connection: &Connection, position: u64) -> Result<()> {
     Meta("event_floor").set(connection, &position.to_string())
 }
 
 /// The journal's id, if it has been created.
-pub(super) fn cluster(connection: &Connection) -> Result<Option<ClusterId>> {
+pub(crate) fn cluster(connection: &Connection) -> Result<Option<ClusterId>> {
     let stored = Meta("cluster").get(connection)?;
     let parse = |text: String| {
         ClusterId::new(&text)
@@ -249,39 +249,39 @@ pub(super) fn cluster(connection: &Connection) -> Result<Option<ClusterId>> {
 }
 
 /// Records the id of a new journal.
-pub(super) fn set_cluster(connection: &Connection, cluster: &ClusterId) -> Result<()> {
+pub(crate) fn set_cluster(connection: &Connection, cluster: &ClusterId) -> Result<()> {
     Meta("cluster").set(connection, cluster.as_str())
 }
 
 /// An entry of `journal_meta`.
 #[derive(Clone, Copy)]
-pub(super) struct Meta(&'static str);
+pub(crate) struct Meta(&'static str);
 
 /// Set if this file is a backup, whose open coordinations are still running elsewhere.
-pub(super) const BACKUP: Meta = Meta("backup");
+pub(crate) const BACKUP: Meta = Meta("backup");
 /// The file number and path of this journal's file, as recorded by `origin`.
-pub(super) const ORIGIN: Meta = Meta("origin");
+pub(crate) const ORIGIN: Meta = Meta("origin");
 /// Set if this file was copied from a closed journal.
-pub(super) const COPIED: Meta = Meta("copied");
+pub(crate) const COPIED: Meta = Meta("copied");
 /// Set until the journal's first crash: the instance that has opened it after its last clean close.
-pub(super) const INTACT: Meta = Meta("intact");
+pub(crate) const INTACT: Meta = Meta("intact");
 /// The journal's new address, if it has moved.
-pub(super) const MOVED_TO: Meta = Meta("moved_to");
+pub(crate) const MOVED_TO: Meta = Meta("moved_to");
 /// Set for a new journal or a rewritten file, whose free space has no data from deleted rows.
-pub(super) const OVERWRITTEN: Meta = Meta("overwritten");
+pub(crate) const OVERWRITTEN: Meta = Meta("overwritten");
 
 impl Meta {
-    pub(super) fn get(self, connection: &Connection) -> Result<Option<String>> {
+    pub(crate) fn get(self, connection: &Connection) -> Result<Option<String>> {
         let sql = "SELECT value FROM journal_meta WHERE key = ?1";
         Ok(connection.prepare_cached(sql)?.query_row([self.0], |row| row.get(0)).optional()?)
     }
 
-    pub(super) fn set(self, connection: &Connection, value: &str) -> Result<()> {
+    pub(crate) fn set(self, connection: &Connection, value: &str) -> Result<()> {
         let sql = "INSERT OR REPLACE INTO journal_meta (key, value) VALUES (?1, ?2)";
         Ok(connection.prepare_cached(sql)?.execute([self.0, value]).map(drop)?)
     }
 
-    pub(super) fn remove(self, connection: &Connection) -> Result<()> {
+    pub(crate) fn remove(self, connection: &Connection) -> Result<()> {
         Ok(connection.execute("DELETE FROM journal_meta WHERE key = ?1", [self.0]).map(drop)?)
     }
 }

@@ -22,18 +22,18 @@ use crate::model::record::Record;
 const LONG_RECORD_BYTES_MIN: usize = 6 << 20;
 
 /// Routes long records through a separate thread.
-pub(super) struct LongRecords {
+pub(crate) struct LongRecords {
     preparer: SegmentPreparer,
     queue: Arc<Queue>,
 }
 
 impl LongRecords {
-    pub(super) fn new(preparer: SegmentPreparer, queue: &Arc<Queue>) -> Self {
+    pub(crate) fn new(preparer: SegmentPreparer, queue: &Arc<Queue>) -> Self {
         Self { preparer, queue: Arc::clone(queue) }
     }
 
     /// Removes the long records from a batch. Each is queued once it is on disk.
-    pub(super) fn take_from(&self, batch: &mut Vec<Append>) {
+    pub(crate) fn take_from(&self, batch: &mut Vec<Append>) {
         batch.extract_if(.., |append| is_long(append)).for_each(|append| self.send(append));
     }
 

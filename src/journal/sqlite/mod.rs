@@ -8,10 +8,10 @@
 //! symbolic link, and `origin` rejects copies of a live journal. `backup` copies everything into
 //! one file, and `departure` moves it to another journal.
 //!
-//! Tables: `table_writer` and `portion` apply the log to them, and `table`, `operation_table` and
-//! `event_table` define their rows. `scattered_ids` keeps them fast for random ids. `streams`
+//! Tables: `table_writer` and `table_batch` apply the log to them, and `table`, `operation_table`
+//! and `event_table` define their rows. `scattered_ids` keeps them fast for random ids. `streams`
 //! assigns versions to events. This module, `serve`, `serve_streams` and `query` handle requests,
-//! `ahead` overlays the records not yet applied, and `full_disk` reads a journal on a full disk.
+//! `overlay` overlays the records not yet applied, and `full_disk` reads a journal on a full disk.
 //! `deliveries` uses the `outline` of each record to detect commits that overlap a read of the
 //! stores. `runs`, `run_table` and `doorbell` store workflow runs.
 //!
@@ -22,35 +22,24 @@
 //! Records of open coordinations are kept with the tables when their segment is deleted, so a copy
 //! of the tables is a complete journal as of one moment.
 
-mod ahead;
-mod backup;
 mod catch_up;
 mod committer;
 mod deliveries;
-mod departure;
 mod doorbell;
 mod error;
-mod event_table;
 pub(super) mod full_disk;
-mod legacy_log;
 mod log;
 mod long_records;
-mod operation_table;
 mod options;
-mod origin;
 mod outline;
 mod packed;
-mod portion;
-mod query;
 mod queue;
-mod run_table;
 mod runs;
-mod scattered_ids;
 mod serve;
 mod serve_streams;
 mod streams;
-mod table;
-mod table_writer;
+mod tables;
+mod transfer;
 mod validation;
 mod view;
 mod writer;
@@ -70,21 +59,21 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, TransactionBehavior};
 
-pub use self::backup::revive;
-pub use self::departure::Departure;
 pub use self::options::JournalOptions;
-pub use self::scattered_ids::make_operations_view;
+pub use self::tables::scattered_ids::make_operations_view;
+pub use self::transfer::backup::revive;
+pub use self::transfer::departure::Departure;
 
-use self::ahead::Overlay;
 use self::committer::Committer;
 use self::deliveries::Deliveries;
 use self::doorbell::Doorbell;
 use self::error::{LOG_FOLDER, Result, StorageError};
 use self::long_records::LongRecords;
-use self::query::Reader;
 use self::queue::Queue;
 use self::serve::Maintenance;
-use self::table_writer::{TableWriter, Tables};
+use self::tables::overlay::Overlay;
+use self::tables::query::Reader;
+use self::tables::table_writer::{TableWriter, Tables};
 use self::view::View;
 use self::writer::Writer;
 use super::changes::NewChanges;
@@ -241,7 +230,7 @@ impl SqliteJournal {
         answer: impl FnOnce(&Connection, &Overlay) -> Result<T> + Send + 'static,
     ) {
         self.submit(reply, move |writer, reply| {
-            let checked = writer.tables.reading().map_or(Ok(()), table_writer::check_file);
+            let checked = writer.tables.reading().map_or(Ok(()), tables::table_writer::check_file);
             if let Err(error) = checked.and_then(|()| writer.catch_up()) {
                 return reply.send(Err(error.at(&writer.path)));
             }
@@ -355,7 +344,7 @@ impl Opening<'_> {
     /// is missing.
     fn open_log(&self, file: &Path, folder: &Path, is_partial: bool) -> Result<(View, SegmentLog)> {
         let (sizes, patience) = (self.options.segments, self.options.busy_timeout);
-        let legacy_logs = legacy_log::beside(self.links, file);
+        let legacy_logs = transfer::legacy_log::beside(self.links, file);
         let lacks_log = |has_segments: bool| {
             !is_partial
                 && has_segments
@@ -374,7 +363,7 @@ impl Opening<'_> {
                 return Err(StorageError::LogMissing(folder.to_owned()));
             }
             let is_read_only = self.options.opens_partial_copies;
-            self.unrecorded.set(origin::check(
+            self.unrecorded.set(transfer::origin::check(
                 &self.connection,
                 file,
                 self.instances,
@@ -477,7 +466,7 @@ impl Journal for SqliteJournal {
     fn find(&self, id: CoordinationId, reply: JournalReply<Option<StoredCoordination>>) {
         self.submit_current(reply, move |writer, reply| match writer.view.get(&id) {
             Some(cached) => reply.send(Ok(Some(cached.summary.get().into_owned()))),
-            None => writer.query(reply, move |connection| table::find(connection, &id)),
+            None => writer.query(reply, move |connection| tables::table::find(connection, &id)),
         });
     }
 
@@ -491,7 +480,7 @@ impl Journal for SqliteJournal {
                 }
             }
             writer.query(reply, move |connection| {
-                let mut found = table::find_all(connection, &older)?;
+                let mut found = tables::table::find_all(connection, &older)?;
                 found.append(&mut recent);
                 Ok(found)
             });
@@ -550,7 +539,7 @@ impl Journal for SqliteJournal {
     fn find_unknown(&self, mut ids: Vec<CoordinationId>, reply: JournalReply<Vec<CoordinationId>>) {
         self.submit_current(reply, move |writer, reply| {
             ids.retain(|id| writer.view.get(id).is_none());
-            writer.query(reply, move |connection| query::ids_without_row(connection, ids));
+            writer.query(reply, move |connection| tables::query::ids_without_row(connection, ids));
         });
     }
 
@@ -585,7 +574,7 @@ impl Journal for SqliteJournal {
     fn status(&self, reply: JournalReply<JournalStatus>) {
         let (path, instances) = (self.label.clone(), self.instances.clone());
         self.query(reply, move |connection, ahead| {
-            query::status(connection, ahead, &path, &instances)
+            tables::query::status(connection, ahead, &path, &instances)
         });
     }
 
@@ -604,14 +593,14 @@ impl Journal for SqliteJournal {
     fn count_ended(&self, age: Duration, removable: Removable, reply: JournalReply<u64>) {
         self.submit_projected(reply, move |writer, reply| {
             writer.query(reply, move |connection| {
-                query::count_ended(connection, now() - age, &removable)
+                tables::query::count_ended(connection, now() - age, &removable)
             });
         });
     }
 
     fn backup(&self, file: PathBuf, reply: JournalReply<BackupSummary>) {
         self.submit_projected(reply, move |writer, reply| {
-            writer.query(reply, move |connection| backup::write(connection, &file));
+            writer.query(reply, move |connection| transfer::backup::write(connection, &file));
         });
     }
 

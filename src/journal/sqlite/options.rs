@@ -83,7 +83,7 @@ impl Default for JournalOptions {
 }
 
 impl JournalOptions {
-    pub(super) fn open_options(&self) -> OpenOptions {
+    pub(crate) fn open_options(&self) -> OpenOptions {
         let Self { busy_timeout, check_bytes_max, .. } = *self;
         OpenOptions { busy_timeout, pages_max: None, check_bytes_max }
     }

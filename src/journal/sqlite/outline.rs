@@ -16,7 +16,7 @@ use crate::protocol::whole_reads::{ChangedName, Names, names_of};
 
 /// The parts of a record that delivery tracking needs.
 #[derive(Debug)]
-pub(super) enum Outline {
+pub(crate) enum Outline {
     /// A two-phase commit begins.
     Begin {
         names: Names,
@@ -28,7 +28,7 @@ pub(super) enum Outline {
 }
 
 /// Parses the outline of a JSON record.
-pub(super) fn outline(json: &[u8]) -> Result<Outline, serde_json::Error> {
+pub(crate) fn outline(json: &[u8]) -> Result<Outline, serde_json::Error> {
     let record: Stored<'_> = serde_json::from_slice(json)?;
     Ok(match (record.request, record.decision) {
         (Some(request), _) if request.kind == CoordinationType::TwoPhaseCommit => Outline::Begin {

@@ -15,21 +15,21 @@ use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, StoreSummary, TransactionState};
 use crate::model::record::Reason;
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
-use crate::model::run::{RunStatus, RunSummary};
 use crate::model::step::{StepState, StepSummary, Work};
 use crate::model::time::Timestamp;
-use crate::model::traceback::StepTraceback;
 use crate::model::value::{Entry, Text, Typed, Value};
+use crate::model::workflow::run::{RunStatus, RunSummary};
+use crate::model::workflow::traceback::StepTraceback;
 
 const BYTES_MAX: usize = 4_096;
 
 /// A packed coordination.
 #[derive(Clone)]
-pub(super) struct Packed(Arc<[u8]>);
+pub(crate) struct Packed(Arc<[u8]>);
 
 impl Packed {
     /// Packs a coordination, unless it is too large. `buffer` is scratch space that can be reused.
-    pub(super) fn of(stored: &StoredCoordination, buffer: &mut PackBuffer) -> Option<Self> {
+    pub(crate) fn of(stored: &StoredCoordination, buffer: &mut PackBuffer) -> Option<Self> {
         buffer.bytes.clear();
         buffer.is_full = false;
         stored.pack(buffer);
@@ -37,7 +37,7 @@ impl Packed {
     }
 
     /// Decodes the coordination.
-    pub(super) fn unpack(&self) -> StoredCoordination {
+    pub(crate) fn unpack(&self) -> StoredCoordination {
         let mut left = &*self.0;
         StoredCoordination::unpack(&mut left).expect("these bytes were produced by `of`")
     }
@@ -45,7 +45,7 @@ impl Packed {
 
 /// A buffer with a size limit.
 #[derive(Default)]
-pub(super) struct PackBuffer {
+pub(crate) struct PackBuffer {
     bytes: Vec<u8>,
     /// Whether the limit was exceeded, which makes the contents invalid.
     is_full: bool,

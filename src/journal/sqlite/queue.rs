@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use super::error::Result;
-use super::portion::Projected;
+use super::tables::table_batch::Projected;
 use super::writer::Writer;
 use crate::base::sync::lock;
 use crate::journal::queue::{self, Listener, Pending, QueuedWork};
@@ -27,11 +27,11 @@ use crate::journal::{Append, JournalError, JournalReply, Meter};
 const INLINE_MAX: usize = 8;
 
 /// A unit of work to run on a connection.
-pub(super) type Job = Box<dyn FnOnce(&Connection) + Send>;
+pub(crate) type Job = Box<dyn FnOnce(&Connection) + Send>;
 
 /// A query, or any other work that is not an append. It receives the writer, or the error that
 /// explains why there is none.
-pub(super) type Request = Box<dyn FnOnce(Result<&mut Writer, JournalError>) + Send>;
+pub(crate) type Request = Box<dyn FnOnce(Result<&mut Writer, JournalError>) + Send>;
 
 impl queue::Request for Request {
     fn fail(self, error: JournalError) {
@@ -40,7 +40,7 @@ impl queue::Request for Request {
 }
 
 /// Builds a request that `serve` handles on the writer.
-pub(super) fn request<T: 'static>(
+pub(crate) fn request<T: 'static>(
     reply: JournalReply<T>,
     serve: impl FnOnce(&mut Writer, JournalReply<T>) + Send + 'static,
 ) -> Request {
@@ -51,7 +51,7 @@ pub(super) fn request<T: 'static>(
 }
 
 /// The result of a task on the tables (`table_writer`).
-pub(super) enum TableResult {
+pub(crate) enum TableResult {
     /// The result of writing a batch, and whether it was synced to disk.
     Projected { done: Result<Projected>, is_durable: bool },
     /// The number of old coordinations that were removed.
@@ -62,18 +62,18 @@ pub(super) enum TableResult {
 }
 
 /// The work for one iteration of the writer.
-pub(super) type Work = (queue::Work<Request>, Vec<TableResult>);
+pub(crate) type Work = (queue::Work<Request>, Vec<TableResult>);
 
 /// The conditions that wake the writer thread.
-pub(super) struct Wait {
+pub(crate) struct Wait {
     /// The latest time to wake, or `None` for no timeout.
-    pub(super) until: Option<Instant>,
+    pub(crate) until: Option<Instant>,
     /// Whether records must wait, because the writer is backing off.
-    pub(super) is_backing_off: bool,
+    pub(crate) is_backing_off: bool,
     /// The value of [`Queue::inline_runs`] when this value was created.
-    pub(super) inline_runs: u64,
-    pub(super) batch_max: usize,
-    pub(super) lazy_max: Duration,
+    pub(crate) inline_runs: u64,
+    pub(crate) batch_max: usize,
+    pub(crate) lazy_max: Duration,
 }
 
 #[derive(Default)]
@@ -92,20 +92,20 @@ struct QueueState {
 
 /// The queue, shared by callers and the writer.
 #[derive(Default)]
-pub(super) struct Queue {
+pub(crate) struct Queue {
     // A blocking mutex is fine: it is held only to move a few pointers, and never across a commit.
     state: Mutex<QueueState>,
     changed: Condvar,
     /// Counts the arrivals of records that a caller is waiting for. Read without the lock.
     arrivals: AtomicU64,
     spin: AdaptiveSpin,
-    pub(super) listener: Listener,
-    pub(super) meter: Meter,
+    pub(crate) listener: Listener,
+    pub(crate) meter: Meter,
 }
 
 impl Queue {
     /// Queues records, or fails them if the queue is closed.
-    pub(super) fn append(&self, batch: &mut Vec<Append>) {
+    pub(crate) fn append(&self, batch: &mut Vec<Append>) {
         let state = lock(&self.state);
         if let Some(error) = state.waiting.shut.clone() {
             drop(state);
@@ -115,7 +115,7 @@ impl Queue {
     }
 
     /// Queues a record that was prepared on another thread, or fails it if the queue is closed.
-    pub(super) fn append_prepared(&self, pending: Pending) {
+    pub(crate) fn append_prepared(&self, pending: Pending) {
         let state = lock(&self.state);
         if let Some(error) = state.waiting.shut.clone() {
             drop(state);
@@ -139,7 +139,7 @@ impl Queue {
     /// Queues records without waking an idle writer. Returns true if the caller must do the
     /// writer's work by calling [`super::committer::Committer::run_inline`]. `can_wait` says
     /// whether the calling thread may block on the disk.
-    pub(super) fn append_inline(&self, batch: &mut Vec<Append>, can_wait: bool) -> bool {
+    pub(crate) fn append_inline(&self, batch: &mut Vec<Append>, can_wait: bool) -> bool {
         let mut state = lock(&self.state);
         let is_idle = state.is_asleep && state.waiting.urgent == 0 && state.has_only_records();
         let is_short = state.waiting.appends.len() <= INLINE_MAX;
@@ -168,14 +168,14 @@ impl Queue {
     }
 
     /// Wakes the writer thread.
-    pub(super) fn wake(&self) {
+    pub(crate) fn wake(&self) {
         // Change the counter under the lock, so that a thread that is about to sleep sees it.
         lock(&self.state).inline_runs += 1;
         self.changed.notify_one();
     }
 
     /// Records that another thread did the writer's work. More work is due at `next`.
-    pub(super) fn ran_inline(&self, next: Instant) {
+    pub(crate) fn ran_inline(&self, next: Instant) {
         let mut state = lock(&self.state);
         state.inline_runs += 1;
         let must_wake = state.is_asleep && state.sleeps_past(next);
@@ -186,12 +186,12 @@ impl Queue {
     }
 
     /// The number of times that another thread did the writer's work.
-    pub(super) fn inline_runs(&self) -> u64 {
+    pub(crate) fn inline_runs(&self) -> u64 {
         lock(&self.state).inline_runs
     }
 
     /// Queues a request, or fails it if the queue is closed.
-    pub(super) fn submit(&self, request: Request) {
+    pub(crate) fn submit(&self, request: Request) {
         let mut state = lock(&self.state);
         if let Some(error) = state.waiting.shut.clone() {
             drop(state);
@@ -203,13 +203,13 @@ impl Queue {
     }
 
     /// Queues a result, even if the queue is closed, because the writer is waiting for it.
-    pub(super) fn report(&self, result: TableResult) {
+    pub(crate) fn report(&self, result: TableResult) {
         lock(&self.state).results.push(result);
         self.changed.notify_one();
     }
 
     /// Waits for results and takes them, leaving other work queued.
-    pub(super) fn take_results(&self) -> Vec<TableResult> {
+    pub(crate) fn take_results(&self) -> Vec<TableResult> {
         let mut state = lock(&self.state);
         while state.results.is_empty() {
             state = self.sleep(state, None);
@@ -218,17 +218,17 @@ impl Queue {
     }
 
     /// Closes the queue to new work. The writer still receives the work that is already queued.
-    pub(super) fn shut(&self, error: JournalError) {
+    pub(crate) fn shut(&self, error: JournalError) {
         lock(&self.state).waiting.shut.get_or_insert(error);
         self.changed.notify_one();
     }
 
-    pub(super) fn is_shut(&self) -> bool {
+    pub(crate) fn is_shut(&self) -> bool {
         lock(&self.state).waiting.shut.is_some()
     }
 
     /// Waits until there is queued work or other work is due. Does not dequeue anything.
-    pub(super) fn wait(&self, wait: &Wait) {
+    pub(crate) fn wait(&self, wait: &Wait) {
         let mut state = lock(&self.state);
         state.lazy_max = wait.lazy_max;
         if !wait.is_backing_off && state.has_only_records() && state.waiting.urgent == 0 {
@@ -248,7 +248,7 @@ impl Queue {
 
     /// Takes the work that is due. Records are due if a caller is waiting for them or their delay
     /// has expired.
-    pub(super) fn take_due(&self, batch_max: usize) -> Work {
+    pub(crate) fn take_due(&self, batch_max: usize) -> Work {
         let mut state = lock(&self.state);
         let is_due = state.lazy_due().is_some_and(|due| due <= Instant::now());
         let is_due = is_due || state.waiting.is_ready(batch_max) || !state.has_only_records();
@@ -257,7 +257,7 @@ impl Queue {
 
     /// Takes the records for a thread that writes inline. Returns `None` if the queue holds work
     /// that this thread may not do.
-    pub(super) fn take_inline(&self, batch_max: usize, can_wait: bool) -> Option<Vec<Pending>> {
+    pub(crate) fn take_inline(&self, batch_max: usize, can_wait: bool) -> Option<Vec<Pending>> {
         let mut state = lock(&self.state);
         let appends = &state.waiting.appends;
         let needs_no_disk = || !appends.iter().any(|it| it.append.durability.is_on_disk());
@@ -294,7 +294,7 @@ impl Queue {
     }
 
     /// Waits up to `wait` for an urgent record, then takes at most `room` records.
-    pub(super) fn take_records(&self, wait: Duration, room: usize) -> Vec<Pending> {
+    pub(crate) fn take_records(&self, wait: Duration, room: usize) -> Vec<Pending> {
         let until = Instant::now() + wait;
         let is_idle =
             |state: &QueueState| state.waiting.urgent == 0 && state.waiting.shut.is_none();
@@ -313,12 +313,12 @@ impl Queue {
     }
 
     /// Fails all queued work.
-    pub(super) fn drain(&self, error: &JournalError) {
+    pub(crate) fn drain(&self, error: &JournalError) {
         self.take_now(true).0.fail(&self.listener, error);
     }
 
     /// Takes all requests and, if `with_records` is set, all records.
-    pub(super) fn take_now(&self, with_records: bool) -> Work {
+    pub(crate) fn take_now(&self, with_records: bool) -> Work {
         let mut state = lock(&self.state);
         if with_records {
             return state.take(usize::MAX);
@@ -359,14 +359,14 @@ const PROBE_EVERY: u32 = 64;
 
 /// A spin wait that only spins if doing so has paid off recently. Used by one thread.
 #[derive(Debug, Default)]
-pub(super) struct AdaptiveSpin {
+pub(crate) struct AdaptiveSpin {
     credit: AtomicU32,
     skipped: AtomicU32,
 }
 
 impl AdaptiveSpin {
     /// Spins briefly until `has_arrived` returns true. Returns immediately if there is no credit.
-    pub(super) fn until(&self, has_arrived: impl Fn() -> bool) {
+    pub(crate) fn until(&self, has_arrived: impl Fn() -> bool) {
         let credit = self.credit.load(Ordering::Relaxed);
         if credit == 0 && !self.skipped.fetch_add(1, Ordering::Relaxed).is_multiple_of(PROBE_EVERY)
         {

@@ -8,24 +8,25 @@ use std::sync::atomic::Ordering;
 
 use rusqlite::{Connection, OptionalExtension as _};
 
-use super::ahead::Overlay;
 use super::doorbell::{self, Doorbell};
 use super::error::{Result, StorageError};
-use super::table_writer::{Tables, Task};
+use super::tables::overlay::Overlay;
+use super::tables::table_writer::{Tables, Task};
+use super::tables::{run_table, table};
 use super::writer::Writer;
-use super::{SqliteJournal, queue, run_table, table};
+use super::{SqliteJournal, queue};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::db::instance::{self, Instances};
 use crate::db::sqlite::Location;
 use crate::journal::runs::{self, Census, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{JournalError, JournalReply, OpenCoordination, StoredCoordination, Unsettled};
-use crate::model::census::CensusQuery;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::TransactionState;
 use crate::model::record::Record;
-use crate::model::run::RunLog;
-use crate::model::sleep::{READY, WOKEN};
+use crate::model::workflow::census::CensusQuery;
+use crate::model::workflow::run::RunLog;
+use crate::model::workflow::sleep::{READY, WOKEN};
 
 impl Runs for SqliteJournal {
     fn is_enabled(&self) -> bool {
@@ -117,7 +118,7 @@ impl Runs for SqliteJournal {
 }
 
 /// Lists runs from tables that are up to date.
-pub(super) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<StoredCoordination>> {
+pub(crate) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<StoredCoordination>> {
     if run_table::exist(connection)? {
         return run_table::list(connection, filter);
     }
@@ -126,7 +127,7 @@ pub(super) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<St
 }
 
 /// Reads a run from the tables. `recent` has its state and its latest records, if they are newer.
-pub(super) fn read(
+pub(crate) fn read(
     connection: &Connection,
     (id, query): (&CoordinationId, RunQuery),
     recent: Option<(StoredCoordination, Vec<Record>)>,
@@ -223,7 +224,7 @@ impl Writer {
         self.query(reply, move |connection| read(connection, (&id, query), recent));
     }
 
-    pub(super) fn find_unsettled(
+    pub(crate) fn find_unsettled(
         &mut self,
         ids: Vec<CoordinationId>,
         reply: JournalReply<Vec<Unsettled>>,
@@ -257,7 +258,7 @@ impl Writer {
     }
 
     /// Reports the messages and values that the view has received since the last call.
-    pub(super) fn notify_of_messages(&mut self) {
+    pub(crate) fn notify_of_messages(&mut self) {
         let mut rings_all = false;
         for (id, is_from_here) in self.view.take_publishers() {
             self.queue.listener.published(&id);

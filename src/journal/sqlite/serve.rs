@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use super::error::Result;
-use super::portion::TableBatch;
+use super::log;
 use super::queue::{self, TableResult};
-use super::table_writer::{Tables, Task};
+use super::tables::run_table;
+use super::tables::table_batch::TableBatch;
+use super::tables::table_writer::{Tables, Task};
 use super::writer::Writer;
-use super::{log, run_table};
 use crate::base::clock::now;
 use crate::base::failpoint;
 use crate::db::instance::Liveness;
@@ -23,8 +24,8 @@ use crate::journal::sleep::records_to_resume;
 use crate::journal::{Append, JournalError, JournalReply, OpenCoordination, Removable};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
-use crate::model::sleep::WOKEN_MAX;
 use crate::model::time::Timestamp;
+use crate::model::workflow::sleep::WOKEN_MAX;
 
 const PROJECTION_PAUSE: Duration = Duration::from_secs(1);
 /// How long requests that need up-to-date tables wait while another process has the tables locked.
@@ -32,32 +33,32 @@ const TABLE_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The table tasks in progress.
 #[derive(Default)]
-pub(super) struct Maintenance {
+pub(crate) struct Maintenance {
     is_projecting: bool,
     /// The removal whose next batch is in progress. It is kept here so that it receives its own
     /// result, even if all queued work has failed in the meantime.
     removing: Option<Removal>,
     /// After a failure, the time of the next attempt.
-    pub(super) paused_until: Option<Instant>,
+    pub(crate) paused_until: Option<Instant>,
     /// Why the last batch could not be applied.
-    pub(super) error: Option<JournalError>,
+    pub(crate) error: Option<JournalError>,
     /// When the current series of failures began.
     failing_since: Option<Instant>,
 }
 
 impl Maintenance {
     /// Whether a result is pending.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.is_projecting || self.is_removing()
     }
 
-    pub(super) fn is_removing(&self) -> bool {
+    pub(crate) fn is_removing(&self) -> bool {
         self.removing.is_some()
     }
 }
 
 /// A batched removal of old coordinations.
-pub(super) struct Removal {
+pub(crate) struct Removal {
     cutoff: Timestamp,
     removable: Removable,
     removed: u64,
@@ -67,7 +68,7 @@ pub(super) struct Removal {
 
 impl Writer {
     /// Runs `serve` once every record in the log has been applied to the tables.
-    pub(super) fn when_projected<T: 'static>(
+    pub(crate) fn when_projected<T: 'static>(
         &mut self,
         reply: JournalReply<T>,
         serve: impl FnOnce(&mut Self, JournalReply<T>) + Send + 'static,
@@ -79,7 +80,7 @@ impl Writer {
     }
 
     /// Runs a query on the tables, on the reader thread.
-    pub(super) fn query<T: 'static>(
+    pub(crate) fn query<T: 'static>(
         &self,
         reply: JournalReply<T>,
         answer: impl FnOnce(&Connection) -> Result<T> + Send + 'static,
@@ -93,7 +94,7 @@ impl Writer {
     }
 
     /// Removes at most `at_most` coordinations that finished more than `age` ago.
-    pub(super) fn remove_ended(
+    pub(crate) fn remove_ended(
         &mut self,
         age: Duration,
         removable: Removable,
@@ -105,7 +106,7 @@ impl Writer {
         self.removals.push_back(Removal { cutoff, removable, removed: 0, at_most, reply });
     }
 
-    pub(super) fn shrink(&mut self, reply: JournalReply<u64>) {
+    pub(crate) fn shrink(&mut self, reply: JournalReply<u64>) {
         let path = self.path.clone();
         let shrink = move |tables: &mut Tables| {
             reply.send(tables.shrink().map_err(|error| error.at(&path)));
@@ -115,7 +116,7 @@ impl Writer {
 
     /// Starts the next table update and the next removal batch, and runs the queries that are
     /// ready.
-    pub(super) fn advance(&mut self, is_projection_due: bool) {
+    pub(crate) fn advance(&mut self, is_projection_due: bool) {
         let watermark = self.view.watermark();
         let is_awaited = self.reads.front().is_some_and(|(until, _)| *until > watermark);
         let is_paused = self.maintenance.paused_until.is_some_and(|until| until > Instant::now());
@@ -154,7 +155,7 @@ impl Writer {
     }
 
     /// Handles the result of a table task.
-    pub(super) fn take_result(&mut self, result: TableResult) {
+    pub(crate) fn take_result(&mut self, result: TableResult) {
         match result {
             TableResult::Projected { done: Ok(projected), is_durable } => {
                 let removing = self.maintenance.removing.take();
@@ -269,7 +270,7 @@ impl Writer {
     }
 
     /// Applies all remaining records to the tables, unless that fails, which is logged.
-    pub(super) fn project_all(&mut self) {
+    pub(crate) fn project_all(&mut self) {
         loop {
             while self.maintenance.is_busy() {
                 self.wait_for_results();
@@ -282,7 +283,7 @@ impl Writer {
     }
 
     /// Fails every request that is waiting for the tables.
-    pub(super) fn fail_pending(&mut self, error: &JournalError) {
+    pub(crate) fn fail_pending(&mut self, error: &JournalError) {
         for (_, request) in self.reads.drain(..) {
             request.fail(error.clone());
         }
@@ -291,7 +292,7 @@ impl Writer {
         }
     }
 
-    pub(super) fn adopt(
+    pub(crate) fn adopt(
         &mut self,
         stores: &[StoreName],
         due_by: Option<Timestamp>,

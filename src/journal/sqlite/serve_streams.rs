@@ -6,11 +6,12 @@
 
 use rusqlite::{Transaction, TransactionBehavior};
 
+use super::SqliteJournal;
 use super::error::Result;
 use super::instance::{Instances, Liveness};
-use super::table_writer::Task;
+use super::tables::event_table;
+use super::tables::table_writer::Task;
 use super::writer::Writer;
-use super::{SqliteJournal, event_table};
 use crate::base::clock::now;
 use crate::journal::JournalReply;
 use crate::journal::streams::{Projection, Streams};

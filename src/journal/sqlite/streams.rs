@@ -10,7 +10,8 @@ use std::sync::Arc;
 use rusqlite::Connection;
 
 use super::error::{Result, StorageError};
-use super::{event_table, log};
+use super::log;
+use super::tables::event_table;
 use crate::model::ids::{CoordinationId, StreamId};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::stream::{EventDraft, StreamEvent};
@@ -18,11 +19,11 @@ use crate::model::time::Timestamp;
 
 /// The events of one begin record.
 #[derive(Debug)]
-pub(super) struct AppendedEvents {
+pub(crate) struct AppendedEvents {
     /// The position of the begin in the log.
-    pub(super) log_position: i64,
-    pub(super) at: Timestamp,
-    pub(super) request: Arc<CoordinationRequest>,
+    pub(crate) log_position: i64,
+    pub(crate) at: Timestamp,
+    pub(crate) request: Arc<CoordinationRequest>,
     /// The global position of the first event.
     first: u64,
     /// The event versions, one per operation.
@@ -36,7 +37,7 @@ impl AppendedEvents {
     }
 
     /// The event of the operation at `index`.
-    pub(super) fn event(&self, index: usize) -> Result<StreamEvent> {
+    pub(crate) fn event(&self, index: usize) -> Result<StreamEvent> {
         let draft = draft(&self.request, index)?;
         Ok(StreamEvent {
             stream: stream_id(draft.stream)?,
@@ -51,7 +52,7 @@ impl AppendedEvents {
     }
 
     /// Its events, in order.
-    pub(super) fn events(&self) -> impl Iterator<Item = Result<StreamEvent>> + '_ {
+    pub(crate) fn events(&self) -> impl Iterator<Item = Result<StreamEvent>> + '_ {
         (0..self.versions.len()).map(|index| self.event(index))
     }
 }
@@ -69,7 +70,7 @@ fn stream_id(text: &str) -> Result<StreamId> {
 }
 
 /// The result of [`UnprojectedEvents::assign_versions`].
-pub(super) enum VersionAssignment {
+pub(crate) enum VersionAssignment {
     /// A version for each operation.
     Assigned(Vec<u64>),
     /// A stream is not at the version that the request expects.
@@ -81,7 +82,7 @@ type EventsByStream =
 
 /// The events not yet applied to the tables.
 #[derive(Default)]
-pub(super) struct UnprojectedEvents {
+pub(crate) struct UnprojectedEvents {
     /// The global position of the last event overall.
     last: u64,
     /// A lower bound for positions: the next event gets a higher one.
@@ -97,23 +98,23 @@ pub(super) struct UnprojectedEvents {
 
 impl UnprojectedEvents {
     /// Starts after the events in the tables. Must run in the transaction that read the watermark.
-    pub(super) fn load(connection: &Connection, watermark: i64) -> Result<Self> {
+    pub(crate) fn load(connection: &Connection, watermark: i64) -> Result<Self> {
         let last = event_table::last_position(connection)?;
         let floor = log::event_floor(connection)?;
         Ok(Self { last, floor, counted: watermark, watermark, ..Self::default() })
     }
 
     /// Whether the events of the record at this position have already been counted.
-    pub(super) fn has_counted(&self, log_position: i64) -> bool {
+    pub(crate) fn has_counted(&self, log_position: i64) -> bool {
         log_position <= self.counted
     }
 
-    pub(super) fn last_position(&self) -> u64 {
+    pub(crate) fn last_position(&self) -> u64 {
         self.last
     }
 
     /// The version of a stream before `log_position`.
-    pub(super) fn version(
+    pub(crate) fn version(
         &self,
         connection: &Connection,
         stream: &str,
@@ -127,7 +128,7 @@ impl UnprojectedEvents {
 
     /// Assigns versions to the events of a request that begins at `log_position`, if every stream
     /// is at the expected version.
-    pub(super) fn assign_versions(
+    pub(crate) fn assign_versions(
         &self,
         connection: &Connection,
         log_position: i64,
@@ -153,7 +154,7 @@ impl UnprojectedEvents {
     }
 
     /// Appends the events of the begin at `log_position`.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         log_position: i64,
         at: Timestamp,
@@ -181,14 +182,14 @@ impl UnprojectedEvents {
     }
 
     /// The unapplied events up to `watermark`.
-    pub(super) fn up_to(&self, watermark: i64) -> Vec<Arc<AppendedEvents>> {
+    pub(crate) fn up_to(&self, watermark: i64) -> Vec<Arc<AppendedEvents>> {
         let first =
             self.unprojected.iter().take_while(|appended| appended.log_position <= watermark);
         first.map(Arc::clone).collect()
     }
 
     /// Removes the events up to `watermark`, which are now in the tables.
-    pub(super) fn remove_projected(&mut self, watermark: i64) {
+    pub(crate) fn remove_projected(&mut self, watermark: i64) {
         self.watermark = self.watermark.max(watermark);
         while let Some(appended) = self.unprojected.front()
             && appended.log_position <= watermark
@@ -206,12 +207,12 @@ impl UnprojectedEvents {
     }
 
     /// The global position up to which every event is in the tables.
-    pub(super) fn last_projected(&self) -> u64 {
+    pub(crate) fn last_projected(&self) -> u64 {
         self.unprojected.front().map_or(self.last, |appended| appended.first - 1)
     }
 
     /// The first unapplied events after a global position.
-    pub(super) fn read_all(&self, after: u64, limit: usize) -> Result<Vec<StreamEvent>> {
+    pub(crate) fn read_all(&self, after: u64, limit: usize) -> Result<Vec<StreamEvent>> {
         let begin = self.unprojected.partition_point(|appended| appended.last() <= after);
         let mut events = Vec::new();
         for appended in self.unprojected.iter().skip(begin) {
@@ -230,7 +231,7 @@ impl UnprojectedEvents {
 
     /// Returns a stream's unapplied events from version `from`, and its last version in the tables.
     /// The version is `None` if the entire stream is in the tables.
-    pub(super) fn read_stream(
+    pub(crate) fn read_stream(
         &self,
         stream: &StreamId,
         from: u64,
@@ -246,13 +247,13 @@ impl UnprojectedEvents {
     }
 
     /// The global position of a coordination's last event, if it has not been applied yet.
-    pub(super) fn last_position_of(&self, id: &CoordinationId) -> Option<u64> {
+    pub(crate) fn last_position_of(&self, id: &CoordinationId) -> Option<u64> {
         let appended = self.unprojected.iter().rev().find(|appended| appended.request.id == *id);
         appended.map(|appended| appended.last())
     }
 }
 
 /// Whether this request appends events.
-pub(super) fn appends(request: &CoordinationRequest) -> bool {
+pub(crate) fn appends(request: &CoordinationRequest) -> bool {
     request.kind == CoordinationType::EventSourcing
 }

@@ -10,7 +10,7 @@ use rusqlite::Connection;
 
 use super::error::{Result, StorageError};
 use super::streams::{self, VersionAssignment};
-use super::table;
+use super::tables::table;
 use super::view::View;
 use crate::journal::queue::Pending;
 use crate::journal::{Answer, JournalError, StoredCoordination, rules, runs};
@@ -19,7 +19,7 @@ use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 
 /// Whether to write a record.
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     /// Write it. If it appends events, they get these versions.
     Write(Option<Vec<u64>>),
     /// An earlier attempt already wrote it.
@@ -38,7 +38,7 @@ impl Verdict {
 }
 
 /// Validates one record.
-pub(super) fn validate(
+pub(crate) fn validate(
     connection: &Connection,
     view: &mut View,
     pending: &mut Pending,
@@ -126,10 +126,10 @@ fn validate_events(
 }
 
 /// Information about the journal and this process.
-pub(super) struct Context<'a> {
-    pub(super) path: &'a str,
-    pub(super) own: &'a InstanceId,
+pub(crate) struct Context<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) own: &'a InstanceId,
     /// If set, new coordinations are rejected with this error, because the backlog is too large and
     /// the tables cannot be written.
-    pub(super) overload: Option<&'a JournalError>,
+    pub(crate) overload: Option<&'a JournalError>,
 }

@@ -12,13 +12,14 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 
-use super::ahead::Overlay;
 use super::error::{Result, StorageError};
+use super::log;
 use super::log::LogEntry;
 use super::packed::{PackBuffer, Packed};
-use super::portion::Projected;
 use super::streams::{self, UnprojectedEvents, VersionAssignment};
-use super::{log, table};
+use super::tables::overlay::Overlay;
+use super::tables::table;
+use super::tables::table_batch::Projected;
 use crate::journal::changes::{NewChanges, begins_change, identities_in};
 use crate::journal::{Answer, Append, StoredCoordination, fold, runs};
 use crate::model::ids::{CoordinationId, InstanceId};
@@ -33,16 +34,16 @@ const EXACT_CAPACITY_MAX: usize = 4;
 const SAMPLED_IDS: usize = 256;
 
 /// A record of an open coordination.
-pub(super) struct OpenRecord {
-    pub(super) position: i64,
-    pub(super) epoch: u32,
-    pub(super) at: Timestamp,
-    pub(super) record: Record,
+pub(crate) struct OpenRecord {
+    pub(crate) position: i64,
+    pub(crate) epoch: u32,
+    pub(crate) at: Timestamp,
+    pub(crate) record: Record,
 }
 
 /// The current state of a coordination. Shared with the table writer.
 #[derive(Clone)]
-pub(super) enum Summary {
+pub(crate) enum Summary {
     /// Used while the coordination is open, or if it is large.
     Unpacked(Arc<StoredCoordination>),
     /// Used once it has finished, when only the table writer is likely to read it.
@@ -50,7 +51,7 @@ pub(super) enum Summary {
 }
 
 impl Summary {
-    pub(super) fn get(&self) -> Cow<'_, StoredCoordination> {
+    pub(crate) fn get(&self) -> Cow<'_, StoredCoordination> {
         match self {
             Self::Unpacked(stored) => Cow::Borrowed(stored),
             Self::Packed(packed) => Cow::Owned(packed.unpack()),
@@ -73,15 +74,15 @@ impl Summary {
 }
 
 /// A coordination with the positions of its records.
-pub(super) struct CachedCoordination {
-    pub(super) summary: Summary,
+pub(crate) struct CachedCoordination {
+    pub(crate) summary: Summary,
     /// The log positions of its records, in ascending order.
-    pub(super) positions: Vec<i64>,
+    pub(crate) positions: Vec<i64>,
     /// Its records while it is open. For a workflow run, only its begin and its changes of owner
     /// since it was last suspended.
-    pub(super) records: Vec<OpenRecord>,
+    pub(crate) records: Vec<OpenRecord>,
     /// The history records and messages of a workflow run that may not be in the tables yet.
-    pub(super) run_records: VecDeque<OpenRecord>,
+    pub(crate) run_records: VecDeque<OpenRecord>,
     /// The position of its latest record and the value of `View::foreign_writes`, both as of when
     /// this process last wrote its row.
     row: Option<(i64, u64)>,
@@ -93,7 +94,7 @@ impl CachedCoordination {
         Self { summary, positions, records, run_records: VecDeque::new(), row: None }
     }
 
-    pub(super) fn is_ended(&self) -> bool {
+    pub(crate) fn is_ended(&self) -> bool {
         match &self.summary {
             Summary::Unpacked(stored) => stored.completed_at.is_some(),
             Summary::Packed(_) => true,
@@ -101,14 +102,14 @@ impl CachedCoordination {
     }
 
     /// Whether the coordination is finished or sleeping, so that only its row is needed.
-    pub(super) fn is_finished_or_asleep(&self) -> bool {
+    pub(crate) fn is_finished_or_asleep(&self) -> bool {
         match &self.summary {
             Summary::Unpacked(stored) => stored.completed_at.is_some() || stored.is_asleep(),
             Summary::Packed(_) => true,
         }
     }
 
-    pub(super) fn last_position(&self) -> i64 {
+    pub(crate) fn last_position(&self) -> i64 {
         self.positions.last().copied().unwrap_or(0)
     }
 
@@ -140,21 +141,21 @@ impl CachedCoordination {
 }
 
 /// A log record that has not been applied to the tables.
-pub(super) struct UnprojectedRecord {
-    pub(super) position: i64,
-    pub(super) id: CoordinationId,
+pub(crate) struct UnprojectedRecord {
+    pub(crate) position: i64,
+    pub(crate) id: CoordinationId,
     /// The length of its payload in the log.
-    pub(super) bytes: usize,
+    pub(crate) bytes: usize,
 }
 
 /// A message that was added to a run's inbox.
-pub(super) struct Arrival {
-    pub(super) id: CoordinationId,
-    pub(super) owner: InstanceId,
+pub(crate) struct Arrival {
+    pub(crate) id: CoordinationId,
+    pub(crate) owner: InstanceId,
     /// The number of messages in the inbox.
-    pub(super) messages: u64,
+    pub(crate) messages: u64,
     /// Whether this process wrote it.
-    pub(super) is_from_here: bool,
+    pub(crate) is_from_here: bool,
 }
 
 /// The values are boxed to limit peak memory: while the map grows, the old table and one of twice
@@ -162,12 +163,12 @@ pub(super) struct Arrival {
 type Coordinations = HashMap<CoordinationId, Box<CachedCoordination>, foldhash::fast::RandomState>;
 
 #[derive(Default)]
-pub(super) struct View {
+pub(crate) struct View {
     coordinations: Coordinations,
     /// The open changes, by the position of their begin.
     changes: BTreeMap<i64, CoordinationId>,
     /// Whether the begin of a change was read rather than written. The writer resets it.
-    pub(super) has_read_changes: bool,
+    pub(crate) has_read_changes: bool,
     unprojected: VecDeque<UnprojectedRecord>,
     unprojected_bytes: usize,
     tail: i64,
@@ -180,7 +181,7 @@ pub(super) struct View {
     /// The greatest id in the tables, not counting coordinations in the view.
     newest: Option<CoordinationId>,
     /// If false, a begin need not look for its tombstone.
-    pub(super) has_tombstones: bool,
+    pub(crate) has_tombstones: bool,
     events: UnprojectedEvents,
     /// The messages that have not been reported yet.
     arrivals: Vec<Arrival>,
@@ -193,7 +194,7 @@ pub(super) struct View {
 impl View {
     /// Loads the view from the tables. The caller must then add the log records after
     /// [`View::tail`].
-    pub(super) fn load(connection: &Connection) -> Result<Self> {
+    pub(crate) fn load(connection: &Connection) -> Result<Self> {
         let _snapshot = table::snapshot(connection)?;
         let watermark = log::watermark(connection)?;
         let newest = table::newest_id(connection)?;
@@ -211,51 +212,51 @@ impl View {
     }
 
     /// The events not yet applied to the tables.
-    pub(super) fn events(&self) -> &UnprojectedEvents {
+    pub(crate) fn events(&self) -> &UnprojectedEvents {
         &self.events
     }
 
-    pub(super) fn get(&self, id: &CoordinationId) -> Option<&CachedCoordination> {
+    pub(crate) fn get(&self, id: &CoordinationId) -> Option<&CachedCoordination> {
         self.coordinations.get(id).map(|cached| &**cached)
     }
 
     /// Whether this id is certain not to be in the tables.
-    pub(super) fn is_newer_than_tables(&self, id: &CoordinationId) -> bool {
+    pub(crate) fn is_newer_than_tables(&self, id: &CoordinationId) -> bool {
         self.newest.as_ref().is_none_or(|newest| newest < id)
     }
 
     /// Whether most of the latest records have ids that sort among those in the tables.
-    pub(super) fn has_scattered_ids(&self) -> bool {
+    pub(crate) fn has_scattered_ids(&self) -> bool {
         let latest = self.unprojected.iter().rev().take(SAMPLED_IDS);
         let count = latest.len();
         latest.filter(|record| !self.is_newer_than_tables(&record.id)).count() * 2 > count
     }
 
     /// The position of the latest record.
-    pub(super) fn tail(&self) -> i64 {
+    pub(crate) fn tail(&self) -> i64 {
         self.tail
     }
 
     /// The position up to which the tables are complete.
-    pub(super) fn watermark(&self) -> i64 {
+    pub(crate) fn watermark(&self) -> i64 {
         self.watermark
     }
 
     /// The watermark, if this process wrote it.
-    pub(super) fn own_watermark(&self) -> Option<i64> {
+    pub(crate) fn own_watermark(&self) -> Option<i64> {
         self.is_own_watermark.then_some(self.watermark)
     }
 
     /// The position of the latest record reflected in a coordination's row. `None` if this process
     /// has not written the row, or if another process may have replaced it since.
-    pub(super) fn row_position(&self, cached: &CachedCoordination) -> Option<i64> {
+    pub(crate) fn row_position(&self, cached: &CachedCoordination) -> Option<i64> {
         let (position, foreign_writes) = cached.row?;
         let is_current = self.is_own_watermark && foreign_writes == self.foreign_writes;
         is_current.then_some(position)
     }
 
     /// A snapshot of the coordinations that have unapplied records.
-    pub(super) fn ahead(&self) -> Overlay {
+    pub(crate) fn ahead(&self) -> Overlay {
         let mut ahead = Overlay::default();
         for record in &self.unprojected {
             if let Some(cached) = self.coordinations.get(&record.id) {
@@ -266,29 +267,29 @@ impl View {
     }
 
     /// The number of unapplied records.
-    pub(super) fn backlog(&self) -> usize {
+    pub(crate) fn backlog(&self) -> usize {
         self.unprojected.len()
     }
 
     /// The size of the unapplied records in the log, in bytes.
-    pub(super) fn backlog_bytes(&self) -> usize {
+    pub(crate) fn backlog_bytes(&self) -> usize {
         self.unprojected_bytes
     }
 
     /// The unapplied records, in order.
-    pub(super) fn unprojected(&self) -> impl Iterator<Item = &UnprojectedRecord> {
+    pub(crate) fn unprojected(&self) -> impl Iterator<Item = &UnprojectedRecord> {
         self.unprojected.iter()
     }
 
     /// The unfinished coordinations, in no particular order. Includes only some of the sleeping
     /// runs.
-    pub(super) fn open(&self) -> impl Iterator<Item = (&CoordinationId, &CachedCoordination)> {
+    pub(crate) fn open(&self) -> impl Iterator<Item = (&CoordinationId, &CachedCoordination)> {
         let coordinations = self.coordinations.iter().map(|(id, cached)| (id, &**cached));
         coordinations.filter(|(_, cached)| !cached.is_ended())
     }
 
     /// The open changes that began after this position.
-    pub(super) fn changes_after(&self, position: i64) -> NewChanges {
+    pub(crate) fn changes_after(&self, position: i64) -> NewChanges {
         let changes = self.changes.range(position + 1..).filter_map(|(_, id)| {
             let cached = self.get(id)?;
             Some((
@@ -300,7 +301,7 @@ impl View {
     }
 
     /// Adds a record that was read from the log. `bytes` is the size of its payload.
-    pub(super) fn add_logged(
+    pub(crate) fn add_logged(
         &mut self,
         connection: &Connection,
         entry: LogEntry,
@@ -367,18 +368,18 @@ impl View {
     }
 
     /// The coordinations that have an announced record since the last call.
-    pub(super) fn take_publishers(&mut self) -> Vec<(CoordinationId, bool)> {
+    pub(crate) fn take_publishers(&mut self) -> Vec<(CoordinationId, bool)> {
         std::mem::take(&mut self.publishers)
     }
 
     /// The messages that were added since the last call.
-    pub(super) fn take_arrivals(&mut self) -> Vec<Arrival> {
+    pub(crate) fn take_arrivals(&mut self) -> Vec<Arrival> {
         std::mem::take(&mut self.arrivals)
     }
 
     /// Adds a record that is being appended to the log, and returns the response for its caller.
     /// `bytes` is its size in the log, and `versions` are those of the events that it appends.
-    pub(super) fn add_written(
+    pub(crate) fn add_written(
         &mut self,
         append: &Append,
         bytes: usize,
@@ -395,7 +396,7 @@ impl View {
     }
 
     /// The response for a record that an earlier attempt already wrote.
-    pub(super) fn retry_response(&self, append: &Append) -> Answer {
+    pub(crate) fn retry_response(&self, append: &Append) -> Answer {
         match &append.record {
             Record::Begin { request, .. } if streams::appends(request) => {
                 // If the events are already in the tables, the last position overall is an upper
@@ -410,7 +411,7 @@ impl View {
 
     /// Loads a finished or sleeping coordination from the tables, because it may receive more
     /// records.
-    pub(super) fn load_from_row(&mut self, stored: StoredCoordination) {
+    pub(crate) fn load_from_row(&mut self, stored: StoredCoordination) {
         let id = stored.request.id.clone();
         let summary = Summary::Unpacked(Arc::new(stored));
         let cached = CachedCoordination::new(summary);
@@ -418,14 +419,14 @@ impl View {
     }
 
     /// Removes a coordination added by [`View::load_from_row`] if it received no records.
-    pub(super) fn remove_unchanged(&mut self, id: &CoordinationId) {
+    pub(crate) fn remove_unchanged(&mut self, id: &CoordinationId) {
         if self.coordinations.get(id).is_some_and(|cached| cached.positions.is_empty()) {
             self.coordinations.remove(id);
         }
     }
 
     /// Adds a record, given its position and its size in the log.
-    pub(super) fn add_record(
+    pub(crate) fn add_record(
         &mut self,
         (position, bytes): (i64, usize),
         id: &CoordinationId,
@@ -456,7 +457,7 @@ impl View {
     }
 
     /// Records the result of writing a batch, and evicts the entries that are now in the tables.
-    pub(super) fn projected(&mut self, portion: &Projected) {
+    pub(crate) fn projected(&mut self, portion: &Projected) {
         let watermark = portion.watermark;
         self.is_own_watermark = !portion.rows.is_empty();
         self.foreign_writes += u64::from(portion.rows.is_empty());

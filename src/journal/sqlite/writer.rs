@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 use super::deliveries::Deliveries;
 use super::error::{Result, StorageError};
 use super::options::JournalOptions;
-use super::query::Reader;
 use super::queue::{Queue, Request, Work};
 use super::serve::{Maintenance, Removal};
-use super::table_writer::{TableWriter, Tables, Task};
+use super::tables::query::Reader;
+use super::tables::table_writer::{TableWriter, Tables, Task};
 use super::validation::{self, Verdict};
 use super::view::View;
 use super::{catch_up, log};
@@ -39,52 +39,52 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 type Answers = Vec<(u64, Answer)>;
 
 /// The retry state while the journal cannot write.
-pub(super) struct Outage {
+pub(crate) struct Outage {
     error: JournalError,
     delays: Delays,
-    pub(super) retry_at: Instant,
+    pub(crate) retry_at: Instant,
 }
 
 /// The writer's state.
-pub(super) struct Writer {
-    pub(super) view: View,
+pub(crate) struct Writer {
+    pub(crate) view: View,
     /// `None` for an in-memory journal, which has only the view and the tables.
-    pub(super) log: Option<SegmentLog>,
-    pub(super) queue: Arc<Queue>,
-    pub(super) options: JournalOptions,
-    pub(super) path: String,
-    pub(super) instances: Arc<Instances>,
-    pub(super) deliveries: Arc<Deliveries>,
-    pub(super) reader: Reader,
-    pub(super) tables: TableWriter,
-    pub(super) maintenance: Maintenance,
+    pub(crate) log: Option<SegmentLog>,
+    pub(crate) queue: Arc<Queue>,
+    pub(crate) options: JournalOptions,
+    pub(crate) path: String,
+    pub(crate) instances: Arc<Instances>,
+    pub(crate) deliveries: Arc<Deliveries>,
+    pub(crate) reader: Reader,
+    pub(crate) tables: TableWriter,
+    pub(crate) maintenance: Maintenance,
     /// Requests that are waiting for the tables to reach a log position.
-    pub(super) reads: VecDeque<(i64, Request)>,
-    pub(super) removals: VecDeque<Removal>,
+    pub(crate) reads: VecDeque<(i64, Request)>,
+    pub(crate) removals: VecDeque<Removal>,
     /// Whether the files may still contain removed rows in their free space.
-    pub(super) needs_erasure: bool,
+    pub(crate) needs_erasure: bool,
     /// Whether the view matches the log. False after a failed write.
-    pub(super) is_view_valid: bool,
+    pub(crate) is_view_valid: bool,
     /// The records that are being written or are waiting for a retry.
-    pub(super) batch: Vec<Pending>,
-    pub(super) frames: Batch,
-    pub(super) backoff: Option<Outage>,
-    pub(super) worked_at: Instant,
+    pub(crate) batch: Vec<Pending>,
+    pub(crate) frames: Batch,
+    pub(crate) backoff: Option<Outage>,
+    pub(crate) worked_at: Instant,
     /// When the tables fell behind the log, or when the last table update started.
-    pub(super) behind_since: Instant,
+    pub(crate) behind_since: Instant,
     /// Whether this process has reported that unordered ids overload the tables.
-    pub(super) has_warned_of_ids: bool,
+    pub(crate) has_warned_of_ids: bool,
     /// The temporary log folder, if this is a copy of a journal without its log.
-    pub(super) partial_copy: Option<PathBuf>,
+    pub(crate) partial_copy: Option<PathBuf>,
     /// The position of the last event reported to the listener.
-    pub(super) notified_events: u64,
+    pub(crate) notified_events: u64,
     /// The position of the last event known to be on disk.
-    pub(super) synced_events: u64,
+    pub(crate) synced_events: u64,
 }
 
 impl Writer {
     /// Does the work that is due. Returns true once the queue is closed and all work is done.
-    pub(super) fn run_once(&mut self) -> bool {
+    pub(crate) fn run_once(&mut self) -> bool {
         let ((work, results), is_due) = self.next_work();
         self.batch.extend(work.batch);
         let has_records = !self.batch.is_empty();
@@ -111,7 +111,7 @@ impl Writer {
     }
 
     /// Notifies the listener of new events, once they can be read.
-    pub(super) fn notify_of_events(&mut self) {
+    pub(crate) fn notify_of_events(&mut self) {
         let last = self.view.events().last_position();
         if last > self.notified_events && self.is_view_valid {
             self.notified_events = last;
@@ -149,17 +149,17 @@ impl Writer {
         }
     }
 
-    pub(super) fn is_overdue(&self) -> bool {
+    pub(crate) fn is_overdue(&self) -> bool {
         self.view.backlog() > self.options.projection_due
             || self.view.backlog_bytes() > self.options.projection_due_bytes
     }
 
-    pub(super) fn is_far_behind(&self) -> bool {
+    pub(crate) fn is_far_behind(&self) -> bool {
         self.view.backlog() > self.options.projection_backlog_max
             || self.view.backlog_bytes() > self.options.projection_backlog_bytes_max
     }
 
-    pub(super) fn wait_for_results(&mut self) {
+    pub(crate) fn wait_for_results(&mut self) {
         for result in self.queue.take_results() {
             self.take_result(result);
         }
@@ -167,7 +167,7 @@ impl Writer {
 
     /// Writes the batch. With `is_inline`, the log lock is already held, and the writer does not
     /// wait for more records.
-    pub(super) fn write(&mut self, is_inline: bool) {
+    pub(crate) fn write(&mut self, is_inline: bool) {
         if self.view.backlog() == 0 {
             self.behind_since = Instant::now();
         }
@@ -272,7 +272,7 @@ impl Writer {
 
     /// Checks that the log is writable, unless it was written recently. A failed probe is retried
     /// until it succeeds, like a failed write.
-    pub(super) fn probe(&mut self) -> Result<(), JournalError> {
+    pub(crate) fn probe(&mut self) -> Result<(), JournalError> {
         if let Some(backoff) = &self.backoff {
             return Err(backoff.error.clone());
         }
@@ -295,7 +295,7 @@ impl Writer {
 
     /// Syncs the log to disk. A failure shuts the journal down, because only a process that reopens
     /// the file can tell which records reached the disk.
-    pub(super) fn sync(&mut self) -> Result<()> {
+    pub(crate) fn sync(&mut self) -> Result<()> {
         let Some(log) = &mut self.log else { return Ok(()) };
         let began = Instant::now();
         match log.sync() {
@@ -343,7 +343,7 @@ impl Writer {
 
     /// Ensures that every event in the view is on disk. Another process may have written an event
     /// without syncing it yet.
-    pub(super) fn sync_events(&mut self) -> Result<()> {
+    pub(crate) fn sync_events(&mut self) -> Result<()> {
         if self.view.events().last_position() > self.synced_events { self.sync() } else { Ok(()) }
     }
 
@@ -449,7 +449,7 @@ impl Writer {
     }
 
     /// Shuts the journal down: updates the tables, and removes the log if they are complete.
-    pub(super) fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         let error = self.backoff.as_ref().map_or(JournalError::Closed, |b| b.error.clone());
         self.fail_batch(&error);
         // A process that has written cannot leave this to the others, which may be closing too.
@@ -478,7 +478,7 @@ impl Writer {
     }
 
     /// Fails all work that callers are still waiting for. The records may or may not be in the log.
-    pub(super) fn fail_batch(&mut self, error: &JournalError) {
+    pub(crate) fn fail_batch(&mut self, error: &JournalError) {
         let awaited = self.batch.drain(..).filter(Pending::is_awaited);
         let answers = awaited.map(|pending| {
             let may_run =

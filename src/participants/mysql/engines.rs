@@ -14,7 +14,7 @@ use crate::base::sync::lock;
 use crate::participants::sql::AttemptError;
 use crate::participants::sql::statement::{Statement, refused};
 
-use super::kinds::Tables;
+use super::parameters::kinds::Tables;
 use super::session::Session;
 use super::statement::{may_commit, words};
 use super::text::{self, column};
@@ -73,11 +73,11 @@ fn add_views(tables: &mut Vec<Table>, mut views: Vec<Table>) {
 
 /// The cached list of tables whose engine does not support XA.
 #[derive(Default)]
-pub(super) struct TablesWithoutXa(Mutex<Option<(Instant, Arc<[Table]>)>>);
+pub(crate) struct TablesWithoutXa(Mutex<Option<(Instant, Arc<[Table]>)>>);
 
 impl TablesWithoutXa {
     /// Rejects statements that mention one of these tables.
-    pub(super) async fn check(
+    pub(crate) async fn check(
         &self,
         session: &mut Session,
         statements: &[Statement<'_>],

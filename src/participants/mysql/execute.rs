@@ -14,24 +14,24 @@ use crate::participants::Rows;
 use crate::participants::parameters::MANY_HINT;
 use crate::participants::sql::statement::{Statement, has_returning};
 
-use super::binding::{self, Bound, Cast, with_casts};
-use super::containers::{self, Expected, is_container};
 use super::insert::Insert;
-use super::kinds::{self, Kind, Tables};
+use super::parameters::binding::{self, Bound, Cast, with_casts};
+use super::parameters::containers::{self, Expected, is_container};
+use super::parameters::kinds::{self, Kind, Tables};
+use super::parameters::slots::{self, Slot};
+use super::parameters::strings;
+use super::parameters::time_zone::{conversions, moment};
+use super::parameters::values;
 use super::session::{Session, Zone};
-use super::slots::{self, Slot};
 use super::statement::{placeholders, words};
-use super::strings;
 use super::text::describe;
-use super::time_zone::{conversions, moment};
-use super::values;
 
 /// If a request is larger, the driver sends each string separately.
 const REQUEST_BYTES_MAX: usize = 0xff_ffff;
 
 /// Why a statement failed.
 #[derive(Debug)]
-pub(super) enum StatementError {
+pub(crate) enum StatementError {
     /// The statement was not sent.
     Refused(String),
     Failed(Error),
@@ -52,7 +52,7 @@ impl From<Error> for StatementError {
 
 impl StatementError {
     /// The reason, phrased to follow the operation's name in a message.
-    pub(super) fn reason(&self) -> String {
+    pub(crate) fn reason(&self) -> String {
         match self {
             Self::Refused(reason) => reason.clone(),
             Self::Failed(error) => format!("failed: {}", describe(error)),
@@ -60,18 +60,18 @@ impl StatementError {
     }
 
     /// Whether the connection is broken.
-    pub(super) fn is_fatal(&self) -> bool {
+    pub(crate) fn is_fatal(&self) -> bool {
         matches!(self, Self::Failed(error) if error.is_fatal())
     }
 }
 
 /// The result of a statement.
 #[derive(Default)]
-pub(super) struct Executed {
+pub(crate) struct Executed {
     /// The number of rows that it matched, changed or read.
-    pub(super) touched: u64,
+    pub(crate) touched: u64,
     /// The rows that it returned, if it is a query.
-    pub(super) rows: Option<Rows>,
+    pub(crate) rows: Option<Rows>,
 }
 
 impl Executed {
@@ -91,7 +91,7 @@ impl Executed {
 }
 
 /// Executes an operation's statement, either once or once per row of parameters.
-pub(super) async fn execute_statement(
+pub(crate) async fn execute_statement(
     session: &mut Session,
     statement: &Statement<'_>,
     rows_max: usize,
@@ -138,7 +138,7 @@ async fn check_lists(
 
 /// Executes a statement for each row of values. An INSERT is batched into multi-row statements.
 /// Keeps up to `rows_max` of the rows that it returns.
-pub(super) async fn execute_each(
+pub(crate) async fn execute_each(
     session: &mut Session,
     statement: &str,
     rows: &[&[Value]],

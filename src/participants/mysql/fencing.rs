@@ -29,7 +29,7 @@ use super::Attempt;
 use super::session::Session;
 use super::text::{self, DEADLOCK, Failure, INTERRUPTED, LOCK_TIMEOUT, column, literal};
 
-pub(super) const CREATE: &str = "\
+pub(crate) const CREATE: &str = "\
 CREATE TABLE IF NOT EXISTS unanimity_fencing_tokens (
     resource VARBINARY(1024) NOT NULL,
     mode VARBINARY(16) NOT NULL,
@@ -54,7 +54,7 @@ type Ticket = (String, String, String);
 
 /// Writes and checks the tokens of the attempt's locks, and writes the tickets of `holder`, which
 /// must be an SQL literal.
-pub(super) async fn issue_tickets(
+pub(crate) async fn issue_tickets(
     attempt: &Attempt<'_>,
     session: &mut Session,
     holder: &str,
@@ -83,7 +83,7 @@ pub(super) async fn issue_tickets(
 
 /// Deletes the tickets of `holder`, either in the transaction being prepared or after a read. Fails
 /// if a ticket is missing, which means that a lock was lost.
-pub(super) async fn redeem_tickets(
+pub(crate) async fn redeem_tickets(
     conn: &mut Conn,
     fences: &[Fence],
     holder: &str,
@@ -104,7 +104,7 @@ pub(super) async fn redeem_tickets(
 
 /// Deletes the remaining tickets of `holder` after a rollback. Errors are ignored, because a
 /// leftover ticket is harmless.
-pub(super) async fn delete_tickets(conn: &mut Conn, holder: &str) {
+pub(crate) async fn delete_tickets(conn: &mut Conn, holder: &str) {
     // This read takes no locks.
     let find = format!(
         "SELECT resource, mode, holder FROM unanimity_fencing_tickets WHERE holder = {holder}"

@@ -16,7 +16,7 @@ const ROWS_MAX: usize = 1_000;
 
 /// A single-row INSERT or REPLACE.
 #[derive(Debug, PartialEq)]
-pub(super) struct Insert<'a> {
+pub(crate) struct Insert<'a> {
     /// The text up to and including VALUES.
     head: &'a str,
     /// The list of values, including its parentheses.
@@ -28,7 +28,7 @@ pub(super) struct Insert<'a> {
 
 impl<'a> Insert<'a> {
     /// Splits the statement into its parts, if it can be rewritten.
-    pub(super) fn read(text: &'a str) -> Option<Self> {
+    pub(crate) fn read(text: &'a str) -> Option<Self> {
         let first = text.trim_start().get(..7)?;
         if !["insert ", "replace"].iter().any(|word| first.eq_ignore_ascii_case(word)) {
             return None;
@@ -50,12 +50,12 @@ impl<'a> Insert<'a> {
     }
 
     /// Whether every row has one value per placeholder.
-    pub(super) fn takes(&self, rows: &[&[Value]]) -> bool {
+    pub(crate) fn takes(&self, rows: &[&[Value]]) -> bool {
         rows.iter().all(|row| row.len() == self.placeholders)
     }
 
     /// How many of these rows fit in one statement.
-    pub(super) fn rows_per_statement(&self, rows: &[&[Value]]) -> usize {
+    pub(crate) fn rows_per_statement(&self, rows: &[&[Value]]) -> usize {
         let most = ROWS_MAX.min(PLACEHOLDERS_MAX / self.placeholders);
         let mut bytes = 0;
         let fitting = rows.iter().take(most).take_while(|row| {
@@ -66,7 +66,7 @@ impl<'a> Insert<'a> {
     }
 
     /// Returns the statement for this number of rows.
-    pub(super) fn with_rows(&self, rows: usize) -> String {
+    pub(crate) fn with_rows(&self, rows: usize) -> String {
         let mut text = format!("{} {}", self.head, self.row);
         for _ in 1..rows {
             text.push(',');

@@ -19,7 +19,7 @@ use super::text::{self, Failure, column, literal};
 use super::xid::Xid;
 
 /// Keys are compared bytewise.
-pub(super) const CREATE: &str = "\
+pub(crate) const CREATE: &str = "\
 CREATE TABLE IF NOT EXISTS unanimity_prepared (
     xid VARBINARY(128) NOT NULL PRIMARY KEY,
     session VARBINARY(64) NOT NULL,
@@ -34,25 +34,25 @@ CREATE TABLE IF NOT EXISTS unanimity_xids (
 
 /// The session of an abort marker, as an SQL literal. It names a lock that is never taken, because
 /// an empty name would be an error.
-pub(super) const NO_SESSION: &str = "'nobody'";
+pub(crate) const NO_SESSION: &str = "'nobody'";
 /// The maximum number of expired abort markers that one purge deletes.
 const PURGED_MAX: u32 = 10_000;
 
 /// Returns SQL that writes the marker.
-pub(super) fn insert(xid: &Xid, session: &str) -> String {
+pub(crate) fn insert(xid: &Xid, session: &str) -> String {
     let (key, session) = (&xid.key, literal(session));
     format!("INSERT INTO unanimity_prepared (xid, session) VALUES ({key}, {session})")
 }
 
 /// Returns SQL that records the id of a hashed xid.
-pub(super) fn remember_id(xid: &Xid, id: &CoordinationId) -> String {
+pub(crate) fn remember_id(xid: &Xid, id: &CoordinationId) -> String {
     let id = literal(id.as_str());
     format!("INSERT IGNORE INTO unanimity_xids (xid, coordination_id) VALUES ({}, {id})", xid.key)
 }
 
 /// The state of a marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MarkerState {
+pub(crate) enum MarkerState {
     None,
     Committed,
     Aborted,
@@ -63,7 +63,7 @@ pub(super) enum MarkerState {
 }
 
 /// Reads the marker.
-pub(super) async fn read(conn: &mut Conn, xid: &Xid) -> Result<MarkerState, Failure> {
+pub(crate) async fn read(conn: &mut Conn, xid: &Xid) -> Result<MarkerState, Failure> {
     let key = &xid.key;
     // The committed marker is read first. One that commits between the two reads looks pending, and
     // is read again later.
@@ -86,7 +86,7 @@ pub(super) async fn read(conn: &mut Conn, xid: &Xid) -> Result<MarkerState, Fail
 }
 
 /// Writes an abort marker unless a marker exists. Waits briefly for a pending transaction.
-pub(super) async fn write_abort_marker(conn: &mut Conn, xid: &Xid) -> Result<(), Failure> {
+pub(crate) async fn write_abort_marker(conn: &mut Conn, xid: &Xid) -> Result<(), Failure> {
     let text = format!(
         "INSERT IGNORE INTO unanimity_prepared (xid, session, fenced) \
          VALUES ({}, {NO_SESSION}, TRUE)",
@@ -96,7 +96,7 @@ pub(super) async fn write_abort_marker(conn: &mut Conn, xid: &Xid) -> Result<(),
 }
 
 /// Deletes markers, and runs the SQL in `also` in the same transaction.
-pub(super) async fn delete(conn: &mut Conn, xids: &[Xid], also: &str) -> Result<(), Failure> {
+pub(crate) async fn delete(conn: &mut Conn, xids: &[Xid], also: &str) -> Result<(), Failure> {
     let mut text = String::from("START TRANSACTION;");
     for xid in xids {
         // Writing to a String cannot fail.
@@ -111,7 +111,7 @@ pub(super) async fn delete(conn: &mut Conn, xids: &[Xid], also: &str) -> Result<
 }
 
 /// Deletes abort markers that are more than a day old, since no prepare stays in flight that long.
-pub(super) async fn purge(conn: &mut Conn) -> Result<(), Failure> {
+pub(crate) async fn purge(conn: &mut Conn) -> Result<(), Failure> {
     let old = "fenced AND prepared_at < NOW() - INTERVAL 1 DAY";
     text::delete_found(conn, "unanimity_prepared", &["xid"], old, PURGED_MAX).await
 }

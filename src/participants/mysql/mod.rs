@@ -9,30 +9,24 @@
 //! `set_up` run when the store is attached. Invariant: whatever happens to this process, the server
 //! keeps a prepared transaction until it receives the decision.
 
-mod binding;
-mod containers;
 mod delivery;
 mod engines;
 mod execute;
 mod fencing;
 mod insert;
-mod kinds;
 mod marker;
 mod one_phase;
 mod outbox;
+mod parameters;
 mod prepare;
 mod server;
 mod server_check;
 mod session;
 mod set_up;
-mod slots;
 mod statement;
 mod step;
-mod strings;
 mod takeover;
 mod text;
-mod time_zone;
-mod values;
 mod xid;
 
 use std::collections::HashMap;
@@ -192,7 +186,7 @@ impl Dialect for MySql {
     }
 
     fn check_value(value: &Value) -> Result<(), String> {
-        values::parameter(value).map(drop)
+        parameters::values::parameter(value).map(drop)
     }
 
     fn is_read(statement: &str) -> bool {

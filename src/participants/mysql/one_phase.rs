@@ -18,12 +18,12 @@ use super::text::{self, Failure, describe, is_rolled_back};
 use super::{Lease, Session, statement};
 
 /// The prefix of connection names, and therefore of these xids.
-pub(super) const PREFIX: &str = "unanimity:";
+pub(crate) const PREFIX: &str = "unanimity:";
 /// The format id that the server assigns to a single-part xid.
 const FORM: &str = "1";
 
 /// Why a transaction did not commit, or may not have.
-pub(super) enum CommitError {
+pub(crate) enum CommitError {
     /// Nothing was committed.
     Failed(Failure),
     /// The transaction may or may not have committed.
@@ -35,7 +35,7 @@ fn xid(session: &Session) -> String {
 }
 
 /// Begins a transaction suitable for these statements, and runs `also` in it.
-pub(super) async fn begin<'t>(
+pub(crate) async fn begin<'t>(
     lease: &mut Lease,
     lock_wait: Duration,
     mut statements: impl Iterator<Item = &'t str>,
@@ -53,7 +53,7 @@ pub(super) async fn begin<'t>(
 }
 
 /// Runs the final statements and commits.
-pub(super) async fn commit(lease: &mut Lease, last: &[&str]) -> Result<(), CommitError> {
+pub(crate) async fn commit(lease: &mut Lease, last: &[&str]) -> Result<(), CommitError> {
     let session = lease.session();
     let (end, before_commit) = if session.is_in_xa {
         let xid = xid(session);
@@ -77,7 +77,7 @@ pub(super) async fn commit(lease: &mut Lease, last: &[&str]) -> Result<(), Commi
 }
 
 /// Rolls back, and marks the lease clean if no transaction remains open on its connection.
-pub(super) async fn roll_back(lease: &mut Lease) -> &'static str {
+pub(crate) async fn roll_back(lease: &mut Lease) -> &'static str {
     let session = lease.session();
     session.invalidate_settings();
     let xid = session.is_in_xa.then(|| xid(session));
@@ -86,13 +86,13 @@ pub(super) async fn roll_back(lease: &mut Lease) -> &'static str {
 }
 
 /// Whether a row of `XA RECOVER` is one of these transactions.
-pub(super) fn is_listed(form: &str, data: &str) -> bool {
+pub(crate) fn is_listed(form: &str, data: &str) -> bool {
     let digits = data.strip_prefix(PREFIX).unwrap_or_default();
     form == FORM && digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Commits a listed transaction if its connection has closed.
-pub(super) async fn commit_forgotten(conn: &mut Conn, name: &str) {
+pub(crate) async fn commit_forgotten(conn: &mut Conn, name: &str) {
     let user = text::value(conn, &format!("SELECT IS_USED_LOCK('{name}')")).await;
     if !matches!(user, Ok(None)) {
         return;

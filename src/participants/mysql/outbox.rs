@@ -78,7 +78,7 @@ impl MySqlStore {
 
 /// Creates the table if it is missing. Checks first, because CREATE needs privileges that the user
 /// may no longer have on a later startup.
-pub(super) async fn set_up(session: &mut Session) -> Result<(), String> {
+pub(crate) async fn set_up(session: &mut Session) -> Result<(), String> {
     if text::value(&mut session.conn, TABLE_EXISTS).await?.as_deref() == Some("1") {
         return Ok(());
     }

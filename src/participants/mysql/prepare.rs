@@ -30,7 +30,7 @@ const ALREADY_PREPARED: &str =
 
 /// Prepares the transaction. The lease is only left clean if no transaction is open on its
 /// connection.
-pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), AttemptError> {
+pub(crate) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), AttemptError> {
     let xid = attempt.scope.names.xid(attempt.call.id());
     if !attempt.call.fences.is_empty() {
         attempt.store.dialect.is_fenced.store(true, Ordering::Relaxed);
@@ -120,7 +120,7 @@ async fn execute_all(
 
 /// Runs the statements and commits them together with `row`, the statement that writes the
 /// decision. Leaves the lease clean unless a transaction may still be open on its connection.
-pub(super) async fn decide(
+pub(crate) async fn decide(
     attempt: &Attempt<'_>,
     lease: &mut Lease,
     row: &str,
@@ -162,7 +162,7 @@ async fn commit(attempt: &Attempt<'_>, lease: &mut Lease, row: &str) -> Result<(
 
 /// Runs the reads. If locks are held, checks afterwards that no later holder has acquired them.
 /// Returns false if a statement turns out to write.
-pub(super) async fn read(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
+pub(crate) async fn read(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
     let fences = &attempt.call.fences;
     let left = attempt.left();
     let session = lease.session();

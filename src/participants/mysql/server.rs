@@ -14,18 +14,18 @@ const FORM: &str = "the format is mysql://user:password@host:3306/database, and 
     characters in the password must be percent-encoded";
 
 /// A server and a database on it.
-pub(super) struct Server {
-    pub(super) options: Opts,
+pub(crate) struct Server {
+    pub(crate) options: Opts,
     /// The host, port and database, for display.
-    pub(super) label: String,
+    pub(crate) label: String,
     /// Whether to fall back to an unencrypted connection if the server does not offer TLS.
-    pub(super) is_tls_optional: bool,
+    pub(crate) is_tls_optional: bool,
 }
 
 impl Server {
     /// Parses a dsn with the scheme `mysql://` or `mariadb://`, optionally with a driver name as in
     /// `mysql+pymysql://`. Errors quote only names from the dsn, never values.
-    pub(super) fn parse(dsn: &str) -> Result<Self, String> {
+    pub(crate) fn parse(dsn: &str) -> Result<Self, String> {
         let (address, query) = dsn.split_once('?').unwrap_or((dsn, ""));
         let address = match address.split_once("://") {
             Some((scheme, rest))

@@ -17,7 +17,7 @@ const SETTINGS: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version',
 type Settings = HashMap<String, String>;
 
 /// Checks the server. Returns the name of the database as the server spells it.
-pub(super) async fn check(session: &mut Session, label: &str) -> Result<String, String> {
+pub(crate) async fn check(session: &mut Session, label: &str) -> Result<String, String> {
     let settings: Settings = text::rows(&mut session.conn, SETTINGS)
         .await?
         .iter()
@@ -36,7 +36,7 @@ pub(super) async fn check(session: &mut Session, label: &str) -> Result<String, 
 }
 
 /// The catalog's spelling of the database's name, which does not depend on that of the dsn.
-pub(super) async fn database(session: &mut Session) -> Result<String, String> {
+pub(crate) async fn database(session: &mut Session) -> Result<String, String> {
     let text = "SELECT SCHEMA_NAME FROM information_schema.SCHEMATA WHERE SCHEMA_NAME = DATABASE()";
     let database = text::value(&mut session.conn, text).await?;
     database.ok_or_else(|| "the server did not report the name of the database".to_owned())

@@ -36,16 +36,16 @@ const VARIABLES: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('time_zo
 
 /// Opens a store's connections.
 pub(crate) struct MySqlConnector {
-    pub(super) server: Server,
+    pub(crate) server: Server,
     /// Describes the store in messages.
-    pub(super) store: String,
+    pub(crate) store: String,
 }
 
 /// A connection.
 pub(crate) struct Session {
-    pub(super) conn: Conn,
+    pub(crate) conn: Conn,
     /// The name of the lock that the connection holds.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The cached session settings, or `None` if unknown.
     lock_wait_seconds: Option<u64>,
     reads_only: Option<bool>,
@@ -53,18 +53,18 @@ pub(crate) struct Session {
     greeting: String,
     init_connect: Option<String>,
     /// Whether a user's statement has run since the last reset.
-    pub(super) is_used: bool,
-    pub(super) packet_max: usize,
+    pub(crate) is_used: bool,
+    pub(crate) packet_max: usize,
     /// Whether the current one-phase transaction is an XA transaction.
-    pub(super) is_in_xa: bool,
-    pub(super) zone: Zone,
-    pub(super) is_mariadb: bool,
-    pub(super) quoting: Quoting,
+    pub(crate) is_in_xa: bool,
+    pub(crate) zone: Zone,
+    pub(crate) is_mariadb: bool,
+    pub(crate) quoting: Quoting,
 }
 
 /// The time zone in which the server parses and formats `timestamp` values.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Zone {
+pub(crate) enum Zone {
     Utc,
     /// The same offset all year.
     Fixed,
@@ -199,7 +199,7 @@ impl Session {
     }
 
     /// Applies any settings that differ from the cached ones.
-    pub(super) async fn set(
+    pub(crate) async fn set(
         &mut self,
         lock_wait: Duration,
         reads_only: bool,
@@ -212,17 +212,17 @@ impl Session {
     }
 
     /// Sets the session up, unless that has happened since the last reset.
-    pub(super) async fn greet(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn greet(&mut self) -> Result<(), Failure> {
         self.set(Duration::from_secs(self.lock_wait_seconds.unwrap_or(1)), false).await
     }
 
     /// Invalidates the cached settings after a batch that should have changed them has failed.
-    pub(super) fn invalidate_settings(&mut self) {
+    pub(crate) fn invalidate_settings(&mut self) {
         (self.lock_wait_seconds, self.reads_only) = (None, None);
     }
 
     /// Returns SQL that applies any settings that differ, to be prepended to a batch.
-    pub(super) fn settings(&mut self, lock_wait: Duration, reads_only: bool) -> String {
+    pub(crate) fn settings(&mut self, lock_wait: Duration, reads_only: bool) -> String {
         let mut text = String::new();
         // Round up to a power of two, so that the value rarely changes.
         let seconds = lock_wait.as_secs().saturating_add(u64::from(lock_wait.subsec_nanos() > 0));
@@ -244,7 +244,7 @@ impl Session {
 }
 
 /// Returns 32 random hexadecimal digits.
-pub(super) fn random() -> Result<String, String> {
+pub(crate) fn random() -> Result<String, String> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
         .map_err(|error| format!("could not generate random numbers: {error}"))?;

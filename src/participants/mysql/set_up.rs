@@ -31,7 +31,7 @@ const PURGED_MAX: u32 = 10_000;
 
 /// Creates missing tables and deletes old rows. Returns the tables' creation time, if it was
 /// recorded.
-pub(super) async fn set_up(session: &mut Session) -> Result<Option<Timestamp>, String> {
+pub(crate) async fn set_up(session: &mut Session) -> Result<Option<Timestamp>, String> {
     let conn = &mut session.conn;
     let names = TABLES.map(|name| format!("'{name}'")).join(",");
     let there = format!(

@@ -11,7 +11,7 @@ use crate::participants::sql::generated_ids::contains;
 use crate::participants::sql::statement::reject_statement;
 
 /// Returns the reason why a statement cannot be part of a coordination, if any.
-pub(super) fn refusal(statement: &str) -> Option<String> {
+pub(crate) fn refusal(statement: &str) -> Option<String> {
     let mut words = words(statement);
     let first = words.next().unwrap_or_default();
     let reason = match first.as_str() {
@@ -34,7 +34,7 @@ pub(super) fn refusal(statement: &str) -> Option<String> {
 
 /// Whether a statement appears to be a read that takes no locks. The server verifies this, because
 /// such statements run in a read-only transaction.
-pub(super) fn is_read(statement: &str) -> bool {
+pub(crate) fn is_read(statement: &str) -> bool {
     let mut words = words(statement);
     let is_first = matches!(
         words.next().as_deref(),
@@ -45,26 +45,26 @@ pub(super) fn is_read(statement: &str) -> bool {
 
 /// Whether a statement may issue its own commit, as procedures and compound statements can.
 /// Functions and triggers cannot.
-pub(super) fn may_commit(statement: &str) -> bool {
+pub(crate) fn may_commit(statement: &str) -> bool {
     let changes = ["select", "insert", "replace", "update", "delete", "with", "values", "table"];
     words(statement).next().is_none_or(|first| !changes.contains(&first.as_str()))
 }
 
 /// Returns the offsets of a statement's placeholders.
-pub(super) fn placeholders(statement: &str) -> Vec<usize> {
+pub(crate) fn placeholders(statement: &str) -> Vec<usize> {
     let found = tokens(statement, Syntax::Mysql).filter(|it| it.kind == Kind::Placeholder);
     found.map(|it| it.start).collect()
 }
 
 /// The parts of `sql_mode` that change how a statement is split into tokens.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(super) struct Quoting {
+pub(crate) struct Quoting {
     has_ansi_quotes: bool,
     has_plain_backslashes: bool,
 }
 
 impl Quoting {
-    pub(super) fn of(sql_mode: &str) -> Self {
+    pub(crate) fn of(sql_mode: &str) -> Self {
         Self {
             has_ansi_quotes: sql_mode.contains("ANSI_QUOTES"),
             has_plain_backslashes: sql_mode.contains("NO_BACKSLASH_ESCAPES"),
@@ -72,7 +72,7 @@ impl Quoting {
     }
 
     /// Returns an equivalent statement that has the same tokens in the default mode.
-    pub(super) fn normalized(self, statement: &str) -> Cow<'_, str> {
+    pub(crate) fn normalized(self, statement: &str) -> Cow<'_, str> {
         if self == Self::default() {
             return statement.into();
         }
@@ -99,7 +99,7 @@ impl Quoting {
 }
 
 /// Returns the indices of the placeholders in the rows of a `VALUES` list that is used as a table.
-pub(super) fn placeholders_in_value_tables(statement: &str) -> Vec<usize> {
+pub(crate) fn placeholders_in_value_tables(statement: &str) -> Vec<usize> {
     let (mut found, mut count, mut depth) = (Vec::new(), 0, 0);
     if !contains(statement, "values") {
         return found;
@@ -129,12 +129,12 @@ pub(super) fn placeholders_in_value_tables(statement: &str) -> Vec<usize> {
 }
 
 /// Returns the words and backquoted names of a statement, in lowercase.
-pub(super) fn words(statement: &str) -> impl Iterator<Item = String> {
+pub(crate) fn words(statement: &str) -> impl Iterator<Item = String> {
     let names = tokens(statement, Syntax::Mysql).filter(is_name);
     names.map(|it| it.unquoted().to_lowercase())
 }
 
-pub(super) fn is_name(token: &Token<'_>) -> bool {
+pub(crate) fn is_name(token: &Token<'_>) -> bool {
     matches!(token.kind, Kind::Word | Kind::QuotedName | Kind::Number)
 }
 

@@ -25,7 +25,7 @@ use super::text::{
 use super::{FETCH_LOCK_WAIT, Lease, MySql, Scope, StepAttempt};
 
 /// Results are stored as JSON.
-pub(super) const CREATE: &str = "\
+pub(crate) const CREATE: &str = "\
 CREATE TABLE IF NOT EXISTS unanimity_barrier (
     cluster_id VARBINARY(512) NOT NULL,
     store_name VARBINARY(512) NOT NULL,
@@ -40,7 +40,7 @@ CREATE TABLE IF NOT EXISTS unanimity_barrier (
 ";
 
 /// Returns SQL that deletes the rows of finished coordinations, each by its full primary key.
-pub(super) fn clear(scope: &Scope, ended: &[EndedCoordination]) -> String {
+pub(crate) fn clear(scope: &Scope, ended: &[EndedCoordination]) -> String {
     let (cluster, store) = (literal(scope.cluster.as_str()), literal(scope.store.as_str()));
     let mut text = String::new();
     for one in ended {
@@ -62,7 +62,7 @@ pub(super) fn clear(scope: &Scope, ended: &[EndedCoordination]) -> String {
 }
 
 /// Finds a batch of expired rows without locking, and deletes them.
-pub(super) async fn purge(conn: &mut Conn) -> Result<(), Failure> {
+pub(crate) async fn purge(conn: &mut Conn) -> Result<(), Failure> {
     let (days, most) = (barrier::RETENTION.as_secs() / 86_400, barrier::PURGE_BATCH);
     let old = format!("recorded_at < NOW() - INTERVAL {days} DAY");
     let key = ["cluster_id", "store_name", "coordination_id", "operation_id", "work"];
@@ -166,7 +166,7 @@ fn classify_error(step: &StepAttempt<'_>, error: &StatementError) -> StepAnswer 
     }
 }
 
-pub(super) fn named(rows: Rows) -> Vec<Value> {
+pub(crate) fn named(rows: Rows) -> Vec<Value> {
     let Rows { columns, rows, .. } = rows;
     let name = |row: Vec<Value>| {
         Value::Map(columns.iter().map(|name| name.as_str().into()).zip(row).collect())

@@ -36,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 const CHECKS_MAX: u32 = 20;
 
 /// Returns the statement that commits or aborts a prepared transaction.
-pub(super) fn statement(decision: Decision, xid: &Xid) -> String {
+pub(crate) fn statement(decision: Decision, xid: &Xid) -> String {
     match decision {
         Decision::Commit => format!("XA COMMIT {}", xid.text),
         Decision::Abort => format!("XA ROLLBACK {}", xid.text),
@@ -45,7 +45,7 @@ pub(super) fn statement(decision: Decision, xid: &Xid) -> String {
 
 /// Commits or aborts a transaction that any process prepared. Keeps trying for as long as the
 /// caller waits.
-pub(super) async fn end(
+pub(crate) async fn end(
     pool: &Arc<Pool>,
     lease: &mut Lease,
     xid: &Xid,

@@ -9,39 +9,39 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, Row, Value};
 
 /// A row has changed since the transaction's snapshot, under `innodb_snapshot_isolation`.
-pub(super) const ROW_CHANGED: u16 = 1020;
-pub(super) const DUPLICATE: u16 = 1062;
-pub(super) const LOCK_TIMEOUT: u16 = 1205;
-pub(super) const DEADLOCK: u16 = 1213;
-pub(super) const INTERRUPTED: u16 = 1317;
+pub(crate) const ROW_CHANGED: u16 = 1020;
+pub(crate) const DUPLICATE: u16 = 1062;
+pub(crate) const LOCK_TIMEOUT: u16 = 1205;
+pub(crate) const DEADLOCK: u16 = 1213;
+pub(crate) const INTERRUPTED: u16 = 1317;
 /// The XA transaction does not exist, or belongs to a live connection.
-pub(super) const XA_UNKNOWN: u16 = 1397;
-pub(super) const XA_EXISTS: u16 = 1440;
+pub(crate) const XA_UNKNOWN: u16 = 1397;
+pub(crate) const XA_EXISTS: u16 = 1440;
 /// The XA transaction was rolled back: for an unspecified reason, after a timeout, or after a
 /// deadlock.
 const XA_ROLLED_BACK: [u16; 3] = [1402, 1613, 1614];
-pub(super) const READ_ONLY_TRANSACTION: u16 = 1792;
+pub(crate) const READ_ONLY_TRANSACTION: u16 = 1792;
 const NO_SUCH_CONNECTION: u16 = 1094;
 /// The disk or a table is full (1021, 1114), or the server is read-only (1290, 1836).
-pub(super) const WRITES_UNAVAILABLE: [u16; 4] = [1021, 1114, 1290, 1836];
+pub(crate) const WRITES_UNAVAILABLE: [u16; 4] = [1021, 1114, 1290, 1836];
 
 /// Whether the server is lost, or currently accepts no writes.
-pub(super) fn is_outage(error: &Error) -> bool {
+pub(crate) fn is_outage(error: &Error) -> bool {
     error.is_fatal() || code(error).is_some_and(|code| WRITES_UNAVAILABLE.contains(&code))
 }
 
 /// The result of one statement in a batch.
-pub(super) struct QueryResult {
-    pub(super) affected: u64,
-    pub(super) rows: Vec<Row>,
+pub(crate) struct QueryResult {
+    pub(crate) affected: u64,
+    pub(crate) rows: Vec<Row>,
 }
 
 /// The failure of a batch.
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(crate) struct Failure {
     /// The zero-based index of the statement that failed.
-    pub(super) at: usize,
-    pub(super) error: Error,
+    pub(crate) at: usize,
+    pub(crate) error: Error,
 }
 
 impl From<Failure> for String {
@@ -51,7 +51,7 @@ impl From<Failure> for String {
 }
 
 /// Runs a batch, and returns one result per statement.
-pub(super) async fn run(conn: &mut Conn, text: &str) -> Result<Vec<QueryResult>, Failure> {
+pub(crate) async fn run(conn: &mut Conn, text: &str) -> Result<Vec<QueryResult>, Failure> {
     let mut answers = Vec::new();
     let mut result = conn.query_iter(text).await.map_err(|error| Failure { at: 0, error })?;
     loop {
@@ -71,18 +71,18 @@ pub(super) async fn run(conn: &mut Conn, text: &str) -> Result<Vec<QueryResult>,
 }
 
 /// Runs a batch, and returns the rows of all its statements.
-pub(super) async fn rows(conn: &mut Conn, text: &str) -> Result<Vec<Row>, Failure> {
+pub(crate) async fn rows(conn: &mut Conn, text: &str) -> Result<Vec<Row>, Failure> {
     Ok(run(conn, text).await?.into_iter().flat_map(|answer| answer.rows).collect())
 }
 
 /// Runs a query, and returns the first column of its first row.
-pub(super) async fn value(conn: &mut Conn, query: &str) -> Result<Option<String>, Failure> {
+pub(crate) async fn value(conn: &mut Conn, query: &str) -> Result<Option<String>, Failure> {
     Ok(rows(conn, query).await?.first().and_then(|row| column(row, 0)))
 }
 
 /// Rolls back this connection's unprepared transaction, which has an xid if it uses XA. Returns
 /// [`remains`]. After an error, the transaction may still be open.
-pub(super) async fn roll_back(conn: &mut Conn, xid: Option<&str>) -> Result<&'static str, Error> {
+pub(crate) async fn roll_back(conn: &mut Conn, xid: Option<&str>) -> Result<&'static str, Error> {
     // Ignore other errors: the transaction may have ended already, or be rollback-only.
     if let Some(xid) = xid
         && let Err(error) = conn.query_drop(format!("XA END {xid}")).await
@@ -98,7 +98,7 @@ pub(super) async fn roll_back(conn: &mut Conn, xid: Option<&str>) -> Result<&'st
 }
 
 /// After a rollback, logs and returns an addition to its error if the server has kept changes.
-pub(super) async fn remains(conn: &mut Conn) -> &'static str {
+pub(crate) async fn remains(conn: &mut Conn) -> &'static str {
     const KEPT: &str = "; the server could not roll back its changes to a non-transactional table \
         (warning 1196); undo them manually, and convert that table to InnoDB";
     const UNCHECKED: &str = "; the rollback gave warnings that could not be read, so check whether \
@@ -116,7 +116,7 @@ pub(super) async fn remains(conn: &mut Conn) -> &'static str {
 }
 
 /// Kills another connection or its current query.
-pub(super) async fn kill(conn: &mut Conn, what: &str, connection: u64) -> Result<(), Error> {
+pub(crate) async fn kill(conn: &mut Conn, what: &str, connection: u64) -> Result<(), Error> {
     match conn.query_drop(format!("KILL {what} {connection}")).await {
         Err(error) if code(&error) == Some(NO_SUCH_CONNECTION) => Ok(()),
         answer => answer,
@@ -124,7 +124,7 @@ pub(super) async fn kill(conn: &mut Conn, what: &str, connection: u64) -> Result
 }
 
 /// Returns the server's error code, or `None` if the error did not come from the server.
-pub(super) fn code(error: &Error) -> Option<u16> {
+pub(crate) fn code(error: &Error) -> Option<u16> {
     match error {
         Error::Server(error) => Some(error.code),
         _ => None,
@@ -132,12 +132,12 @@ pub(super) fn code(error: &Error) -> Option<u16> {
 }
 
 /// Whether the error reports that an XA transaction was rolled back.
-pub(super) fn is_rolled_back(error: &Error) -> bool {
+pub(crate) fn is_rolled_back(error: &Error) -> bool {
     code(error).is_some_and(|code| XA_ROLLED_BACK.contains(&code))
 }
 
 /// Describes an error.
-pub(super) fn describe(error: &Error) -> String {
+pub(crate) fn describe(error: &Error) -> String {
     match error {
         Error::Server(error) => {
             format!("{} (error {}, SQLSTATE {})", error.message, error.code, error.state)
@@ -149,12 +149,12 @@ pub(super) fn describe(error: &Error) -> String {
 }
 
 /// Encodes a string as a hexadecimal literal, which means the same in every SQL mode.
-pub(super) fn literal(text: &str) -> String {
+pub(crate) fn literal(text: &str) -> String {
     format!("X'{}'", hex(text.as_bytes()))
 }
 
 /// Returns a column of a row as a string, or `None` for NULL.
-pub(super) fn column(row: &Row, index: usize) -> Option<String> {
+pub(crate) fn column(row: &Row, index: usize) -> Option<String> {
     match row.as_ref(index)? {
         Value::Bytes(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
         Value::NULL => None,
@@ -163,7 +163,7 @@ pub(super) fn column(row: &Row, index: usize) -> Option<String> {
 }
 
 /// Finds rows without locking, and deletes them by their `key`, so that no gaps are locked.
-pub(super) async fn delete_found(
+pub(crate) async fn delete_found(
     conn: &mut Conn,
     table: &str,
     key: &[&str],

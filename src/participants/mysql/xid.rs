@@ -26,23 +26,23 @@ pub(crate) struct Xids {
 
 /// An xid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Xid {
+pub(crate) struct Xid {
     /// The xid as written in XA statements.
-    pub(super) text: String,
+    pub(crate) text: String,
     /// The xid's key in our tables, as an SQL literal.
-    pub(super) key: String,
+    pub(crate) key: String,
     /// Whether the id is hashed, and so cannot be read from the xid.
-    pub(super) is_hashed: bool,
+    pub(crate) is_hashed: bool,
 }
 
 impl Xids {
-    pub(super) fn new(cluster: &ClusterId, store: &StoreName, database: &str) -> Self {
+    pub(crate) fn new(cluster: &ClusterId, store: &StoreName, database: &str) -> Self {
         let parts = [cluster.as_str(), store.as_str(), database];
         let whole = parts.map(|part| format!("{}:{part}", part.len())).concat();
         Self { branch: format!("unanimity:{}", hash(&whole, 16)) }
     }
 
-    pub(super) fn xid(&self, id: &CoordinationId) -> Xid {
+    pub(crate) fn xid(&self, id: &CoordinationId) -> Xid {
         let is_hashed = id.as_str().len() > PLAIN_MAX;
         let (first, form) = if is_hashed {
             (hash(id.as_str(), 32), HASHED)
@@ -57,7 +57,7 @@ impl Xids {
     }
 
     /// Parses a row of `XA RECOVER`, if the transaction belongs to this store.
-    pub(super) fn read(&self, form: &str, first_bytes: &str, data: &str) -> Option<Listed> {
+    pub(crate) fn read(&self, form: &str, first_bytes: &str, data: &str) -> Option<Listed> {
         let form: u64 = form.parse().ok()?;
         let (first, branch) = data.split_at_checked(first_bytes.parse().ok()?)?;
         match form {
@@ -71,7 +71,7 @@ impl Xids {
 
 /// A prepared transaction that the server lists.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Listed {
+pub(crate) enum Listed {
     Plain(CoordinationId),
     /// The id is stored in `unanimity_xids` under this key.
     Hashed {

@@ -8,8 +8,8 @@ use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{CoordinationResult, Decision, OutcomeKind, TransactionState};
 use crate::model::record::Record;
 use crate::model::request::CoordinationType;
-use crate::model::run::MessageBody;
 use crate::model::step::StepState;
+use crate::model::workflow::run::MessageBody;
 
 use super::log::Leader;
 use super::work::variant_of;

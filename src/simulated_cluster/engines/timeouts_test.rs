@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::base::reply::Reply;
 use crate::engine::Options;
-use crate::engine::open_work::OpenWork;
+use crate::engine::operator::open_work::OpenWork;
 use crate::model::outcome::{CoordinationResult, OutcomeKind};
 
 use super::clients::Told;

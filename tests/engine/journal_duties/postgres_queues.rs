@@ -1,6 +1,6 @@
 //! Chains of records, and the tails of queues, in a PostgreSQL journal.
 
-use unanimity::model::run::RunState;
+use unanimity::model::workflow::run::RunState;
 
 use super::postgres::backend;
 use super::*;

@@ -7,8 +7,8 @@ use unanimity::journal::{Answer, Append, Durability, Removable, Texts};
 use unanimity::model::ids::{InstanceId, StoreName};
 use unanimity::model::outcome::Decision;
 use unanimity::model::record::Record;
-use unanimity::model::run::{Kept, RunLog, RunState};
 use unanimity::model::time::Timestamp;
+use unanimity::model::workflow::run::{Kept, RunLog, RunState};
 use unanimity::protocol::workflow::published_in;
 
 use super::test_kit::*;

@@ -4,7 +4,7 @@ use unanimity::journal::moving::Move;
 use unanimity::journal::postgres::{PostgresArrival, restore};
 use unanimity::journal::runs::RunFilter;
 use unanimity::journal::sqlite::{Departure, revive};
-use unanimity::model::run::{Kept, RunLog, RunState};
+use unanimity::model::workflow::run::{Kept, RunLog, RunState};
 
 use super::*;
 

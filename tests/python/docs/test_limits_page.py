@@ -19,17 +19,25 @@ PAGE = (ROOT / "docs" / "reference" / "limits.md").read_text()
 
 # The beginning of a row, the constant with its number, and the file with its message.
 ROWS = [
-    ("operations and metadata", "src/journal/mod.rs:REQUEST_BYTES_MAX", "src/engine/admission.rs"),
+    (
+        "operations and metadata",
+        "src/journal/mod.rs:REQUEST_BYTES_MAX",
+        "src/engine/admission/intake.rs",
+    ),
     ("the same with a journal in PostgreSQL", "src/journal/postgres/mod.rs:BATCH_BYTES_MAX", ""),
     ("the same with a journal in a cluster", "src/journal/replicated/mod.rs:BATCH_BYTES_MAX", ""),
     ("body of an event", "src/events/check.rs:BODY_BYTES_MAX", "src/events/check.rs"),
-    ("nesting of a value", "python/bindings/src/convert.rs:DEPTH_MAX", ""),
+    ("nesting of a value", "python/bindings/src/values/convert.rs:DEPTH_MAX", ""),
     (
         "`coordination_id`, names",
         "unanimity-core/src/model/ids.rs:ID_CHARACTERS_MAX",
         "unanimity-core/src/model/ids.rs",
     ),
-    ("`coordination_id` of a chor", "src/engine/plan.rs:SAGA_ID_MAX", "src/engine/plan.rs"),
+    (
+        "`coordination_id` of a chor",
+        "src/engine/admission/plan.rs:SAGA_ID_MAX",
+        "src/engine/admission/plan.rs",
+    ),
     (
         "resource of a lock",
         "unanimity-core/src/model/lock.rs:RESOURCE_CHARACTERS_MAX",
@@ -46,7 +54,7 @@ ROWS = [
         "unanimity-core/src/protocol/workflow/mod.rs:HISTORY_BYTES_MAX",
         "",
     ),
-    ("queued coordinations", "src/engine/options.rs:queued_max", "src/engine/permits.rs"),
+    ("queued coordinations", "src/engine/options.rs:queued_max", "src/engine/admission/permits.rs"),
     (
         "requests that wait for locks",
         "src/locks/local.rs:WAITS_MAX",

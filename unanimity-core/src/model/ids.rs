@@ -32,7 +32,7 @@ pub enum IdError {
 }
 
 /// Validates a name: 1 to `allowed` characters, without NUL.
-pub(super) fn check(text: &str, allowed: usize) -> Result<(), IdError> {
+pub(crate) fn check(text: &str, allowed: usize) -> Result<(), IdError> {
     // The byte length is an upper bound on the character count, so short ids need no counting.
     let characters = if text.len() <= allowed { text.len() } else { text.chars().count() };
     match characters {
@@ -64,13 +64,13 @@ macro_rules! id_type {
 
             /// Wraps a string that is known to be valid.
             #[allow(dead_code, reason = "only some id types are converted from others")]
-            pub(super) fn from_checked(text: Arc<str>) -> Self {
+            pub(crate) fn from_checked(text: Arc<str>) -> Self {
                 Self(text)
             }
 
             /// The shared string, for conversion to a name type whose rules are no stricter.
             #[allow(dead_code, reason = "only some id types are converted to others")]
-            pub(super) fn shared(&self) -> &Arc<str> {
+            pub(crate) fn shared(&self) -> &Arc<str> {
                 &self.0
             }
         }
@@ -89,7 +89,7 @@ macro_rules! id_type {
     };
 }
 
-pub(super) use id_type;
+pub(crate) use id_type;
 
 id_type! {
     /// The id of a coordination, the unit that commits or aborts atomically. Stores see it as the

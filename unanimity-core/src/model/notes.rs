@@ -11,10 +11,10 @@
 
 use super::ids::{CoordinationId, StoreName};
 use super::privacy::{OWNERS_KEY, PRIVATE_KEY};
-use super::queue::RunOptions;
 use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, TIMEOUT_MAX};
 use super::trace::is_trace_key;
 use super::value::Value;
+use super::workflow::queue::RunOptions;
 
 /// The `metadata` key for the name of the last resource. It is part of the begin record, so that
 /// recovery can find the decision.
@@ -43,7 +43,7 @@ pub const LABELS_KEY: &str = "unanimity.labels";
 /// The `metadata` key for the [`RunOptions`] of a workflow run, as JSON.
 pub const OPTIONS_KEY: &str = "unanimity.options";
 
-/// The `metadata` key for the [`super::rerun::Inheritance`] of a rerun.
+/// The `metadata` key for the [`super::workflow::rerun::Inheritance`] of a rerun.
 pub const RERUN_KEY: &str = "unanimity.rerun";
 
 /// The `metadata` key for the id of the original, in the transaction that starts its rerun. That
@@ -79,7 +79,7 @@ pub const ERASURE_NOTE_KEY: &str = "unanimity_erasure";
 
 /// The field of an operation that has a message built from its other fields. It may contain times
 /// and trace ids, so it is ignored when a repeated request is compared.
-pub(super) const RENDERED_KEY: &str = "unanimity.rendered";
+pub(crate) const RENDERED_KEY: &str = "unanimity.rendered";
 
 /// The `metadata` key that marks a [`CoordinationRequest::withdrawn`] request.
 const WITHDRAWN_KEY: &str = "unanimity.withdrawn";
@@ -90,7 +90,7 @@ pub const WORKFLOWS_STORE: &str = "workflows";
 
 /// Whether a `metadata` key is ignored when requests are compared. This applies to trace context
 /// and to keys that the package adds.
-pub(super) fn is_internal_key(key: &str) -> bool {
+pub(crate) fn is_internal_key(key: &str) -> bool {
     is_trace_key(key)
         || [LAST_RESOURCE_KEY, HELD_LOCKS_KEY, READ_LOCKS_KEY, OWNERS_KEY, PRIVATE_KEY]
             .contains(&key)

@@ -63,7 +63,7 @@ impl Operation {
             && self.compared_body().is_equal_modulo_omitted(&other.compared_body())
     }
 
-    pub(super) fn compared_body(&self) -> Cow<'_, Value> {
+    pub(crate) fn compared_body(&self) -> Cow<'_, Value> {
         match &self.body {
             Value::Map(entries) if self.body.get(RENDERED_KEY).is_some() => {
                 let others = entries.iter().filter(|(key, _)| key != RENDERED_KEY);
@@ -83,7 +83,7 @@ impl Operation {
     }
 
     /// Like [`Self::from_value`], but reuses the names in `stores` instead of allocating new ones.
-    pub(super) fn parse_with_stores(
+    pub(crate) fn parse_with_stores(
         stores: &[StoreName],
         coordination: &CoordinationId,
         index: usize,
@@ -136,7 +136,7 @@ fn checked_id(id: &str) -> Result<String, Invalid> {
     Ok(id.to_owned())
 }
 
-pub(super) fn bad_value(key: &str, reason: impl Display) -> Invalid {
+pub(crate) fn bad_value(key: &str, reason: impl Display) -> Invalid {
     Invalid(format!("has an invalid '{key}': {reason}"))
 }
 

@@ -61,14 +61,14 @@ impl CoordinationRequest {
     }
 
     /// The operations that a repeat must have too.
-    pub(super) fn compared_operations(&self) -> impl Iterator<Item = Cow<'_, Operation>> {
+    pub(crate) fn compared_operations(&self) -> impl Iterator<Item = Cow<'_, Operation>> {
         let own = self.operations.iter().filter(|it| it.listed_as() != Some(OWNERS_NAME));
         // Earlier releases did not pass the subject on.
         own.map(|it| self.with_subject(it).map_or(Cow::Borrowed(it), Cow::Owned))
     }
 
     /// Gives an event without a subject that of its request, which the event outlives.
-    pub(super) fn with_subject(&self, event: &Operation) -> Option<Operation> {
+    pub(crate) fn with_subject(&self, event: &Operation) -> Option<Operation> {
         let is_event = self.kind == CoordinationType::EventSourcing;
         let subject = self.metadata.entry(SUBJECT_KEY).filter(|_| is_event)?;
         let mut metadata = match event.body.get("metadata") {

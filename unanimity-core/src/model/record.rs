@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::history::Entry;
 use super::ids::{InstanceId, StoreName};
 use super::is_default;
 use super::outcome::{Decision, Outcome, Receipt, StoreSummary};
 use super::request::CoordinationRequest;
-use super::run::{Kept, Message, RunStatus};
 use super::step::{StepSummary, Work};
 use super::time::Timestamp;
-use super::traceback::Traceback;
 use super::value::Value;
+use super::workflow::history::Entry;
+use super::workflow::run::{Kept, Message, RunStatus};
+use super::workflow::traceback::Traceback;
 
 /// How durable a record must be before subsequent effects may leave the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

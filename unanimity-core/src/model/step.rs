@@ -8,8 +8,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::time::Timestamp;
-use super::traceback::{StepTraceback, Traceback};
 use super::value::Value;
+use super::workflow::traceback::{StepTraceback, Traceback};
 use super::{is_default, named_enum};
 
 named_enum! {

@@ -38,7 +38,7 @@ pub fn trace_entries(metadata: &Value) -> impl Iterator<Item = &Entry> {
 }
 
 /// Whether two maps are equal, ignoring the keys matched by `is_ignored`.
-pub(super) fn is_equal_ignoring_keys(
+pub(crate) fn is_equal_ignoring_keys(
     one: &Value,
     other: &Value,
     is_ignored: fn(&str) -> bool,

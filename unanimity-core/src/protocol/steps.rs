@@ -20,8 +20,8 @@ use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationRequest;
 use crate::model::step::{StepAnswer, StepState, StepSummary, TransientCause, Work};
 use crate::model::time::Timestamp;
-use crate::model::traceback::{StepTraceback, Traceback};
 use crate::model::value::Value;
+use crate::model::workflow::traceback::{StepTraceback, Traceback};
 
 use super::retry::Backoff;
 use super::{Effect, include};

@@ -14,8 +14,8 @@ use unanimity::model::step::{StepAnswer, TransientCause, Work};
 use unanimity::model::value::Value;
 use unanimity::participants::ParticipantError;
 
-use crate::convert::{Class, to_value};
 use crate::once::intern;
+use crate::values::convert::{Class, to_value};
 
 /// The attribute with this name, if it is a str.
 pub(crate) fn text_of(answer: &Bound<'_, PyAny>, attribute: &str) -> Option<String> {

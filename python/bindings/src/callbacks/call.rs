@@ -25,13 +25,14 @@ use unanimity::model::stream::StreamEvent;
 use unanimity::model::value::Value;
 use unanimity::participants::{self, Attachment, ExecuteCall, ParticipantError, PrepareCall};
 
-use crate::answers::{
+use crate::callbacks::answers::{
     acknowledgement_of, decision_status_of, done_of, ids_of, step_answer_of, vote_of,
 };
-use crate::bridge::{Item, Shared};
-use crate::convert::{Class, OnMissingClass, from_value, object_of};
-use crate::traces::TracedCall;
-use crate::{errors, streams};
+use crate::errors;
+use crate::observe::traces::TracedCall;
+use crate::service::streams;
+use crate::threading::bridge::{Item, Shared};
+use crate::values::convert::{Class, OnMissingClass, from_value, object_of};
 
 /// A request's Python objects, which are also passed to its stores.
 pub(crate) struct Caller {

@@ -14,8 +14,8 @@ use unanimity::participants::last_resource::{
     DecideAnswer, DecideCall, Enlisted, encode_read_only,
 };
 
-use crate::bridge::Shared;
-use crate::call::{Argument, CallReply, Method};
+use crate::callbacks::call::{Argument, CallReply, Method};
+use crate::threading::bridge::Shared;
 
 /// Wraps a method `(cluster_id, coordination_id, store_name, read_only)`. It returns `"committed"`,
 /// `("refused", why)` if the transaction definitely rolled back, or `("away", why)` if the

@@ -19,9 +19,9 @@ use unanimity::model::outcome::Decision;
 use unanimity::model::value::Value;
 use unanimity::observe::{Alert, AlertCounters, Alerting, Severity, Tally};
 
-use crate::bridge::Shared;
-use crate::call::{Argument, CallReply, Method, Permit};
-use crate::collector::Collector;
+use crate::callbacks::call::{Argument, CallReply, Method, Permit};
+use crate::observe::collector::Collector;
+use crate::threading::bridge::Shared;
 
 /// The timeout for a call to a consensus service.
 const CONSENSUS_TIMEOUT: Duration = Duration::from_secs(10);

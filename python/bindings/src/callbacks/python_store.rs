@@ -22,10 +22,10 @@ use unanimity::participants::{
     ParticipantError, PrepareCall, SUBCLASS_IDENTITY,
 };
 
-use crate::answers::done_of;
-use crate::bridge::Shared;
-use crate::call::{Argument, CallReply, MakeArguments, Method, ReplyFn};
-use crate::traces::{TracedCall, Traces};
+use crate::callbacks::answers::done_of;
+use crate::callbacks::call::{Argument, CallReply, MakeArguments, Method, ReplyFn};
+use crate::observe::traces::{TracedCall, Traces};
+use crate::threading::bridge::Shared;
 use crate::workflows::PythonWorker;
 
 /// The timeout for calls that do not specify one.

@@ -11,8 +11,9 @@ use pyo3::types::PyDict;
 use unanimity::consensus::raft::{BackupFile, ClusterBackup, RaftOptions};
 
 use super::convert::{self, NodeError};
+use crate::errors;
 use crate::errors::Raise;
-use crate::{errors, runtime};
+use crate::threading::runtime;
 
 /// The cluster name, node id, node addresses and data directory.
 type NodeParts = (String, String, Vec<String>, PathBuf);

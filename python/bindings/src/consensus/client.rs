@@ -14,10 +14,11 @@ use unanimity::consensus::raft::{Change, ClientError, ClusterNodes, RaftClient a
 
 use super::convert::{self, NodeError};
 use super::spawn_to_future;
-use crate::bridge::Bridge;
+use crate::errors;
 use crate::errors::Raise;
-use crate::futures::none;
-use crate::{errors, runtime};
+use crate::threading::bridge::Bridge;
+use crate::threading::futures::none;
+use crate::threading::runtime;
 
 /// Calls a cluster's nodes.
 #[pyclass(frozen)]

@@ -15,8 +15,8 @@ use unanimity::model::ids::{ClusterId, CoordinationId};
 use unanimity::model::outcome::Decision;
 use unanimity::protocol::replica::StandingDecision;
 
-use crate::convert::from_value;
 use crate::errors::{self, Raise};
+use crate::values::convert::from_value;
 
 /// An error that is converted to a Python exception later.
 pub(super) struct NodeError {
@@ -135,7 +135,7 @@ pub(super) fn security(py: Python<'_>, parts: SecurityParts) -> PyResult<Securit
 
 pub(super) fn id(object: &Bound<'_, PyAny>) -> PyResult<CoordinationId> {
     let text = text(object, "coordination_id")?;
-    crate::coordinator::checked_id(object.py(), text.to_str()?)
+    crate::service::coordinator::checked_id(object.py(), text.to_str()?)
 }
 
 pub(super) fn decision(object: &Bound<'_, PyAny>) -> PyResult<Decision> {

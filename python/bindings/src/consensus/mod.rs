@@ -24,12 +24,14 @@ use unanimity::consensus::raft::transport::{PeerAddress, TransportOptions};
 use unanimity::consensus::raft::{Change, RaftOptions, RaftStatus};
 use unanimity::protocol::replica::{Answer, Command, StandingDecision};
 
-use crate::bridge::{Bridge, Shared};
-use crate::convert::value_or;
+use crate::callbacks::ports::PythonConsensus;
+use crate::errors;
 use crate::errors::Raise;
-use crate::futures::{made, none, plain};
-use crate::ports::PythonConsensus;
-use crate::{errors, numbers, runtime, watch};
+use crate::observe::{alert_inputs, metric_values};
+use crate::threading::bridge::{Bridge, Shared};
+use crate::threading::futures::{made, none, plain};
+use crate::threading::runtime;
+use crate::values::convert::value_or;
 
 pub(crate) use client::RaftClient;
 use convert::NodeError;
@@ -243,16 +245,16 @@ impl RaftNode {
         if self.forks == runtime::forks()
             && let Ok(running) = self.node.running()
         {
-            numbers::of_node(&running.node.status_now(), &mut samples);
-            numbers::of_certificates(&mut samples);
+            metric_values::of_node(&running.node.status_now(), &mut samples);
+            metric_values::of_certificates(&mut samples);
         }
-        numbers::to_python(py, &samples)
+        metric_values::to_python(py, &samples)
     }
 
     /// The alert rule inputs for a node that has no service.
     fn read_alerts<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let status = self.running(py)?.node.status_now();
-        let dict = watch::node_reading(py, Some(&status))?;
+        let dict = alert_inputs::node_reading(py, Some(&status))?;
         let lost = status.trouble.is_some().then(|| (&status.node_id, status.unreachable()));
         dict.set_item("lost_majority", lost)?;
         Ok(dict)

@@ -14,11 +14,11 @@ use unanimity::events::{BusEvent, ParkedEvent, SubscribeRequest};
 use unanimity::model::value::Value;
 
 use super::subscription::PythonHandler;
-use crate::bridge::Shared;
-use crate::call::{HANDLER, Method};
-use crate::convert::{Class, from_value, value_or};
+use crate::callbacks::call::{HANDLER, Method};
 use crate::errors;
-use crate::settings::time;
+use crate::threading::bridge::Shared;
+use crate::values::convert::{Class, from_value, value_or};
+use crate::values::settings::time;
 
 /// The loop enforces a handler's timeout, and responds only when the attempt has ended.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);

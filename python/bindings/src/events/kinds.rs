@@ -14,8 +14,9 @@ use unanimity::events::journal::JournalEventBus;
 use unanimity::events::nats::{NatsEventBus, NatsOptions};
 use unanimity::events::postgres::{PostgresBusOptions, PostgresEventBus};
 
-use crate::settings::{settings, time};
-use crate::{errors, runtime};
+use crate::errors;
+use crate::threading::runtime;
+use crate::values::settings::{settings, time};
 
 settings! {
     struct InProcess {

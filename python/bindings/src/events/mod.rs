@@ -20,9 +20,9 @@ use unanimity::base::reply::Reply;
 use unanimity::base::waits::Waits;
 use unanimity::events::{self, EventBusError, SubscriptionId};
 
-use crate::bridge::Bridge;
-use crate::futures::{close_once, made, none, plain, reply_to_future};
-use crate::runtime;
+use crate::threading::bridge::Bridge;
+use crate::threading::futures::{close_once, made, none, plain, reply_to_future};
+use crate::threading::runtime;
 
 pub(crate) use relay::Relay;
 use subscription::Unclaimed;
@@ -48,7 +48,7 @@ impl EventBus {
         py: Python<'_>,
         kind: &str,
         settings: &Bound<'_, PyDict>,
-        waits: &Bound<'_, crate::waits::Waits>,
+        waits: &Bound<'_, crate::observe::waits::Waits>,
     ) -> PyResult<Self> {
         let bus = kinds::make(py, kind, settings)?;
         runtime::close_bus_at_exit(&bus);

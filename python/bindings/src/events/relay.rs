@@ -11,10 +11,10 @@ use unanimity::events::{BusEvent, Delivery, EventBusError, EventHandler, Handled
 use unanimity::model::value::Value;
 use unanimity::protocol::retry::Backoff;
 
-use crate::bridge::Bridge;
-use crate::call::{Argument, CallReply, HANDLER, Method, ReplyFn};
-use crate::futures::{plain, reply_to_future};
-use crate::runtime;
+use crate::callbacks::call::{Argument, CallReply, HANDLER, Method, ReplyFn};
+use crate::threading::bridge::Bridge;
+use crate::threading::futures::{plain, reply_to_future};
+use crate::threading::runtime;
 
 /// The bus enforces the handler's timeout, and the limit of concurrent calls.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);

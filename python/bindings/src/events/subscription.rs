@@ -15,9 +15,9 @@ use unanimity::events::{Delivery, EventBus, EventBusError, EventHandler, Handled
 use unanimity::model::step::StepAnswer;
 
 use super::watch::{note_parked, subject_of};
-use crate::bridge::{Bridge, Shared};
-use crate::call::{Argument, CallReply, Method};
-use crate::futures::{plain, reply_to_future};
+use crate::callbacks::call::{Argument, CallReply, Method};
+use crate::threading::bridge::{Bridge, Shared};
+use crate::threading::futures::{plain, reply_to_future};
 
 pub(super) struct PythonHandler {
     pub(super) method: Arc<Method>,

@@ -15,10 +15,10 @@ use unanimity::locks::{
 use unanimity::model::time::Timestamp;
 
 use super::Bounds;
-use crate::convert::Class;
 use crate::errors::{self, Raise};
 use crate::once::{OnceCell, intern};
-use crate::rows::{Rows, list_of};
+use crate::values::convert::Class;
+use crate::values::rows::{Rows, list_of};
 
 static RESULT: Class = Class::new("unanimity._locks", "LockAcquisitionResult");
 static ACTIVE: Class = Class::new("unanimity._locks", "ActiveLock");

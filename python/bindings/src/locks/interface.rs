@@ -13,7 +13,7 @@ use unanimity::locks::{
 use unanimity::model::time::Timestamp;
 
 use super::convert;
-use crate::answers::text_of;
+use crate::callbacks::answers::text_of;
 
 /// Builds `(resource_id, lock_type, requester_id, timeout_seconds)`. The timeout is rounded up to
 /// an integer, as the interface requires.

@@ -20,8 +20,9 @@ use unanimity::locks::zookeeper::{
 use unanimity::locks::{LockManager, ShutdownSignal};
 
 use crate::consensus::RaftNode;
-use crate::settings::{settings, time};
-use crate::{errors, runtime};
+use crate::errors;
+use crate::threading::runtime;
+use crate::values::settings::{settings, time};
 
 /// A newly built manager.
 pub(super) struct Made {

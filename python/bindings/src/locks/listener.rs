@@ -9,7 +9,7 @@ use std::time::Instant;
 use pyo3::prelude::*;
 use unanimity::locks::{Deadlock, LockId, LockListener, RequesterId};
 
-use crate::bridge::{Item, Shared};
+use crate::threading::bridge::{Item, Shared};
 
 pub(crate) struct PythonListener {
     pub(super) bridge: Arc<Shared>,

@@ -25,10 +25,11 @@ use unanimity::locks::{self, Grant, LockError, LockId, LockReply};
 use unanimity::model::ids::StoreName;
 use unanimity::model::lock::ResourceId;
 
-use crate::bridge::{Bridge, Shared};
+use crate::errors;
 use crate::errors::Raise;
-use crate::futures::{close_once, plain, reply_to_future, try_now};
-use crate::{errors, runtime};
+use crate::threading::bridge::{Bridge, Shared};
+use crate::threading::futures::{close_once, plain, reply_to_future, try_now};
+use crate::threading::runtime;
 
 use convert::Names;
 use listener::PythonListener;

@@ -20,8 +20,8 @@ use unanimity::locks::{
 use unanimity::protocol::lock_client::{Command, Timeouts, Validity, Verdict};
 
 use super::interface;
-use crate::bridge::Shared;
-use crate::call::{Argument, CallReply, Method};
+use crate::callbacks::call::{Argument, CallReply, Method};
+use crate::threading::bridge::Shared;
 
 /// The timeout used for a request that has none.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -12,8 +12,8 @@ use unanimity::base::sync::lock;
 use unanimity::locks::{Grant, LockError, LockManager, RequesterId, WaitId};
 
 use super::convert;
-use crate::bridge::Shared;
 use crate::errors::Raise;
+use crate::threading::bridge::Shared;
 
 /// The kind of Python object that the caller receives for a grant.
 pub(crate) enum Shape {

@@ -8,7 +8,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::clock::now;
 use unanimity::consensus::raft::RaftStatus;
-use unanimity::engine::open_work::{Backlog, OpenWork};
+use unanimity::engine::operator::open_work::{Backlog, OpenWork};
 use unanimity::model::ids::CoordinationId;
 use unanimity::observe::AlertCounts;
 

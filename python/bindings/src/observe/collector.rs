@@ -2,7 +2,7 @@
 //! design.
 //!
 //! Threads that emit events only queue them, and the loop delivers the entire queue in a single
-//! entry into Python. The built-in collector reads the engine's counters instead (`numbers`).
+//! entry into Python. The built-in collector reads the engine's counters instead (`metric_values`).
 //! Invariants: the queue is bounded. An exception from the collector has no effect and is logged
 //! once. Only the methods of the original design are called.
 
@@ -18,8 +18,8 @@ use unanimity::observe::metrics::{
     COMPLETED, DEADLOCKS, DURATION, FAILED, Metric, PARTITIONS, STARTED,
 };
 
-use crate::bridge::{Item, Shared};
 use crate::errors;
+use crate::threading::bridge::{Item, Shared};
 
 /// The maximum number of calls queued for the loop.
 const WAITING_MAX: usize = 20_000;

@@ -17,7 +17,7 @@ use tracing_core::span::{Attributes, Id, Record};
 use tracing_core::{Event, Level, Metadata, Subscriber, dispatcher};
 use unanimity::base::sync::lock;
 
-use crate::bridge::Shared;
+use crate::threading::bridge::Shared;
 
 const RECORDS_MAX: usize = 4_096;
 

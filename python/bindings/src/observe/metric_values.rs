@@ -16,9 +16,9 @@ use unanimity::db::certificate_expiries;
 use unanimity::observe::Tally;
 use unanimity::observe::metrics::{self, Across, Kind, Sample, Value};
 
-use crate::logging;
-use crate::ports::ListenerCounts;
-use crate::runtime::Engine;
+use crate::callbacks::ports::ListenerCounts;
+use crate::observe::logging;
+use crate::threading::runtime::Engine;
 
 /// The timeout for reading the engine's gauges.
 const ENGINE_WAIT: Duration = Duration::from_secs(5);

@@ -21,9 +21,10 @@ use unanimity::model::trace::{is_sampled, trace_entries, traceparent};
 use unanimity::model::value::Value;
 use unanimity::observe::{Activity, Ending, Observation, Observer};
 
-use crate::bridge::{Bridge, Item, Shared};
+use crate::errors;
 use crate::once::intern;
-use crate::{errors, records};
+use crate::threading::bridge::{Bridge, Item, Shared};
+use crate::values::records;
 
 /// The maximum number of coordinations traced concurrently.
 const FOLLOWED_MAX: usize = 20_000;

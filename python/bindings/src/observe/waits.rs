@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pyo3::prelude::*;
 use unanimity::base::waits::{self, RETRIED, UNTIL_RETRY};
 
-use crate::settings::time;
+use crate::values::settings::time;
 
 /// See [`waits::Waits`].
 #[pyclass(frozen)]

@@ -15,8 +15,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyCFunction, PyDict, PyList};
 use unanimity::base::reply::{self, Reply};
 use unanimity::base::sync::lock;
-use unanimity::engine::open_work::OpenWork;
-use unanimity::engine::outages::Outage;
+use unanimity::engine::operator::open_work::OpenWork;
+use unanimity::engine::stores::outages::Outage;
 use unanimity::engine::{self, EngineError, Found, RecoveryReport, Waiter};
 use unanimity::journal::JournalStatus;
 use unanimity::model::ids::{CoordinationId, StoreName};
@@ -25,25 +25,29 @@ use unanimity::model::value::Value;
 use unanimity::observe::{AlertCounters, Observer, Tally};
 use unanimity::participants::Attachment;
 
-use crate::bridge::Bridge;
-use crate::budget::{Budget, LimitExceeded};
-use crate::call::Caller;
-use crate::convert::{Class, from_value, value_or};
-use crate::enlisted::EnlistedTransaction;
+use crate::callbacks::call::Caller;
+use crate::callbacks::enlisted::EnlistedTransaction;
+use crate::callbacks::ports::{PythonAlerting, PythonListeners};
 use crate::events::EventBus;
-use crate::futures::{EngineHandle, none, plain, reply_to_future, wait_for};
-use crate::numbers::{self, Sources};
+use crate::observe::metric_values::{self, Sources};
+use crate::observe::traces::Tracer;
+use crate::observe::{alert_inputs, traces};
 use crate::once::intern;
-use crate::ports::{PythonAlerting, PythonListeners};
-use crate::reader::removable;
-use crate::request::{Unreadable, request_parts};
-use crate::rows::Rows;
-use crate::start::{self, StartArguments};
-use crate::step_threads::StepThreads;
-use crate::streams::Streams;
-use crate::traces::Tracer;
+use crate::service::reader::removable;
+use crate::service::start::{self, StartArguments};
+use crate::service::streams::Streams;
+use crate::service::{explain, whole_reads};
+use crate::threading::bridge::Bridge;
+use crate::threading::futures::{EngineHandle, none, plain, reply_to_future, wait_for};
+use crate::threading::runtime;
+use crate::threading::step_threads::StepThreads;
+use crate::values::budget::{Budget, LimitExceeded};
+use crate::values::convert::{Class, from_value, value_or};
+use crate::values::records;
+use crate::values::request::{Unreadable, request_parts};
+use crate::values::rows::Rows;
 use crate::workflows::Runs;
-use crate::{consensus, errors, explain, locks, records, runtime, traces, watch, whole_reads};
+use crate::{consensus, errors, locks};
 
 /// A store's name, and the method that commits its enlisted transaction.
 type Decider = (String, Py<PyAny>);
@@ -143,7 +147,7 @@ impl Coordinator {
             .map(|(name, store)| start::named_store(&shared, &name, &store, traces.as_ref()))
             .collect::<PyResult<Vec<_>>>()?;
         let native =
-            stores.iter().filter_map(|(_, it)| crate::stores::participant(&it).transpose());
+            stores.iter().filter_map(|(_, it)| crate::stores::native::participant(&it).transpose());
         let native_stores = native.collect::<PyResult<_>>()?;
         let workers: Option<usize> = start::number(config, "coordination_worker_threads")?;
         let decider = consensus::decider_of(&shared, consensus.as_ref(), journal.is_none())?;
@@ -303,8 +307,8 @@ impl Coordinator {
         wait_for(py, |reply| engine.preview(id, decision, reply))
     }
 
-    fn waits(&self, py: Python<'_>) -> PyResult<crate::waits::Waits> {
-        Ok(crate::waits::Waits(self.engine.get(py)?.waits()))
+    fn waits(&self, py: Python<'_>) -> PyResult<crate::observe::waits::Waits> {
+        Ok(crate::observe::waits::Waits(self.engine.get(py)?.waits()))
     }
 
     /// The current outages. Each has the store, the start time in microseconds, the latest error,
@@ -357,7 +361,7 @@ impl Coordinator {
     /// The current metrics. May be called from any thread.
     fn numbers<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         let samples = py.detach(|| self.numbers.samples(self.engine.started.get()));
-        numbers::to_python(py, &samples)
+        metric_values::to_python(py, &samples)
     }
 
     /// Starts a consistent read across stores. See `whole_reads.rs`.
@@ -509,7 +513,7 @@ impl Coordinator {
             (self.alert_counters.clone(), self.numbers.node.as_ref().and_then(|it| it()));
         let make = move |py: Python<'_>, open: OpenWork| {
             let counts = alert_counters.map(|counters| counters.read()).unwrap_or_default();
-            watch::reading(py, &counts, &open, node.as_ref())
+            alert_inputs::reading(py, &counts, &open, node.as_ref())
         };
         let age = Duration::try_from_secs_f64(age).unwrap_or_default();
         self.engine.ask(py, future, make, |engine, reply| engine.open_work(age, reply))

@@ -3,19 +3,19 @@
 
 use pyo3::prelude::*;
 use unanimity::engine;
-use unanimity::engine::explain::StorePart;
+use unanimity::engine::admission::explain::StorePart;
 use unanimity::model::request::RequestParts;
 
-use crate::budget::Budget;
 use crate::errors;
-use crate::request::{Unreadable, request_parts};
+use crate::values::budget::Budget;
+use crate::values::request::{Unreadable, request_parts};
 
 /// Raises `InvalidRequest` for a request that every service would reject.
 #[pyfunction]
 pub(crate) fn check_request(request: &Bound<'_, PyAny>) -> PyResult<()> {
     let parts = parts_of(request)?;
     let id = parts.id.to_string();
-    engine::explain::check(parts).map_err(|would| {
+    engine::admission::explain::check(parts).map_err(|would| {
         let details = [("code", would.code), ("coordination_id", &id)];
         errors::exception(request.py(), "InvalidRequest", &would.message, &details)
     })

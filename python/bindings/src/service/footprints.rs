@@ -12,10 +12,10 @@ use unanimity::model::sql::Syntax;
 use unanimity::model::value::Value;
 use unanimity::protocol::footprint::{self, Fate, Ids, Subject, Syntaxes};
 
-use crate::convert::{from_value, value_or};
-use crate::coordinator::{Coordinator, checked_id};
-use crate::futures::plain;
-use crate::rows::Rows;
+use crate::service::coordinator::{Coordinator, checked_id};
+use crate::threading::futures::plain;
+use crate::values::convert::{from_value, value_or};
+use crate::values::rows::Rows;
 
 /// The footprint of one operation. See `footprint::Change`.
 #[pyclass(frozen, get_all)]

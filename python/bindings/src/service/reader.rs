@@ -14,22 +14,25 @@ use pyo3::types::PyDict;
 use unanimity::base::reply::Reply;
 use unanimity::db::postgres::Server;
 use unanimity::db::postgres::migration::{self, BUS, Change, JOURNAL, LOCKS};
-use unanimity::engine::dead_letters::dead_letters;
-use unanimity::engine::held_locks::held_locks;
-use unanimity::engine::operator;
+use unanimity::engine::locks::held_locks::held_locks;
+use unanimity::engine::operator::dead_letters::dead_letters;
+use unanimity::engine::operator::offline;
 use unanimity::journal::runs::RunQuery;
 use unanimity::journal::streams::Streams;
 use unanimity::journal::{
     self, Journal, JournalError, JournalOptions, Removable, StoredCoordination,
 };
 use unanimity::model::ids::CoordinationId;
-use unanimity::model::run::MessageBody;
+use unanimity::model::workflow::run::MessageBody;
 
 use crate::errors::Raise;
-use crate::futures::wait_for;
-use crate::rows::list_of;
+use crate::service::{coordinator, streams};
+use crate::threading::futures::wait_for;
+use crate::threading::runtime;
+use crate::values::records;
+use crate::values::rows::list_of;
 use crate::workflows::census;
-use crate::{coordinator, errors, locks, records, runtime, streams, workflows};
+use crate::{errors, locks, workflows};
 
 /// Restores a backup of a PostgreSQL journal into an empty database. Returns the same as
 /// `JournalReader.backup`.
@@ -229,7 +232,7 @@ impl JournalReader {
         let py = value.py();
         let (run, journal) = (coordinator::checked_id(py, run_id)?, self.for_change(py)?);
         let body = workflows::body_of(topic, value, journal.request_bytes_max())?;
-        errors::detached(py, || operator::send(journal, &run, id.into(), body))
+        errors::detached(py, || offline::send(journal, &run, id.into(), body))
     }
 
     /// Ends a step of a workflow run as an operator has decided.
@@ -244,7 +247,7 @@ impl JournalReader {
         let (run, journal) = (coordinator::checked_id(py, run_id)?, self.for_change(py)?);
         let decision = coordinator::decision(py, outcome)?;
         let body = MessageBody::Resolve { call, decision, reason, is_deadlock: false };
-        errors::detached(py, || operator::send(journal, &run, "".into(), body))
+        errors::detached(py, || offline::send(journal, &run, "".into(), body))
     }
 
     fn resolve(
@@ -257,7 +260,7 @@ impl JournalReader {
         let decision = coordinator::decision(py, outcome)?;
         let id = CoordinationId::new(id).map_err(|error| errors::invalid(py, error))?;
         let journal = self.for_change(py)?;
-        let stored = errors::detached(py, || operator::resolve(journal, &id, decision, &reason))?;
+        let stored = errors::detached(py, || offline::resolve(journal, &id, decision, &reason))?;
         records::stored(py, &stored)
     }
 
@@ -265,7 +268,7 @@ impl JournalReader {
     fn preview(&self, py: Python<'_>, id: &str, outcome: &str) -> PyResult<Vec<String>> {
         let decision = coordinator::decision(py, outcome)?;
         let id = coordinator::checked_id(py, id)?;
-        errors::detached(py, || operator::preview(&self.journal, &id, decision))
+        errors::detached(py, || offline::preview(&self.journal, &id, decision))
     }
 
     /// Lists the parked steps of all coordinations, of the latest `most`, or of one.
@@ -294,7 +297,7 @@ impl JournalReader {
         let coordination = coordination_id.map(|id| coordinator::checked_id(py, id)).transpose()?;
         let journal = self.for_change(py)?;
         errors::detached(py, || {
-            operator::redrive(journal, operation_id, coordination.as_ref(), reason)
+            offline::redrive(journal, operation_id, coordination.as_ref(), reason)
         })
     }
 
@@ -311,7 +314,7 @@ impl JournalReader {
             .map(|(operation, id)| Ok((operation, coordinator::checked_id(py, &id)?)));
         let steps = steps.collect::<PyResult<Vec<_>>>()?;
         let journal = self.for_change(py)?;
-        errors::detached(py, || operator::redrive_all(journal, &steps, reason))
+        errors::detached(py, || offline::redrive_all(journal, &steps, reason))
     }
 
     /// The locks held by open coordinations.

@@ -22,15 +22,16 @@ use unanimity::model::ids::StoreName;
 use unanimity::observe::{AlertCounters, Observer};
 use unanimity::participants::Participant;
 
-use crate::bridge::Shared;
+use crate::callbacks::ports::{PythonAlerting, PythonListeners};
+use crate::callbacks::python_store::PythonStore;
 use crate::consensus::Decider;
-use crate::ports::{PythonAlerting, PythonListeners};
-use crate::python_store::PythonStore;
-use crate::runtime::Engine;
-use crate::step_threads::StepThreads;
-use crate::store_lease::{SharedStore, StoreLease};
-use crate::traces::Traces;
-use crate::{errors, stores};
+use crate::errors;
+use crate::observe::traces::Traces;
+use crate::stores::native;
+use crate::stores::store_lease::{SharedStore, StoreLease};
+use crate::threading::bridge::Shared;
+use crate::threading::runtime::Engine;
+use crate::threading::step_threads::StepThreads;
 
 /// The default for `lock_acquisition_timeout_seconds`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -142,7 +143,7 @@ pub(crate) fn named_store(
         let message = format!("invalid store name {text:?}: {error}");
         errors::config(store.py(), message)
     })?;
-    Ok(match stores::participant(store)? {
+    Ok(match native::participant(store)? {
         Some(native) => (name, native.store, true),
         None => {
             let is_exclusive = store.getattr("list_is_exclusive")?.is_truthy()?;

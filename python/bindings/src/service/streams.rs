@@ -12,10 +12,10 @@ use unanimity::model::ids::{StoreName, StreamId};
 use unanimity::model::stream::{Snapshot, StreamEvent};
 use unanimity::model::time::Timestamp;
 
-use crate::convert::{Class, from_value, value_or};
 use crate::errors;
-use crate::futures::{EngineHandle, plain};
-use crate::rows::list_of;
+use crate::threading::futures::{EngineHandle, plain};
+use crate::values::convert::{Class, from_value, value_or};
+use crate::values::rows::list_of;
 
 /// The streams of a coordinator's journal.
 #[pyclass(frozen)]

@@ -10,14 +10,14 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use unanimity::base::reply::Reply;
 use unanimity::engine::EngineError;
-use unanimity::engine::whole_reads::WholeRead as EngineRead;
+use unanimity::engine::stores::whole_reads::WholeRead as EngineRead;
 use unanimity::model::ids::StoreName;
 use unanimity::protocol::whole_reads::{Conflict, ReadSet};
 
-use crate::bridge::Shared;
 use crate::errors::Raise;
-use crate::futures::{reply_to_future, try_now};
-use crate::runtime::Engine;
+use crate::threading::bridge::Shared;
+use crate::threading::futures::{reply_to_future, try_now};
+use crate::threading::runtime::Engine;
 
 /// Makes a call. Returns its result, or None if the result will complete the future instead.
 fn answer_of<T: Send + 'static>(

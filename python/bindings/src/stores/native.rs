@@ -22,12 +22,14 @@ use unanimity::participants::{
     PrepareCall, Rows,
 };
 
-use crate::bridge::{Bridge, Shared};
-use crate::convert::{from_value, to_value, value_or};
-use crate::futures::{none, plain};
-use crate::snapshots::RowSnapshot;
-use crate::store_lease::SharedStore;
-use crate::{errors, runtime, store_kinds};
+use crate::errors;
+use crate::stores::snapshots::RowSnapshot;
+use crate::stores::store_kinds;
+use crate::stores::store_lease::SharedStore;
+use crate::threading::bridge::{Bridge, Shared};
+use crate::threading::futures::{none, plain};
+use crate::threading::runtime;
+use crate::values::convert::{from_value, to_value, value_or};
 
 /// A built-in store. A method that this kind of store does not support raises an error.
 #[pyclass(frozen)]

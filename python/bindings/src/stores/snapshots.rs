@@ -6,9 +6,10 @@ use pyo3::prelude::*;
 use unanimity::base::sync::lock;
 use unanimity::participants::{self, ParticipantError, Rows};
 
-use crate::bridge::Bridge;
-use crate::stores::{fetched, parameters, reply_of};
-use crate::{errors, runtime};
+use crate::errors;
+use crate::stores::native::{fetched, parameters, reply_of};
+use crate::threading::bridge::Bridge;
+use crate::threading::runtime;
 
 /// A snapshot, which is usable until it is closed.
 #[pyclass(frozen)]

@@ -13,8 +13,9 @@ use unanimity::participants::{
     FileStore, MemoryStore, Participant, ParticipantError, PostgresStore, RedisStore, SqliteStore,
 };
 
-use crate::settings::settings;
-use crate::{errors, runtime};
+use crate::errors;
+use crate::threading::runtime;
+use crate::values::settings::settings;
 
 settings! {
     struct Files {

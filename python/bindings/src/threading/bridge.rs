@@ -17,12 +17,13 @@ use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 use unanimity::base::sync::lock;
 
-use crate::call::{Call, PendingCall, PendingCalls};
+use crate::callbacks::call::{Call, PendingCall, PendingCalls};
+use crate::errors;
 use crate::events::Subscribed;
+use crate::observe::logging;
 use crate::once::intern;
-use crate::runtime::{self, Engine};
-use crate::wake::WakeSignal;
-use crate::{errors, logging};
+use crate::threading::runtime::{self, Engine};
+use crate::threading::wake::WakeSignal;
 
 /// Builds a future's result, on the loop's thread.
 pub(crate) type Make = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;

@@ -11,9 +11,9 @@ use unanimity::base::reply::{self, Lost, Reply};
 use unanimity::base::sync::lock;
 use unanimity::engine::EngineError;
 
-use crate::bridge::{Make, Shared};
 use crate::errors::{self, Raise};
-use crate::runtime::{self, Engine};
+use crate::threading::bridge::{Make, Shared};
+use crate::threading::runtime::{self, Engine};
 
 /// Defers the conversion of a result by `make`, or of an error.
 pub(crate) fn made<T: Send + 'static, E: Raise>(

@@ -23,9 +23,10 @@ use unanimity::events::EventBus;
 use unanimity::locks::{LockManager, ShutdownSignal};
 
 use crate::consensus::Node;
-use crate::step_threads::StepThreads;
-use crate::store_lease::StoreLease;
-use crate::{errors, logging};
+use crate::errors;
+use crate::observe::logging;
+use crate::stores::store_lease::StoreLease;
+use crate::threading::step_threads::StepThreads;
 
 struct ProcessRuntime {
     pid: u32,

@@ -12,9 +12,10 @@ use pyo3::types::{
 };
 use unanimity::model::value::{Text, Typed, Value};
 
-use crate::budget::{Budget, LimitExceeded};
+use crate::errors;
 use crate::once::{OnceCell, intern};
-use crate::{errors, tagged, value_size};
+use crate::values::budget::{Budget, LimitExceeded};
+use crate::values::{tagged, value_size};
 
 /// The maximum nesting depth of lists and dicts. Each level uses stack space in every thread that
 /// handles the value.

@@ -10,9 +10,9 @@ use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PySet, PyString, PyTuple};
 
-use crate::convert::Class;
 use crate::once::intern;
-use crate::tagged;
+use crate::values::convert::Class;
+use crate::values::tagged;
 
 // The first item of a rule, as in `plans.Action`.
 const KEEP: u8 = 0;

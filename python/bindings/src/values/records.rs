@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 use unanimity::engine::RecoveryReport;
-use unanimity::engine::dead_letters::DeadLetter;
+use unanimity::engine::operator::dead_letters::DeadLetter;
 use unanimity::journal::{HistoryFilter, JournalStatus, StoredCoordination, Texts};
 use unanimity::model::ids::{InstanceId, StoreName};
 use unanimity::model::outcome::{
@@ -15,9 +15,9 @@ use unanimity::model::request::CoordinationType;
 use unanimity::model::step::StepSummary;
 use unanimity::model::time::Timestamp;
 
-use crate::convert::{Class, from_value};
 use crate::once::{OnceCell, intern};
-use crate::rows::list_of;
+use crate::values::convert::{Class, from_value};
+use crate::values::rows::list_of;
 use crate::workflows;
 
 /// Builds the public result object. `cause` is the first exception raised by a store.

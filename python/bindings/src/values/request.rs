@@ -10,10 +10,10 @@ use pyo3::types::{PyDict, PyList, PyString};
 use unanimity::model::request::RequestParts;
 use unanimity::model::value::{Text, Value};
 
-use crate::budget::{Budget, LimitExceeded};
-use crate::convert::{BadValue, from_value, value_within};
 use crate::errors;
 use crate::once::intern;
+use crate::values::budget::{Budget, LimitExceeded};
+use crate::values::convert::{BadValue, from_value, value_within};
 
 /// Why a request cannot be read.
 pub(crate) enum Unreadable {

@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use pyo3::prelude::*;
 use unanimity::base::sync::lock;
 
-use crate::futures::plain;
+use crate::threading::futures::plain;
 
 type Next = Box<dyn FnMut(Python<'_>) -> Option<PyResult<Py<PyAny>>> + Send>;
 

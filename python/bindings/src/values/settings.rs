@@ -22,7 +22,8 @@ macro_rules! settings {
             type Error = PyErr;
 
             fn extract(given: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
-                Ok(Self { $($field: $crate::settings::item(&given, stringify!($field))?,)* })
+                use $crate::values::settings::item;
+                Ok(Self { $($field: item(&given, stringify!($field))?,)* })
             }
         }
     )*};

@@ -3,8 +3,8 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 
-use crate::convert::Class;
 use crate::once::intern;
+use crate::values::convert::Class;
 
 const MODULE: &str = "unanimity._values.tags";
 /// How the engine's tag of an object begins.

@@ -7,8 +7,9 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
 
-use crate::convert::{Class, DEPTH_MAX, is_scalar};
-use crate::{errors, value_size};
+use crate::errors;
+use crate::values::convert::{Class, DEPTH_MAX, is_scalar};
+use crate::values::value_size;
 
 /// A container with at most this many items is cheaper to copy again than to look up.
 const SHORT_MAX: usize = 16;

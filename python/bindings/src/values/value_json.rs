@@ -6,7 +6,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use unanimity::model::value::Value;
 
-use crate::convert::{OnMissingClass, from_value, object_of, value_or};
+use crate::values::convert::{OnMissingClass, from_value, object_of, value_or};
 
 /// Encodes a value as JSON. `what` names it in errors. If `for_jsonb` is set, the encoding survives
 /// a JSONB column unchanged.

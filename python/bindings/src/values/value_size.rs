@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple};
 
-use crate::budget::LimitExceeded;
-use crate::convert::{BadValue, Class, DEPTH_MAX, is_scalar};
 use crate::once::intern;
-use crate::value_copy::is_immutable;
+use crate::values::budget::LimitExceeded;
+use crate::values::convert::{BadValue, Class, DEPTH_MAX, is_scalar};
+use crate::values::value_copy::is_immutable;
 
 /// How many values are measured before yielding to other threads.
 const YIELD_INTERVAL: usize = 1 << 16;

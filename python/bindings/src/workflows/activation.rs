@@ -7,10 +7,10 @@ use std::sync::Arc;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyTuple};
-use unanimity::model::history::{Author, CallKind, Target};
 use unanimity::model::notes::{OPTIONS_KEY, RERUN_KEY, TIME_PARAMETER_KEY, WORKFLOW_KEY};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
+use unanimity::model::workflow::history::{Author, CallKind, Target};
 use unanimity::participants::workflows::DrivenRun;
 use unanimity::protocol::workflow::{
     self, ActivationReply, Command, Delays, Delivery, Job, NewCall, Wait,
@@ -24,10 +24,10 @@ use super::values::{
     traceback_of,
 };
 use super::worker::ReplyOnce;
-use crate::call::Caller;
-use crate::convert::from_value;
-use crate::coordinator::checked_id;
+use crate::callbacks::call::Caller;
 use crate::once::intern;
+use crate::service::coordinator::checked_id;
+use crate::values::convert::from_value;
 
 /// How the code declares a call.
 #[pyclass(frozen)]

@@ -5,13 +5,13 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::journal::StoredCoordination;
 use unanimity::journal::runs::Census;
-use unanimity::model::census::CensusQuery;
 use unanimity::model::ids::CoordinationId;
-use unanimity::model::run::RunState;
+use unanimity::model::workflow::census::CensusQuery;
+use unanimity::model::workflow::run::RunState;
 
 use super::values::json_error;
-use crate::convert::from_value;
-use crate::records;
+use crate::values::convert::from_value;
+use crate::values::records;
 
 pub(crate) fn query_of(states: Vec<String>, limit: u32) -> CensusQuery {
     let states = states.into_iter().filter_map(|name| RunState::parse(&name)).collect();

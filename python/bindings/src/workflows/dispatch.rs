@@ -6,24 +6,28 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 use unanimity::base::sync::lock;
-use unanimity::model::dispatcher::{self, KEYS_PREFIX, OTHER_WORKFLOWS, QUEUE, REGISTRY, SCHEDULE};
 use unanimity::model::ids::InstanceId;
 use unanimity::model::notes::{CALL_KEY, INCARNATION_KEY, OPTIONS_KEY};
-use unanimity::model::queue::QueueSpec;
 use unanimity::model::request::CoordinationRequest;
-use unanimity::model::run::RunLog;
-use unanimity::model::schedule::{Plan, REMOTE_ARGUMENTS, ScheduleCommand, ScheduleDefinition};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
+use unanimity::model::workflow::dispatcher::{
+    self, KEYS_PREFIX, OTHER_WORKFLOWS, QUEUE, REGISTRY, SCHEDULE,
+};
+use unanimity::model::workflow::queue::QueueSpec;
+use unanimity::model::workflow::run::RunLog;
+use unanimity::model::workflow::schedule::{
+    Plan, REMOTE_ARGUMENTS, ScheduleCommand, ScheduleDefinition,
+};
 use unanimity::protocol::workflow::dispatch::{self, Roster, Schedule, Timetable, run_of_schedule};
 
 use super::Runs;
 use super::activation::unknown;
 use super::history::log_of;
 use super::values::{COMPACT_TOPIC, json_error, recordable};
-use crate::convert::from_value;
-use crate::coordinator::checked_id;
 use crate::errors;
+use crate::service::coordinator::checked_id;
+use crate::values::convert::from_value;
 
 /// A schedule rewrites its arguments with every change of its state.
 const ARGUMENT_BYTES_MAX: usize = 1 << 20;

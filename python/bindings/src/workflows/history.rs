@@ -7,11 +7,11 @@ use std::sync::Arc;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
-use unanimity::model::history::{
+use unanimity::model::time::Timestamp;
+use unanimity::model::workflow::history::{
     CallNumber, Completion, Entry, Event, Failure, HISTORY_VERSION, Scheduled, Stored,
 };
-use unanimity::model::run::{Message, RunLog, call_id};
-use unanimity::model::time::Timestamp;
+use unanimity::model::workflow::run::{Message, RunLog, call_id};
 use unanimity::protocol::workflow::{Call, FailedAttempt, Failures, History};
 
 use super::activation::{policy_of, unknown};
@@ -19,8 +19,8 @@ use super::values::{
     body_of, completion_of, json_error, lossy, message_row, outcome_of, recordable, text_of,
     topic_of,
 };
-use crate::convert::from_value;
-use crate::coordinator::checked_id;
+use crate::service::coordinator::checked_id;
+use crate::values::convert::from_value;
 
 /// The number, time, message and traceback of a failed attempt.
 type FailureRow<'a> = (u32, i64, &'a str, Option<&'a str>);

@@ -11,14 +11,14 @@ use unanimity::base::reply;
 use unanimity::engine::RunsAtRest;
 use unanimity::journal::runs::{RunFilter, RunSupport};
 use unanimity::journal::{StoredCoordination, Texts};
-use unanimity::model::dispatcher::{queue_id, schedule_id};
 use unanimity::model::ids::{CoordinationId, InstanceId, StoreName};
 use unanimity::model::notes::WORKFLOW_KEY;
 use unanimity::model::outcome::Decision;
-use unanimity::model::queue::Declaration;
-use unanimity::model::run::{CANCEL_ID, MessageBody, RunLog, RunState};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
+use unanimity::model::workflow::dispatcher::{queue_id, schedule_id};
+use unanimity::model::workflow::queue::Declaration;
+use unanimity::model::workflow::run::{CANCEL_ID, MessageBody, RunLog, RunState};
 use unanimity::protocol::workflow::NEEDS_CODE;
 
 use super::census;
@@ -27,10 +27,10 @@ use super::history::text_of_log;
 use super::streams::{VALUE_BYTES_MAX, page_of};
 use super::task::Task;
 use super::values::{body_of, json_error, recordable};
-use crate::coordinator::{checked_id, decision};
 use crate::errors;
-use crate::futures::{EngineHandle, none, plain};
-use crate::rows::Rows;
+use crate::service::coordinator::{checked_id, decision};
+use crate::threading::futures::{EngineHandle, none, plain};
+use crate::values::rows::Rows;
 
 /// The workflow runs of a coordinator.
 #[pyclass(frozen)]

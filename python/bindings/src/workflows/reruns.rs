@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use pyo3::prelude::*;
 use unanimity::model::notes::RERUN_KEY;
 use unanimity::model::request::CoordinationRequest;
-use unanimity::model::rerun::Inheritance;
-use unanimity::model::run::RunLog;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
+use unanimity::model::workflow::rerun::Inheritance;
+use unanimity::model::workflow::run::RunLog;
 use unanimity::protocol::workflow::{self, Answers, Original};
 
 use super::history::log_of;
 use super::values::{json_error, recordable};
-use crate::convert::from_value;
-use crate::coordinator::checked_id;
 use crate::errors;
+use crate::service::coordinator::checked_id;
+use crate::values::convert::from_value;
 
 /// The digest by which a rerun recognizes a call with these arguments.
 #[pyfunction]

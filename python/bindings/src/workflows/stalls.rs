@@ -1,9 +1,9 @@
 //! Runs the search for cycles of slots on records that any reader of a journal supplies.
 
 use pyo3::prelude::*;
-use unanimity::model::dispatcher::{REGISTRY, queue_id};
 use unanimity::model::ids::{CoordinationId, InstanceId};
-use unanimity::model::run::RunLog;
+use unanimity::model::workflow::dispatcher::{REGISTRY, queue_id};
+use unanimity::model::workflow::run::RunLog;
 use unanimity::protocol::workflow::dispatch::Roster;
 use unanimity::protocol::workflow::{Examination, Need, Outline, Stall};
 

@@ -2,10 +2,10 @@
 
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
-use unanimity::model::run::RunLog;
+use unanimity::model::workflow::run::RunLog;
 use unanimity::protocol::workflow::published_in;
 
-use crate::convert::from_value;
+use crate::values::convert::from_value;
 
 /// The limit for one published value.
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 20;

@@ -10,7 +10,7 @@ use super::values::{
     completion_of, delay_of, json_error, lossy, message_of, recordable, traceback_of,
 };
 use super::worker::ReplyOnce;
-use crate::convert::from_value;
+use crate::values::convert::from_value;
 
 /// Only the first response counts, and is sent when the attempt ends. Without one, the task was
 /// interrupted.
@@ -101,7 +101,7 @@ impl Task {
 
     #[getter]
     fn is_for_function(&self) -> bool {
-        self.task.call == unanimity::model::history::FUNCTION
+        self.task.call == unanimity::model::workflow::history::FUNCTION
     }
 
     #[getter]

@@ -8,18 +8,18 @@ use std::time::Duration;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString, PyTuple};
-use unanimity::model::history::Completion;
-use unanimity::model::run::{Message, MessageBody};
 use unanimity::model::size::shortened;
-use unanimity::model::traceback::Traceback;
 use unanimity::model::value::{Text, Value};
+use unanimity::model::workflow::history::Completion;
+use unanimity::model::workflow::run::{Message, MessageBody};
+use unanimity::model::workflow::traceback::Traceback;
 
-use crate::convert::{from_value, value_or};
 use crate::errors;
 use crate::once::intern;
+use crate::values::convert::{from_value, value_or};
 
 /// The topic that cancels a run. It is also the id of every cancellation.
-pub(super) const CANCEL_TOPIC: &str = unanimity::model::run::CANCEL_ID;
+pub(super) const CANCEL_TOPIC: &str = unanimity::model::workflow::run::CANCEL_ID;
 /// The topic that retries whatever is parked in a run.
 pub(super) const RETRY_TOPIC: &str = "unanimity.retry";
 /// The topic that makes a queue or a schedule drop the records that it no longer needs.

@@ -6,19 +6,19 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use unanimity::base::reply::{Lost, Reply};
 use unanimity::base::sync::lock;
-use unanimity::model::history::CallNumber;
-use unanimity::model::queue::QueueSpec;
 use unanimity::model::value::Text;
+use unanimity::model::workflow::history::CallNumber;
+use unanimity::model::workflow::queue::QueueSpec;
 use unanimity::participants::workflows::{DrivenRun, WorkflowWorker};
 use unanimity::protocol::workflow::{self, ActivationReply, TaskAnswer};
 
 use super::activation::Activation;
 use super::dispatch::queue_of;
 use super::task::Task;
-use crate::bridge::{Item, Shared};
-use crate::call::{Argument, CallReply, Method};
+use crate::callbacks::call::{Argument, CallReply, Method};
 use crate::errors;
 use crate::once::intern;
+use crate::threading::bridge::{Item, Shared};
 
 /// Steps enforce their own timeouts.
 const NO_TIMEOUT: Duration = Duration::from_secs(1 << 40);

@@ -11,14 +11,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{Checkpoint, NodeArchive, run_index};
-use crate::model::census::{CensusQuery, RunCount};
 use crate::model::ids::{CoordinationId, InstanceId, StreamId};
 use crate::model::outcome::TransactionState;
-use crate::model::queue::QueueLoad;
 use crate::model::record::Record;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::model::workflow::census::{CensusQuery, RunCount};
+use crate::model::workflow::queue::QueueLoad;
 use crate::protocol::replica::{
     Archive, Changes, Coordination, Ended, Owners, RunKey, Sleeper, StandingDecision,
 };

@@ -7,10 +7,10 @@
 use rusqlite::{Connection, OptionalExtension, Result, params};
 
 use super::rows::{self, signed};
-use crate::model::census::{CensusQuery, RunCount};
 use crate::model::ids::CoordinationId;
 use crate::model::notes::WORKFLOW_KEY;
 use crate::model::time::Timestamp;
+use crate::model::workflow::census::{CensusQuery, RunCount};
 use crate::protocol::replica::{Coordination, RunKey};
 
 pub(super) fn checksum(key: RunKey<'_>) -> u32 {

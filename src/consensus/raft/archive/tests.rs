@@ -7,9 +7,9 @@ use openraft::testing::log_id;
 use openraft::{SnapshotMeta as Meta, StoredMembership};
 
 use super::*;
-use crate::model::census::CensusQuery;
 use crate::model::ids::CoordinationId;
-use crate::model::run::RunState;
+use crate::model::workflow::census::CensusQuery;
+use crate::model::workflow::run::RunState;
 use crate::protocol::replica::test_kit::RandomHistory;
 use crate::protocol::replica::{Answered, Archive, Effect, Entry, Position, RunKey};
 

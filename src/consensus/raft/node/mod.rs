@@ -50,7 +50,7 @@ use crate::base::tasks::{SpawnBoxed, spawn_boxed};
 use crate::cluster::{ClusterError, QuorumLost, ReplicaReader};
 use crate::db::private;
 use crate::model::ids::{ID_CHARACTERS_MAX, InstanceId};
-use crate::model::sleep::REGISTERS;
+use crate::model::workflow::sleep::REGISTERS;
 use crate::protocol::replica::Command;
 
 /// The maximum number of queued calls, and of queued reads, on this node.

@@ -7,15 +7,15 @@
 
 use futures_util::future::join;
 
-use super::changes::{buckets_of, has_foreign};
-use super::error::{Connection, Result, StorageError};
 use super::events::EventColumns;
-use super::run_table::RunColumns;
 use super::statement::{self, Composition, Parameter, Prepared};
-use super::table::get;
 use super::tails::TailColumns;
 use super::validation::RowChange;
-use super::values::{Timestamptz, text_array, token_array, without_nul};
+use crate::journal::postgres::changes::{buckets_of, has_foreign};
+use crate::journal::postgres::error::{Connection, Result, StorageError};
+use crate::journal::postgres::run_table::RunColumns;
+use crate::journal::postgres::table::get;
+use crate::journal::postgres::values::{Timestamptz, text_array, token_array, without_nul};
 use crate::journal::progress::{Progress, error_message};
 use crate::journal::row::{self, RequestColumns};
 use crate::journal::{Answer, StoredCoordination};
@@ -28,15 +28,15 @@ use crate::model::value::Value;
 const PARAMETERS: usize = 65;
 
 /// The statements that write a batch.
-pub(super) struct Statements {
+pub(crate) struct Statements {
     /// Whether there is a column for binary data outside the JSON.
-    pub(super) has_bytes: bool,
+    pub(crate) has_bytes: bool,
     has_events: bool,
     prepared: Prepared,
 }
 
 /// Prepares the most general statement, which fails if the tables cannot be used.
-pub(super) async fn prepare(
+pub(crate) async fn prepare(
     connection: &Connection,
     has_bytes: bool,
     has_events: bool,
@@ -48,17 +48,17 @@ pub(super) async fn prepare(
 
 /// What the server reports about a batch.
 #[derive(Default)]
-pub(super) struct Written {
+pub(crate) struct Written {
     /// The response to each begin that appends events. Rejected begins are not written.
-    pub(super) appended: Vec<(CoordinationId, Answer)>,
+    pub(crate) appended: Vec<(CoordinationId, Answer)>,
     /// The result for each tail, in order.
-    pub(super) tails: Vec<String>,
+    pub(crate) tails: Vec<String>,
     /// Whether the batch begins a change while another process has an open one.
-    pub(super) has_foreign_changes: bool,
+    pub(crate) has_foreign_changes: bool,
 }
 
 /// Writes the changes. `has_runs` says whether the tables of runs are in use.
-pub(super) async fn write(
+pub(crate) async fn write(
     connection: &Connection,
     statements: &Statements,
     changes: &[RowChange],
@@ -76,7 +76,7 @@ pub(super) async fn write(
 }
 
 /// Writes coordinations moved from another journal. Their events are written separately.
-pub(super) async fn write_moved<'a>(
+pub(crate) async fn write_moved<'a>(
     connection: &Connection,
     statements: &Statements,
     changes: impl Iterator<Item = &'a RowChange>,

@@ -11,8 +11,8 @@ use std::collections::HashMap;
 
 use tokio_postgres::types::ToSql;
 
-use super::error::{Result, StorageError};
-use super::values::Timestamptz;
+use crate::journal::postgres::error::{Result, StorageError};
+use crate::journal::postgres::values::Timestamptz;
 use crate::journal::{Answer, StoredCoordination};
 use crate::model::ids::{CoordinationId, StreamId};
 use crate::model::stream::EventDraft;
@@ -32,7 +32,7 @@ struct KnownStream {
 
 /// One array per parameter. Indexes are 1-based, as in SQL.
 #[derive(Default)]
-pub(super) struct EventColumns<'a> {
+pub(crate) struct EventColumns<'a> {
     ids: Vec<&'a CoordinationId>,
     names: Vec<&'a str>,
     begun: Vec<Timestamptz>,
@@ -48,12 +48,12 @@ pub(super) struct EventColumns<'a> {
 }
 
 impl<'a> EventColumns<'a> {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ids.is_empty()
     }
 
     /// Adds the events of a new coordination.
-    pub(super) fn push(&mut self, stored: &'a StoredCoordination) -> Result<()> {
+    pub(crate) fn push(&mut self, stored: &'a StoredCoordination) -> Result<()> {
         let request = &*stored.request;
         self.ids.push(&request.id);
         self.names.push(request.id.as_str());
@@ -91,7 +91,7 @@ impl<'a> EventColumns<'a> {
     }
 
     /// The parameters, in the order of the function's arguments.
-    pub(super) fn parameters(&self) -> [&(dyn ToSql + Sync); PARAMETERS] {
+    pub(crate) fn parameters(&self) -> [&(dyn ToSql + Sync); PARAMETERS] {
         [
             &self.names,
             &self.begun,
@@ -107,7 +107,7 @@ impl<'a> EventColumns<'a> {
     }
 
     /// Decodes the function's result, which has two numbers per coordination.
-    pub(super) fn answers(&self, numbers: &[i64]) -> Result<Vec<(CoordinationId, Answer)>> {
+    pub(crate) fn answers(&self, numbers: &[i64]) -> Result<Vec<(CoordinationId, Answer)>> {
         let pairs = numbers.chunks_exact(2).map(|pair| self.answer(pair[0], pair[1]));
         let answers = self.ids.iter().map(|id| (*id).clone()).zip(pairs);
         answers.map(|(id, answer)| Ok((id, answer?))).collect()
@@ -139,10 +139,10 @@ fn sql_index(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
-pub(super) fn signed(number: u64) -> i64 {
+pub(crate) fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-pub(super) fn unsigned(number: i64) -> u64 {
+pub(crate) fn unsigned(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
 }

@@ -8,25 +8,25 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::reader::Query;
 use crate::base::sync::lock;
+use crate::journal::postgres::reader::Query;
 use crate::journal::queue::{self, Listener, QueuedWork};
 use crate::journal::runs::RunQuery;
 use crate::journal::{
     Append, HistoryFilter, JournalError, JournalReply, Meter, OpenCoordination, StoredCoordination,
 };
-use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, StoreName};
-use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
+use crate::model::workflow::dispatcher;
+use crate::model::workflow::run::RunLog;
 
 /// How long a queue's bookkeeping waits for a commit that it can share.
 const BOOKKEEPING_WAIT: Duration = Duration::from_millis(50);
 
-pub(super) type Work = queue::Work<Request>;
+pub(crate) type Work = queue::Work<Request>;
 
 /// A query, or any other work that is not an append.
-pub(super) enum Request {
+pub(crate) enum Request {
     /// A query for one of the reader's general-purpose connections.
     Query(Box<dyn Query>),
     /// A query that selects by key.
@@ -71,17 +71,17 @@ impl queue::Request for Request {
 
 /// The queue, shared by callers and the writer.
 #[derive(Default)]
-pub(super) struct Queue {
+pub(crate) struct Queue {
     // A blocking mutex is fine: it is held only to move a few pointers, and never across an await.
     waiting: Mutex<QueuedWork<Request>>,
     changed: Notify,
-    pub(super) listener: Listener,
-    pub(super) meter: Meter,
+    pub(crate) listener: Listener,
+    pub(crate) meter: Meter,
 }
 
 impl Queue {
     /// Queues records, or fails them if the queue is closed. See `Runs::append_chains`.
-    pub(super) fn append(&self, batch: &mut Vec<Append>, chained: &[usize]) {
+    pub(crate) fn append(&self, batch: &mut Vec<Append>, chained: &[usize]) {
         let mut waiting = lock(&self.waiting);
         if let Some(error) = waiting.shut.clone() {
             drop(waiting);
@@ -93,7 +93,7 @@ impl Queue {
     }
 
     /// Queues a request, or fails it if the queue is closed.
-    pub(super) fn submit(&self, request: Request) {
+    pub(crate) fn submit(&self, request: Request) {
         let mut waiting = lock(&self.waiting);
         if let Some(error) = waiting.shut.clone() {
             drop(waiting);
@@ -105,28 +105,28 @@ impl Queue {
     }
 
     /// Closes the queue to new work. The writer still receives the work that is already queued.
-    pub(super) fn shut(&self, error: JournalError) {
+    pub(crate) fn shut(&self, error: JournalError) {
         lock(&self.waiting).shut.get_or_insert(error);
         self.changed.notify_one();
     }
 
-    pub(super) fn is_shut(&self) -> bool {
+    pub(crate) fn is_shut(&self) -> bool {
         lock(&self.waiting).shut.is_some()
     }
 
     /// Fails all queued work.
-    pub(super) fn drain(&self, error: &JournalError) {
+    pub(crate) fn drain(&self, error: &JournalError) {
         self.take_now(usize::MAX).fail(&self.listener, error);
     }
 
     /// Takes the queued work without waiting.
-    pub(super) fn take_now(&self, batch_max: usize) -> Work {
+    pub(crate) fn take_now(&self, batch_max: usize) -> Work {
         lock(&self.waiting).take(batch_max)
     }
 
     /// Waits for work and takes it. Records that no caller is waiting for may be held back for
     /// `lazy_wait`.
-    pub(super) async fn take(&self, batch_max: usize, lazy_wait: Duration) -> Work {
+    pub(crate) async fn take(&self, batch_max: usize, lazy_wait: Duration) -> Work {
         loop {
             let due = {
                 let mut waiting = lock(&self.waiting);
@@ -157,7 +157,7 @@ impl Queue {
     }
 
     /// Waits until `until`, or until the queue is closed.
-    pub(super) async fn pause(&self, until: Instant) {
+    pub(crate) async fn pause(&self, until: Instant) {
         while !self.is_shut() {
             if tokio::time::timeout_at(until.into(), self.changed.notified()).await.is_err() {
                 return;

@@ -11,16 +11,16 @@ use std::sync::Mutex;
 use tokio_postgres::Statement;
 use tokio_postgres::types::ToSql;
 
-use super::error::{Connection, Result};
 use crate::base::sync::lock;
+use crate::journal::postgres::error::{Connection, Result};
 
 /// The number of compositions that a connection keeps prepared.
 const PREPARED_MAX: usize = 64;
 
-pub(super) type Parameter<'a> = &'a (dyn ToSql + Sync);
+pub(crate) type Parameter<'a> = &'a (dyn ToSql + Sync);
 
 /// A part of a statement. Its placeholders start at `$1`, and `$*` stands for all of them.
-pub(super) struct Part {
+pub(crate) struct Part {
     name: &'static str,
     /// The query for the WITH clause, or empty.
     clause: &'static str,
@@ -39,7 +39,7 @@ impl Part {
 }
 
 /// See `changes`. The buckets must be sorted.
-pub(super) const KEY_LOCKS: Part = Part::call(
+pub(crate) const KEY_LOCKS: Part = Part::call(
     "key_locks",
     "(SELECT count(pg_advisory_xact_lock('coordination_transactions'::regclass::oid::int, bucket)) \
      FROM unnest($1::int[]) AS bucket)",
@@ -47,7 +47,7 @@ pub(super) const KEY_LOCKS: Part = Part::call(
 
 /// Takes the ids of new requests and of their tombstones. During an erasure, the statement's
 /// snapshot has at least one of the two.
-pub(super) const NOT_ERASED: Part = Part::call(
+pub(crate) const NOT_ERASED: Part = Part::call(
     "not_erased",
     "CASE WHEN EXISTS (SELECT FROM coordination_transactions \
      WHERE coordination_id = ANY($1::text[])) THEN $! END",
@@ -55,9 +55,9 @@ pub(super) const NOT_ERASED: Part = Part::call(
 
 /// Does the work of the next five parts, and inserts into `coordination_records`. The functions
 /// after it see its rows.
-pub(super) const ANY_ROWS: Part = Part::call("any_rows", "unanimity_journal_write($*)");
+pub(crate) const ANY_ROWS: Part = Part::call("any_rows", "unanimity_journal_write($*)");
 
-pub(super) const BEGUN: Part = Part {
+pub(crate) const BEGUN: Part = Part {
     name: "begun",
     clause: "INSERT INTO coordination_transactions (coordination_id, coordination_type, \
          participating_stores, operations, state, consistency_level, metadata, created_at, \
@@ -76,7 +76,7 @@ pub(super) const BEGUN: Part = Part {
     result: "(SELECT count(*) FROM begun)",
 };
 
-pub(super) const CHANGED: Part = Part {
+pub(crate) const CHANGED: Part = Part {
     name: "changed",
     clause: "UPDATE coordination_transactions t SET version = s.version, state = s.state, \
          updated_at = s.updated, completed_at = s.completed, error_message = s.error, \
@@ -95,7 +95,7 @@ pub(super) const CHANGED: Part = Part {
 };
 
 /// Like [`CHANGED`], for runs that only have new batches or messages.
-pub(super) const CONTINUED: Part = Part {
+pub(crate) const CONTINUED: Part = Part {
     name: "continued",
     clause: "UPDATE coordination_transactions t SET version = s.version, updated_at = s.updated, \
          steps_summary = s.steps::json \
@@ -106,7 +106,7 @@ pub(super) const CONTINUED: Part = Part {
     result: "CASE WHEN (SELECT count(*) FROM continued) <> cardinality($1::text[]) THEN $! END",
 };
 
-pub(super) const OPERATIONS: Part = Part::clause(
+pub(crate) const OPERATIONS: Part = Part::clause(
     "operations",
     "INSERT INTO coordination_operations (coordination_id, operation_id, store_name, \
      operation_type, operation_data, sequence_number, max_retries, created_at, state, retry_count, \
@@ -117,7 +117,7 @@ pub(super) const OPERATIONS: Part = Part::clause(
      unnest($13::timestamptz[])",
 );
 
-pub(super) const PROGRESS: Part = Part::clause(
+pub(crate) const PROGRESS: Part = Part::clause(
     "progress",
     "UPDATE coordination_operations t SET state = p.state, retry_count = p.retries, \
      error_message = p.error, executed_at = p.executed, completed_at = p.completed \
@@ -128,34 +128,34 @@ pub(super) const PROGRESS: Part = Part::clause(
      WHERE t.coordination_id = p.coordination AND t.operation_id = p.id",
 );
 
-pub(super) const ENDED: Part = Part::clause(
+pub(crate) const ENDED: Part = Part::clause(
     "ended",
     "DELETE FROM coordination_records WHERE coordination_id = ANY($1::text[])",
 );
 
-pub(super) const BYTES: Part = Part::call("bytes", "unanimity_journal_write_bytes($*)");
+pub(crate) const BYTES: Part = Part::call("bytes", "unanimity_journal_write_bytes($*)");
 
-pub(super) const RUN_RECORDS: Part = Part::clause(
+pub(crate) const RUN_RECORDS: Part = Part::clause(
     "run_records",
     "INSERT INTO workflow_records SELECT unnest($1::text[]), unnest($2::text[]), \
      unnest($3::bigint[]), unnest($4::timestamptz[]), unnest($5::text[])",
 );
 
-pub(super) const RUNS: Part = Part::clause(
+pub(crate) const RUNS: Part = Part::clause(
     "runs",
     "INSERT INTO workflow_runs SELECT unnest($1::text[]), unnest($2::text[]), unnest($3::text[]), \
      unnest($4::timestamptz[]), unnest($5::text[])::timestamptz \
      ON CONFLICT (run_id) DO UPDATE SET state = excluded.state, wake_at = excluded.wake_at",
 );
 
-pub(super) const LABELS: Part = Part::clause(
+pub(crate) const LABELS: Part = Part::clause(
     "labels",
     "INSERT INTO workflow_labels SELECT unnest($1::text[]), unnest($2::text[]), \
      unnest($3::text[]), unnest($4::timestamptz[]) ON CONFLICT DO NOTHING",
 );
 
 /// The lower bound skips the deleted records that an old snapshot keeps.
-pub(super) const TRIMMED: Part = Part::clause(
+pub(crate) const TRIMMED: Part = Part::clause(
     "trimmed",
     "DELETE FROM workflow_records r \
      USING unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[]) AS gone(id, kind, low, high) \
@@ -164,7 +164,7 @@ pub(super) const TRIMMED: Part = Part::clause(
 );
 
 /// Its result has one element per queue.
-pub(super) const TAILS: Part = Part::call(
+pub(crate) const TAILS: Part = Part::call(
     "tails",
     "ARRAY(SELECT unanimity_journal_append_to_queue(q.id, q.epoch, q.place::tid, \
          ($6::timestamptz[])[q.low:q.high], ($7::text[])[q.low:q.high]) \
@@ -172,18 +172,18 @@ pub(super) const TAILS: Part = Part::call(
          unnest($5::int[])) AS q(id, epoch, place, low, high))",
 );
 
-pub(super) const EVENTS: Part = Part::call("events", "unanimity_journal_append_events($*)");
+pub(crate) const EVENTS: Part = Part::call("events", "unanimity_journal_append_events($*)");
 
 /// A statement that is being composed.
 #[derive(Default)]
-pub(super) struct Composition<'a> {
+pub(crate) struct Composition<'a> {
     /// Each part, with the number of its parameters.
     parts: Vec<(&'static Part, usize)>,
-    pub(super) parameters: Vec<Parameter<'a>>,
+    pub(crate) parameters: Vec<Parameter<'a>>,
 }
 
 impl<'a> Composition<'a> {
-    pub(super) fn add(&mut self, is_needed: bool, part: &'static Part, values: &[Parameter<'a>]) {
+    pub(crate) fn add(&mut self, is_needed: bool, part: &'static Part, values: &[Parameter<'a>]) {
         if is_needed {
             self.parts.push((part, values.len()));
             self.parameters.extend(values);
@@ -191,7 +191,7 @@ impl<'a> Composition<'a> {
     }
 
     /// The column with the result of a part.
-    pub(super) fn column_of(&self, part: &Part) -> Option<usize> {
+    pub(crate) fn column_of(&self, part: &Part) -> Option<usize> {
         let mut results = self.parts.iter().filter(|(it, _)| !it.result.is_empty());
         results.position(|(it, _)| it.name == part.name)
     }
@@ -234,10 +234,10 @@ fn placed(sql: &str, before: usize, count: usize) -> String {
 
 /// The compositions that have been prepared on one connection, by the names of their parts.
 #[derive(Default)]
-pub(super) struct Prepared(Mutex<HashMap<Vec<&'static str>, Statement>>);
+pub(crate) struct Prepared(Mutex<HashMap<Vec<&'static str>, Statement>>);
 
 impl Prepared {
-    pub(super) async fn get(
+    pub(crate) async fn get(
         &self,
         connection: &Connection,
         composition: &Composition<'_>,

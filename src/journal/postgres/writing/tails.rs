@@ -20,16 +20,16 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use super::error::{Connection, Result, StorageError};
 use super::statement::Parameter;
-use super::table::{COLUMNS, StoredRow, get};
 use super::validation::{CachedCoordination, RowChange, View};
-use super::values::Timestamptz;
+use crate::journal::postgres::error::{Connection, Result, StorageError};
+use crate::journal::postgres::table::{COLUMNS, StoredRow, get};
+use crate::journal::postgres::values::Timestamptz;
 use crate::journal::queue::Pending;
 use crate::journal::{StoredCoordination, fold, row};
-use crate::model::dispatcher::{self, QUEUE, REGISTRY};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::Record;
+use crate::model::workflow::dispatcher::{self, QUEUE, REGISTRY};
 
 /// How long the row of another process's queue is used without being read again. An idle queue is
 /// suspended later than that.
@@ -48,16 +48,16 @@ const LATEST: &str = "SELECT batch.recorded_at, batch.body, (SELECT r.number + 1
      ORDER BY known.rank";
 
 /// Whether this is the id of a queue. The registry of workers rarely changes, and has no tail.
-pub(super) fn is_queue(id: &CoordinationId) -> bool {
+pub(crate) fn is_queue(id: &CoordinationId) -> bool {
     dispatcher::kind_of(id) == Some(QUEUE) && id.as_str()[QUEUE.len() + 1..] != *REGISTRY
 }
 
-pub(super) fn may_have_tail(stored: &StoredCoordination) -> bool {
+pub(crate) fn may_have_tail(stored: &StoredCoordination) -> bool {
     is_queue(&stored.request.id) && stored.run.is_some() && !stored.is_asleep()
 }
 
 /// Brings the queues among these coordinations up to date with their tails.
-pub(super) async fn count(
+pub(crate) async fn count(
     connection: &Connection,
     all: impl Iterator<Item = &mut StoredCoordination>,
 ) -> Result<()> {
@@ -84,7 +84,7 @@ pub(super) async fn count(
 }
 
 /// Notes that a queue's inbox has at least this many messages.
-pub(super) fn count_messages(queue: &mut StoredCoordination, messages: u64) {
+pub(crate) fn count_messages(queue: &mut StoredCoordination, messages: u64) {
     if let Some(run) = &mut queue.run {
         run.messages = run.messages.max(messages);
     }
@@ -92,7 +92,7 @@ pub(super) fn count_messages(queue: &mut StoredCoordination, messages: u64) {
 
 /// Whether a record of the batch changes the row of a queue that may have a tail, or the batch
 /// would otherwise lock its rows in another order than [`lock`] does.
-pub(super) fn need_lock(batch: &[&Pending], view: &View, can_append: bool) -> bool {
+pub(crate) fn need_lock(batch: &[&Pending], view: &View, can_append: bool) -> bool {
     let is_locked_too_early = |queue: &CoordinationId| {
         batch.iter().filter_map(|pending| view.get(&pending.append.id)).any(|other| {
             let id = &other.stored.request.id;
@@ -118,16 +118,16 @@ pub(super) fn need_lock(batch: &[&Pending], view: &View, can_append: bool) -> bo
 
 /// The queues that a writer has used recently, each with the location of its row.
 #[derive(Default)]
-pub(super) struct RecentQueues(HashMap<CoordinationId, (Instant, Option<String>)>);
+pub(crate) struct RecentQueues(HashMap<CoordinationId, (Instant, Option<String>)>);
 
 impl RecentQueues {
-    pub(super) fn note(&mut self, id: &CoordinationId, place: Option<String>) {
+    pub(crate) fn note(&mut self, id: &CoordinationId, place: Option<String>) {
         let known = self.0.entry(id.clone()).or_insert((Instant::now(), None));
         *known = (Instant::now(), place.or(known.1.take()));
     }
 
     /// Evicts the queues of other processes that may have been suspended by now.
-    pub(super) fn expire(&mut self, view: &mut View, own: &InstanceId) {
+    pub(crate) fn expire(&mut self, view: &mut View, own: &InstanceId) {
         self.0.retain(|id, (used_at, _)| {
             let is_fresh = used_at.elapsed() < FRESH_FOR;
             if !is_fresh && view.get(id).is_some_and(|it| it.stored.owner != *own) {
@@ -137,14 +137,14 @@ impl RecentQueues {
         });
     }
 
-    pub(super) fn place_of(&self, id: &CoordinationId) -> Option<String> {
+    pub(crate) fn place_of(&self, id: &CoordinationId) -> Option<String> {
         self.0.get(id)?.1.clone()
     }
 }
 
 /// The arguments for `unanimity_journal_append_to_queue`.
 #[derive(Default)]
-pub(super) struct TailColumns<'a> {
+pub(crate) struct TailColumns<'a> {
     ids: Vec<&'a str>,
     epochs: Vec<i32>,
     places: Vec<Option<&'a str>>,
@@ -156,11 +156,11 @@ pub(super) struct TailColumns<'a> {
 }
 
 impl<'a> TailColumns<'a> {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ids.is_empty()
     }
 
-    pub(super) fn push(&mut self, change: &'a RowChange) -> Result<()> {
+    pub(crate) fn push(&mut self, change: &'a RowChange) -> Result<()> {
         let length = |it: &Self| i32::try_from(it.bodies.len()).unwrap_or(i32::MAX);
         self.ids.push(change.stored.request.id.as_str());
         self.epochs.push(i32::try_from(change.stored.epoch).unwrap_or(i32::MAX));
@@ -175,14 +175,14 @@ impl<'a> TailColumns<'a> {
         Ok(())
     }
 
-    pub(super) fn parameters(&self) -> [Parameter<'_>; 7] {
+    pub(crate) fn parameters(&self) -> [Parameter<'_>; 7] {
         let Self { ids, epochs, places, firsts, lasts, times, bodies } = self;
         [ids, epochs, places, firsts, lasts, times, bodies]
     }
 }
 
 /// Applies the results of `unanimity_journal_append_to_queue` to their changes.
-pub(super) fn apply_results(changes: &mut [RowChange], results: &[String]) {
+pub(crate) fn apply_results(changes: &mut [RowChange], results: &[String]) {
     for (change, result) in changes.iter_mut().filter(|it| it.is_tail).zip(results) {
         let (messages, place) = result.split_once(' ').unwrap_or_default();
         count_messages(&mut change.stored, messages.parse().unwrap_or(0));
@@ -193,7 +193,7 @@ pub(super) fn apply_results(changes: &mut [RowChange], results: &[String]) {
 const BEGIN: &str = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '5s'";
 
 /// Whether a batch that has had this many conflicts is likely to have another.
-pub(super) fn is_contended(batch: &[&Pending], conflicts: u32) -> bool {
+pub(crate) fn is_contended(batch: &[&Pending], conflicts: u32) -> bool {
     let is_shared = |pending: &&Pending| dispatcher::kind_of(&pending.append.id).is_some();
     (conflicts > 1 || (conflicts == 1 && batch.iter().any(is_shared)))
         && batch.iter().any(|pending| pending.append.record.is_of_run())
@@ -201,7 +201,7 @@ pub(super) fn is_contended(batch: &[&Pending], conflicts: u32) -> bool {
 
 /// Begins a transaction, locks those of the rows that exist, and brings them up to date in `view`.
 /// An append to a tail locks its queue last, whereas earlier releases lock all rows by id.
-pub(super) async fn lock(
+pub(crate) async fn lock(
     connection: &Connection,
     ids: &BTreeSet<CoordinationId>,
     view: &mut View,

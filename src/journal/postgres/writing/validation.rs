@@ -9,76 +9,76 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::table::StoredRow;
 use super::tails;
+use crate::journal::postgres::table::StoredRow;
 use crate::journal::queue::Pending;
 use crate::journal::{Answer, Append, JournalError, StoredCoordination, fold, rules, runs};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::{Durability, Record};
-use crate::model::run::Message;
 use crate::model::time::Timestamp;
+use crate::model::workflow::run::Message;
 
 /// This process's cached copy of a coordination.
-pub(super) struct CachedCoordination {
-    pub(super) stored: Arc<StoredCoordination>,
+pub(crate) struct CachedCoordination {
+    pub(crate) stored: Arc<StoredCoordination>,
     /// The number of records of the coordination.
-    pub(super) version: i64,
+    pub(crate) version: i64,
 }
 
 /// The coordinations that this process may write records for.
-pub(super) type View = HashMap<CoordinationId, CachedCoordination, foldhash::fast::RandomState>;
+pub(crate) type View = HashMap<CoordinationId, CachedCoordination, foldhash::fast::RandomState>;
 
 /// A row of `coordination_records`. It is kept while its coordination is open.
-pub(super) struct RecordRow {
-    pub(super) version: i64,
-    pub(super) epoch: u32,
-    pub(super) at: Timestamp,
-    pub(super) kind: &'static str,
-    pub(super) body: String,
+pub(crate) struct RecordRow {
+    pub(crate) version: i64,
+    pub(crate) epoch: u32,
+    pub(crate) at: Timestamp,
+    pub(crate) kind: &'static str,
+    pub(crate) body: String,
 }
 
 /// A coordination row to insert or update, with its new records.
-pub(super) struct RowChange {
-    pub(super) stored: StoredCoordination,
+pub(crate) struct RowChange {
+    pub(crate) stored: StoredCoordination,
     /// The coordination before the change; `None` for a new one.
-    pub(super) before: Option<Arc<StoredCoordination>>,
+    pub(crate) before: Option<Arc<StoredCoordination>>,
     /// The number of records before the change.
-    pub(super) version_before: i64,
-    pub(super) version: i64,
-    pub(super) begun_by: InstanceId,
-    pub(super) begun_epoch: u32,
+    pub(crate) version_before: i64,
+    pub(crate) version: i64,
+    pub(crate) begun_by: InstanceId,
+    pub(crate) begun_epoch: u32,
     /// The identities of the stores, from the begin record.
-    pub(super) stores: Vec<Option<Timestamp>>,
+    pub(crate) stores: Vec<Option<Timestamp>>,
     /// Excludes the begin, which is stored in the coordination's row.
-    pub(super) records: Vec<RecordRow>,
+    pub(crate) records: Vec<RecordRow>,
     /// The rows for `workflow_records`. Their `version` is their number.
-    pub(super) run_records: Vec<RecordRow>,
+    pub(crate) run_records: Vec<RecordRow>,
     /// The messages that it adds to a run.
-    pub(super) messages: Vec<Arc<Message>>,
+    pub(crate) messages: Vec<Arc<Message>>,
     /// Whether it only appends to the tail of a queue, and leaves the row as it is.
-    pub(super) is_tail: bool,
+    pub(crate) is_tail: bool,
     /// For a tail: the location of the row, if it is known.
-    pub(super) place: Option<String>,
+    pub(crate) place: Option<String>,
 }
 
 impl RecordRow {
-    pub(super) fn is_message(&self) -> bool {
+    pub(crate) fn is_message(&self) -> bool {
         self.kind == "message"
     }
 
     /// The row of `workflow_records` for a record, if it has one.
-    pub(super) fn of_run(at: Timestamp, record: &Record) -> serde_json::Result<Option<Self>> {
+    pub(crate) fn of_run(at: Timestamp, record: &Record) -> serde_json::Result<Option<Self>> {
         let Some((kind, version)) = runs::key_of(record) else { return Ok(None) };
         Ok(Some(Self { version, epoch: 0, at, kind, body: serde_json::to_string(record)? }))
     }
 }
 
 impl RowChange {
-    pub(super) fn is_ended(&self) -> bool {
+    pub(crate) fn is_ended(&self) -> bool {
         self.stored.completed_at.is_some()
     }
 
-    pub(super) fn begin(stored: StoredCoordination) -> Self {
+    pub(crate) fn begin(stored: StoredCoordination) -> Self {
         let (begun_by, begun_epoch) = (stored.owner.clone(), stored.epoch);
         let (version_before, version, records) = (0, 1, Vec::new());
         Self {
@@ -126,19 +126,19 @@ impl RowChange {
 }
 
 /// Validates the records of a batch in order.
-pub(super) struct Validator<'a> {
-    pub(super) view: &'a View,
-    pub(super) own: &'a InstanceId,
-    pub(super) label: &'a str,
+pub(crate) struct Validator<'a> {
+    pub(crate) view: &'a View,
+    pub(crate) own: &'a InstanceId,
+    pub(crate) label: &'a str,
     /// The tombstones of the batch's begins. They are read only after a conflict.
-    pub(super) tombstones: Vec<StoredRow>,
+    pub(crate) tombstones: Vec<StoredRow>,
     /// The changes to write, ordered by their first record.
     changes: Vec<RowChange>,
     by_id: HashMap<CoordinationId, usize, foldhash::fast::RandomState>,
 }
 
 impl<'a> Validator<'a> {
-    pub(super) fn new(view: &'a View, own: &'a InstanceId, label: &'a str) -> Self {
+    pub(crate) fn new(view: &'a View, own: &'a InstanceId, label: &'a str) -> Self {
         Self {
             view,
             own,
@@ -151,7 +151,7 @@ impl<'a> Validator<'a> {
 
     /// Returns the response to each record. `written` has the positions of those that an earlier
     /// attempt has written.
-    pub(super) fn validate_all(&mut self, batch: &[&Pending], written: &[usize]) -> Vec<Answer> {
+    pub(crate) fn validate_all(&mut self, batch: &[&Pending], written: &[usize]) -> Vec<Answer> {
         let mut rest_of_chain: Option<Answer> = None;
         let respond = |(position, pending): (usize, &&Pending)| {
             rest_of_chain.take_if(|_| !pending.is_chained);
@@ -172,7 +172,7 @@ impl<'a> Validator<'a> {
 
     /// Returns the changes in the order in which all processes lock their rows. New rows stay in
     /// the order of their begins. Unless the rows are locked already, queues only get a tail.
-    pub(super) fn into_changes(mut self, are_locked: bool) -> Vec<RowChange> {
+    pub(crate) fn into_changes(mut self, are_locked: bool) -> Vec<RowChange> {
         for change in &mut self.changes {
             change.is_tail =
                 !are_locked && change.before.as_deref().is_some_and(tails::may_have_tail);

@@ -14,17 +14,18 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::adopt::{Undriven, Wanted};
+use super::batch;
 use super::batch::{Statements, Written};
-use super::error::{Connection, Result, StorageError};
 use super::queue::{Request, Work};
-use super::reader::Query;
-use super::shared::{HealthSource, Inner, TEST_ROW};
 use super::tails::{self, RecentQueues};
 use super::validation::{CachedCoordination, RowChange, Validator, View};
-use super::{BATCH_BYTES_MAX, adopt, batch, reader, run_table, table};
 use crate::base::failpoint;
 use crate::db::postgres::{confirm_visible_sql, test_write_sql};
+use crate::journal::postgres::adopt::{Undriven, Wanted};
+use crate::journal::postgres::error::{Connection, Result, StorageError};
+use crate::journal::postgres::reader::Query;
+use crate::journal::postgres::shared::{HealthSource, Inner, TEST_ROW};
+use crate::journal::postgres::{BATCH_BYTES_MAX, adopt, reader, run_table, table};
 use crate::journal::queue::{Pending, Request as _};
 use crate::journal::{
     Answer, Append, HistoryFilter, JournalError, OpenCoordination, StoredCoordination,
@@ -50,7 +51,7 @@ struct Outage {
 }
 
 /// The writer's state.
-pub(super) struct Writer<'a> {
+pub(crate) struct Writer<'a> {
     inner: &'a Inner,
     connection: Option<(Connection, Statements)>,
     reader: UnboundedSender<Request>,
@@ -75,7 +76,7 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         inner: &'a Inner,
         connection: (Connection, Statements),
         reader: UnboundedSender<Request>,
@@ -100,7 +101,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Runs until the queue is closed and empty.
-    pub(super) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         loop {
             let work = self.next_work().await;
             self.batch.extend(work.batch);

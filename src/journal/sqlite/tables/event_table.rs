@@ -6,9 +6,9 @@
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
-use super::error::{Result, StorageError};
-use super::streams::AppendedEvents;
 use super::table::{self, name};
+use crate::journal::sqlite::error::{Result, StorageError};
+use crate::journal::sqlite::streams::AppendedEvents;
 use crate::journal::streams::{ParkedProjection, Projection};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName, StreamId};
 use crate::model::stream::{Snapshot, StreamEvent};
@@ -16,14 +16,14 @@ use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
 /// The global position of the last event in the table.
-pub(super) fn last_position(connection: &Connection) -> Result<u64> {
+pub(crate) fn last_position(connection: &Connection) -> Result<u64> {
     let sql = "SELECT coalesce(max(global_position), 0) FROM events";
     Ok(connection.prepare_cached(sql)?.query_row([], |row| number(row, 0))?)
 }
 
 /// The version of a stream before `log_position`. The tables may contain later events, which
 /// another process has applied but this process has not read yet.
-pub(super) fn version_before(
+pub(crate) fn version_before(
     connection: &Connection,
     stream: &str,
     log_position: i64,
@@ -39,7 +39,7 @@ pub(super) fn version_before(
 }
 
 /// Inserts the events of a begin record.
-pub(super) fn insert(connection: &Connection, appended: &AppendedEvents) -> Result<()> {
+pub(crate) fn insert(connection: &Connection, appended: &AppendedEvents) -> Result<()> {
     let mut statement = connection.prepare_cached(
         "INSERT INTO events (global_position, stream_id, version, event_type, data, metadata, \
              coordination_id, recorded_at, log_position) \
@@ -77,7 +77,7 @@ const EVENT: &str = "SELECT global_position, stream_id, version, event_type, dat
     coordination_id, recorded_at FROM events";
 
 /// Events with `after < position <= last`, in order.
-pub(super) fn read_all(
+pub(crate) fn read_all(
     connection: &Connection,
     (after, last): (u64, u64),
     limit: usize,
@@ -91,7 +91,7 @@ pub(super) fn read_all(
 }
 
 /// A stream's events in order, from version `from` up to global position `last`.
-pub(super) fn read_stream(
+pub(crate) fn read_stream(
     connection: &Connection,
     stream: &StreamId,
     (from, last): (u64, u64),
@@ -128,7 +128,7 @@ fn read_event(row: &Row<'_>) -> Result<StreamEvent> {
 
 /// Erases the data and metadata of events, and deletes the snapshots of their streams. Returns the
 /// number of events that were not already empty.
-pub(super) fn remove_data(connection: &Connection, positions: &[u64]) -> Result<usize> {
+pub(crate) fn remove_data(connection: &Connection, positions: &[u64]) -> Result<usize> {
     let mut removed = 0;
     for position in positions {
         connection
@@ -148,7 +148,7 @@ pub(super) fn remove_data(connection: &Connection, positions: &[u64]) -> Result<
 }
 
 /// Saves a snapshot, unless a newer one exists.
-pub(super) fn save_snapshot(connection: &Connection, snapshot: &Snapshot) -> Result<bool> {
+pub(crate) fn save_snapshot(connection: &Connection, snapshot: &Snapshot) -> Result<bool> {
     let changed = connection
         .prepare_cached(
             "INSERT INTO event_snapshots (stream_id, version, state, taken_at) \
@@ -166,7 +166,7 @@ pub(super) fn save_snapshot(connection: &Connection, snapshot: &Snapshot) -> Res
 }
 
 /// Loads the snapshot of a stream.
-pub(super) fn load_snapshot(
+pub(crate) fn load_snapshot(
     connection: &Connection,
     stream: &StreamId,
 ) -> Result<Option<Snapshot>> {
@@ -186,7 +186,7 @@ pub(super) fn load_snapshot(
 }
 
 /// Lists the streams that have a snapshot.
-pub(super) fn streams_with_snapshots(connection: &Connection) -> Result<Vec<StreamId>> {
+pub(crate) fn streams_with_snapshots(connection: &Connection) -> Result<Vec<StreamId>> {
     let read = |row: &Row<'_>| name("event_snapshots.stream_id", row, 0, StreamId::new);
     connection
         .prepare_cached("SELECT stream_id FROM event_snapshots")?
@@ -199,13 +199,13 @@ const PROJECTION: &str = "SELECT store_name, position, generation, owner, parked
     parked_event_type FROM projections";
 
 /// Lists all projections, ordered by name.
-pub(super) fn projections(connection: &Connection) -> Result<Vec<Projection>> {
+pub(crate) fn projections(connection: &Connection) -> Result<Vec<Projection>> {
     let sql = format!("{PROJECTION} ORDER BY store_name");
     connection.prepare_cached(&sql)?.query_and_then([], read_projection)?.collect()
 }
 
 /// Loads the projection of a store.
-pub(super) fn projection(connection: &Connection, store: &StoreName) -> Result<Option<Projection>> {
+pub(crate) fn projection(connection: &Connection, store: &StoreName) -> Result<Option<Projection>> {
     let sql = format!("{PROJECTION} WHERE store_name = ?1");
     let mut statement = connection.prepare_cached(&sql)?;
     let mut rows = statement.query([store.as_str()])?;
@@ -244,7 +244,7 @@ fn read_parked(row: &Row<'_>) -> Result<Option<ParkedProjection>> {
 }
 
 /// Inserts or replaces a projection's row.
-pub(super) fn put_projection(connection: &Connection, projection: &Projection) -> Result<()> {
+pub(crate) fn put_projection(connection: &Connection, projection: &Projection) -> Result<()> {
     let parked = projection.parked.as_ref();
     connection
         .prepare_cached(

@@ -7,11 +7,11 @@
 use rusqlite::{Connection, TransactionBehavior, params};
 use serde::Serialize;
 
-use super::error::Result;
 use super::run_table;
 use crate::db::sqlite::migration::{OPERATIONS_VIEW_STEP, SCHEMA_WITH_OPERATIONS_VIEW};
 use crate::journal::StoredCoordination;
 use crate::journal::progress::Progress;
+use crate::journal::sqlite::error::Result;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
@@ -57,17 +57,17 @@ fn columns_of(stored: &StoredCoordination) -> impl Iterator<Item = Columns<'_>> 
 }
 
 /// Whether `coordination_operations` is a view.
-pub(super) fn is_view(connection: &Connection) -> Result<bool> {
+pub(crate) fn is_view(connection: &Connection) -> Result<bool> {
     Ok(run_table::version(connection)? >= SCHEMA_WITH_OPERATIONS_VIEW)
 }
 
 /// Encodes the column `operation_rows`, from which the view reads.
-pub(super) fn encode(stored: &StoredCoordination) -> serde_json::Result<String> {
+pub(crate) fn encode(stored: &StoredCoordination) -> serde_json::Result<String> {
     serde_json::to_string(&columns_of(stored).collect::<Vec<_>>())
 }
 
 /// Writes a coordination's rows to the table. `bodies` are its encoded operations.
-pub(super) fn upsert(
+pub(crate) fn upsert(
     connection: &Connection,
     stored: &StoredCoordination,
     bodies: &[String],
@@ -96,7 +96,7 @@ pub(super) fn upsert(
 }
 
 /// Deletes the operations of the coordinations with these ids, given as a JSON array.
-pub(super) fn remove(connection: &Connection, ids: &str) -> Result<()> {
+pub(crate) fn remove(connection: &Connection, ids: &str) -> Result<()> {
     let table = if is_view(connection)? { "earlier_operations" } else { "coordination_operations" };
     let sql =
         format!("DELETE FROM {table} WHERE coordination_id IN (SELECT value FROM json_each(?1))");
@@ -104,7 +104,7 @@ pub(super) fn remove(connection: &Connection, ids: &str) -> Result<()> {
 }
 
 /// Replaces the table with the view. Returns false if that was already done.
-pub(super) fn convert(connection: &mut Connection) -> Result<bool> {
+pub(crate) fn convert(connection: &mut Connection) -> Result<bool> {
     // Each version includes the earlier ones.
     run_table::create(connection)?;
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;

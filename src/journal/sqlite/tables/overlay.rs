@@ -11,19 +11,19 @@ use std::collections::HashMap;
 
 use rusqlite::{Connection, OptionalExtension, params_from_iter};
 
-use super::error::Result;
 use super::query::{history_query, states};
 use super::table;
-use super::view::Summary;
+use crate::journal::sqlite::error::Result;
+use crate::journal::sqlite::view::Summary;
 use crate::journal::{HistoryFilter, StoredCoordination};
-use crate::model::dispatcher;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::TransactionState;
 use crate::model::time::Timestamp;
+use crate::model::workflow::dispatcher;
 
 /// A snapshot of the coordinations that have records not yet applied to the tables.
 #[derive(Default)]
-pub(super) struct Overlay(HashMap<CoordinationId, OverlayEntry, foldhash::fast::RandomState>);
+pub(crate) struct Overlay(HashMap<CoordinationId, OverlayEntry, foldhash::fast::RandomState>);
 
 /// The current state of one coordination.
 struct OverlayEntry {
@@ -34,7 +34,7 @@ struct OverlayEntry {
 
 impl Overlay {
     /// Adds a coordination, unless it is already present.
-    pub(super) fn add(&mut self, id: &CoordinationId, position: i64, summary: &Summary) {
+    pub(crate) fn add(&mut self, id: &CoordinationId, position: i64, summary: &Summary) {
         if !self.0.contains_key(id) {
             let coordination = OverlayEntry { position, summary: summary.clone() };
             self.0.insert(id.clone(), coordination);
@@ -42,7 +42,7 @@ impl Overlay {
     }
 
     /// Lists coordinations, newest first.
-    pub(super) fn history(
+    pub(crate) fn history(
         &self,
         connection: &Connection,
         filter: &HistoryFilter,
@@ -101,7 +101,7 @@ impl Overlay {
     }
 
     /// How many coordinations are in each state.
-    pub(super) fn states(&self, connection: &Connection) -> Result<HashMap<TransactionState, u64>> {
+    pub(crate) fn states(&self, connection: &Connection) -> Result<HashMap<TransactionState, u64>> {
         let _snapshot = super::table::snapshot(connection)?;
         let mut states = states(connection)?;
         let mut outdated = connection.prepare_cached(

@@ -1,6 +1,6 @@
 //! Queries on the tables, and removal of old coordinations.
 //!
-//! `ahead` adds the records not yet applied to the tables. Invariant: only finished coordinations
+//! `overlay` adds the records not yet applied to the tables. Invariant: only finished coordinations
 //! are removed.
 //!
 //! The query thread, which keeps long queries from delaying commits.
@@ -15,20 +15,20 @@ use std::thread::{self, JoinHandle};
 use rusqlite::Connection;
 use rusqlite::types::Value as SqlValue;
 
-use super::ahead::Overlay;
-use super::error::{Result, StorageError};
-use super::queue::Job;
+use super::overlay::Overlay;
 use super::{event_table, operation_table, run_table, table};
 use crate::base::sync::join_unless_current;
 use crate::db::instance::Instances;
+use crate::journal::sqlite::error::{Result, StorageError};
+use crate::journal::sqlite::queue::Job;
 use crate::journal::{HistoryFilter, JournalStatus, Removable, Space};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::TransactionState;
 use crate::model::privacy::TOMBSTONE_PREFIX;
-use crate::model::sleep::ASLEEP;
 use crate::model::time::Timestamp;
+use crate::model::workflow::sleep::ASLEEP;
 
-pub(super) const STATES: &str =
+pub(crate) const STATES: &str =
     "SELECT state, count(*) FROM coordination_transactions GROUP BY state";
 
 // A coordination that finished before the cutoff also began before it, and `created_at` is indexed.
@@ -36,7 +36,7 @@ pub(super) const STATES: &str =
 // Coordinations started by a workflow run (`RUN//3`) are kept until the run has finished. Its id is
 // the part before the last `//`. Earlier releases need the outermost run too, whose id is the part
 // before the first `//`, and may end with a slash. The calls of earlier generations are not kept.
-pub(super) const ENDED: &str = "FROM coordination_transactions \
+pub(crate) const ENDED: &str = "FROM coordination_transactions \
     WHERE created_at < ?1 AND completed_at < ?1 \
     AND NOT EXISTS (SELECT 1 FROM distributed_locks l \
         WHERE l.coordination_id = coordination_transactions.coordination_id) \
@@ -62,7 +62,7 @@ const IS_DISPATCHER: &str =
 /// Builds the SQL and parameters for a history query. Each state gets a separate SELECT, which
 /// scans the state index in time order. SQLite merges the results and stops at the limit.
 /// `has_sleepers` says whether the owner index from [`table::index_sleepers`] exists.
-pub(super) fn history_query(filter: &HistoryFilter, has_sleepers: bool) -> (String, Vec<SqlValue>) {
+pub(crate) fn history_query(filter: &HistoryFilter, has_sleepers: bool) -> (String, Vec<SqlValue>) {
     let states: Vec<Option<TransactionState>> = if filter.states.is_empty() {
         vec![None]
     } else {
@@ -140,7 +140,7 @@ fn conditions(filter: &HistoryFilter, state: Option<TransactionState>) -> (Strin
 }
 
 /// Statistics and general information about the journal at `path`.
-pub(super) fn status(
+pub(crate) fn status(
     connection: &Connection,
     ahead: &Overlay,
     path: &str,
@@ -150,7 +150,7 @@ pub(super) fn status(
     Ok(JournalStatus { states: ahead.states(connection)?, ..status })
 }
 
-pub(super) fn status_without_counts(
+pub(crate) fn status_without_counts(
     connection: &Connection,
     path: &str,
     instances: &Instances,
@@ -167,7 +167,7 @@ pub(super) fn status_without_counts(
 }
 
 /// Counts the coordinations in each state, using only the tables.
-pub(super) fn states(connection: &Connection) -> Result<HashMap<TransactionState, u64>> {
+pub(crate) fn states(connection: &Connection) -> Result<HashMap<TransactionState, u64>> {
     let mut statement = connection.prepare_cached(STATES)?;
     let mut rows = statement.query([])?;
     let mut states = HashMap::new();
@@ -188,7 +188,7 @@ pub(super) fn states(connection: &Connection) -> Result<HashMap<TransactionState
 }
 
 /// Returns the ids that have no row.
-pub(super) fn ids_without_row(
+pub(crate) fn ids_without_row(
     connection: &Connection,
     ids: Vec<CoordinationId>,
 ) -> Result<Vec<CoordinationId>> {
@@ -202,7 +202,7 @@ pub(super) fn ids_without_row(
 }
 
 /// Counts all coordinations that [`remove_ended`] could remove.
-pub(super) fn count_ended(
+pub(crate) fn count_ended(
     connection: &Connection,
     cutoff: Timestamp,
     removable: &Removable,
@@ -214,7 +214,7 @@ pub(super) fn count_ended(
 }
 
 /// The size of the file and its free space.
-pub(super) fn space(connection: &Connection) -> Result<Space> {
+pub(crate) fn space(connection: &Connection) -> Result<Space> {
     let number = |pragma: &str| -> Result<u64> {
         let found: i64 = connection.query_row(pragma, [], |row| row.get(0))?;
         Ok(u64::try_from(found).unwrap_or(0))
@@ -228,7 +228,7 @@ pub(super) fn space(connection: &Connection) -> Result<Space> {
 
 /// Removes up to `portion` coordinations that finished before `cutoff`, in the caller's
 /// transaction. Returns the number removed.
-pub(super) fn remove_ended(
+pub(crate) fn remove_ended(
     connection: &Connection,
     cutoff: Timestamp,
     removable: &Removable,
@@ -257,18 +257,18 @@ pub(super) fn remove_ended(
 }
 
 /// Runs queries.
-pub(super) struct Reader {
+pub(crate) struct Reader {
     thread: Option<(Sender<Job>, JoinHandle<()>)>,
 }
 
 impl Reader {
     /// Runs queries on the writer's connection.
-    pub(super) fn inline() -> Self {
+    pub(crate) fn inline() -> Self {
         Self { thread: None }
     }
 
     /// Runs queries on a dedicated thread.
-    pub(super) fn spawn(connection: Connection) -> std::io::Result<Self> {
+    pub(crate) fn spawn(connection: Connection) -> std::io::Result<Self> {
         let (jobs, queue) = mpsc::channel::<Job>();
         let thread =
             thread::Builder::new().name("unanimity-journal-read".to_owned()).spawn(move || {
@@ -280,7 +280,7 @@ impl Reader {
     }
 
     /// Runs a job. Falls back to `connection` if there is no thread or it has exited.
-    pub(super) fn run(&self, connection: &Connection, job: Job) {
+    pub(crate) fn run(&self, connection: &Connection, job: Job) {
         let job = match &self.thread {
             None => job,
             Some((jobs, _)) => match jobs.send(job) {
@@ -292,7 +292,7 @@ impl Reader {
     }
 
     /// Runs the queued jobs, then stops the thread.
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         if let Some((jobs, thread)) = self.thread.take() {
             drop(jobs);
             join_unless_current(thread);

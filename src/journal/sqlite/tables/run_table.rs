@@ -8,39 +8,39 @@ use std::collections::HashSet;
 use rusqlite::types::Value as SqlValue;
 use rusqlite::{Connection, Transaction, TransactionBehavior, params, params_from_iter};
 
-use super::error::{Result, StorageError};
 use super::{query, table};
 use crate::db::instance::Instances;
 use crate::db::sqlite::migration::{RUNS_STEP, SCHEMA_WITH_RUNS};
 use crate::journal::run_list::{self, Argument};
 use crate::journal::runs::{self, Census, RunFilter, RunQuery};
+use crate::journal::sqlite::error::{Result, StorageError};
 use crate::journal::{StoredCoordination, Texts};
-use crate::model::census::{CensusQuery, RunCount};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
-use crate::model::run::{Kept, RunState};
-use crate::model::sleep::READY;
 use crate::model::time::Timestamp;
+use crate::model::workflow::census::{CensusQuery, RunCount};
+use crate::model::workflow::run::{Kept, RunState};
+use crate::model::workflow::sleep::READY;
 
 /// The schema version of the file.
-pub(super) fn version(connection: &Connection) -> Result<u32> {
+pub(crate) fn version(connection: &Connection) -> Result<u32> {
     Ok(connection.prepare_cached("PRAGMA user_version")?.query_row([], |row| row.get(0))?)
 }
 
 /// Whether the file has the tables.
-pub(super) fn exist(connection: &Connection) -> Result<bool> {
+pub(crate) fn exist(connection: &Connection) -> Result<bool> {
     Ok(version(connection)? >= SCHEMA_WITH_RUNS)
 }
 
 /// Creates the tables if they are missing, and indexes the runs of earlier releases.
-pub(super) fn create(connection: &mut Connection) -> Result<()> {
+pub(crate) fn create(connection: &mut Connection) -> Result<()> {
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
     create_in(&transaction)?;
     Ok(transaction.commit()?)
 }
 
 /// Like [`create`], in the caller's transaction.
-pub(super) fn create_in(transaction: &Transaction<'_>) -> Result<()> {
+pub(crate) fn create_in(transaction: &Transaction<'_>) -> Result<()> {
     if !exist(transaction)? {
         transaction.execute_batch(RUNS_STEP)?;
         let sql = format!(
@@ -57,7 +57,7 @@ pub(super) fn create_in(transaction: &Transaction<'_>) -> Result<()> {
 }
 
 /// Writes a run's row of the index. Does nothing for other coordinations.
-pub(super) fn index(connection: &Connection, stored: &StoredCoordination) -> Result<()> {
+pub(crate) fn index(connection: &Connection, stored: &StoredCoordination) -> Result<()> {
     let request = &stored.request;
     if !request.is_workflow_run() {
         return Ok(());
@@ -77,7 +77,7 @@ pub(super) fn index(connection: &Connection, stored: &StoredCoordination) -> Res
 }
 
 /// Stores a batch of a run's history, or a message.
-pub(super) fn insert(
+pub(crate) fn insert(
     connection: &Connection,
     id: &CoordinationId,
     at: Timestamp,
@@ -92,7 +92,7 @@ pub(super) fn insert(
 }
 
 /// Deletes the records that a run no longer keeps.
-pub(super) fn trim(connection: &Connection, id: &CoordinationId, kept: Kept) -> Result<()> {
+pub(crate) fn trim(connection: &Connection, id: &CoordinationId, kept: Kept) -> Result<()> {
     let sql = "DELETE FROM workflow_records WHERE run_id = ?1 AND kind = ?2 AND number < ?3";
     for (kind, first) in runs::first_keys(kept) {
         connection.prepare_cached(sql)?.execute(params![id.as_str(), kind, first])?;
@@ -101,7 +101,7 @@ pub(super) fn trim(connection: &Connection, id: &CoordinationId, kept: Kept) -> 
 }
 
 /// Reads the stored records of a run, in order within each kind.
-pub(super) fn records(
+pub(crate) fn records(
     connection: &Connection,
     stored: &StoredCoordination,
     query: RunQuery,
@@ -127,7 +127,7 @@ pub(super) fn records(
 }
 
 /// The suspended runs of these workflows that are due, at most `count` per workflow.
-pub(super) fn due(
+pub(crate) fn due(
     connection: &Connection,
     stores: &[StoreName],
     now: Timestamp,
@@ -148,7 +148,7 @@ pub(super) fn due(
 }
 
 /// The workflows that have a run that is woken or ready.
-pub(super) fn due_workflows(connection: &Connection) -> Result<Vec<StoreName>> {
+pub(crate) fn due_workflows(connection: &Connection) -> Result<Vec<StoreName>> {
     // Without statistics, SQLite might scan all runs of a workflow through another index.
     let sql = runs::DUE_WORKFLOWS
         .replace("runs r ", "runs r INDEXED BY idx_workflow_runs_due ")
@@ -163,7 +163,7 @@ fn id_in(row: &rusqlite::Row<'_>) -> Result<CoordinationId> {
 }
 
 /// Lists runs, newest first.
-pub(super) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<StoredCoordination>> {
+pub(crate) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<StoredCoordination>> {
     let _snapshot = table::snapshot(connection)?;
     let ids = match &filter.texts {
         Some(texts) => containing(connection, texts)?,
@@ -177,7 +177,7 @@ pub(super) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<St
 }
 
 /// Counts the runs of the journal at `path`.
-pub(super) fn census(
+pub(crate) fn census(
     connection: &Connection,
     wanted: &CensusQuery,
     path: &str,
@@ -234,7 +234,7 @@ fn containing(connection: &Connection, texts: &Texts) -> Result<Vec<Coordination
 }
 
 /// Deletes the runs with these ids, given as a JSON array.
-pub(super) fn remove(connection: &Connection, ids: &str) -> Result<()> {
+pub(crate) fn remove(connection: &Connection, ids: &str) -> Result<()> {
     if exist(connection)? {
         for table in ["workflow_records", "workflow_labels", "workflow_runs"] {
             let sql =

@@ -7,12 +7,13 @@
 
 use std::ffi::OsStr;
 
+use super::operation_table;
 use super::table_writer::Tables;
-use super::writer::Writer;
-use super::{JournalOptions, ResolvedLocation, operation_table};
 use crate::db::instance::Instances;
 use crate::db::sqlite::{self as database, Location};
 use crate::journal::JournalError;
+use crate::journal::sqlite::writer::Writer;
+use crate::journal::sqlite::{JournalOptions, ResolvedLocation};
 use crate::model::ids::InstanceId;
 
 /// Replaces the table of operations with a view. Services may be running. Blocks.
@@ -34,7 +35,7 @@ pub fn make_operations_view(location: &OsStr) -> Result<(), JournalError> {
 
 impl Writer {
     /// The maximum records and bytes of the next batch for the tables.
-    pub(super) fn batch_limits(&self) -> (usize, usize) {
+    pub(crate) fn batch_limits(&self) -> (usize, usize) {
         let options = &self.options;
         let usual = (options.projection_chunk, options.projection_chunk_bytes);
         // Leave room in the backlog for the records that arrive while the batch is written.
@@ -47,7 +48,7 @@ impl Writer {
     }
 
     /// Recommends the upgrade once, if scattered ids have filled the backlog.
-    pub(super) fn warn_if_overloaded(&mut self) {
+    pub(crate) fn warn_if_overloaded(&mut self) {
         let is_overloaded = self.view.backlog() > self.options.projection_backlog_max
             && self.log.is_some()
             && self.maintenance.error.is_none()

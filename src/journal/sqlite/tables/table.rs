@@ -1,25 +1,25 @@
 //! Decodes coordinations from the rows of `coordination_transactions`.
 //!
-//! Invariant: rows are read back exactly as `portion` wrote them.
+//! Invariant: rows are read back exactly as `table_batch` wrote them.
 
 use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 use serde::de::DeserializeOwned;
 
-use super::error::{Result, StorageError};
 use crate::journal::row::{self, CoordinationRow};
+use crate::journal::sqlite::error::{Result, StorageError};
 use crate::journal::texts::SEARCHED_COLUMNS;
 use crate::journal::{HistoryFilter, StoredCoordination};
 use crate::model::ids::{CoordinationId, IdError};
 use crate::model::time::Timestamp;
 
 /// The columns that [`read`] needs.
-pub(super) const COLUMNS: &str = "coordination_id, coordination_type, participating_stores, \
+pub(crate) const COLUMNS: &str = "coordination_id, coordination_type, participating_stores, \
     operations, state, timeout_us, consistency_level, metadata, created_at, updated_at, \
     completed_at, owner, epoch, decision, reason_code, reason_message, outcome, stores_summary, \
     steps_summary, bytes";
 
 /// Whether the coordination has a row.
-pub(super) fn exists(connection: &Connection, id: &CoordinationId) -> Result<bool> {
+pub(crate) fn exists(connection: &Connection, id: &CoordinationId) -> Result<bool> {
     let found = connection
         .prepare_cached("SELECT 1 FROM coordination_transactions WHERE coordination_id = ?1")?
         .exists([id.as_str()])?;
@@ -27,7 +27,7 @@ pub(super) fn exists(connection: &Connection, id: &CoordinationId) -> Result<boo
 }
 
 /// The greatest id. Generated ids increase over time, so most new ones sort after it.
-pub(super) fn newest_id(connection: &Connection) -> Result<Option<CoordinationId>> {
+pub(crate) fn newest_id(connection: &Connection) -> Result<Option<CoordinationId>> {
     let newest: Option<String> = connection
         .prepare_cached("SELECT max(coordination_id) FROM coordination_transactions")?
         .query_row([], |row| row.get(0))?;
@@ -36,7 +36,7 @@ pub(super) fn newest_id(connection: &Connection) -> Result<Option<CoordinationId
 }
 
 /// Loads the row with this id.
-pub(super) fn find(
+pub(crate) fn find(
     connection: &Connection,
     id: &CoordinationId,
 ) -> Result<Option<StoredCoordination>> {
@@ -50,7 +50,7 @@ pub(super) fn find(
 
 /// Loads the rows with these ids. Uses a single statement, because each statement reacquires the
 /// file locks.
-pub(super) fn find_all(
+pub(crate) fn find_all(
     connection: &Connection,
     ids: &[CoordinationId],
 ) -> Result<Vec<StoredCoordination>> {
@@ -66,7 +66,7 @@ pub(super) fn find_all(
 /// Creates the index that separates suspended runs from other open coordinations.
 /// This is deferred until the first run sleeps, so
 /// that journals without sleeping runs never pay for the table scan.
-pub(super) fn index_sleepers(connection: &Connection) -> Result<()> {
+pub(crate) fn index_sleepers(connection: &Connection) -> Result<()> {
     connection.execute_batch(
         "CREATE INDEX IF NOT EXISTS idx_coordination_transactions_owner \
          ON coordination_transactions(owner) WHERE completed_at IS NULL",
@@ -75,7 +75,7 @@ pub(super) fn index_sleepers(connection: &Connection) -> Result<()> {
 }
 
 /// Whether any run has ever slept.
-pub(super) fn has_sleepers(connection: &Connection) -> Result<bool> {
+pub(crate) fn has_sleepers(connection: &Connection) -> Result<bool> {
     Ok(connection
         .prepare_cached(
             "SELECT 1 FROM sqlite_master WHERE name = 'idx_coordination_transactions_owner'",
@@ -84,13 +84,13 @@ pub(super) fn has_sleepers(connection: &Connection) -> Result<bool> {
 }
 
 /// Decodes a row selected with [`COLUMNS`].
-pub(super) fn read(row: &Row<'_>) -> Result<StoredCoordination> {
+pub(crate) fn read(row: &Row<'_>) -> Result<StoredCoordination> {
     let id: String = row.get(0)?;
     read_columns(row, &id).map_err(|error| error.in_row("coordination_transactions", &id))
 }
 
 /// Whether a row selected with [`COLUMNS`] may contain the filter's search strings.
-pub(super) fn may_match(row: &Row<'_>, filter: &HistoryFilter) -> Result<bool> {
+pub(crate) fn may_match(row: &Row<'_>, filter: &HistoryFilter) -> Result<bool> {
     let Some(texts) = &filter.texts else { return Ok(true) };
     for index in SEARCHED_COLUMNS {
         let column = row.get_ref(index)?.as_str_or_null().map_err(rusqlite::Error::from)?;
@@ -130,12 +130,12 @@ fn read_columns(row: &Row<'_>, id: &str) -> Result<StoredCoordination> {
     columns.decode().map_err(StorageError::Corrupt)
 }
 
-pub(super) fn text<'a>(row: &'a Row<'_>, index: usize) -> Result<&'a str> {
+pub(crate) fn text<'a>(row: &'a Row<'_>, index: usize) -> Result<&'a str> {
     Ok(row.get_ref(index)?.as_str().map_err(rusqlite::Error::from)?)
 }
 
 /// Reads and validates an id or a name.
-pub(super) fn name<T>(
+pub(crate) fn name<T>(
     column: &str,
     row: &Row<'_>,
     index: usize,
@@ -148,11 +148,11 @@ fn optional_text<'a>(row: &'a Row<'_>, index: usize) -> Result<Option<&'a str>> 
     Ok(row.get_ref(index)?.as_str_or_null().map_err(rusqlite::Error::from)?)
 }
 
-pub(super) fn json<T: DeserializeOwned>(column: &str, text: &str) -> Result<T> {
+pub(crate) fn json<T: DeserializeOwned>(column: &str, text: &str) -> Result<T> {
     row::json(column, text).map_err(StorageError::Corrupt)
 }
 
-pub(super) fn timestamp(column: &str, text: &str) -> Result<Timestamp> {
+pub(crate) fn timestamp(column: &str, text: &str) -> Result<Timestamp> {
     let wrong = || row::invalid(column, &format!("invalid timestamp {text:?}"));
     parse_rfc3339(text).ok_or_else(|| StorageError::Corrupt(wrong()))
 }
@@ -164,7 +164,7 @@ fn parse_rfc3339(text: &str) -> Option<Timestamp> {
 
 /// Makes reads share one snapshot until the guard is dropped, because another process may be
 /// writing to the tables. Does nothing inside a transaction.
-pub(super) fn snapshot(connection: &Connection) -> Result<Option<Transaction<'_>>> {
+pub(crate) fn snapshot(connection: &Connection) -> Result<Option<Transaction<'_>>> {
     Ok(connection.is_autocommit().then(|| connection.unchecked_transaction()).transpose()?)
 }
 

@@ -20,20 +20,20 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
 
-use super::error::{Result, StorageError};
-use super::log::{self, LogEntry};
-use super::streams::AppendedEvents;
-use super::view::{OpenRecord, Summary, View};
 use super::{event_table, operation_table, run_table, table};
 use crate::journal::StoredCoordination;
 use crate::journal::progress::error_message;
 use crate::journal::row::{self, RequestColumns};
 use crate::journal::runs;
+use crate::journal::sqlite::error::{Result, StorageError};
+use crate::journal::sqlite::log::{self, LogEntry};
+use crate::journal::sqlite::streams::AppendedEvents;
+use crate::journal::sqlite::view::{OpenRecord, Summary, View};
 use crate::model::ids::CoordinationId;
 use crate::model::lock::LockId;
 use crate::model::record::Record;
-use crate::model::run::Kept;
 use crate::model::time::Timestamp;
+use crate::model::workflow::run::Kept;
 use crate::protocol::lock_plan::locks_of;
 
 /// Builds the statement that writes a coordination's row, with one optional column.
@@ -73,7 +73,7 @@ struct Layout {
 }
 
 /// The coordinations and events to write in one transaction.
-pub(super) struct TableBatch {
+pub(crate) struct TableBatch {
     /// The watermark of the previous batch, if this process wrote it. This batch then contains only
     /// the changes since.
     after: Option<i64>,
@@ -83,12 +83,12 @@ pub(super) struct TableBatch {
 }
 
 /// The result of writing a batch.
-pub(super) struct Projected {
+pub(crate) struct Projected {
     /// The position up to which the tables are complete. Another process may have set it.
-    pub(super) watermark: i64,
+    pub(crate) watermark: i64,
     /// The coordinations whose rows are now current, each with the position of its latest record.
     /// Empty if nothing was written because another process has written to the tables.
-    pub(super) rows: Vec<(CoordinationId, i64)>,
+    pub(crate) rows: Vec<(CoordinationId, i64)>,
 }
 
 /// The rows to write for one coordination.
@@ -114,7 +114,7 @@ struct ProjectedCoordination {
 impl TableBatch {
     /// Builds the next batch of unapplied records, or returns `None` if the tables are complete.
     /// The batch has at most `bytes_max` bytes, unless its first record is larger.
-    pub(super) fn next(view: &View, records_max: usize, bytes_max: usize) -> Option<Self> {
+    pub(crate) fn next(view: &View, records_max: usize, bytes_max: usize) -> Option<Self> {
         let mut seen =
             HashSet::with_capacity_and_hasher(records_max, foldhash::fast::RandomState::default());
         let mut ids = Vec::with_capacity(records_max);
@@ -174,17 +174,17 @@ impl TableBatch {
     }
 
     /// The position up to which the tables will be complete.
-    pub(super) fn watermark(&self) -> i64 {
+    pub(crate) fn watermark(&self) -> i64 {
         self.watermark
     }
 
     /// The number of coordinations.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.coordinations.len()
     }
 
     /// Writes and commits the batch.
-    pub(super) fn write(&self, connection: &mut Connection) -> Result<Projected> {
+    pub(crate) fn write(&self, connection: &mut Connection) -> Result<Projected> {
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let projected = self.apply(&transaction)?;
         transaction.commit()?;
@@ -192,7 +192,7 @@ impl TableBatch {
     }
 
     /// Like [`Self::write`], but does not commit.
-    pub(super) fn apply(&self, transaction: &Transaction<'_>) -> Result<Projected> {
+    pub(crate) fn apply(&self, transaction: &Transaction<'_>) -> Result<Projected> {
         let before = log::watermark(transaction)?;
         if before >= self.watermark || self.after.is_some_and(|after| after != before) {
             return Ok(Projected { watermark: before, rows: Vec::new() });

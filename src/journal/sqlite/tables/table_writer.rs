@@ -13,26 +13,28 @@ use std::thread::{self, JoinHandle};
 
 use rusqlite::{Connection, TransactionBehavior};
 
-use super::error::{Result, StorageError};
-use super::options::JournalOptions;
-use super::portion::TableBatch;
-use super::queue::{Queue, TableResult};
-use super::{log, origin, query};
+use super::query;
+use super::table_batch::TableBatch;
 use crate::base::failpoint;
 use crate::db::segments::SpareJob;
 use crate::db::sqlite::wal::WriteAheadLog;
 use crate::db::sqlite::{self as database, Location};
 use crate::journal::Removable;
+use crate::journal::sqlite::error::{Result, StorageError};
+use crate::journal::sqlite::log;
+use crate::journal::sqlite::options::JournalOptions;
+use crate::journal::sqlite::queue::{Queue, TableResult};
+use crate::journal::sqlite::transfer::origin;
 use crate::model::time::Timestamp;
 
 /// The largest file that is vacuumed automatically. Rewriting this much takes a few seconds.
 const AUTO_VACUUM_BYTES_MAX: u64 = 1 << 30;
 
 /// A row change that sends its own response.
-pub(super) type Change = Box<dyn FnOnce(&mut Tables) + Send>;
+pub(crate) type Change = Box<dyn FnOnce(&mut Tables) + Send>;
 
 /// A task for the table writer.
-pub(super) enum Task {
+pub(crate) enum Task {
     /// Apply records to the tables. With `is_durable`, sync them before reporting the result.
     Project { portion: TableBatch, is_durable: bool },
     /// Remove up to `portion` coordinations that finished before `cutoff`.
@@ -47,8 +49,8 @@ pub(super) enum Task {
 }
 
 /// The tables, open for writing.
-pub(super) struct Tables {
-    pub(super) connection: Connection,
+pub(crate) struct Tables {
+    pub(crate) connection: Connection,
     wal: Option<WriteAheadLog>,
     location: Location,
     options: JournalOptions,
@@ -57,7 +59,7 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    pub(super) fn new(
+    pub(crate) fn new(
         connection: Connection,
         location: &Location,
         options: &JournalOptions,
@@ -72,7 +74,7 @@ impl Tables {
     }
 
     /// Runs one task.
-    pub(super) fn perform(&mut self, task: Task) -> Option<TableResult> {
+    pub(crate) fn perform(&mut self, task: Task) -> Option<TableResult> {
         match task {
             Task::Project { portion, is_durable } => {
                 let done = self.attempt(|tables| {
@@ -124,7 +126,7 @@ impl Tables {
     }
 
     /// Durably records that there are no segments. The tables must contain every record.
-    pub(super) fn mark_without_segments(&mut self) -> Result<()> {
+    pub(crate) fn mark_without_segments(&mut self) -> Result<()> {
         log::set_has_segments(&self.connection, false)?;
         self.sync()?;
         failpoint::hit("segment", "renounced");
@@ -132,7 +134,7 @@ impl Tables {
     }
 
     /// Whether the file was copied from a journal that was in use.
-    pub(super) fn is_copy(&self) -> Result<bool> {
+    pub(crate) fn is_copy(&self) -> Result<bool> {
         match &self.location {
             Location::Memory => Ok(false),
             Location::File(file) => Ok(origin::original_of(&self.connection, file)?.is_some()),
@@ -140,7 +142,7 @@ impl Tables {
     }
 
     /// Syncs the tables to disk.
-    pub(super) fn sync(&mut self) -> Result<()> {
+    pub(crate) fn sync(&mut self) -> Result<()> {
         let Some(wal) = &mut self.wal else { return Ok(()) };
         wal.sync().map_err(|error| StorageError::Sync(error.to_string()))
     }
@@ -180,7 +182,7 @@ impl Tables {
     }
 
     /// Rewrites the file without its free space. Returns the number of bytes freed.
-    pub(super) fn shrink(&mut self) -> Result<u64> {
+    pub(crate) fn shrink(&mut self) -> Result<u64> {
         self.attempt(|tables| {
             let before = query::space(&tables.connection)?;
             tables.vacuum()?;
@@ -192,7 +194,7 @@ impl Tables {
     }
 
     /// Runs `work`, reconnecting first if an earlier error broke the connection.
-    pub(super) fn attempt<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+    pub(crate) fn attempt<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         if !self.is_connected {
             self.reconnect()?;
         }
@@ -228,7 +230,7 @@ impl Tables {
 }
 
 /// Fails if the file was removed or replaced while this connection had it open.
-pub(super) fn check_file(connection: &Connection) -> Result<()> {
+pub(crate) fn check_file(connection: &Connection) -> Result<()> {
     if database::has_moved(connection) {
         let found = "the file was removed or replaced while the service had it open";
         return Err(StorageError::Corrupt(found.to_owned()));
@@ -243,7 +245,7 @@ fn enable_secure_delete(connection: &Connection) {
 }
 
 /// Runs table tasks, either inline or on a separate thread.
-pub(super) enum TableWriter {
+pub(crate) enum TableWriter {
     /// On the thread that submits them.
     Inline(Box<Tables>),
     /// On a dedicated thread.
@@ -254,7 +256,7 @@ pub(super) enum TableWriter {
 
 impl TableWriter {
     /// Starts a thread that writes to the tables of `file`.
-    pub(super) fn spawn(mut tables: Tables, file: &Path, queue: &Arc<Queue>) -> Result<Self> {
+    pub(crate) fn spawn(mut tables: Tables, file: &Path, queue: &Arc<Queue>) -> Result<Self> {
         let patience = tables.options.busy_timeout;
         let reading = database::open_reader(file, patience).map_err(StorageError::Reopen)?;
         let (tasks, received) = mpsc::channel::<Task>();
@@ -274,7 +276,7 @@ impl TableWriter {
     }
 
     /// The connection that the writer thread uses to read the tables.
-    pub(super) fn reading(&self) -> Option<&Connection> {
+    pub(crate) fn reading(&self) -> Option<&Connection> {
         match self {
             Self::Inline(tables) => Some(&tables.connection),
             Self::Threaded { reading, .. } => Some(reading),
@@ -283,7 +285,7 @@ impl TableWriter {
     }
 
     /// Submits a task. Its result is delivered through the queue.
-    pub(super) fn submit(&mut self, task: Task, queue: &Queue) {
+    pub(crate) fn submit(&mut self, task: Task, queue: &Queue) {
         match self {
             Self::Inline(tables) => {
                 if let Some(result) = tables.perform(task) {
@@ -297,7 +299,7 @@ impl TableWriter {
     }
 
     /// Waits for the submitted tasks to finish, and returns the tables.
-    pub(super) fn end(&mut self) -> Option<Tables> {
+    pub(crate) fn end(&mut self) -> Option<Tables> {
         match std::mem::replace(self, Self::Ended) {
             Self::Inline(tables) => Some(*tables),
             Self::Threaded { tasks, thread, reading } => {

@@ -6,7 +6,7 @@ use std::sync::mpsc::Receiver;
 use super::*;
 use crate::db::segments::SegmentSizes;
 use crate::journal::queue::Pending;
-use crate::journal::sqlite::table_writer::Task;
+use crate::journal::sqlite::tables::table_writer::Task;
 
 fn refused(path: &str) -> JournalError {
     let before = fs::read(path).ok();

@@ -6,7 +6,7 @@ use rusqlite::types::Value as SqlValue;
 
 use super::*;
 use crate::journal::HistoryFilter;
-use crate::journal::sqlite::query;
+use crate::journal::sqlite::tables::query;
 
 /// Creates a journal with enough rows for query plans to be meaningful.
 fn filled() -> (tempfile::TempDir, Connection) {

@@ -4,7 +4,8 @@ use rusqlite::types::Value as SqlValue;
 
 use super::*;
 use crate::db::lock_file::LockFile;
-use crate::journal::sqlite::{make_operations_view, operation_table};
+use crate::journal::sqlite::make_operations_view;
+use crate::journal::sqlite::tables::operation_table;
 
 /// Options with which the second record of a burst overloads the tables.
 fn overloaded() -> JournalOptions {

@@ -8,10 +8,11 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, OpenFlags};
 
-use super::error::{Result, StorageError};
-use super::{event_table, log};
 use crate::base::{clock, system};
 use crate::db::{private, sqlite as database};
+use crate::journal::sqlite::error::{Result, StorageError};
+use crate::journal::sqlite::log;
+use crate::journal::sqlite::tables::event_table;
 use crate::journal::{BackupSummary, JournalError};
 use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
 use crate::model::record::Record;
@@ -21,7 +22,7 @@ use crate::model::record::Record;
 const POSITIONS_GAP: u64 = 1_000_000_000_000;
 
 /// Writes the backup to `file`, which must be missing or empty.
-pub(super) fn write(connection: &Connection, file: &Path) -> Result<BackupSummary> {
+pub(crate) fn write(connection: &Connection, file: &Path) -> Result<BackupSummary> {
     private::prepare(file);
     let name = file.to_str().ok_or_else(|| cannot_write(file, &"its name is not valid Unicode"))?;
     connection.execute("VACUUM INTO ?1", [name]).map_err(|error| cannot_write(file, &error))?;

@@ -15,11 +15,6 @@ use std::path::PathBuf;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
 
-use super::error::{LOG_FOLDER, Result, StorageError};
-use super::writer::Writer;
-use super::{
-    JournalOptions, ResolvedLocation, SqliteJournal, catch_up, event_table, log, table, tag_of,
-};
 use crate::base::failpoint;
 use crate::base::reply::channel;
 use crate::db::identity::beside;
@@ -32,11 +27,17 @@ use crate::journal::StoredCoordination;
 use crate::journal::moving::{Changes, Copied, FinalRows, MovedCoordination};
 use crate::journal::runs::RunQuery;
 use crate::journal::sleep::begin_record_of;
+use crate::journal::sqlite::error::{LOG_FOLDER, Result, StorageError};
+use crate::journal::sqlite::tables::{event_table, table};
+use crate::journal::sqlite::writer::Writer;
+use crate::journal::sqlite::{
+    JournalOptions, ResolvedLocation, SqliteJournal, catch_up, log, tag_of,
+};
 use crate::journal::{Journal as _, JournalError, fold};
 use crate::model::ids::{ClusterId, CoordinationId, StreamId};
 use crate::model::record::Record;
-use crate::model::sleep::ASLEEP;
 use crate::model::stream::StreamEvent;
+use crate::model::workflow::sleep::ASLEEP;
 
 /// Changes are deleted once they are copied, so they can be tracked for only one destination.
 const TRACK_CHANGES: &str = "
@@ -110,7 +111,11 @@ impl Departure {
 
     /// A coordination that is moved as its row, and with its history if it is a workflow run.
     fn without_records(&self, stored: StoredCoordination) -> Result<MovedCoordination> {
-        let run_records = super::run_table::records(&self.connection, &stored, RunQuery::ALL)?;
+        let run_records = crate::journal::sqlite::tables::run_table::records(
+            &self.connection,
+            &stored,
+            RunQuery::ALL,
+        )?;
         Ok(MovedCoordination { stored, records: Vec::new(), run_records })
     }
 

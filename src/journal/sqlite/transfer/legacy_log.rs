@@ -11,15 +11,16 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::error::{LOG_FOLDER, Result, StorageError};
-use super::log::{self, LogEntry};
-use super::validation::{self, Verdict};
-use super::view::{OpenRecord, View};
-use super::{Opening, table};
 use crate::db::identity;
 use crate::db::instance;
 use crate::db::segments::{Batch, LogError, SegmentLog};
 use crate::journal::queue::Pending;
+use crate::journal::sqlite::Opening;
+use crate::journal::sqlite::error::{LOG_FOLDER, Result, StorageError};
+use crate::journal::sqlite::log::{self, LogEntry};
+use crate::journal::sqlite::tables::table;
+use crate::journal::sqlite::validation::{self, Verdict};
+use crate::journal::sqlite::view::{OpenRecord, View};
 use crate::journal::{Answer, Append};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::Record;
@@ -28,7 +29,7 @@ use crate::model::record::Record;
 const BATCH_ROWS: usize = 1_000;
 
 /// Finds the legacy logs next to the links that lead to `file`.
-pub(super) fn beside(links: &[PathBuf], file: &Path) -> Vec<PathBuf> {
+pub(crate) fn beside(links: &[PathBuf], file: &Path) -> Vec<PathBuf> {
     let own = identity::beside(file, LOG_FOLDER);
     let folders = links.iter().map(|link| identity::beside(link, LOG_FOLDER));
     let is_legacy = |folder: &PathBuf| {
@@ -39,7 +40,7 @@ pub(super) fn beside(links: &[PathBuf], file: &Path) -> Vec<PathBuf> {
 
 impl Opening<'_> {
     /// Copies the records of these logs into the journal's log. The caller must hold its lock.
-    pub(super) fn import(
+    pub(crate) fn import(
         &self,
         legacy_logs: &[PathBuf],
         log: &mut SegmentLog,

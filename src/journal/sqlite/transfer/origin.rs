@@ -11,16 +11,16 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use super::error::{Result, StorageError};
-use super::log;
 use crate::base::system;
 use crate::db::instance::{Instances, Liveness};
 use crate::journal::Unrecorded;
+use crate::journal::sqlite::error::{Result, StorageError};
+use crate::journal::sqlite::log;
 use crate::model::ids::InstanceId;
 
 /// Rejects the copy of a live journal unless it is opened read-only. Otherwise records the identity
 /// of the journal's file. The caller must hold the log lock.
-pub(super) fn check(
+pub(crate) fn check(
     connection: &Connection,
     file: &Path,
     instances: &Instances,
@@ -67,7 +67,7 @@ pub(super) fn check(
 }
 
 /// If `file` is a copy, returns the path of the original journal.
-pub(super) fn original_of(connection: &Connection, file: &Path) -> Result<Option<String>> {
+pub(crate) fn original_of(connection: &Connection, file: &Path) -> Result<Option<String>> {
     let Some(own) = Origin::of(file) else { return Ok(None) };
     own.original(connection, log::ORIGIN.get(connection)?.as_deref())
 }

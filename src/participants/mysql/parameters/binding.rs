@@ -12,21 +12,21 @@ use mysql_async::Value as MySqlValue;
 use crate::model::value::Value;
 
 use super::kinds::Kind;
-use super::statement::{placeholders, placeholders_in_value_tables};
 use super::strings::Strings;
 use super::values;
+use crate::participants::mysql::statement::{placeholders, placeholders_in_value_tables};
 
 /// The maximum precision and scale of a DECIMAL.
 const PRECISION_MAX: i64 = 65;
 const SCALE_MAX: i64 = 30;
 /// Any string up to this size fits a `VARCHAR`, at four bytes per character.
 const SHORT_BYTES_MAX: usize = 16_000;
-pub(super) const BINARY_IN_JSON: &str =
+pub(crate) const BINARY_IN_JSON: &str =
     "is for a JSON document, but its bytes are not valid UTF-8; pass a str";
 
 /// A conversion that the server applies to a parameter.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Cast {
+pub(crate) enum Cast {
     Json,
     /// Like `Json`, for MariaDB too.
     Parsed,
@@ -72,18 +72,18 @@ impl Cast {
 
 /// A value that is ready to send.
 #[derive(Debug, PartialEq)]
-pub(super) struct Bound {
-    pub(super) value: MySqlValue,
-    pub(super) cast: Option<Cast>,
+pub(crate) struct Bound {
+    pub(crate) value: MySqlValue,
+    pub(crate) cast: Option<Cast>,
 }
 
 /// Whether a value is bytes that are not valid UTF-8.
-pub(super) fn is_binary(value: &Value) -> bool {
+pub(crate) fn is_binary(value: &Value) -> bool {
     matches!(value, Value::Bytes(bytes) if std::str::from_utf8(bytes).is_err())
 }
 
 /// Converts a value to a parameter of that kind, or explains why it is invalid.
-pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
+pub(crate) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
     let plain = |value| Ok(Bound { value, cast: None });
     let cast = |cast| Ok(Bound { value: values::parameter(value)?, cast });
     let json = || value.to_plain_json().map(|text| MySqlValue::Bytes(text.into_bytes()));
@@ -112,7 +112,7 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
 
 /// Keeps the server from changing a string whose parameter has no column to give it a type. The
 /// server would assume a short string, and guess whether it is text.
-pub(super) fn protect_string(
+pub(crate) fn protect_string(
     value: &Value,
     bound: &mut Bound,
     kind: Kind,
@@ -136,7 +136,7 @@ pub(super) fn protect_string(
 
 /// Rejects parameters without a cast in a `VALUES` table. MariaDB gives its columns their types
 /// before it has the parameters.
-pub(super) fn check_value_tables(statement: &str, bound: &[Bound]) -> Result<(), String> {
+pub(crate) fn check_value_tables(statement: &str, bound: &[Bound]) -> Result<(), String> {
     let is_untyped = |index: &usize| bound.get(*index).is_some_and(|it| it.cast.is_none());
     if let Some(index) = placeholders_in_value_tables(statement).into_iter().find(is_untyped) {
         return Err(format!(
@@ -149,7 +149,7 @@ pub(super) fn check_value_tables(statement: &str, bound: &[Bound]) -> Result<(),
 }
 
 /// Returns the statement with casts around the placeholders that need them.
-pub(super) fn with_casts<'t>(
+pub(crate) fn with_casts<'t>(
     statement: &'t str,
     bound: &[Bound],
     zone: &str,

@@ -15,7 +15,7 @@ use super::slots::{Role, Slot};
 
 /// What a placeholder does with a container.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Expected {
+pub(crate) enum Expected {
     /// It is in the list of `IN`.
     Item,
     /// JSON text.
@@ -34,13 +34,13 @@ pub(super) enum Expected {
 }
 
 /// Whether a value is a list, a dict, an array or the like.
-pub(super) fn is_container(value: &Value) -> bool {
+pub(crate) fn is_container(value: &Value) -> bool {
     matches!(value.plain(), Value::List(_) | Value::Map(_))
 }
 
 /// Whether a placeholder's value may reach a JSON function. MySQL rejects a binary string there, or
 /// encodes it as base64, and MariaDB may read it as Latin-1.
-pub(super) fn may_become_json(slot: &Slot) -> bool {
+pub(crate) fn may_become_json(slot: &Slot) -> bool {
     slot.is_in_json || matches!(expected_by(slot), Expected::Document | Expected::Member)
 }
 
@@ -48,7 +48,7 @@ fn takes_json(kind: Kind) -> bool {
     matches!(kind, Kind::Json | Kind::JsonText | Kind::Vector)
 }
 
-pub(super) fn expected_by(slot: &Slot) -> Expected {
+pub(crate) fn expected_by(slot: &Slot) -> Expected {
     match &slot.role {
         Role::Argument(word, _) if word == "in" => Expected::Item,
         Role::Pattern => Expected::Scalar,
@@ -98,7 +98,7 @@ fn of_argument(function: &str, index: usize) -> Expected {
 }
 
 /// Converts a container to a parameter, or explains why it is invalid.
-pub(super) fn bind(value: &Value, kind: Kind, expected: Expected) -> Result<Bound, String> {
+pub(crate) fn bind(value: &Value, kind: Kind, expected: Expected) -> Result<Bound, String> {
     let json = |cast| {
         let text = value.to_plain_json()?;
         Ok(Bound { value: MySqlValue::Bytes(text.into_bytes()), cast })

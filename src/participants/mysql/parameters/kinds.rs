@@ -15,15 +15,15 @@ use crate::participants::sql::reader::{self, Catalog, Reading, Source};
 
 use super::containers::is_container;
 use super::slots::Slot;
-use super::text;
 use super::values::BINARY;
+use crate::participants::mysql::text;
 
 /// The error codes for a name that is not a readable table.
 const NOT_READABLE: [u16; 7] = [1044, 1049, 1102, 1103, 1142, 1143, 1146];
 
 /// The kind of value that a placeholder expects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// MySQL's JSON type.
     Json,
     /// MariaDB's JSON, which is text with a check constraint.
@@ -47,7 +47,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    pub(super) fn of(column: &Column) -> Self {
+    pub(crate) fn of(column: &Column) -> Self {
         use ColumnType::{
             MYSQL_TYPE_BLOB, MYSQL_TYPE_JSON, MYSQL_TYPE_LONG_BLOB, MYSQL_TYPE_MEDIUM_BLOB,
             MYSQL_TYPE_STRING, MYSQL_TYPE_TINY_BLOB, MYSQL_TYPE_VAR_STRING, MYSQL_TYPE_VARCHAR,
@@ -75,7 +75,7 @@ impl Kind {
 }
 
 /// Derives the kinds from the parameter types of a statement that MySQL has prepared.
-pub(super) fn of_parameters(slots: &[Slot], parameters: &[Column]) -> Vec<Kind> {
+pub(crate) fn of_parameters(slots: &[Slot], parameters: &[Column]) -> Vec<Kind> {
     let kinds = parameters.iter().zip(slots).map(|(parameter, slot)| {
         match Kind::of(parameter) {
             _ if slot.is_limit => Kind::Text,
@@ -97,27 +97,27 @@ fn has_date(column: &Column) -> bool {
 
 /// Whether the encoding of a value depends on its column, which MariaDB must then be asked for. A
 /// container may be written to any column, but compared only with JSON.
-pub(super) fn needs_column(value: &Value, slot: &Slot) -> bool {
+pub(crate) fn needs_column(value: &Value, slot: &Slot) -> bool {
     let depends = matches!(value, Value::Bool(_) | Value::Typed(_));
     slot.column.is_some() && (depends || is_container(value) && !slot.is_assigned)
 }
 
 /// The type of a column.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Target {
-    pub(super) kind: Kind,
-    pub(super) has_date: bool,
-    pub(super) is_timestamp: bool,
+pub(crate) struct Target {
+    pub(crate) kind: Kind,
+    pub(crate) has_date: bool,
+    pub(crate) is_timestamp: bool,
     /// In MariaDB, a view does not distinguish JSON from text with a binary collation.
-    pub(super) may_be_json: bool,
+    pub(crate) may_be_json: bool,
 }
 
 /// The columns of the tables in a statement.
 #[derive(Default)]
-pub(super) struct Tables(pub(super) Catalog<Target>);
+pub(crate) struct Tables(pub(crate) Catalog<Target>);
 
 impl Tables {
-    pub(super) async fn read(conn: &mut Conn, statement: &str) -> Result<Self, Error> {
+    pub(crate) async fn read(conn: &mut Conn, statement: &str) -> Result<Self, Error> {
         let mut tables = Self::default();
         for table in tables.reading(statement).tables {
             tables.0.insert(table.clone(), columns(conn, &table).await?);
@@ -125,13 +125,13 @@ impl Tables {
         Ok(tables)
     }
 
-    pub(super) fn reading(&self, statement: &str) -> Reading<Target> {
+    pub(crate) fn reading(&self, statement: &str) -> Reading<Target> {
         reader::read(statement, Syntax::Mysql, &self.0)
     }
 }
 
 /// Whether a placeholder is written to or combined with a column that may hold JSON.
-pub(super) fn meets_json(reading: &Reading<Target>, index: usize) -> bool {
+pub(crate) fn meets_json(reading: &Reading<Target>, index: usize) -> bool {
     reading.uses.iter().any(|(_, operands)| {
         let origins = || operands.iter().flat_map(reader::Operand::origins);
         origins().any(|it| *it == Source::Parameter(index))

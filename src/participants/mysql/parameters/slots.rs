@@ -10,37 +10,37 @@ use crate::model::sql::{Kind as TokenKind, Syntax, Token, tokens};
 use crate::participants::sql::reader::{Operand, Reading, Relation, Source};
 
 use super::kinds::{Kind, Target};
-use super::statement::{is_name, placeholders};
+use crate::participants::mysql::statement::{is_name, placeholders};
 
 /// The functions that encode a binary string as text.
-pub(super) const ENCODERS: [&str; 4] = ["hex", "to_base64", "inet6_ntoa", "bin_to_uuid"];
+pub(crate) const ENCODERS: [&str; 4] = ["hex", "to_base64", "inet6_ntoa", "bin_to_uuid"];
 
 /// The context of a placeholder.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
-pub(super) struct Slot {
+pub(crate) struct Slot {
     /// The lowercase name that it is assigned to or compared with. It is empty in an INSERT without
     /// a list of columns.
-    pub(super) column: Option<String>,
+    pub(crate) column: Option<String>,
     /// The kind of that column, if the tables have been read.
-    pub(super) kind: Kind,
+    pub(crate) kind: Kind,
     /// The column that receives the value of its expression, in the row of an INSERT.
-    pub(super) inserted: Option<Kind>,
+    pub(crate) inserted: Option<Kind>,
     /// Whether it is in IN, BETWEEN, GREATEST or LEAST, where MySQL does not compare JSON as JSON.
-    pub(super) is_ranged: bool,
+    pub(crate) is_ranged: bool,
     /// Whether it is in a LIMIT clause, which does not accept expressions.
-    pub(super) is_limit: bool,
+    pub(crate) is_limit: bool,
     /// Whether its value may be written to a column unchanged, as in `SET a = COALESCE(?, a)`.
-    pub(super) is_assigned: bool,
+    pub(crate) is_assigned: bool,
     /// Whether it is inside a JSON function or a cast to JSON, at any depth, or in a subquery whose
     /// columns such a function may read.
-    pub(super) is_in_json: bool,
-    pub(super) role: Role,
+    pub(crate) is_in_json: bool,
+    pub(crate) role: Role,
 }
 
 /// What a placeholder is, apart from its column.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) enum Role {
+pub(crate) enum Role {
     /// An entire item of the list that follows this lowercase word, such as a function's name.
     Argument(String, usize),
     /// `CAST(? AS JSON)`, `CONVERT(?, JSON)` or `MEMBER OF (?)`.
@@ -54,7 +54,7 @@ pub(super) enum Role {
 }
 
 /// Returns the slot of each placeholder.
-pub(super) fn read(statement: &str, reading: &Reading<Target>) -> Vec<Slot> {
+pub(crate) fn read(statement: &str, reading: &Reading<Target>) -> Vec<Slot> {
     let (mut slots, offsets) = (Tokens::of(statement).slots(), placeholders(statement));
     let within = |span: &Range<usize>| {
         offsets.partition_point(|it| *it < span.start)..offsets.partition_point(|it| *it < span.end)
@@ -104,22 +104,22 @@ pub(super) fn read(statement: &str, reading: &Reading<Target>) -> Vec<Slot> {
 }
 
 /// The tokens of a statement, excluding strings.
-pub(super) struct Tokens<'a>(pub(super) Vec<Token<'a>>);
+pub(crate) struct Tokens<'a>(pub(crate) Vec<Token<'a>>);
 
 impl<'a> Tokens<'a> {
-    pub(super) fn of(statement: &'a str) -> Self {
+    pub(crate) fn of(statement: &'a str) -> Self {
         Self(tokens(statement, Syntax::Mysql).filter(|it| it.kind != TokenKind::String).collect())
     }
 
-    pub(super) fn is(&self, at: usize, words: &[&str]) -> bool {
+    pub(crate) fn is(&self, at: usize, words: &[&str]) -> bool {
         self.0.get(at).is_some_and(|it| it.is(words))
     }
 
-    pub(super) fn is_before(&self, at: usize, distance: usize, words: &[&str]) -> bool {
+    pub(crate) fn is_before(&self, at: usize, distance: usize, words: &[&str]) -> bool {
         at.checked_sub(distance).is_some_and(|at| self.is(at, words))
     }
 
-    pub(super) fn opens_subquery(&self, at: usize) -> bool {
+    pub(crate) fn opens_subquery(&self, at: usize) -> bool {
         self.is(at + 1, &["select", "values", "with"])
     }
 

@@ -13,7 +13,7 @@ use crate::model::value::Value;
 use super::containers::may_become_json;
 use super::kinds::{Kind, Tables};
 use super::slots::{ENCODERS, Slot, Tokens};
-use super::statement::is_name;
+use crate::participants::mysql::statement::is_name;
 
 /// The words that start a clause.
 const CLAUSES: [&str; 12] = [
@@ -28,7 +28,7 @@ const TEXT_FUNCTIONS: [&str; 6] =
 
 /// The types of string that a parameter is combined with.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Strings {
+pub(crate) struct Strings {
     text: bool,
     binary: bool,
     /// The lengths of packed values, which are powers of two, as a bit set.
@@ -58,7 +58,7 @@ impl Strings {
     }
 
     /// Whether these bytes must be sent as text.
-    pub(super) fn take_as_text(self, bytes: &[u8]) -> bool {
+    pub(crate) fn take_as_text(self, bytes: &[u8]) -> bool {
         let is_packed = may_be_packed(bytes) && usize::from(self.packed) & bytes.len() != 0;
         self.text && !is_packed && std::str::from_utf8(bytes).is_ok()
     }
@@ -72,7 +72,7 @@ fn may_be_packed(bytes: &[u8]) -> bool {
 
 /// Whether the type of a value depends on the tables. A `UNION` compares the rows of an INSERT
 /// before they reach their columns.
-pub(super) fn needs_columns(value: &Value, slot: &Slot, is_mariadb: bool, has_union: bool) -> bool {
+pub(crate) fn needs_columns(value: &Value, slot: &Slot, is_mariadb: bool, has_union: bool) -> bool {
     let Value::Bytes(bytes) = value else { return false };
     let is_open = match slot.column {
         Some(_) => is_mariadb && (has_union || may_be_packed(bytes)),
@@ -82,7 +82,7 @@ pub(super) fn needs_columns(value: &Value, slot: &Slot, is_mariadb: bool, has_un
 }
 
 /// Returns the strings of each placeholder.
-pub(super) fn decide(statement: &str, slots: &[Slot], tables: &Tables) -> Vec<Strings> {
+pub(crate) fn decide(statement: &str, slots: &[Slot], tables: &Tables) -> Vec<Strings> {
     let tokens = Tokens::of(statement);
     // Columns of different tables may share a name.
     let mut columns = Columns::new();

@@ -15,11 +15,11 @@ use crate::model::value::Value;
 use crate::participants::sql::reader::{Operand, Reading, Relation, Source, is_among};
 
 use super::binding::Cast;
-use super::execute::StatementError;
 use super::kinds::Target;
-use super::session::{Session, Zone};
-use super::statement::is_read;
-use super::text::{self, column};
+use crate::participants::mysql::execute::StatementError;
+use crate::participants::mysql::session::{Session, Zone};
+use crate::participants::mysql::statement::is_read;
+use crate::participants::mysql::text::{self, column};
 
 /// The range of a `timestamp` column, which ends in 2038.
 const SECONDS: std::ops::Range<i64> = 1..2_147_483_648;
@@ -44,7 +44,7 @@ const BY_ALTERNATIVE: u16 = 6;
 const COMPARED: u16 = 1 << 8;
 
 /// Returns the cast for the aware datetimes of each placeholder.
-pub(super) async fn conversions(
+pub(crate) async fn conversions(
     session: &mut Session,
     statement: &str,
     reading: &Reading<Target>,
@@ -130,7 +130,7 @@ fn zones(reading: &Reading<Target>, aware: impl Iterator<Item = usize>) -> BTree
     zones
 }
 
-pub(super) fn moment(value: &Value) -> Option<Timestamp> {
+pub(crate) fn moment(value: &Value) -> Option<Timestamp> {
     match value {
         Value::Typed(typed) => typed.moment(),
         _ => None,

@@ -12,10 +12,10 @@ use crate::model::time::Timestamp;
 use crate::model::value::{Typed, Value};
 
 /// The id of the binary character set.
-pub(super) const BINARY: u16 = 63;
+pub(crate) const BINARY: u16 = 63;
 
 /// Converts a value to a parameter, or explains why it is invalid.
-pub(super) fn parameter(value: &Value) -> Result<MySqlValue, String> {
+pub(crate) fn parameter(value: &Value) -> Result<MySqlValue, String> {
     Ok(match value {
         Value::Null => MySqlValue::NULL,
         Value::Bool(truth) => MySqlValue::Int((*truth).into()),
@@ -50,7 +50,7 @@ fn typed_parameter(typed: &Typed) -> Result<MySqlValue, String> {
 }
 
 /// Returns the digits of a `Decimal`, or of an integer that exceeds 64 bits.
-pub(super) fn decimal_text(value: &Value) -> Option<&str> {
+pub(crate) fn decimal_text(value: &Value) -> Option<&str> {
     match value {
         Value::Typed(typed) if matches!(typed.name(), "decimal" | "int") => typed.value.as_text(),
         Value::Typed(typed) => decimal_text(&typed.value),
@@ -75,7 +75,7 @@ fn time_of(text: &str) -> Result<String, String> {
 
 /// Returns the type name of a column whose values may arrive as strings or bytes, if Python has a
 /// matching type.
-pub(super) fn type_name(column: &Column) -> &'static str {
+pub(crate) fn type_name(column: &Column) -> &'static str {
     match column.column_type() {
         ColumnType::MYSQL_TYPE_DATE | ColumnType::MYSQL_TYPE_NEWDATE => "date",
         ColumnType::MYSQL_TYPE_DATETIME
@@ -91,7 +91,7 @@ pub(super) fn type_name(column: &Column) -> &'static str {
 }
 
 /// Decodes one value of a row.
-pub(super) fn read(value: MySqlValue, column: &Column) -> Value {
+pub(crate) fn read(value: MySqlValue, column: &Column) -> Value {
     match value {
         MySqlValue::NULL => Value::Null,
         MySqlValue::Int(number) => Value::Int(number),

@@ -14,11 +14,11 @@ use crate::journal::{
     Answer, AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus,
     OpenCoordination, Removable, ReplicatedJournal, StoredCoordination,
 };
-use crate::model::census::CensusQuery;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
-use crate::model::run::RunLog;
+use crate::model::workflow::census::CensusQuery;
+use crate::model::workflow::run::RunLog;
 
 pub(in super::super) struct WrappedJournal {
     pub(super) inner: Arc<ReplicatedJournal>,

@@ -10,13 +10,13 @@ use super::super::log::EPOCH;
 use super::function::Function;
 use super::worker::ERROR;
 use super::{COMPENSATION_RETRIES, Sending, Workflows};
-use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Failure};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Record;
-use crate::model::run::{Message, MessageBody, RunStatus, call_id};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{CallKind, CallNumber, Completion, Entry, Event, Failure};
+use crate::model::workflow::run::{Message, MessageBody, RunStatus, call_id};
 use crate::protocol::replica::Coordination;
 use crate::protocol::workflow::{Call, History, Purpose, Task};
 

@@ -13,8 +13,8 @@ use super::program::{Program, request};
 use super::{Sending, Workflows};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::CoordinationResult;
-use crate::model::run::{MessageBody, RunState, call_id};
 use crate::model::value::Text;
+use crate::model::workflow::run::{MessageBody, RunState, call_id};
 
 /// How often the clients and the operator act, in milliseconds.
 const INTERVAL: u128 = 100;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use super::super::checks::ensure;
 use super::program::{Block, Operation, Program};
-use crate::model::history::{Completion, Event};
 use crate::model::notes::WORKFLOW_KEY;
 use crate::model::request::CoordinationRequest;
-use crate::model::rerun::RESUMPTION_TOPIC;
-use crate::model::run::{Message, MessageBody};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{Completion, Event};
+use crate::model::workflow::rerun::RESUMPTION_TOPIC;
+use crate::model::workflow::run::{Message, MessageBody};
 use crate::protocol::workflow::{ActivationReply, Command, Delivery, History, Job, NewCall, Wait};
 
 pub(super) const TOPIC: &str = "news";

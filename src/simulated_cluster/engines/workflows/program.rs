@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use super::super::network::Network;
 use super::WORKFLOW;
-use crate::model::history::{CallKind, Target};
 use crate::model::ids::CoordinationId;
 use crate::model::notes::{RUN_KEY, WORKFLOW_KEY};
 use crate::model::request::RequestParts;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::model::workflow::history::{CallKind, Target};
 use crate::protocol::workflow::{Delays, Policy};
 
 /// What the attempts of a call do, apart from random failures.

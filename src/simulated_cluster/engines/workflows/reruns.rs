@@ -13,13 +13,13 @@ use super::function::TOPIC;
 use super::program::request;
 use super::{Flaw, Workflows};
 use crate::base::reply::Reply;
-use crate::model::history::{CallKind, Entry};
 use crate::model::ids::CoordinationId;
 use crate::model::notes::RERUN_KEY;
 use crate::model::request::RequestParts;
-use crate::model::rerun::{ENDING_KEY, Fate, Inheritance};
-use crate::model::run::RunLog;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{CallKind, Entry};
+use crate::model::workflow::rerun::{ENDING_KEY, Fate, Inheritance};
+use crate::model::workflow::run::RunLog;
 use crate::protocol::replica::Coordination;
 use crate::protocol::workflow::{Answers, Call, Original, Task, children_of, facts, plan};
 

@@ -11,7 +11,7 @@ use crate::base::reply::Reply;
 use crate::engine::EngineError;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{OutcomeKind, TransactionState};
-use crate::model::run::RunState;
+use crate::model::workflow::run::RunState;
 
 fn id() -> CoordinationId {
     CoordinationId::new("run").unwrap()

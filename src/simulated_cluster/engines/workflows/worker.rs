@@ -18,12 +18,12 @@ use super::{CallFacts, Flaw, WORKFLOW, Workflows};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::engine::EngineError;
-use crate::model::history::{CallKind, CallNumber, Completion};
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::outcome::{Acknowledgement, Vote};
 use crate::model::request::CoordinationType;
-use crate::model::run::MessageBody;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{CallKind, CallNumber, Completion};
+use crate::model::workflow::run::MessageBody;
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
 use crate::participants::{Abilities, DeliveryCall, Participant, ParticipantError, PrepareCall};
 use crate::protocol::workflow::{
@@ -292,7 +292,7 @@ impl WorkflowWorker for Worker {
         }
         let what = format!("{:?} {} ({}) from {instance}", task.purpose, task.id, task.path);
         network.note(|| what.clone());
-        if task.call == crate::model::history::FUNCTION {
+        if task.call == crate::model::workflow::history::FUNCTION {
             return self.host.inbox.add(network.arrival(), move || reply.send(TaskAnswer::Pending));
         }
         if let Err(invariant) = workflows.check_task(id, &task, instance) {

@@ -2,9 +2,9 @@
 //!
 //! Invariant: every index and every list takes the state from [`RunFacts::state`].
 
-use super::outcome::TransactionState;
 use super::run::RunState;
-use super::time::Timestamp;
+use crate::model::outcome::TransactionState;
+use crate::model::time::Timestamp;
 
 /// The facts in a run's records that determine its state.
 #[derive(Clone, Copy, Debug, Default)]

@@ -3,12 +3,12 @@
 
 use sha2::{Digest, Sha256};
 
-use super::ids::{CoordinationId, StoreName, hex};
-use super::notes::WORKFLOW_KEY;
-use super::operation::Operation;
-use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, TIMEOUT_MAX};
-use super::time::Timestamp;
-use super::value::{Entry, Value};
+use crate::model::ids::{CoordinationId, StoreName, hex};
+use crate::model::notes::WORKFLOW_KEY;
+use crate::model::operation::Operation;
+use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, TIMEOUT_MAX};
+use crate::model::time::Timestamp;
+use crate::model::value::{Entry, Value};
 
 /// The workflow name under which the journal indexes queues.
 pub const QUEUE: &str = "unanimity.queue";

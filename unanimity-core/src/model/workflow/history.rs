@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::ids::{CoordinationId, InstanceId, StoreName};
-use super::named_enum;
 use super::queue::{QueueEntry, RunOptions, Stage, Ticket, TicketNumber};
 use super::run::Message;
 use super::schedule::{ScheduleCommand, ScheduleState};
-use super::time::Timestamp;
 use super::traceback::{Lines, TRACEBACK_KEY, new_lines};
-use super::value::{Text, Value};
+use crate::model::ids::{CoordinationId, InstanceId, StoreName};
+use crate::model::named_enum;
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
 
 /// The version of this format. It also versions the behaviour of a replay.
 pub const HISTORY_VERSION: u32 = 2;

@@ -4,10 +4,10 @@
 //! here. The texts are stored data, so they do not follow changes of the current messages.
 
 use super::history::{Author, CANCELLED, CallKind, Cause, FUNCTION, Target};
-use super::ids::StoreName;
 use super::run::{ParkedCall, Trouble};
-use super::time::Timestamp;
-use super::value::Value;
+use crate::model::ids::StoreName;
+use crate::model::time::Timestamp;
+use crate::model::value::Value;
 
 /// The cause of a run's message, given its parked calls.
 pub fn trouble(message: &str, parked: &[ParkedCall]) -> Trouble {
@@ -31,11 +31,11 @@ pub(crate) fn is_same_error(of_call: &Value, of_run: &Value) -> bool {
     ["type", "text"].iter().all(|it| of_call.get(it) == of_run.get(it))
 }
 
-pub(super) fn cause(message: &str) -> Option<Cause> {
+pub(crate) fn cause(message: &str) -> Option<Cause> {
     message.starts_with(CANCELLED).then_some(Cause::Cancelled)
 }
 
-pub(super) fn author(target: &Target) -> Author {
+pub(crate) fn author(target: &Target) -> Author {
     let is_closure = target.kind == CallKind::Step && target.module.is_empty();
     let of_drafts = ["create", "add", "ask", "decision", "cancel", "propose", "apply"];
     let is_draft = target.name.strip_prefix("draft_").is_some_and(|it| of_drafts.contains(&it));
@@ -51,7 +51,7 @@ pub(super) fn author(target: &Target) -> Author {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::run::RunStatus;
+    use crate::model::workflow::run::RunStatus;
 
     #[test]
     fn texts_decide_only_for_records_without_the_field() {

@@ -7,9 +7,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::history::CallNumber;
-use super::ids::{CoordinationId, InstanceId};
-use super::time::Timestamp;
-use super::value::Text;
+use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::time::Timestamp;
+use crate::model::value::Text;
 
 /// Identifies a ticket within its run.
 pub type TicketNumber = u64;

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::history::{Completion, Key, StoreIdentities, Target};
-use super::ids::CoordinationId;
-use super::is_default;
-use super::notes::RERUN_KEY;
-use super::request::CoordinationRequest;
 use super::run::Message;
-use super::time::Timestamp;
-use super::value::{Text, Value};
+use crate::model::ids::CoordinationId;
+use crate::model::is_default;
+use crate::model::notes::RERUN_KEY;
+use crate::model::request::CoordinationRequest;
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
 
 /// The topic of the message that moves a rerun's function from the original's time to the present.
 pub const RESUMPTION_TOPIC: &str = "unanimity.rerun";

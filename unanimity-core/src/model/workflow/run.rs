@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::history::{CallNumber, Completion, Entry, StoreIdentities};
-use super::ids::{CoordinationId, ID_CHARACTERS_MAX, InstanceId, hex};
-use super::outcome::Decision;
 use super::queue::{Declaration, Notice, QueueLoad, Report, TicketNumber};
 use super::schedule::ScheduleCommand;
-use super::time::Timestamp;
-use super::value::{Text, Value};
-use super::{is_default, named_enum};
+use crate::model::ids::{CoordinationId, ID_CHARACTERS_MAX, InstanceId, hex};
+use crate::model::outcome::Decision;
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
+use crate::model::{is_default, named_enum};
 
 /// The message id of every cancellation, so that a function is cancelled only once.
 pub const CANCEL_ID: &str = "unanimity.cancel";

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::ids::CoordinationId;
-use super::time::Timestamp;
-use super::value::{Text, Value};
+use crate::model::ids::CoordinationId;
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
 
 /// The keys of the positional and the keyword arguments of a remote start, whose parameters are
 /// unknown.

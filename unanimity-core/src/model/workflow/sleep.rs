@@ -3,9 +3,9 @@
 //! Release 3d7cb57c encoded the wake-up time in that name, and a run keeps such a name until it is
 //! woken. Invariant: all pseudo-owners are in the range [`ASLEEP`], and no process has such a name.
 
-use super::ids::{InstanceId, StoreName};
-use super::record::Record;
-use super::time::Timestamp;
+use crate::model::ids::{InstanceId, StoreName};
+use crate::model::record::Record;
+use crate::model::time::Timestamp;
 
 /// The maximum number of due runs that one adoption pass wakes, per workflow.
 pub const WOKEN_MAX: usize = 1_000;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::step::Work;
+use crate::model::step::Work;
 
 /// The text of a traceback.
 pub type Traceback = Arc<str>;

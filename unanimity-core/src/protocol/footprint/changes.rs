@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 
 use super::subject::{Mention, Subject};
-use crate::model::history::{CallKind, Completion};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::sql::{Bindings, Kind, Source, Syntax, TableName, Token, Writes, tokens};
 use crate::model::step::{StepState, StepSummary};
 use crate::model::value::Value;
+use crate::model::workflow::history::{CallKind, Completion};
 use crate::protocol::workflow::History;
 
 /// A longer value is content, and not an id.

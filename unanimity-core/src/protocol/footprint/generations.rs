@@ -3,10 +3,10 @@
 //! The deleted history may have been the only record that mentioned a person, so no search can show
 //! that this data is not theirs.
 
-use crate::model::history::{CallNumber, Entry};
 use crate::model::notes::CALL_KEY;
 use crate::model::request::CoordinationRequest;
 use crate::model::value::Value;
+use crate::model::workflow::history::{CallNumber, Entry};
 
 /// The remains of the earlier generations of a run.
 #[derive(Clone, Copy, Debug)]

@@ -21,9 +21,6 @@ pub use subject::{Mention, Subject, is_short_number};
 
 use self::subject::strongest;
 use super::workflow::History;
-use crate::model::history::{
-    Completion, Definition, Entry, Event, Generation, Publication, Scheduled, Stored, Target,
-};
 use crate::model::ids::CoordinationId;
 use crate::model::notes::{
     CALL_KEY, HISTORY_KEY, INCARNATION_KEY, LAST_RESOURCE_KEY, OPTIONS_KEY, RUN_KEY, SCHEDULE_KEY,
@@ -32,16 +29,19 @@ use crate::model::notes::{
 use crate::model::operation::Operation;
 use crate::model::outcome::{Outcome, StoreSummary};
 use crate::model::privacy::PRIVATE_KEY;
-use crate::model::queue::{Control, Declaration, Notice, QueueEntry};
 use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, HOP_KEY};
-use crate::model::rerun::{EarlierCall, Inheritance};
-use crate::model::run::{Message, MessageBody, RunStatus};
-use crate::model::schedule::{ScheduleCommand, ScheduleDefinition, ScheduleState};
 use crate::model::step::StepSummary;
 use crate::model::trace::{TRACEPARENT, TRACESTATE};
-use crate::model::traceback::new_lines;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{
+    Completion, Definition, Entry, Event, Generation, Publication, Scheduled, Stored, Target,
+};
+use crate::model::workflow::queue::{Control, Declaration, Notice, QueueEntry};
+use crate::model::workflow::rerun::{EarlierCall, Inheritance};
+use crate::model::workflow::run::{Message, MessageBody, RunStatus};
+use crate::model::workflow::schedule::{ScheduleCommand, ScheduleDefinition, ScheduleState};
+use crate::model::workflow::traceback::new_lines;
 
 /// The entries of `metadata` that hold only the engine's own data, or a copy of another record's.
 const ENGINE_NOTES: [&str; 11] = [

@@ -10,10 +10,10 @@ use std::iter::successors;
 
 use super::changes::literals;
 use crate::model::notes::{RERUN_KEY, WORKFLOWS_STORE};
-use crate::model::rerun::{ENDING_KEY, Inheritance};
-use crate::model::traceback::TRACEBACK_KEY;
 use crate::model::value::{Typed, Value};
 use crate::model::words::is_word;
+use crate::model::workflow::rerun::{ENDING_KEY, Inheritance};
+use crate::model::workflow::traceback::TRACEBACK_KEY;
 
 /// A shorter number may as well be a quantity, or the id of something else.
 const DISTINCTIVE_DIGITS: usize = 9;

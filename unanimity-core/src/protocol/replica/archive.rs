@@ -18,13 +18,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Coordination, StandingDecision};
-use crate::model::census::{CensusQuery, RunCount};
 use crate::model::ids::{CoordinationId, StoreName, StreamId};
 use crate::model::outcome::TransactionState;
-use crate::model::queue::QueueLoad;
-use crate::model::run::RunState;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
+use crate::model::workflow::census::{CensusQuery, RunCount};
+use crate::model::workflow::queue::QueueLoad;
+use crate::model::workflow::run::RunState;
 
 /// A finished coordination, keyed by its end time.
 pub type Ended = (Timestamp, CoordinationId);

@@ -9,10 +9,10 @@ use crate::model::notes::{LABELS_KEY, WORKFLOW_KEY};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, RequestParts};
-use crate::model::run::{Message, MessageBody};
-use crate::model::sleep::wake_key;
 use crate::model::stream::Projection;
 use crate::model::value::Value;
+use crate::model::workflow::run::{Message, MessageBody};
+use crate::model::workflow::sleep::wake_key;
 
 pub(super) const LEASE: Duration = Duration::from_secs(5);
 

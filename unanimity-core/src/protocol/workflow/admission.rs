@@ -4,7 +4,7 @@
 //! run is suspended or sealed, or it wakes the run, or it is rejected.
 
 use crate::model::record::Record;
-use crate::model::run::RunSummary;
+use crate::model::workflow::run::RunSummary;
 
 /// What a journal does with a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,16 +3,16 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::model::history::Entry;
 use crate::model::record::{Durability, Record};
-use crate::model::run::{Kept, RunStatus};
+use crate::model::workflow::history::Entry;
+use crate::model::workflow::run::{Kept, RunStatus};
 use crate::protocol::{Assignment, Effect};
 
 /// The size from which entries are split into several records.
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Requests the begin record.
-pub(super) fn begin(assignment: &Assignment, durability: Durability) -> Effect {
+pub(crate) fn begin(assignment: &Assignment, durability: Durability) -> Effect {
     let Assignment { request, owner, epoch, .. } = assignment.clone();
     let record = Record::Begin { request, owner, epoch, locks: Vec::new(), stores: Vec::new() };
     Effect::Record { record, durability }
@@ -20,7 +20,7 @@ pub(super) fn begin(assignment: &Assignment, durability: Durability) -> Effect {
 
 /// Requests the records for these entries, and counts them in `batches`. All but the last keep
 /// what `kept` does, so that nothing is dropped before its replacement is complete.
-pub(super) fn write(
+pub(crate) fn write(
     entries: Vec<Entry>,
     batches: &mut u64,
     (kept, status): (Kept, &Arc<RunStatus>),

@@ -22,15 +22,15 @@ use std::time::Duration;
 
 use super::dispatch::Roster;
 use super::history::History;
-use crate::model::history::{CallNumber, Completion, Entry, Key, Target};
 use crate::model::ids::{CoordinationId, StoreName};
-use crate::model::queue::{QueueSpec, RunOptions};
 use crate::model::request::CoordinationRequest;
-use crate::model::rerun::Inheritance;
-use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
-use crate::model::traceback::Traceback;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{CallNumber, Completion, Entry, Key, Target};
+use crate::model::workflow::queue::{QueueSpec, RunOptions};
+use crate::model::workflow::rerun::Inheritance;
+use crate::model::workflow::run::{Message, MessageBody, RunLog};
+use crate::model::workflow::traceback::Traceback;
 
 /// Exponential back-off with jitter.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -257,7 +257,7 @@ pub enum Purpose {
     Attempt,
     /// Wait until nothing else that is suspected of crashing is running, and respond with
     /// [`TaskAnswer::Pending`]. An attempt follows, and then [`RunEffect::EndIsolation`]. For the
-    /// call [`crate::model::history::FUNCTION`], activations follow instead.
+    /// call [`crate::model::workflow::history::FUNCTION`], activations follow instead.
     Isolate,
     /// Find out whether a transaction has committed, and change nothing.
     Inspect,

@@ -13,10 +13,10 @@ use super::boundary::{Job, Purpose, RunEffect, Task};
 use super::rules::function::Rule;
 use super::status::RETRY_HINT;
 use super::{Effects, Workflow};
-use crate::model::history::{FUNCTION, Target};
-use crate::model::run::RunStatus;
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
+use crate::model::workflow::history::{FUNCTION, Target};
+use crate::model::workflow::run::RunStatus;
 use crate::protocol::{Effect, Machine};
 
 /// The number of epochs after which a run is a suspect. A suspension and an adoption take two.
@@ -34,9 +34,9 @@ enum Isolation {
 
 /// What a machine knows about the crashes of its function.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Suspicion {
+pub(crate) struct Suspicion {
     /// The fingerprint of the function's code in this process.
-    pub(super) code: Text,
+    pub(crate) code: Text,
     /// See [`RunStatus::crashes`]. It lacks the current activation.
     crashes: Vec<(Text, u32)>,
     is_suspect: bool,
@@ -46,34 +46,34 @@ pub(super) struct Suspicion {
 }
 
 impl Suspicion {
-    pub(super) fn load(&mut self, status: &RunStatus, epoch: u32) {
+    pub(crate) fn load(&mut self, status: &RunStatus, epoch: u32) {
         self.crashes.clone_from(&status.crashes);
         self.is_suspect =
             self.count() > 0 || epoch.saturating_sub(status.epoch.max(1)) >= SUSPECT_FROM;
     }
 
     /// Has the next activation counted. The crashes of a step may be those of its result.
-    pub(super) fn raise(&mut self) {
+    pub(crate) fn raise(&mut self) {
         self.is_suspect = true;
     }
 
     /// Acquits this code. Other versions may still crash on the same history.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.crashes.retain(|(code, _)| *code != self.code);
         (self.is_suspect, self.has_settled) = (false, true);
     }
 
     /// Gives every version of the code new attempts.
-    pub(super) fn forgive(&mut self) {
+    pub(crate) fn forgive(&mut self) {
         self.crashes.clear();
     }
 
-    pub(super) fn awaits_isolation(&self) -> bool {
+    pub(crate) fn awaits_isolation(&self) -> bool {
         self.isolation == Isolation::Requested
     }
 
     /// Handles any response to the request. An interrupted one must not hold up the function.
-    pub(super) fn isolated(&mut self) {
+    pub(crate) fn isolated(&mut self) {
         self.isolation = Isolation::Granted;
     }
 
@@ -90,7 +90,7 @@ impl Workflow {
     }
 
     /// Whether the function may be activated now. If not, it is parked or waits for its isolation.
-    pub(super) fn may_activate(&mut self, now: Timestamp, effects: &mut Effects) -> bool {
+    pub(crate) fn may_activate(&mut self, now: Timestamp, effects: &mut Effects) -> bool {
         let crashes = self.suspicion.count();
         if crashes >= CRASHES_MAX {
             let message = format!(
@@ -132,7 +132,7 @@ impl Workflow {
     }
 
     /// Activates the function. A suspect waits for the record of its count.
-    pub(super) fn run_function(
+    pub(crate) fn run_function(
         &mut self,
         rule: Rule,
         now: Timestamp,
@@ -144,7 +144,7 @@ impl Workflow {
     }
 
     /// Clears a function that has received everything, and ends its isolation.
-    pub(super) fn advance_suspicion(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn advance_suspicion(&mut self, now: Timestamp, effects: &mut Effects) {
         if self.function.is_busy() {
             return;
         }
@@ -160,7 +160,7 @@ impl Workflow {
     }
 
     /// The value for [`RunStatus::crashes`].
-    pub(super) fn counted_crashes(&self) -> Vec<(Text, u32)> {
+    pub(crate) fn counted_crashes(&self) -> Vec<(Text, u32)> {
         let Suspicion { code, crashes, is_suspect, .. } = &self.suspicion;
         let mut crashes = crashes.clone();
         if *is_suspect && self.function.is_busy() && !self.is_closing && !self.is_queued() {
@@ -171,7 +171,7 @@ impl Workflow {
     }
 
     /// The value for [`RunStatus::epoch`].
-    pub(super) fn settled_epoch(&self) -> u32 {
+    pub(crate) fn settled_epoch(&self) -> u32 {
         let is_uncalled = !self.suspicion.is_suspect && (self.is_queued() || !self.has_code());
         let is_own = self.epoch() > 1 && (self.suspicion.has_settled || is_uncalled);
         if is_own { self.epoch() } else { self.status.epoch }

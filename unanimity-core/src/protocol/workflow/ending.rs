@@ -13,22 +13,22 @@ use std::time::Duration;
 
 use super::boundary::{Outgoing, RunEffect, Sent};
 use super::function::Function;
-use super::open::Group;
 use super::rules::function::Rule;
+use super::steps::open_calls::Group;
 use super::{Effects, Lifecycle, PAUSE, Phase, RunMachine, Start, Suspension, Workflow};
-use crate::model::dispatcher::schedule_id;
 use crate::model::event::CoordinationEvent;
-use crate::model::history::{CANCELLED, CallNumber, Cause, Completion, Entry};
 use crate::model::ids::CoordinationId;
 use crate::model::notes::{CALL_KEY, INCARNATION_KEY, SCHEDULE_KEY};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
-use crate::model::queue::{Holder, Stage};
 use crate::model::record::{Durability, Record};
-use crate::model::run::{Message, MessageBody, RunState, RunStatus, call_number_in};
-use crate::model::schedule::ScheduleCommand;
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::dispatcher::schedule_id;
+use crate::model::workflow::history::{CANCELLED, CallNumber, Cause, Completion, Entry};
+use crate::model::workflow::queue::{Holder, Stage};
+use crate::model::workflow::run::{Message, MessageBody, RunState, RunStatus, call_number_in};
+use crate::model::workflow::schedule::ScheduleCommand;
 use crate::protocol::{Effect, Machine};
 
 /// The idle time before a suspension grows with the number of calls, as does the cost of a replay.
@@ -36,11 +36,11 @@ const IDLE_PER_CALL: Duration = Duration::from_millis(10);
 /// The longest idle time of a run that has not begun, and so needs no replay.
 const IDLE_IN_QUEUE: Duration = Duration::from_secs(1);
 /// The latest wake-up time that every journal can store, in the year 9999.
-pub(super) const WAKE_AT_MAX: Timestamp = Timestamp(253_402_214_400_000_000);
+pub(crate) const WAKE_AT_MAX: Timestamp = Timestamp(253_402_214_400_000_000);
 
 impl Workflow {
     /// Queues the compensations that these calls need.
-    pub(super) fn queue_compensations(&mut self, mut calls: Vec<CallNumber>) {
+    pub(crate) fn queue_compensations(&mut self, mut calls: Vec<CallNumber>) {
         let is_aborted = self.history.abort_reason.is_some();
         let history = &self.history;
         calls.retain(|number| {
@@ -67,7 +67,7 @@ impl Workflow {
     }
 
     /// Queues the compensation of every call, once the run has failed and its calls have ended.
-    pub(super) fn queue_final_compensations(&mut self, effects: &mut Effects) {
+    pub(crate) fn queue_final_compensations(&mut self, effects: &mut Effects) {
         let is_aborted = self.history.abort_reason.is_some();
         let has_failed = self.completion().is_some_and(|it| it.error_message().is_some());
         if self.execution.is_undoing_all || !has_failed || !self.open.is_empty() {
@@ -86,12 +86,12 @@ impl Workflow {
     }
 
     /// Ends a cancelled run whose function has not begun, or is between two generations.
-    pub(super) fn cancel_uncalled(&mut self, reason: &str, effects: &mut Effects) {
+    pub(crate) fn cancel_uncalled(&mut self, reason: &str, effects: &mut Effects) {
         self.abort(format!("{CANCELLED}{reason}"), Some(Cause::Cancelled), effects);
     }
 
     /// Ends the run without its function.
-    pub(super) fn abort(&mut self, reason: String, cause: Option<Cause>, effects: &mut Effects) {
+    pub(crate) fn abort(&mut self, reason: String, cause: Option<Cause>, effects: &mut Effects) {
         if self.history.abort_reason.is_none() {
             self.note(Entry::Aborted { reason, cause });
             self.evict(Rule::Abort, Function::Absent, effects);
@@ -103,7 +103,7 @@ impl Workflow {
     }
 
     /// The outcome of the run, once its function has finished or it was aborted.
-    pub(super) fn completion(&self) -> Option<Cow<'_, Completion>> {
+    pub(crate) fn completion(&self) -> Option<Cow<'_, Completion>> {
         match (self.history.aborted(), &self.function) {
             (Some(aborted), _) => Some(Cow::Owned(aborted)),
             (None, Function::Finished { completion, .. }) => Some(Cow::Borrowed(completion)),
@@ -113,7 +113,7 @@ impl Workflow {
         }
     }
 
-    pub(super) fn is_ready_to_seal(&self) -> bool {
+    pub(crate) fn is_ready_to_seal(&self) -> bool {
         let Some(completion) = self.completion() else { return false };
         (self.execution.is_undoing_all || completion.error_message().is_none())
             && self.open.is_empty()
@@ -123,7 +123,7 @@ impl Workflow {
     }
 
     /// Closes the inbox, and ends the run or reports its end. All effects go into `early`.
-    pub(super) fn seal(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn seal(&mut self, now: Timestamp, effects: &mut Effects) {
         let is_success = self.completion().is_some_and(|it| it.error_message().is_none());
         let (state, decision) = if is_success {
             (RunState::Running, Decision::Commit)
@@ -175,7 +175,7 @@ impl Workflow {
     }
 
     /// The messages that a sealed run sends before it ends.
-    pub(super) fn last_messages(&self, now: Timestamp) -> Vec<Outgoing> {
+    pub(crate) fn last_messages(&self, now: Timestamp) -> Vec<Outgoing> {
         let (request, time) = (&self.assignment.request, self.run_time(now));
         let tickets = self.history.tickets.all();
         let mut all: Vec<_> = tickets.map(|it| self.report(now, it, Stage::Released)).collect();
@@ -197,7 +197,7 @@ impl Workflow {
         all
     }
 
-    pub(super) fn end_reported(&mut self, now: Timestamp, results: &[Sent], effects: &mut Effects) {
+    pub(crate) fn end_reported(&mut self, now: Timestamp, results: &[Sent], effects: &mut Effects) {
         if self.phase == Phase::Reporting && results.contains(&Sent::Failed) {
             self.apply(Lifecycle::ReportFailed);
             self.slots.retry_at = Some(now + PAUSE);
@@ -241,14 +241,14 @@ impl Workflow {
     }
 
     /// Continues after the journal has rejected a suspension or a seal.
-    pub(super) fn outdated(&mut self) {
+    pub(crate) fn outdated(&mut self) {
         self.apply(Lifecycle::Outdated);
         self.idle_until = None;
         self.reads.expect_more();
     }
 
     /// Suspends a run that has been idle for a while, or at least evicts a costly function.
-    pub(super) fn advance_idle(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn advance_idle(&mut self, now: Timestamp, effects: &mut Effects) {
         if self.must_move() {
             return self.suspend(self.move_time(now), effects);
         }
@@ -305,7 +305,7 @@ impl Workflow {
     }
 }
 
-pub(super) fn outcome_of(completion: &Completion) -> Outcome {
+pub(crate) fn outcome_of(completion: &Completion) -> Outcome {
     let (code, message) = match completion {
         Completion::Returned(_) => {
             return Outcome::for_all_operations(

@@ -11,24 +11,24 @@ use std::time::Duration;
 use super::boundary::{
     Activation, ActivationReply, Command, Delivery, Job, NewCall, RunEffect, Wait,
 };
-use super::open::Group;
 use super::rerun::Progress;
 use super::rules::function::{Rule, State};
+use super::steps::open_calls::Group;
 use super::{Effects, PAUSE, Phase, Workflow};
-use crate::model::history::{CallNumber, Cause, Completion, Entry, Event, FUNCTION};
-use crate::model::queue::Holder;
-use crate::model::run::{CLEANUP_PATCH, Message, RunState, Trouble};
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{CallNumber, Cause, Completion, Entry, Event, FUNCTION};
+use crate::model::workflow::queue::Holder;
+use crate::model::workflow::run::{CLEANUP_PATCH, Message, RunState, Trouble};
 use crate::protocol::Effect;
 
 /// How long a cancelled run whose code does not match waits for an owner that can run its cleanup.
-pub(super) const HANDOVER_WAIT: Duration = Duration::from_secs(5);
+pub(crate) const HANDOVER_WAIT: Duration = Duration::from_secs(5);
 
 /// The state of the workflow function in the worker.
 #[derive(Clone, Debug)]
-pub(super) enum Function {
+pub(crate) enum Function {
     /// It is not in the worker. It is replayed, unless the run is aborted.
     Absent,
     /// Like `Absent`, but not before this time.
@@ -70,83 +70,83 @@ impl Function {
         }
     }
 
-    pub(super) fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         matches!(self, Self::Waiting { .. })
     }
 
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         matches!(self, Self::Replaying | Self::Running { .. })
     }
 
     /// Whether it is not in the worker, and may be brought there.
-    pub(super) fn is_due(&self, now: Timestamp) -> bool {
+    pub(crate) fn is_due(&self, now: Timestamp) -> bool {
         matches!(self, Self::Absent) || matches!(self, Self::Interrupted(at) if *at <= now)
     }
 
-    pub(super) fn is_catching_up(&self) -> bool {
+    pub(crate) fn is_catching_up(&self) -> bool {
         matches!(
             self,
             Self::Running { is_catching_up: true } | Self::Waiting { is_catching_up: true, .. }
         )
     }
 
-    pub(super) fn wait(&self) -> Option<&Wait> {
+    pub(crate) fn wait(&self) -> Option<&Wait> {
         match self {
             Self::Waiting { wait, .. } | Self::Evicted(wait) => Some(wait),
             _ => None,
         }
     }
 
-    pub(super) fn timer(&self) -> Option<Timestamp> {
+    pub(crate) fn timer(&self) -> Option<Timestamp> {
         self.wait()?.timer
     }
 
     /// Whether it is being replayed, or is about to be.
-    pub(super) fn needs_history(&self) -> bool {
+    pub(crate) fn needs_history(&self) -> bool {
         !matches!(self, Self::Waiting { .. } | Self::Running { .. })
     }
 
     /// Whether it has made all recorded calls, so that they may run.
-    pub(super) fn matches_history(&self) -> bool {
+    pub(crate) fn matches_history(&self) -> bool {
         !matches!(self, Self::Absent | Self::Interrupted(_) | Self::Replaying | Self::Parked { .. })
     }
 
     /// Whether it also has received everything that it had missed.
-    pub(super) fn is_current(&self) -> bool {
+    pub(crate) fn is_current(&self) -> bool {
         self.matches_history() && !self.is_catching_up()
     }
 }
 
 /// The part of the state that is not recorded, because a replay or an abort derives it again.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Execution {
+pub(crate) struct Execution {
     /// What the function receives with its next activation.
-    pub(super) jobs: Vec<PendingJob>,
+    pub(crate) jobs: Vec<PendingJob>,
     /// The calls that the function has made, and that have not been scheduled.
-    pub(super) new_calls: VecDeque<NewCall>,
+    pub(crate) new_calls: VecDeque<NewCall>,
     /// The calls that the function no longer waits for.
-    pub(super) abandoned: BTreeSet<CallNumber>,
+    pub(crate) abandoned: BTreeSet<CallNumber>,
     /// The name of an abandoned pivot that has just succeeded.
-    pub(super) abandoned_pivot: Option<Text>,
+    pub(crate) abandoned_pivot: Option<Text>,
     /// The calls to compensate, in order.
-    pub(super) to_undo: VecDeque<CallNumber>,
+    pub(crate) to_undo: VecDeque<CallNumber>,
     /// Whether all remaining compensations have been queued.
-    pub(super) is_undoing_all: bool,
+    pub(crate) is_undoing_all: bool,
     /// In a rerun: how far it has come, and the time for the next activation.
-    pub(super) rerun: Progress,
-    pub(super) cue_time: Option<Timestamp>,
+    pub(crate) rerun: Progress,
+    pub(crate) cue_time: Option<Timestamp>,
 }
 
 impl Execution {
     /// Forgets what the function has done. A pivot's success must still park it.
-    pub(super) fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         *self = Self { abandoned_pivot: self.abandoned_pivot.take(), ..Self::default() };
     }
 }
 
 /// A job for the next activation.
 #[derive(Clone, Debug)]
-pub(super) enum PendingJob {
+pub(crate) enum PendingJob {
     /// The outcome of a call. If it is `None`, it is taken from the history.
     Result(CallNumber, Option<Completion>),
     Message(Arc<Message>),
@@ -156,13 +156,13 @@ pub(super) enum PendingJob {
 
 impl Workflow {
     /// Changes the state of the function. Nothing else does.
-    pub(super) fn set_function(&mut self, rule: Rule, function: Function) {
+    pub(crate) fn set_function(&mut self, rule: Rule, function: Function) {
         debug_assert_eq!(rule.after(self.function.state()), function.state(), "{rule:?}");
         self.applied[1] |= rule.bit();
         self.function = function;
     }
 
-    pub(super) fn activate(&mut self, rule: Rule, now: Timestamp, jobs: Vec<Job>) -> Effect {
+    pub(crate) fn activate(&mut self, rule: Rule, now: Timestamp, jobs: Vec<Job>) -> Effect {
         let function = match rule {
             Rule::Replay | Rule::Convert => Function::Replaying,
             _ => Function::Running { is_catching_up: self.function.is_catching_up() },
@@ -175,13 +175,13 @@ impl Workflow {
     }
 
     /// Drops the function, and ignores the response to an outstanding activation.
-    pub(super) fn evict(&mut self, rule: Rule, then: Function, effects: &mut Effects) {
+    pub(crate) fn evict(&mut self, rule: Rule, then: Function, effects: &mut Effects) {
         self.set_function(rule, then);
         self.activations += 1;
         effects.early.push(Effect::Run(RunEffect::Evict));
     }
 
-    pub(super) fn advance_function(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn advance_function(&mut self, now: Timestamp, effects: &mut Effects) {
         self.stop_if_stalled(now, effects);
         let is_over = self.history.abort_reason.is_some() || self.history.joined.is_some();
         if self.is_closing || is_over || self.is_queued() || !self.has_code() {
@@ -224,7 +224,7 @@ impl Workflow {
     }
 
     /// Whether a cancellation must reach the function. Only an abort ends such a run without it.
-    pub(super) fn has_cleanup_left(&self, trouble: &Trouble) -> bool {
+    pub(crate) fn has_cleanup_left(&self, trouble: &Trouble) -> bool {
         let (history, status) = (&self.history, &self.status);
         let has_waited = !status.topics.is_empty() || status.due.is_some() && !self.is_queued();
         let has_run = has_waited || !history.calls.is_empty() || !history.events.is_empty();
@@ -234,7 +234,7 @@ impl Workflow {
     }
 
     /// When the function must begin or continue, unless it is waiting for a slot.
-    pub(super) fn timer(&self) -> Option<Timestamp> {
+    pub(crate) fn timer(&self) -> Option<Timestamp> {
         let timer = self.function.timer().filter(|_| !self.follows_script());
         let timer = timer.or_else(|| self.start_time());
         let is_waiting = || {
@@ -244,7 +244,7 @@ impl Workflow {
         timer.filter(|_| !is_waiting())
     }
 
-    pub(super) fn is_timer_due(&self, now: Timestamp) -> bool {
+    pub(crate) fn is_timer_due(&self, now: Timestamp) -> bool {
         self.function.timer().is_some_and(|at| at <= self.run_time(now))
     }
 
@@ -312,7 +312,7 @@ impl Workflow {
         self.run_function(Rule::Deliver, now, jobs, effects);
     }
 
-    pub(super) fn job_of(&self, pending: PendingJob) -> Option<Job> {
+    pub(crate) fn job_of(&self, pending: PendingJob) -> Option<Job> {
         match pending {
             PendingJob::Result(number, completion) => {
                 let call = self.history.calls.get(&number)?;
@@ -327,7 +327,7 @@ impl Workflow {
 
     /// Queues the results and messages that the function has not received, ordered by their times.
     /// Messages keep their order, even if the clocks of their senders differ.
-    pub(super) fn queue_backlog(&mut self) {
+    pub(crate) fn queue_backlog(&mut self) {
         let calls = self.history.calls.iter().filter(|(number, call)| {
             call.delivered_as.is_none()
                 && call.scheduled.undoes.is_none()
@@ -354,7 +354,7 @@ impl Workflow {
         self.execution.jobs = jobs;
     }
 
-    pub(super) fn replied(
+    pub(crate) fn replied(
         &mut self,
         now: Timestamp,
         reply: ActivationReply,
@@ -442,7 +442,7 @@ impl Workflow {
         self.evict(Rule::Interrupted, Function::Interrupted(now + PAUSE), effects);
     }
 
-    pub(super) fn park_function(
+    pub(crate) fn park_function(
         &mut self,
         now: Timestamp,
         message: String,
@@ -504,7 +504,7 @@ impl Workflow {
     }
 
     /// When the function must be activated, in the machine's time.
-    pub(super) fn function_deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn function_deadline(&self) -> Option<Timestamp> {
         match &self.function {
             _ if self.history.abort_reason.is_some() || self.suspicion.awaits_isolation() => None,
             Function::Interrupted(at) => Some(*at),
@@ -523,7 +523,7 @@ impl Workflow {
         }
     }
 
-    pub(super) fn machine_time(&self, time: Timestamp) -> Timestamp {
+    pub(crate) fn machine_time(&self, time: Timestamp) -> Timestamp {
         Timestamp(time.0.saturating_sub(self.settings.clock_offset))
     }
 }

@@ -12,18 +12,18 @@ use super::history::History;
 use super::rules::function::Rule;
 use super::values::ValueIndex;
 use super::{Effects, Workflow};
-use crate::model::history::{Entry, Event, Generation, HISTORY_VERSION};
 use crate::model::record::Durability;
-use crate::model::run::{CANCEL_ID, Kept, Message, MessageBody, RunStatus};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
+use crate::model::workflow::history::{Entry, Event, Generation, HISTORY_VERSION};
+use crate::model::workflow::run::{CANCEL_ID, Kept, Message, MessageBody, RunStatus};
 
 /// The number of message ids that later generations recognize as repeats.
 const IDS_KEPT: usize = 1_000;
 
 impl Workflow {
     /// Begins the next generation, once the calls that the function has abandoned are settled.
-    pub(super) fn advance_generation(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn advance_generation(&mut self, now: Timestamp, effects: &mut Effects) {
         let is_settled = self.open.is_empty()
             && self.execution.to_undo.is_empty()
             && self.reads.scanned == self.history.inbox.len()

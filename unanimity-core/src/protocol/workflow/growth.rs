@@ -6,14 +6,14 @@
 use super::boundary::{Command, RunEffect};
 use super::status::RETRY_HINT;
 use super::{Effects, Workflow};
-use crate::model::run::Fullness;
+use crate::model::workflow::run::Fullness;
 use crate::protocol::Effect;
 
 /// The first warning is logged at this percentage of the limit, and others at each doubling.
 const WARNING_FROM: u64 = 10;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Growth {
+pub(crate) struct Growth {
     is_exempt: bool,
     is_full: bool,
     /// The number of warnings that the current size has caused.
@@ -22,7 +22,7 @@ pub(super) struct Growth {
 
 impl Growth {
     /// Lifts the limit, if it has parked the run.
-    pub(super) fn retried(&mut self) {
+    pub(crate) fn retried(&mut self) {
         self.is_exempt |= std::mem::take(&mut self.is_full);
     }
 }
@@ -39,13 +39,13 @@ impl Workflow {
         (self.percent_used() / WARNING_FROM).checked_ilog2().map_or(0, |doublings| doublings + 1)
     }
 
-    pub(super) fn load_growth(&mut self) {
+    pub(crate) fn load_growth(&mut self) {
         let (warnings, fullness) = (self.warnings_due(), self.status.fullness);
         let is_exempt = warnings > 0 && fullness == Fullness::Unlimited;
         self.growth = Growth { is_exempt, is_full: fullness == Fullness::Full, warnings };
     }
 
-    pub(super) fn fullness(&self) -> Fullness {
+    pub(crate) fn fullness(&self) -> Fullness {
         match self.growth {
             Growth { is_full: true, .. } => Fullness::Full,
             Growth { is_exempt: false, .. } if self.warnings_due() > 0 => Fullness::Large,
@@ -54,7 +54,7 @@ impl Workflow {
     }
 
     /// Why the function may not continue, after it has issued these commands.
-    pub(super) fn reason_of_size(&mut self, commands: &[Command]) -> Option<String> {
+    pub(crate) fn reason_of_size(&mut self, commands: &[Command]) -> Option<String> {
         let adds = |it: &Command| matches!(it, Command::Delivered(..) | Command::Schedule(_));
         let is_beyond = !self.growth.is_exempt && self.percent_used() >= 100;
         self.growth.is_full |= is_beyond && commands.iter().any(adds);
@@ -68,7 +68,7 @@ impl Workflow {
         })
     }
 
-    pub(super) fn warn_about_growth(&mut self, effects: &mut Effects) {
+    pub(crate) fn warn_about_growth(&mut self, effects: &mut Effects) {
         let due = self.warnings_due();
         if due > self.growth.warnings && !self.growth.is_exempt {
             self.growth.warnings = due;

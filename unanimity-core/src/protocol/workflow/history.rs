@@ -7,21 +7,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::attempts::Attempts;
-use super::failures::Failures;
+use super::queueing::tickets::Tickets;
+use super::steps::failures::Failures;
+use super::steps::retries::Attempts;
 use super::streams::Streams;
-use super::tickets::Tickets;
 use super::values::{Values, weight};
-use crate::model::history::{
+use crate::model::ids::CoordinationId;
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{
     CallKind, CallNumber, Cause, Code, Completion, Entry, Event, FUNCTION, Generation,
     HISTORY_VERSION_RERUN, Scheduled, StoreIdentities, Stored,
 };
-use crate::model::ids::CoordinationId;
-use crate::model::queue::RunOptions;
-use crate::model::rerun::STOP_MARK;
-use crate::model::run::{Message, MessageBody, RunLog, call_id};
-use crate::model::time::Timestamp;
-use crate::model::value::{Text, Value};
+use crate::model::workflow::queue::RunOptions;
+use crate::model::workflow::rerun::STOP_MARK;
+use crate::model::workflow::run::{Message, MessageBody, RunLog, call_id};
 
 /// A call and what has happened to it.
 #[derive(Clone, Debug)]
@@ -42,12 +42,12 @@ pub struct Call {
 
 impl Call {
     /// The id of the transaction or child with which this run makes the call.
-    pub(super) fn id_in(&self, run: &CoordinationId) -> CoordinationId {
+    pub(crate) fn id_in(&self, run: &CoordinationId) -> CoordinationId {
         self.scheduled.target.id.clone().unwrap_or_else(|| call_id(run, self.scheduled.call))
     }
 
     /// The id of the child that it starts.
-    pub(super) fn child_in(&self, run: &CoordinationId) -> Option<CoordinationId> {
+    pub(crate) fn child_in(&self, run: &CoordinationId) -> Option<CoordinationId> {
         (self.scheduled.target.kind == CallKind::Child && !self.is_reused())
             .then(|| self.id_in(run))
     }
@@ -63,7 +63,7 @@ impl Call {
     }
 
     /// Whether the call has ended, and may have changed something in this run.
-    pub(super) fn has_effect(&self) -> bool {
+    pub(crate) fn has_effect(&self) -> bool {
         match &self.completed {
             _ if self.is_reused() => false,
             Some((_, Completion::Returned(_))) => true,
@@ -89,27 +89,27 @@ pub struct History {
     /// The shared values.
     pub values: Values,
     /// The messages from an earlier release or generation.
-    pub(super) imported: Vec<Arc<Message>>,
+    pub(crate) imported: Vec<Arc<Message>>,
     /// The messages in the inbox, as far as they have been read.
-    pub(super) inbox: Vec<Arc<Message>>,
+    pub(crate) inbox: Vec<Arc<Message>>,
     /// The first message with each id, for the kinds that the function receives.
     first_messages: BTreeMap<Text, Arc<Message>>,
-    pub(super) delivered_messages: BTreeSet<Text>,
+    pub(crate) delivered_messages: BTreeSet<Text>,
     /// The number of inbox messages whose commands have been handled.
-    pub(super) handled: usize,
+    pub(crate) handled: usize,
     /// The counts of buffered messages when a status last had too many topics.
-    pub(super) buffered: BTreeMap<Text, u64>,
+    pub(crate) buffered: BTreeMap<Text, u64>,
     /// Why the run was aborted.
     pub abort_reason: Option<String>,
     abort_cause: Option<Cause>,
     by_path: BTreeMap<Text, CallNumber>,
     /// In a rerun: the call that stands for each call of the original.
-    pub(super) by_origin: BTreeMap<usize, CallNumber>,
+    pub(crate) by_origin: BTreeMap<usize, CallNumber>,
     /// In a rerun: the message of a child that has stopped.
-    pub(super) stop_of_child: Option<String>,
-    pub(super) next_call: CallNumber,
+    pub(crate) stop_of_child: Option<String>,
+    pub(crate) next_call: CallNumber,
     /// Whether a pivot has succeeded.
-    pub(super) is_past_pivot: bool,
+    pub(crate) is_past_pivot: bool,
     /// When the function began, if that was later than the start of the run.
     pub began_at: Option<Timestamp>,
     /// The start of this generation, unless it is the first.
@@ -117,16 +117,16 @@ pub struct History {
     /// See [`Generation::received`].
     received_earlier: BTreeSet<Text>,
     /// The run that this one has joined.
-    pub(super) joined: Option<CoordinationId>,
+    pub(crate) joined: Option<CoordinationId>,
     /// The options, if the process that began the run had to complete them.
     pub options: Option<Arc<RunOptions>>,
-    pub(super) tickets: Tickets,
+    pub(crate) tickets: Tickets,
     /// The code that has last executed the run. Earlier releases did not record it.
-    pub(super) code: Option<Code>,
+    pub(crate) code: Option<Code>,
     /// The stores that the run is bound to.
-    pub(super) stores: StoreIdentities,
+    pub(crate) stores: StoreIdentities,
     /// The approximate size of the shared and the published values, and of the delivered messages.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
     /// The published values.
     pub streams: Streams,
     /// The errors of the function that have parked the run, or have caused its compensations.
@@ -180,7 +180,7 @@ impl History {
     }
 
     /// Adds the next message of the inbox. Returns whether the function must receive it.
-    pub(super) fn receive(&mut self, message: &Arc<Message>) -> bool {
+    pub(crate) fn receive(&mut self, message: &Arc<Message>) -> bool {
         self.inbox.push(Arc::clone(message));
         self.note_first(message)
     }
@@ -196,7 +196,7 @@ impl History {
 
     /// Whether a call's next attempt is waiting for a slot.
     pub fn is_queued(&self, call: CallNumber) -> bool {
-        self.tickets.is_waiting(crate::model::queue::Holder::Call(call))
+        self.tickets.is_waiting(crate::model::workflow::queue::Holder::Call(call))
     }
 
     fn note_first(&mut self, message: &Arc<Message>) -> bool {
@@ -218,7 +218,7 @@ impl History {
         }
     }
 
-    pub(super) fn apply(&mut self, entry: &Entry) {
+    pub(crate) fn apply(&mut self, entry: &Entry) {
         if let Entry::AttemptStarted { call, .. } = entry {
             self.tickets.unused.remove(call);
         }
@@ -382,12 +382,12 @@ impl History {
     }
 
     /// The messages that the function has not received, in order.
-    pub(super) fn undelivered(&self) -> impl Iterator<Item = &Arc<Message>> {
+    pub(crate) fn undelivered(&self) -> impl Iterator<Item = &Arc<Message>> {
         self.messages().filter(|(_, is_delivered)| !is_delivered).map(|(message, _)| message)
     }
 
     /// The reason for a cancellation that the function has not received.
-    pub(super) fn undelivered_cancellation(&self) -> Option<&str> {
+    pub(crate) fn undelivered_cancellation(&self) -> Option<&str> {
         self.undelivered().find_map(|message| match &message.body {
             MessageBody::Cancel { reason, .. } => Some(reason.as_str()),
             _ => None,
@@ -395,7 +395,7 @@ impl History {
     }
 
     /// Whether a cancellation has ended the run without its function.
-    pub(super) fn is_cancelled(&self) -> bool {
+    pub(crate) fn is_cancelled(&self) -> bool {
         matches!(self.abort_cause, Some(Cause::Cancelled | Cause::CancelledWhileParked))
     }
 

@@ -8,29 +8,29 @@ use std::sync::Arc;
 use super::boundary::{Job, RunEffect};
 use super::function::{Function, PendingJob};
 use super::history::History;
-use super::open::Activity;
 use super::rules::function::Rule;
+use super::steps::open_calls::Activity;
 use super::values::ValueIndex;
 use super::{Effects, Lifecycle, PAUSE, Phase, Workflow};
-use crate::model::history::{
-    CallKind, CallNumber, Cause, Completion, Entry, FUNCTION, HISTORY_VERSION,
-};
 use crate::model::outcome::Decision;
-use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::model::workflow::history::{
+    CallKind, CallNumber, Cause, Completion, Entry, FUNCTION, HISTORY_VERSION,
+};
+use crate::model::workflow::run::{Message, MessageBody, RunLog};
 use crate::protocol::{Effect, Machine};
 
 /// The reads that a run needs, and the one that is outstanding.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Reads {
+pub(crate) struct Reads {
     /// The highest number of messages that a notification has claimed since the latest read began.
     /// It is only a hint, so it causes one read.
     announced: u64,
     /// The number of messages that have been read.
     received: u64,
     /// The number of messages in this generation that have been checked for commands.
-    pub(super) scanned: usize,
+    pub(crate) scanned: usize,
     wants_messages: bool,
     wants_history: bool,
     /// When the outstanding read began, in the run's time, and whether it includes the history.
@@ -43,13 +43,13 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    pub(super) fn notified(&mut self, messages: u64) {
+    pub(crate) fn notified(&mut self, messages: u64) {
         self.announced = self.announced.max(messages);
     }
 
     /// Handles messages that came without a read. Returns whether they are the next ones, and may
     /// be used. Otherwise they are read.
-    pub(super) fn accept(&mut self, first: u64, count: usize, is_ready: bool) -> bool {
+    pub(crate) fn accept(&mut self, first: u64, count: usize, is_ready: bool) -> bool {
         let is_next = is_ready && first == self.received && self.outstanding.is_none();
         if is_next {
             self.received += count as u64;
@@ -60,51 +60,51 @@ impl Reads {
     }
 
     /// Requests a read of the inbox. If one is outstanding, the caller must ask again afterwards.
-    pub(super) fn want_messages(&mut self) {
+    pub(crate) fn want_messages(&mut self) {
         self.wants_messages |= self.outstanding.is_none();
     }
 
     /// Notes that the journal has at least one message that has not been read.
-    pub(super) fn expect_more(&mut self) {
+    pub(crate) fn expect_more(&mut self) {
         self.notified(self.received + 1);
     }
 
-    pub(super) fn want_history(&mut self) {
+    pub(crate) fn want_history(&mut self) {
         self.wants_history = true;
     }
 
-    pub(super) fn wants_history(&self) -> bool {
+    pub(crate) fn wants_history(&self) -> bool {
         self.wants_history
     }
 
     /// Whether a read is outstanding or needed.
-    pub(super) fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.outstanding.is_some()
             || self.wants_messages
             || self.wants_history
             || self.announced > self.received
     }
 
-    pub(super) fn is_current_at(&self, time: Timestamp) -> bool {
+    pub(crate) fn is_current_at(&self, time: Timestamp) -> bool {
         self.current_at.is_some_and(|at| at >= time)
     }
 
-    pub(super) fn retry_at(&self) -> Option<Timestamp> {
+    pub(crate) fn retry_at(&self) -> Option<Timestamp> {
         self.retry_at
     }
 
     /// The number of messages that have been read.
-    pub(super) fn received(&self) -> u64 {
+    pub(crate) fn received(&self) -> u64 {
         self.received
     }
 
     /// All messages that were sent before this time of the run have been read.
-    pub(super) fn current_at(&self) -> Option<Timestamp> {
+    pub(crate) fn current_at(&self) -> Option<Timestamp> {
         self.current_at
     }
 
     /// Starts a read if one is needed. `time` is the run's.
-    pub(super) fn begin(&mut self, now: Timestamp, time: Timestamp) -> Option<Effect> {
+    pub(crate) fn begin(&mut self, now: Timestamp, time: Timestamp) -> Option<Effect> {
         self.retry_at.take_if(|at| *at <= now);
         if self.outstanding.is_some() || self.retry_at.is_some() || !self.is_active() {
             return None;
@@ -116,7 +116,7 @@ impl Reads {
     }
 
     /// Ends the outstanding read. Returns its records, and whether they include the history.
-    pub(super) fn finish(
+    pub(crate) fn finish(
         &mut self,
         now: Timestamp,
         log: Option<Box<RunLog>>,
@@ -138,7 +138,7 @@ impl Reads {
 }
 
 impl Workflow {
-    pub(super) fn advance_reads(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn advance_reads(&mut self, now: Timestamp, effects: &mut Effects) {
         if self.is_closing {
             return;
         }
@@ -148,7 +148,7 @@ impl Workflow {
         }
     }
 
-    pub(super) fn read(&mut self, now: Timestamp, log: Option<Box<RunLog>>) {
+    pub(crate) fn read(&mut self, now: Timestamp, log: Option<Box<RunLog>>) {
         // Only a new owner can have added batches. This one waits until the engine drops it.
         let log = log
             .filter(|it| self.phase == Phase::Loading || it.summary.batches <= self.writes.batches);
@@ -160,7 +160,7 @@ impl Workflow {
         self.receive(messages);
     }
 
-    pub(super) fn receive(&mut self, messages: Vec<Arc<Message>>) {
+    pub(crate) fn receive(&mut self, messages: Vec<Arc<Message>>) {
         for message in messages {
             if Arc::make_mut(&mut self.history).receive(&message) {
                 self.execution.jobs.push(PendingJob::Message(message));
@@ -169,7 +169,7 @@ impl Workflow {
     }
 
     /// Records how the counts of buffered messages differ from those in the history.
-    pub(super) fn note_buffered(&mut self) {
+    pub(crate) fn note_buffered(&mut self) {
         let mut recorded = self.history.buffered.clone();
         let mut buffered = self.buffered.clone();
         buffered.retain(|(topic, count)| recorded.remove(topic) != Some(*count));
@@ -199,7 +199,7 @@ impl Workflow {
     }
 
     /// Continues a run that had no history, with the entries for an earlier release's records.
-    pub(super) fn converted(&mut self, mut entries: Vec<Entry>, next_call: CallNumber) {
+    pub(crate) fn converted(&mut self, mut entries: Vec<Entry>, next_call: CallNumber) {
         let converted = entries.len();
         let version = if self.heir.is_some() { self.history_version() } else { HISTORY_VERSION };
         entries.push(Entry::started(version, converted, next_call));
@@ -222,7 +222,7 @@ impl Workflow {
     }
 
     /// Handles the commands in the inbox, in order.
-    pub(super) fn handle_commands(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn handle_commands(&mut self, now: Timestamp, effects: &mut Effects) {
         let mut has_effect = false;
         self.reads.scanned = self.history.handled.max(self.reads.scanned);
         while let Some(message) = self.history.inbox.get(self.reads.scanned).cloned() {

@@ -3,8 +3,8 @@
 //! A run is one coordination with an append-only history and an inbox. The machine decides what
 //! runs next, and a worker runs it; `boundary` defines their interface. `history` computes the
 //! run's state from its entries, and `values` stores large values once. `function` activates the
-//! workflow function. `calls` starts its calls, `open` tracks them, `answers` handles their
-//! results, `attempts` has the rules for retries, and `failures` keeps the tracebacks.
+//! workflow function. `calls` starts its calls, `open_calls` tracks them, `answers` handles their
+//! results, `retries` has the rules for retries, and `failures` keeps the tracebacks.
 //! `inbox` reads messages and handles commands,
 //! `ending` compensates, suspends and finishes the run, and `status` describes it. `admission` has
 //! the journal's rules for its records, and `batches` builds them. `slots` waits in queues, with
@@ -27,82 +27,74 @@
 //! - A run is suspended or sealed only if it has read all its messages. The journal checks this.
 
 mod admission;
-mod answers;
-mod attempts;
 mod batches;
 mod boundary;
-mod calls;
-mod capacity;
 mod crashes;
-mod deadlocks;
 pub mod dispatch;
 mod ending;
-mod failures;
 mod function;
 mod generations;
 mod growth;
 mod history;
 mod inbox;
-mod open;
-mod pivots;
+mod queueing;
 mod rerun;
 mod restores;
 mod roles;
 pub mod rules;
-mod slots;
 mod status;
+mod steps;
 mod stores;
 mod streams;
 #[cfg(test)]
 mod tests;
-mod tickets;
 mod values;
 
 pub use admission::{Admission, admit};
-pub use attempts::Attempts;
 pub use boundary::{
     Activation, ActivationReply, Command, Compensated, Delays, Delivery, Job, NewCall, Outgoing,
     Policy, Purpose, RunEffect, RunInput, Sent, Task, TaskAnswer, Wait,
 };
-pub use capacity::{Capacity, Reserver};
-pub use deadlocks::{Examination, Findings, Need, Outline, SlotDeadlock, Stall};
-pub use failures::{FailedAttempt, Failures};
 pub use history::{Call, History};
+pub use queueing::capacity::{Capacity, Reserver};
+pub use queueing::deadlocks::{Examination, Findings, Need, Outline, SlotDeadlock, Stall};
 pub use rerun::{Answers, Original, children_of, digest_of, facts, plan};
 pub use roles::Role;
 pub use status::{NEEDS_CODE, parked_in, running_outcome};
+pub use steps::failures::{FailedAttempt, Failures};
+pub use steps::retries::Attempts;
 pub use streams::{Streams, published_in};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::capacity::Reservation;
 use self::crashes::Suspicion;
 use self::function::{Execution, Function, PendingJob};
 use self::growth::Growth;
 use self::inbox::Reads;
-use self::open::{Group, OpenCalls};
+use self::queueing::capacity::Reservation;
+use self::queueing::slots::Slots;
 use self::rules::function::Rule;
 use self::rules::lifecycle::{Rule as Lifecycle, State as Phase};
-use self::slots::Slots;
+use self::steps::open_calls::{Group, OpenCalls};
 use self::streams::ValueWrites;
 use self::values::ValueIndex;
 use super::lifecycle::began_at;
 use super::{Assignment, Effect, Header, Input, Machine, ProtocolError, View};
 use crate::model::event::CoordinationEvent;
-use crate::model::history::{
+use crate::model::ids::InstanceId;
+use crate::model::outcome::Outcome;
+use crate::model::record::{Durability, Record};
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{
     CallNumber, Entry, HISTORY_VERSION, HISTORY_VERSION_REMOTE, HISTORY_VERSION_RERUN,
     StoreIdentities, Stored,
 };
-use crate::model::ids::InstanceId;
-use crate::model::outcome::Outcome;
-use crate::model::queue::{Holder, QueueSpec, RunOptions};
-use crate::model::record::{Durability, Record};
-use crate::model::rerun::Inheritance;
-use crate::model::run::RunStatus;
-use crate::model::time::Timestamp;
-use crate::model::value::{Text, Value};
+use crate::model::workflow::queue::{Holder, QueueSpec, RunOptions};
+use crate::model::workflow::rerun::Inheritance;
+use crate::model::workflow::run::RunStatus;
 
 /// How long entries wait for a busy function, so that they can share a write with its next call.
 const WRITE_DELAY_MAX: Duration = Duration::from_millis(250);
@@ -277,7 +269,7 @@ struct Writes {
 
 /// The effects of one step, grouped by their position relative to the history's record.
 #[derive(Default)]
-struct Effects {
+pub(crate) struct Effects {
     /// Effects that depend on nothing unwritten.
     early: Vec<Effect>,
     /// Effects that must wait until the history is on disk.

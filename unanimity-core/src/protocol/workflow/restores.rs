@@ -5,12 +5,12 @@
 
 use super::Workflow;
 use super::status::RETRY_HINT;
-use crate::model::history::{Code, Entry, HISTORY_VERSION};
 use crate::model::notes::RESTORE_KEY;
+use crate::model::workflow::history::{Code, Entry, HISTORY_VERSION};
 
 impl Workflow {
     /// The code of this process, if it has any.
-    pub(super) fn own_code(&self) -> Option<Code> {
+    pub(crate) fn own_code(&self) -> Option<Code> {
         let fingerprint = self.suspicion.code.clone();
         let accepted_restore = self.history.code.as_ref().and_then(|it| it.accepted_restore);
         (self.has_code() && !fingerprint.is_empty())
@@ -25,7 +25,7 @@ impl Workflow {
     }
 
     /// Why this code must not continue the run, if it must not.
-    pub(super) fn reason_of_restore(&self) -> Option<String> {
+    pub(crate) fn reason_of_restore(&self) -> Option<String> {
         (self.pinned_code()?.0.fingerprint != self.suspicion.code).then(|| {
             format!(
                 "the run was restored from a backup that does not record this version of its code, \
@@ -36,7 +36,7 @@ impl Workflow {
     }
 
     /// A run without recorded code continues, as it did in earlier releases, but not silently.
-    pub(super) fn warning_of_restore(&self) -> Option<String> {
+    pub(crate) fn warning_of_restore(&self) -> Option<String> {
         let request = &self.assignment.request;
         (self.history.code.is_none() && request.metadata.get(RESTORE_KEY).is_some()).then(|| {
             format!(
@@ -48,14 +48,14 @@ impl Workflow {
     }
 
     /// Records the code that has replayed the run. That needs no record of its own.
-    pub(super) fn bind_code(&mut self) {
+    pub(crate) fn bind_code(&mut self) {
         if let Some(code) = self.own_code().filter(|it| Some(it) != self.history.code.as_ref()) {
             self.note_lazily(self.entry_of(code));
         }
     }
 
     /// Lets the code change, if an operator retries a run that is parked after a restore.
-    pub(super) fn accept_restore(&mut self) {
+    pub(crate) fn accept_restore(&mut self) {
         if let Some((code, restore)) = self.pinned_code()
             && self.was_parked()
             && self.reason_of_restore().is_some()

@@ -7,16 +7,16 @@
 use std::sync::Arc;
 
 use super::boundary::Job;
-use super::capacity::Reservation;
 use super::function::{Function, HANDOVER_WAIT};
-use super::open::Group;
+use super::queueing::capacity::Reservation;
 use super::rules::function::Rule;
+use super::steps::open_calls::Group;
 use super::{Effects, RunMachine, Suspension, Workflow};
-use crate::model::history::{Cause, Entry, HISTORY_VERSION_REMOTE};
-use crate::model::queue::{Holder, QueueSpec, RunOptions, Stage};
-use crate::model::run::{CANCEL_ID, RunState, RunStatus};
-use crate::model::sleep::{READY, WOKEN};
 use crate::model::time::Timestamp;
+use crate::model::workflow::history::{Cause, Entry, HISTORY_VERSION_REMOTE};
+use crate::model::workflow::queue::{Holder, QueueSpec, RunOptions, Stage};
+use crate::model::workflow::run::{CANCEL_ID, RunState, RunStatus};
+use crate::model::workflow::sleep::{READY, WOKEN};
 
 /// The relation of a process to a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,12 +32,12 @@ pub enum Role {
 }
 
 impl Workflow {
-    pub(super) fn has_code(&self) -> bool {
+    pub(crate) fn has_code(&self) -> bool {
         self.role == Role::Executor
     }
 
     /// Whether this process works on calls. Stopping those of an aborted run needs no code.
-    pub(super) fn advances_calls(&self) -> bool {
+    pub(crate) fn advances_calls(&self) -> bool {
         self.has_code() || self.history.abort_reason.is_some()
     }
 
@@ -69,19 +69,19 @@ impl Workflow {
     }
 
     /// Treats a start with another version of the definition like a start without one.
-    pub(super) fn check_options(&mut self) {
+    pub(crate) fn check_options(&mut self) {
         let is_outdated = self.has_code() && !self.has_begun() && self.is_request_outdated();
         self.options.is_remote |= is_outdated || self.history.options.is_some();
     }
 
     /// Asks the worker for the options of a remote start.
-    pub(super) fn resolve(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn resolve(&mut self, now: Timestamp, effects: &mut Effects) {
         if self.function.is_due(now) && !self.is_closing {
             effects.early.push(self.activate(Rule::Resolve, now, vec![Job::Resolve]));
         }
     }
 
-    pub(super) fn resolved(&mut self, options: Arc<RunOptions>) {
+    pub(crate) fn resolved(&mut self, options: Arc<RunOptions>) {
         let name = |options: &RunOptions| options.queue.as_ref().map(|queue| queue.name.clone());
         let has_new_key = options.key != self.options.key || options.succession.is_some();
         if has_new_key || name(&options) != name(&self.options) {
@@ -117,7 +117,7 @@ impl Workflow {
         (!needs_code).then_some((reason, sent_at))
     }
 
-    pub(super) fn advance_stewardship(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn advance_stewardship(&mut self, now: Timestamp, effects: &mut Effects) {
         if self.role != Role::Steward {
             return;
         }
@@ -145,7 +145,7 @@ impl Workflow {
     }
 
     /// The status of a run that is neither queued nor aborted, in a process without its code.
-    pub(super) fn status_without_code(&self, mut status: RunStatus) -> RunStatus {
+    pub(crate) fn status_without_code(&self, mut status: RunStatus) -> RunStatus {
         (status.parked, status.more_parked) = self.parked_calls();
         let needs_code = status.trouble().needs_code;
         if status.state != RunState::Parked && !self.has_begun() {
@@ -157,7 +157,7 @@ impl Workflow {
     }
 
     /// Whether the run must be suspended immediately, for another process.
-    pub(super) fn must_move(&self) -> bool {
+    pub(crate) fn must_move(&self) -> bool {
         let lacks_slot = self.suspension != Suspension::Never
             && self.slots.reservations.has(Reservation::Rejected)
             && !self.open.has(Group::Held);
@@ -169,7 +169,7 @@ impl Workflow {
     }
 
     /// The wake-up time of a run that [`Self::must_move`].
-    pub(super) fn move_time(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn move_time(&self, now: Timestamp) -> Option<Timestamp> {
         let is_in_queue = self.is_queued() && !self.options.is_remote;
         let is_unfinished = self.plain_cancellation().is_some()
             || self.open.next_pause_end().is_some()

@@ -3,21 +3,23 @@
 //! Invariant: a machine raises each alert once, unless an operator has intervened since.
 
 use super::function::Function;
-use super::open::{Activity, Group};
+use super::steps::open_calls::{Activity, Group};
 use super::{Effects, History, Workflow};
-use crate::model::history::{CallNumber, Completion, FUNCTION};
 use crate::model::outcome::{Outcome, OutcomeKind, TransactionState};
-use crate::model::run::{PARKED_LISTED, ParkedCall, RunLog, RunState, RunStatus, Trouble, call_id};
 use crate::model::size::shortened;
 use crate::model::step::{StepState, StepSummary};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::model::workflow::history::{CallNumber, Completion, FUNCTION};
+use crate::model::workflow::run::{
+    PARKED_LISTED, ParkedCall, RunLog, RunState, RunStatus, Trouble, call_id,
+};
 use crate::protocol::Effect;
 
 /// The prefix of the message of a run that this code cannot continue.
 pub const NEEDS_CODE: &str = "waits for other code: ";
 /// How an operator retries whatever is parked in a run.
-pub(super) const RETRY_HINT: &str = "call run.retry() or send the message 'unanimity.retry'";
+pub(crate) const RETRY_HINT: &str = "call run.retry() or send the message 'unanimity.retry'";
 /// The number of open calls that a status names.
 const CALLS_NAMED: usize = 5;
 /// The number of awaited topics, and of buffered ones, that a status names.
@@ -53,7 +55,7 @@ fn parked_call(history: &History, number: CallNumber) -> Option<ParkedCall> {
 
 impl Workflow {
     /// Why this code cannot continue the run.
-    pub(super) fn reason_to_hold(&self) -> Option<&str> {
+    pub(crate) fn reason_to_hold(&self) -> Option<&str> {
         if let Function::Parked { message, .. } = &self.function {
             return Some(message);
         }
@@ -64,18 +66,18 @@ impl Workflow {
     }
 
     /// Whether the run was parked when its status was last written.
-    pub(super) fn was_parked(&self) -> bool {
+    pub(crate) fn was_parked(&self) -> bool {
         self.status.state == RunState::Parked
     }
 
     /// The first parked calls, and the number of the others.
-    pub(super) fn parked_calls(&self) -> (Vec<ParkedCall>, usize) {
+    pub(crate) fn parked_calls(&self) -> (Vec<ParkedCall>, usize) {
         let first = self.open.of(Group::Parked).take(PARKED_LISTED);
         let more = self.open.count(Group::Parked).saturating_sub(PARKED_LISTED);
         (first.filter_map(|number| parked_call(&self.history, number)).collect(), more)
     }
 
-    pub(super) fn current_status(&self) -> RunStatus {
+    pub(crate) fn current_status(&self) -> RunStatus {
         let (kept, queue) = (self.status.kept, self.awaited_queue());
         if self.is_queued() {
             let (state, due) = (RunState::Queued, self.start_time());
@@ -122,7 +124,7 @@ impl Workflow {
     }
 
     /// Adds the fields that every status has. A new epoch alone is no reason for a record.
-    pub(super) fn completed_status(&self, status: RunStatus) -> RunStatus {
+    pub(crate) fn completed_status(&self, status: RunStatus) -> RunStatus {
         RunStatus {
             is_past_pivot: self.history.is_past_pivot,
             buffered: self.buffered.iter().take(TOPICS_NAMED).cloned().collect(),
@@ -176,7 +178,7 @@ impl Workflow {
         (if is_waiting { RunState::Waiting } else { RunState::Running }, None)
     }
 
-    pub(super) fn raise_alerts(&mut self, effects: &mut Effects) {
+    pub(crate) fn raise_alerts(&mut self, effects: &mut Effects) {
         if !self.has_code() {
             return;
         }
@@ -209,7 +211,7 @@ impl Workflow {
     }
 
     /// The progress of the run's only operation. With a completion, the run ends `now`.
-    pub(super) fn step_summary(
+    pub(crate) fn step_summary(
         &self,
         completion: Option<&Completion>,
         now: Timestamp,

@@ -6,10 +6,10 @@
 
 use super::Workflow;
 use super::status::RETRY_HINT;
-use crate::model::history::{Entry, HISTORY_VERSION, StoreIdentities};
 use crate::model::ids::StoreName;
-use crate::model::older_texts;
 use crate::model::time::Timestamp;
+use crate::model::workflow::history::{Entry, HISTORY_VERSION, StoreIdentities};
+use crate::model::workflow::older_texts;
 
 fn find(identities: &[(StoreName, Timestamp)], store: &StoreName) -> Option<Timestamp> {
     identities.iter().find(|(name, _)| name == store).map(|(_, at)| *at)
@@ -22,14 +22,14 @@ impl Workflow {
     }
 
     /// The stores of this service that are not those of the run.
-    pub(super) fn replacements(&self) -> impl Iterator<Item = &(StoreName, Timestamp)> {
+    pub(crate) fn replacements(&self) -> impl Iterator<Item = &(StoreName, Timestamp)> {
         self.stores
             .iter()
             .filter(|it| find(&self.history.stores, &it.0).is_some_and(|at| at != it.1))
     }
 
     /// The same stores, each with an explanation.
-    pub(super) fn other_stores(&self) -> impl Iterator<Item = (StoreName, String)> {
+    pub(crate) fn other_stores(&self) -> impl Iterator<Item = (StoreName, String)> {
         self.replacements().filter_map(|(store, at)| {
             let recorded = find(&self.history.stores, store)?;
             let message = format!(
@@ -42,7 +42,7 @@ impl Workflow {
     }
 
     /// Records the stores that the history does not know yet. They need no record of their own.
-    pub(super) fn bind_stores(&mut self) {
+    pub(crate) fn bind_stores(&mut self) {
         let known = &self.history.stores;
         let new = || self.stores.iter().filter(|(store, _)| find(known, store).is_none());
         if new().next().is_some() {
@@ -51,7 +51,7 @@ impl Workflow {
     }
 
     /// Adopts this service's stores, if an operator retries a run that is parked because of them.
-    pub(super) fn rebind_stores(&mut self) {
+    pub(crate) fn rebind_stores(&mut self) {
         // The operator must have seen exactly this replacement.
         let is_shown = self.replacements().any(|store| match &self.status.trouble {
             Some(trouble) => trouble.other_stores.contains(store),
@@ -62,7 +62,7 @@ impl Workflow {
         }
     }
 
-    pub(super) fn binding(&self, stores: StoreIdentities) -> Entry {
+    pub(crate) fn binding(&self, stores: StoreIdentities) -> Entry {
         let version = self.history.version.unwrap_or(HISTORY_VERSION);
         let options = self.history.options.clone();
         Entry::Started { version, converted: 0, next_call: 0, options, stores, code: None }

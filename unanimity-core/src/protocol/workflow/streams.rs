@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use super::boundary::Command;
 use super::{Phase, Workflow};
-use crate::model::history::{CallNumber, Entry, Publication};
-use crate::model::run::RunLog;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{CallNumber, Entry, Publication};
+use crate::model::workflow::run::RunLog;
 
 /// A new generation keeps the values of its predecessor, and older ones up to these totals.
 const VALUES_KEPT: usize = 1_000;
@@ -44,11 +44,11 @@ impl Streams {
     }
 
     /// The values that earlier generations have published, in order.
-    pub(super) fn carried(&self) -> impl Iterator<Item = &Publication> {
+    pub(crate) fn carried(&self) -> impl Iterator<Item = &Publication> {
         self.values.iter().filter(|(_, is_carried)| *is_carried).map(|(value, _)| &**value)
     }
 
-    pub(super) fn push(&mut self, value: &Arc<Publication>, is_carried: bool) {
+    pub(crate) fn push(&mut self, value: &Arc<Publication>, is_carried: bool) {
         let length = self.lengths.entry(value.stream.clone()).or_default();
         if value.position > *length {
             *length = value.position;
@@ -61,7 +61,7 @@ impl Streams {
     }
 
     /// The values that the next generation keeps, in order. Each stream keeps its latest.
-    pub(super) fn to_carry(&self) -> Vec<Entry> {
+    pub(crate) fn to_carry(&self) -> Vec<Entry> {
         let (mut kept, mut streams, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
         for (index, (value, is_carried)) in self.values.iter().rev().enumerate() {
             bytes += value.value.json_size_bound();
@@ -76,7 +76,7 @@ impl Streams {
 
     /// Removes the commands of a replay whose values are recorded. If changed code has shifted a
     /// stream's values, its further ones are removed too, because they may be repeats.
-    pub(super) fn skip_recorded(&self, commands: &mut Vec<Command>) {
+    pub(crate) fn skip_recorded(&self, commands: &mut Vec<Command>) {
         let mut recorded = self.by_function.clone();
         commands.retain(|command| {
             let Command::Publish(stream, value) = command else { return true };
@@ -109,13 +109,13 @@ pub fn published_in<'a>(log: &'a RunLog, stream: &str) -> Vec<&'a Publication> {
 
 /// Lets the values of steps share records: those that arrive during a write wait for its end.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ValueWrites {
-    pub(super) has_unwritten: bool,
-    pub(super) is_writing: bool,
+pub(crate) struct ValueWrites {
+    pub(crate) has_unwritten: bool,
+    pub(crate) is_writing: bool,
 }
 
 impl Workflow {
-    pub(super) fn publication(
+    pub(crate) fn publication(
         &self,
         (stream, value): (Text, Value),
         source: Option<(CallNumber, Text, u32)>,
@@ -125,7 +125,7 @@ impl Workflow {
     }
 
     /// Appends a value, unless the attempt that has published it is over.
-    pub(super) fn step_published(
+    pub(crate) fn step_published(
         &mut self,
         (call, attempt): (CallNumber, u32),
         item: (Text, Value),

@@ -10,9 +10,9 @@ mod storage;
 use std::collections::VecDeque;
 
 use super::*;
-use crate::model::history::{Completion, FUNCTION, Target};
 use crate::model::request::{CoordinationRequest, RequestParts};
-use crate::model::run::{CANCEL_ID, Message, MessageBody, RunLog, RunState};
+use crate::model::workflow::history::{Completion, FUNCTION, Target};
+use crate::model::workflow::run::{CANCEL_ID, Message, MessageBody, RunLog, RunState};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -277,7 +277,7 @@ fn a_call_is_parked_after_five_crashes_until_an_operator_or_new_code_retries_it(
 fn an_isolation_ends_when_the_outcome_is_recorded_even_if_the_function_is_busy() {
     for answer in [TaskAnswer::Completed(Completion::Returned(7.into()), None), error(false)] {
         let mut run = Run::start(policy(None));
-        for _ in 0..attempts::ISOLATED_FROM {
+        for _ in 0..steps::retries::ISOLATED_FROM {
             run.take_over();
         }
         run.step(Input::Run(RunInput::Woken));

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::model::history::{Definition, Entry, Stored, ValueNumber};
 use crate::model::value::{Text, Typed, Value};
+use crate::model::workflow::history::{Definition, Entry, Stored, ValueNumber};
 
 /// Smaller values cost less to repeat than to refer to.
 const SHARED_BYTES_MIN: usize = 512;
@@ -32,7 +32,7 @@ pub struct Values {
 }
 
 impl Values {
-    pub(super) fn define(&mut self, definition: &Definition) {
+    pub(crate) fn define(&mut self, definition: &Definition) {
         self.bytes += match definition {
             Definition::Whole(value) | Definition::Collection { rest: value, .. } => weight(value),
             Definition::Text { rest, .. } => rest.len(),
@@ -42,23 +42,23 @@ impl Values {
     }
 
     /// Whether no definition has been dropped.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         !self.is_incomplete
     }
 
     /// The approximate size of the definitions in memory.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Drops all definitions. They can be read from the journal again.
-    pub(super) fn drop_all(&mut self) {
+    pub(crate) fn drop_all(&mut self) {
         self.definitions.iter_mut().rev().take_while(|it| it.is_some()).for_each(|it| *it = None);
         (self.bytes, self.is_incomplete) = (0, true);
     }
 
     /// Restores the dropped definitions from an earlier state of the same history.
-    pub(super) fn restore(&mut self, read: Self) {
+    pub(crate) fn restore(&mut self, read: Self) {
         for (own, read) in self.definitions.iter_mut().zip(read.definitions) {
             *own = read;
         }
@@ -136,7 +136,7 @@ fn earlier(reference: ValueNumber, own: ValueNumber) -> Option<ValueNumber> {
 
 /// Finds the values that a run has already stored.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ValueIndex {
+pub(crate) struct ValueIndex {
     numbers: BTreeMap<Digest, ValueNumber>,
     /// The digest of each value, by number.
     digests: Vec<Digest>,
@@ -146,7 +146,7 @@ pub(super) struct ValueIndex {
 
 impl ValueIndex {
     /// Indexes the values of a history that was read from the journal.
-    pub(super) fn of(values: &Values) -> Self {
+    pub(crate) fn of(values: &Values) -> Self {
         let mut index = Self::default();
         // The latest string, which the next one usually extends.
         let mut latest: Option<(ValueNumber, Value)> = None;
@@ -215,7 +215,7 @@ impl ValueIndex {
     }
 
     /// Returns the stored form of a value, and adds the definitions that it needs to `entries`.
-    pub(super) fn store(&mut self, value: &Value, entries: &mut Vec<Entry>) -> Stored {
+    pub(crate) fn store(&mut self, value: &Value, entries: &mut Vec<Entry>) -> Stored {
         if is_large(value) {
             Stored::Shared(self.share(value, entries))
         } else {
@@ -345,13 +345,13 @@ fn fits(value: &Value, left: &mut usize) -> bool {
 }
 
 /// The approximate size of a value in bytes.
-pub(super) fn weight(value: &Value) -> usize {
+pub(crate) fn weight(value: &Value) -> usize {
     let mut left = usize::MAX;
     fits(value, &mut left);
     usize::MAX - left
 }
 
-pub(super) fn digest(value: &Value) -> Digest {
+pub(crate) fn digest(value: &Value) -> Digest {
     match value {
         Value::List(_) | Value::Map(_) => items(value)
             .fold(empty_digest(value), |running, (key, item)| with_item(&running, key, item)),

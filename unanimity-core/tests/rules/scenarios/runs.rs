@@ -17,19 +17,21 @@
 use std::fmt::{Debug, Write as _};
 use std::sync::Arc;
 
-use unanimity_core::model::dispatcher::{queue_id, schedule_id};
-use unanimity_core::model::history::{Completion, Target};
 use unanimity_core::model::ids::{CoordinationId, InstanceId};
 use unanimity_core::model::notes::RUN_KEY;
-use unanimity_core::model::queue::{
-    Claim, Declaration, Limits, Report, RunOptions, Signature, Stage, Succession,
-};
 use unanimity_core::model::record::Record;
 use unanimity_core::model::request::CoordinationRequest;
-use unanimity_core::model::run::{Message, MessageBody, RunLog, RunStatus};
-use unanimity_core::model::schedule::{Missed, Plan, ScheduleCommand, ScheduleDefinition, Times};
 use unanimity_core::model::time::Timestamp;
 use unanimity_core::model::value::Value;
+use unanimity_core::model::workflow::dispatcher::{queue_id, schedule_id};
+use unanimity_core::model::workflow::history::{Completion, Target};
+use unanimity_core::model::workflow::queue::{
+    Claim, Declaration, Limits, Report, RunOptions, Signature, Stage, Succession,
+};
+use unanimity_core::model::workflow::run::{Message, MessageBody, RunLog, RunStatus};
+use unanimity_core::model::workflow::schedule::{
+    Missed, Plan, ScheduleCommand, ScheduleDefinition, Times,
+};
 use unanimity_core::protocol::workflow::dispatch::{Dispatcher, Roster, Schedule};
 use unanimity_core::protocol::workflow::{
     ActivationReply, Command, Delivery, Job, NewCall, Outgoing, Policy, RunEffect, RunInput,

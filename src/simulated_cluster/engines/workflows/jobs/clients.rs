@@ -17,15 +17,17 @@ use super::{INTERVAL, Jobs, Kind, MESSAGES, SCHEDULE, STORE, WORKFLOW};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::engine::{Coordinator, EngineError};
-use crate::model::dispatcher::{queue_id, schedule_id};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::notes::OPTIONS_KEY;
-use crate::model::queue::{Change, Control, Declaration, Limits, QueueSpec, Rate, RunOptions};
 use crate::model::request::RequestParts;
-use crate::model::run::{CANCEL_ID, MessageBody};
-use crate::model::schedule::{Missed, Plan, ScheduleCommand, ScheduleDefinition, Times};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::model::workflow::dispatcher::{queue_id, schedule_id};
+use crate::model::workflow::queue::{
+    Change, Control, Declaration, Limits, QueueSpec, Rate, RunOptions,
+};
+use crate::model::workflow::run::{CANCEL_ID, MessageBody};
+use crate::model::workflow::schedule::{Missed, Plan, ScheduleCommand, ScheduleDefinition, Times};
 
 /// How long the producers have to free all slots, if no worker is left.
 const WITHOUT_WORKERS: Duration = Duration::from_secs(40);

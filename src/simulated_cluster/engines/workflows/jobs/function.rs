@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use super::super::function::TOPIC;
 use super::{Kind, MESSAGES};
-use crate::model::history::{CallKind, Completion, Event, Target};
 use crate::model::notes::WORKFLOW_KEY;
-use crate::model::queue::QueueSpec;
 use crate::model::request::CoordinationRequest;
-use crate::model::run::MessageBody;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{CallKind, Completion, Event, Target};
+use crate::model::workflow::queue::QueueSpec;
+use crate::model::workflow::run::MessageBody;
 use crate::protocol::workflow::{
     ActivationReply, Command, Delays, Delivery, History, Job, NewCall, Policy, Wait,
 };

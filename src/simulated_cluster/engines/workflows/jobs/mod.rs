@@ -13,10 +13,10 @@ mod worker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-use crate::model::history::CallNumber;
 use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::queue::{QueueSpec, RunOptions, Succession};
 use crate::model::time::Timestamp;
+use crate::model::workflow::history::CallNumber;
+use crate::model::workflow::queue::{QueueSpec, RunOptions, Succession};
 
 pub(super) use worker::stores;
 

@@ -14,11 +14,11 @@ use super::{Jobs, STORE};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::engine::{Coordinator, NamedStore};
-use crate::model::dispatcher::OTHER_WORKFLOWS;
-use crate::model::history::{CallKind, CallNumber, Completion};
 use crate::model::ids::StoreName;
-use crate::model::queue::{QueueSpec, RunOptions};
 use crate::model::value::Text;
+use crate::model::workflow::dispatcher::OTHER_WORKFLOWS;
+use crate::model::workflow::history::{CallKind, CallNumber, Completion};
+use crate::model::workflow::queue::{QueueSpec, RunOptions};
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
 use crate::protocol::workflow::{
     Activation, ActivationReply, History, Job, Purpose, Task, TaskAnswer,

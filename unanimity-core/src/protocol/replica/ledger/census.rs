@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use super::super::Replica;
 use super::super::command::Coordination;
-use crate::model::census::{CensusQuery, RunCount, RunFacts};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
-use crate::model::queue::QueueLoad;
 use crate::model::record::Record;
-use crate::model::run::{MessageBody, RunState, RunStatus};
+use crate::model::workflow::census::{CensusQuery, RunCount, RunFacts};
+use crate::model::workflow::queue::QueueLoad;
+use crate::model::workflow::run::{MessageBody, RunState, RunStatus};
 
 impl Coordination {
     /// What the owner of a run has last reported.

@@ -11,9 +11,9 @@ use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
 use crate::model::request::CoordinationType;
-use crate::model::sleep::ASLEEP;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::model::workflow::sleep::ASLEEP;
 
 fn identity_id() -> CoordinationId {
     CoordinationId::new(IDENTITY).expect("the constant is a valid id")

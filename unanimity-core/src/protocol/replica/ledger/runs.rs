@@ -8,9 +8,9 @@ use std::sync::Arc;
 use super::super::command::{Answer, Coordination};
 use super::{Ledger, LogPoint};
 use crate::model::record::Record;
-use crate::model::run::{Kept, RunSummary};
-use crate::model::sleep::{WOKEN, wake_key};
 use crate::model::time::Timestamp;
+use crate::model::workflow::run::{Kept, RunSummary};
+use crate::model::workflow::sleep::{WOKEN, wake_key};
 use crate::protocol::workflow::{Admission, admit};
 
 impl Coordination {

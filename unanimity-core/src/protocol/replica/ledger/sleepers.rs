@@ -1,5 +1,5 @@
 //! Suspended workflow runs. They are archived like finished coordinations, and looked up by their
-//! keys, which sort by wake-up time (`model::sleep`).
+//! keys, which sort by wake-up time (`model::workflow::sleep`).
 //!
 //! Invariant: the set of due runs does not depend on which runs are archived.
 
@@ -10,11 +10,11 @@ use super::super::Replica;
 use super::super::archive::{Owners, Sleeper};
 use super::super::command::Coordination;
 use super::Ledger;
-use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
-use crate::model::sleep::{ASLEEP, READY, WOKEN_MAX, due_keys, store_in_key, wake_key};
 use crate::model::time::Timestamp;
+use crate::model::workflow::dispatcher;
+use crate::model::workflow::sleep::{ASLEEP, READY, WOKEN_MAX, due_keys, store_in_key, wake_key};
 
 impl Ledger {
     /// The runs of these stores that are due to wake up, at most [`WOKEN_MAX`] per store.

@@ -3,7 +3,7 @@
 //! Invariant: the latest pause or resumption, and the latest override or its clearing, are always
 //! kept, so the state follows from the list alone.
 
-use crate::model::queue::{Change, Control, Limits};
+use crate::model::workflow::queue::{Change, Control, Limits};
 
 /// The number of recent changes that are kept for operators.
 const KEPT: usize = 20;

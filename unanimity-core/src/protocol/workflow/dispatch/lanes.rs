@@ -8,9 +8,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::ids::CoordinationId;
-use crate::model::queue::{Member, QueueEntry, Stage, TicketId, TicketNumber};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
+use crate::model::workflow::queue::{Member, QueueEntry, Stage, TicketId, TicketNumber};
 use crate::protocol::include;
 
 type Rank = (Reverse<(bool, i32)>, Timestamp, u64, TicketId);

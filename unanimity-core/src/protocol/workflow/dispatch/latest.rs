@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::ids::CoordinationId;
-use crate::model::queue::{Claim, Member, QueueEntry, Stage, TicketNumber};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
+use crate::model::workflow::queue::{Claim, Member, QueueEntry, Stage, TicketNumber};
 
 /// The number of these tickets. No run uses it.
 const NUMBER: TicketNumber = TicketNumber::MAX;

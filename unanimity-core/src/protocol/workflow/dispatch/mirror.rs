@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use super::queue::Queue;
 use super::{Rules, handled_in};
 use crate::model::ids::CoordinationId;
-use crate::model::run::{Kept, RunLog};
+use crate::model::workflow::run::{Kept, RunLog};
 
 /// The state in a prefix of a queue's history.
 #[derive(Debug, Default)]

@@ -25,7 +25,7 @@ mod timetable;
 mod watchdog;
 
 pub use mirror::QueueMirror;
-pub(super) use occupancy::{Limit, Occupancy};
+pub(crate) use occupancy::{Limit, Occupancy};
 pub use queue::{load_of_queue, position_in_queue};
 pub use registry::Roster;
 pub use schedule::{Schedule, run_of_schedule};
@@ -41,13 +41,13 @@ use super::boundary::{Outgoing, RunEffect, RunInput, Sent};
 use super::ending::WAKE_AT_MAX;
 use super::inbox::Reads;
 use super::{Lifecycle, PAUSE, Phase, RunMachine, Settings, Suspension, batches, running_outcome};
-use crate::model::dispatcher::{QUEUE, REGISTRY};
-use crate::model::history::{Entry, HISTORY_VERSION};
 use crate::model::ids::InstanceId;
 use crate::model::record::{Durability, Record};
-use crate::model::run::{Kept, Message, MessageBody, RunLog, RunStatus};
-use crate::model::sleep::READY;
 use crate::model::time::Timestamp;
+use crate::model::workflow::dispatcher::{QUEUE, REGISTRY};
+use crate::model::workflow::history::{Entry, HISTORY_VERSION};
+use crate::model::workflow::run::{Kept, Message, MessageBody, RunLog, RunStatus};
+use crate::model::workflow::sleep::READY;
 use crate::protocol::{Assignment, Effect, Header, Input, Machine, ProtocolError, View};
 
 /// The idle time before a suspension grows with the state, as does the cost of loading it.

@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::queue::Queue;
 use super::{Roster, restored};
-use crate::model::queue::{Limits, Stage, TicketId, TicketNumber};
-use crate::model::run::RunLog;
 use crate::model::value::Text;
+use crate::model::workflow::queue::{Limits, Stage, TicketId, TicketNumber};
+use crate::model::workflow::run::RunLog;
 
 /// A set of slots in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in super::super) enum Limit {
+pub(crate) enum Limit {
     /// Those of `max_running`.
     Running,
     /// Those of `max_per_key`, for this key.
@@ -23,21 +23,21 @@ pub(in super::super) enum Limit {
 
 /// The tickets of a queue.
 #[derive(Debug, Default)]
-pub(in super::super) struct Occupancy {
+pub(crate) struct Occupancy {
     /// The waiting tickets, each with the limits that apply to it.
     waiting: BTreeMap<TicketId, Vec<Limit>>,
     /// The holders of each limit that is reached, unless one of them is being replaced.
-    pub(in super::super) full: BTreeMap<Limit, Vec<TicketId>>,
+    pub(crate) full: BTreeMap<Limit, Vec<TicketId>>,
     /// Those that are reached only until an operator clears an override.
-    pub(in super::super) overridden: BTreeSet<Limit>,
+    pub(crate) overridden: BTreeSet<Limit>,
 }
 
 impl Occupancy {
     /// Stands for the first waiting ticket of a run.
-    pub(in super::super) const ANY_TICKET: TicketNumber = TicketNumber::MAX;
+    pub(crate) const ANY_TICKET: TicketNumber = TicketNumber::MAX;
 
     /// Reads the records of a queue.
-    pub(in super::super) fn of(log: &RunLog, roster: &Roster) -> Self {
+    pub(crate) fn of(log: &RunLog, roster: &Roster) -> Self {
         let (queue, mut this, mut replaced) =
             (restored::<Queue>(log), Self::default(), BTreeSet::new());
         let workflows: BTreeSet<_> = queue.members().map(|(_, it)| &it.claim.workflow).collect();
@@ -77,15 +77,12 @@ impl Occupancy {
     }
 
     /// The limits that are reached, and apply to a waiting ticket. They may be repeated.
-    pub(in super::super) fn awaited_limits(&self) -> impl Iterator<Item = &Limit> {
+    pub(crate) fn awaited_limits(&self) -> impl Iterator<Item = &Limit> {
         self.waiting.values().flatten().filter(|it| self.full.contains_key(it))
     }
 
     /// The limits that keep a ticket waiting.
-    pub(in super::super) fn limits_of(
-        &self,
-        ticket: &TicketId,
-    ) -> impl Iterator<Item = &Limit> + use<'_> {
+    pub(crate) fn limits_of(&self, ticket: &TicketId) -> impl Iterator<Item = &Limit> + use<'_> {
         let is_any = ticket.1 == Self::ANY_TICKET;
         let first = (ticket.0.clone(), if is_any { 0 } else { ticket.1 });
         let found = self.waiting.range(first..=ticket.clone()).next();

@@ -16,15 +16,15 @@ use super::controls::Controls;
 use super::lanes::{Class, Lanes};
 use super::latest::LatestRuns;
 use super::{Roster, Rules, restored};
-use crate::model::history::Entry;
 use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::queue::{
+use crate::model::time::Timestamp;
+use crate::model::value::Text;
+use crate::model::workflow::history::Entry;
+use crate::model::workflow::queue::{
     Claim, Declaration, Limits, Member, Notice, QueueEntry, QueueLoad, Rate, Report, Stage,
     TicketId,
 };
-use crate::model::run::{CANCEL_ID, Message, MessageBody, RunLog, RunState, RunStatus};
-use crate::model::time::Timestamp;
-use crate::model::value::Text;
+use crate::model::workflow::run::{CANCEL_ID, Message, MessageBody, RunLog, RunState, RunStatus};
 
 /// A snapshot follows when the history has this many entries per item of the state.
 const ENTRIES_PER_ITEM: usize = 8;

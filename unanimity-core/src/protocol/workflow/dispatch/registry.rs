@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Rules, restored};
-use crate::model::history::Entry;
 use crate::model::ids::InstanceId;
-use crate::model::queue::{Declaration, QueueEntry, Signature};
-use crate::model::run::{Message, MessageBody, RunLog, RunState, RunStatus};
-use crate::model::schedule::{REMOTE_ARGUMENTS, ScheduleDefinition};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::Entry;
+use crate::model::workflow::queue::{Declaration, QueueEntry, Signature};
+use crate::model::workflow::run::{Message, MessageBody, RunLog, RunState, RunStatus};
+use crate::model::workflow::schedule::{REMOTE_ARGUMENTS, ScheduleDefinition};
 
 /// From this number of instances on, those that have exited are removed.
 const INSTANCES_UNCHECKED: usize = 8;

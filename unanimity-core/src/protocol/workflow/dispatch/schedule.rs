@@ -11,14 +11,16 @@ use super::super::boundary::{Outgoing, Sent};
 use super::super::rules::schedule::{Rule, State};
 use super::timetable::Timetable;
 use super::{Roster, Rules, restored};
-use crate::model::history::Entry;
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::notes::{SCHEDULE_KEY, TIME_PARAMETER_KEY};
 use crate::model::request::CoordinationRequest;
-use crate::model::run::{Message, MessageBody, RunLog, RunState, RunStatus};
-use crate::model::schedule::{Missed, ScheduleCommand, ScheduleDefinition, ScheduleState, Times};
 use crate::model::time::Timestamp;
 use crate::model::value::{Typed, Value};
+use crate::model::workflow::history::Entry;
+use crate::model::workflow::run::{Message, MessageBody, RunLog, RunState, RunStatus};
+use crate::model::workflow::schedule::{
+    Missed, ScheduleCommand, ScheduleDefinition, ScheduleState, Times,
+};
 
 /// A time counts as missed after this delay, or after half of the time until the next one.
 const DELAY_MAX: Duration = Duration::from_secs(60);

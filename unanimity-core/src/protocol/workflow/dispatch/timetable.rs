@@ -7,8 +7,8 @@ use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Year};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
-use crate::model::schedule::Times;
 use crate::model::time::Timestamp;
+use crate::model::workflow::schedule::Times;
 
 const SECOND: i64 = 1_000_000;
 

@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::boundary::RunEffect;
 use crate::model::ids::StoreName;
-use crate::model::queue::{Holder, QueueSpec};
 use crate::model::value::Text;
+use crate::model::workflow::queue::{Holder, QueueSpec};
 use crate::protocol::Effect;
+use crate::protocol::workflow::boundary::RunEffect;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reservation {
+pub(crate) enum Reservation {
     Requested,
     Rejected,
     Granted,
@@ -21,16 +21,16 @@ pub(super) enum Reservation {
 
 /// The reservations of one run.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Reservations {
+pub(crate) struct Reservations {
     by_holder: BTreeMap<Holder, (u64, Reservation)>,
     count: u64,
     /// The effects that the machine has not returned yet.
-    pub(super) effects: Vec<Effect>,
+    pub(crate) effects: Vec<Effect>,
 }
 
 impl Reservations {
     /// Requests a reservation if the queue needs one. Returns whether the work may start.
-    pub(super) fn reserve(&mut self, holder: Holder, queue: &QueueSpec) -> bool {
+    pub(crate) fn reserve(&mut self, holder: Holder, queue: &QueueSpec) -> bool {
         let Some(most) = queue.limits.max_per_process else { return true };
         let (_, state) = self.by_holder.entry(holder).or_insert_with(|| {
             self.count += 1;
@@ -44,24 +44,24 @@ impl Reservations {
         *state == Reservation::Granted
     }
 
-    pub(super) fn vacate(&mut self, holder: Holder) {
+    pub(crate) fn vacate(&mut self, holder: Holder) {
         if let Some((number, _)) = self.by_holder.remove(&holder) {
             self.effects.push(Effect::Run(RunEffect::Vacate(number)));
         }
     }
 
     /// Applies a response, and returns the holder unless the reservation has ended.
-    pub(super) fn responded(&mut self, number: u64, is_granted: bool) -> Option<Holder> {
+    pub(crate) fn responded(&mut self, number: u64, is_granted: bool) -> Option<Holder> {
         let (holder, (_, state)) = self.by_holder.iter_mut().find(|(_, it)| it.0 == number)?;
         *state = if is_granted { Reservation::Granted } else { Reservation::Rejected };
         Some(*holder)
     }
 
-    pub(super) fn has(&self, state: Reservation) -> bool {
+    pub(crate) fn has(&self, state: Reservation) -> bool {
         self.by_holder.values().any(|it| it.1 == state)
     }
 
-    pub(super) fn is_waiting(&self, holder: Holder) -> bool {
+    pub(crate) fn is_waiting(&self, holder: Holder) -> bool {
         self.by_holder.get(&holder).is_some_and(|it| it.1 != Reservation::Granted)
     }
 }

@@ -13,15 +13,15 @@ use std::iter::successors;
 
 use serde::{Deserialize, Serialize};
 
-use super::dispatch::{Limit, Occupancy, Roster};
-use super::history::{Call, History};
-use crate::model::history::{CallNumber, FUNCTION};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
-use crate::model::queue::{Holder, Stage, Ticket, TicketId};
-use crate::model::run::{MessageBody, RunLog, RunState, RunSummary};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
+use crate::model::workflow::history::{CallNumber, FUNCTION};
+use crate::model::workflow::queue::{Holder, Stage, Ticket, TicketId};
+use crate::model::workflow::run::{MessageBody, RunLog, RunState, RunSummary};
+use crate::protocol::workflow::dispatch::{Limit, Occupancy, Roster};
+use crate::protocol::workflow::history::{Call, History};
 
 /// Records that an examination needs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

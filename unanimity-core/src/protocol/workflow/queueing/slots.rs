@@ -6,46 +6,46 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::boundary::{Outgoing, RunEffect, Sent};
 use super::capacity::Reservations;
-use super::function::Function;
-use super::open::{Activity, Group};
-use super::{Effects, PAUSE, Phase, Start, Workflow};
-use crate::model::dispatcher::{KEYS_PREFIX, queue_id};
-use crate::model::history::{CallNumber, Entry};
 use crate::model::notes::WORKFLOW_KEY;
-use crate::model::queue::{
-    Claim, Holder, Limits, Notice, QueueSpec, Report, Stage, Ticket, TicketNumber,
-};
-use crate::model::run::MessageBody;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::dispatcher::{KEYS_PREFIX, queue_id};
+use crate::model::workflow::history::{CallNumber, Entry};
+use crate::model::workflow::queue::{
+    Claim, Holder, Limits, Notice, QueueSpec, Report, Stage, Ticket, TicketNumber,
+};
+use crate::model::workflow::run::MessageBody;
 use crate::protocol::Effect;
+use crate::protocol::workflow::boundary::{Outgoing, RunEffect, Sent};
+use crate::protocol::workflow::function::Function;
+use crate::protocol::workflow::steps::open_calls::{Activity, Group};
+use crate::protocol::workflow::{Effects, PAUSE, Phase, Start, Workflow};
 
 /// What a machine knows about the queues of its run, besides the tickets in the history.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Slots {
+pub(crate) struct Slots {
     /// The queue of the run's request, with the limits that this process declares for it.
-    pub(super) declared_queue: Option<QueueSpec>,
+    pub(crate) declared_queue: Option<QueueSpec>,
     /// The queue of the workflow's definition in this process.
-    pub(super) workflow_queue: Option<QueueSpec>,
+    pub(crate) workflow_queue: Option<QueueSpec>,
     /// The key parameter of that definition; empty if it has none.
-    pub(super) key_parameter: Option<Text>,
+    pub(crate) key_parameter: Option<Text>,
     /// The queue of the latest step that had one. Its release tells the queue the current limits.
     step_queue: Option<QueueSpec>,
-    pub(super) reservations: Reservations,
+    pub(crate) reservations: Reservations,
     /// For each queue with `max_per_process`: that limit, and the calls that may not request a slot
     /// yet, because the run could not use it.
     held_back: BTreeMap<Text, (usize, VecDeque<CallNumber>)>,
     /// The outstanding reports.
-    pub(super) reports: Vec<(TicketNumber, Stage)>,
+    pub(crate) reports: Vec<(TicketNumber, Stage)>,
     /// When the reports, or the last messages of a sealed run, are sent again.
-    pub(super) retry_at: Option<Timestamp>,
+    pub(crate) retry_at: Option<Timestamp>,
 }
 
 impl Workflow {
     /// Whether the function may not be called yet.
-    pub(super) fn is_queued(&self) -> bool {
+    pub(crate) fn is_queued(&self) -> bool {
         let (options, history) = (&self.options, &self.history);
         let has_delay = options.succession.is_some() || options.start_at.is_some();
         (options.queue.is_some() || has_delay || options.is_remote)
@@ -55,7 +55,7 @@ impl Workflow {
     }
 
     /// The start time, while the run is waiting for it.
-    pub(super) fn start_time(&self) -> Option<Timestamp> {
+    pub(crate) fn start_time(&self) -> Option<Timestamp> {
         let tickets = &self.history.tickets;
         let is_in_queue = || tickets.is_waiting(Holder::Key) || tickets.of(Holder::Run).is_some();
         self.options.start_at.filter(|_| self.is_queued() && !is_in_queue())
@@ -69,7 +69,7 @@ impl Workflow {
     }
 
     /// The name of a queue in which the run is waiting.
-    pub(super) fn awaited_queue(&self) -> Option<Text> {
+    pub(crate) fn awaited_queue(&self) -> Option<Text> {
         let step = self.open.of(Group::Queued).next().map(Holder::Call);
         let mut holders = [Holder::Key, Holder::Run, Holder::Resumption].into_iter().chain(step);
         let tickets = &self.history.tickets;
@@ -92,14 +92,14 @@ impl Workflow {
         !self.history.tickets.is_waiting(holder)
     }
 
-    pub(super) fn advance_ticket(&mut self, holder: Holder, stage: Stage) {
+    pub(crate) fn advance_ticket(&mut self, holder: Holder, stage: Stage) {
         if let Some(ticket) = self.history.tickets.of(holder).filter(|it| it.stage < stage) {
             self.note(Entry::TicketMoved { ticket: ticket.number, stage, is_reported: false });
         }
     }
 
     /// Lets a queued run begin, once its time has come and it has its slots.
-    pub(super) fn advance_admission(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn advance_admission(&mut self, now: Timestamp, effects: &mut Effects) {
         if !self.is_queued() {
             return;
         }
@@ -139,7 +139,7 @@ impl Workflow {
     }
 
     /// Whether the run may work. If it has given up its slot, it requests another.
-    pub(super) fn acquire_run_slot(&mut self, now: Timestamp) -> bool {
+    pub(crate) fn acquire_run_slot(&mut self, now: Timestamp) -> bool {
         if self.history.tickets.stage_of(Holder::Run) != Some(Stage::Paused) {
             return self.reserve_for_run();
         }
@@ -164,7 +164,7 @@ impl Workflow {
     }
 
     /// Readies a call that was held back, once the run has room for its ticket.
-    pub(super) fn next_held_back(&mut self) -> Option<CallNumber> {
+    pub(crate) fn next_held_back(&mut self) -> Option<CallNumber> {
         let mut queues = self.slots.held_back.iter();
         let (queue, _) = queues.find(|(queue, (most, calls))| {
             !calls.is_empty() && !self.has_step_tickets(queue, *most)
@@ -178,7 +178,7 @@ impl Workflow {
     }
 
     /// Whether a step may make an attempt. If not, it waits in its queue.
-    pub(super) fn acquire_step_slot(&mut self, now: Timestamp, call: CallNumber) -> bool {
+    pub(crate) fn acquire_step_slot(&mut self, now: Timestamp, call: CallNumber) -> bool {
         let Some(policy) = self.policies.get(&call) else { return true };
         let Some(queue) = policy.queue.clone() else { return true };
         if self.open.get(call).is_some_and(|open| open.has_slot) {
@@ -210,7 +210,7 @@ impl Workflow {
         false
     }
 
-    pub(super) fn release_step_slot(&mut self, call: CallNumber) {
+    pub(crate) fn release_step_slot(&mut self, call: CallNumber) {
         if self.history.tickets.of(Holder::Call(call)).is_some() {
             self.advance_ticket(Holder::Call(call), Stage::Released);
             self.slots.reservations.vacate(Holder::Call(call));
@@ -228,14 +228,14 @@ impl Workflow {
     }
 
     /// Starts the rate limit's window for work that has begun.
-    pub(super) fn began(&mut self, holder: Holder) {
+    pub(crate) fn began(&mut self, holder: Holder) {
         if self.history.tickets.stage_of(holder) == Some(Stage::Granted) {
             self.advance_ticket(holder, Stage::Started);
         }
     }
 
     /// Gives up the run's slot in `max_running`, if it has nothing to do.
-    pub(super) fn yield_run_slot(&mut self, now: Timestamp) {
+    pub(crate) fn yield_run_slot(&mut self, now: Timestamp) {
         if self.options.queue.is_none() || self.history.began_at.is_none() {
             return;
         }
@@ -258,7 +258,7 @@ impl Workflow {
     }
 
     /// Handles a message from a queue. Returns false if it must wait for the outstanding reports.
-    pub(super) fn noticed(&mut self, queue: &Text, number: TicketNumber, notice: &Notice) -> bool {
+    pub(crate) fn noticed(&mut self, queue: &Text, number: TicketNumber, notice: &Notice) -> bool {
         if self.respond_by().is_some() {
             self.start = Start::Written;
         }
@@ -295,7 +295,7 @@ impl Workflow {
         true
     }
 
-    pub(super) fn report(&self, now: Timestamp, ticket: &Ticket, stage: Stage) -> Outgoing {
+    pub(crate) fn report(&self, now: Timestamp, ticket: &Ticket, stage: Stage) -> Outgoing {
         let declared = match ticket.holder {
             Holder::Call(call) => self.policies.get(&call).and_then(|it| it.queue.as_ref()),
             _ => self.slots.declared_queue.as_ref(),
@@ -316,7 +316,7 @@ impl Workflow {
     }
 
     /// Sends the reports whose stages are in a record.
-    pub(super) fn advance_reports(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn advance_reports(&mut self, now: Timestamp, effects: &mut Effects) {
         if self.phase != Phase::Active {
             return;
         }
@@ -334,7 +334,7 @@ impl Workflow {
         }
     }
 
-    pub(super) fn reported(&mut self, now: Timestamp, results: &[Sent]) {
+    pub(crate) fn reported(&mut self, now: Timestamp, results: &[Sent]) {
         let outstanding = std::mem::take(&mut self.slots.reports);
         for ((ticket, stage), result) in outstanding.into_iter().zip(results) {
             if *result != Sent::Recorded {
@@ -346,7 +346,7 @@ impl Workflow {
     }
 
     /// Whether the queues know the stage of every ticket.
-    pub(super) fn has_reported(&self) -> bool {
+    pub(crate) fn has_reported(&self) -> bool {
         self.slots.reports.is_empty() && self.history.tickets.unreported().next().is_none()
     }
 }

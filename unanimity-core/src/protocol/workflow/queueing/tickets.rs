@@ -4,46 +4,46 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::history::CallNumber;
-use crate::model::queue::{Holder, Stage, Ticket, TicketNumber};
+use crate::model::workflow::history::CallNumber;
+use crate::model::workflow::queue::{Holder, Stage, Ticket, TicketNumber};
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Tickets {
+pub(crate) struct Tickets {
     all: BTreeMap<TicketNumber, Ticket>,
     /// The tickets that have not been released.
     by_holder: BTreeMap<Holder, TicketNumber>,
     unreported: BTreeSet<TicketNumber>,
     /// The calls whose tickets are granted, and that have recorded no attempt since.
-    pub(super) unused: BTreeSet<CallNumber>,
-    pub(super) next: TicketNumber,
+    pub(crate) unused: BTreeSet<CallNumber>,
+    pub(crate) next: TicketNumber,
 }
 
 impl Tickets {
-    pub(super) fn get(&self, number: TicketNumber) -> Option<&Ticket> {
+    pub(crate) fn get(&self, number: TicketNumber) -> Option<&Ticket> {
         self.all.get(&number)
     }
 
-    pub(super) fn of(&self, holder: Holder) -> Option<&Ticket> {
+    pub(crate) fn of(&self, holder: Holder) -> Option<&Ticket> {
         self.get(*self.by_holder.get(&holder)?)
     }
 
-    pub(super) fn stage_of(&self, holder: Holder) -> Option<Stage> {
+    pub(crate) fn stage_of(&self, holder: Holder) -> Option<Stage> {
         Some(self.of(holder)?.stage)
     }
 
-    pub(super) fn is_waiting(&self, holder: Holder) -> bool {
+    pub(crate) fn is_waiting(&self, holder: Holder) -> bool {
         self.stage_of(holder) == Some(Stage::Requested)
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = &Ticket> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Ticket> {
         self.all.values()
     }
 
-    pub(super) fn unreported(&self) -> impl Iterator<Item = &Ticket> {
+    pub(crate) fn unreported(&self) -> impl Iterator<Item = &Ticket> {
         self.unreported.iter().filter_map(|number| self.get(*number))
     }
 
-    pub(super) fn put(&mut self, ticket: Ticket) {
+    pub(crate) fn put(&mut self, ticket: Ticket) {
         let (number, is_released) = (ticket.number, ticket.stage == Stage::Released);
         self.next = self.next.max(number + 1);
         if !is_released {
@@ -61,7 +61,7 @@ impl Tickets {
         }
     }
 
-    pub(super) fn advance(&mut self, number: TicketNumber, stage: Stage, is_reported: bool) {
+    pub(crate) fn advance(&mut self, number: TicketNumber, stage: Stage, is_reported: bool) {
         if let Some(ticket) = self.all.remove(&number) {
             if let Holder::Call(call) = ticket.holder
                 && ticket.stage != stage

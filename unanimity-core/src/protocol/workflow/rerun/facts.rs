@@ -6,14 +6,16 @@ use std::sync::Arc;
 
 use super::super::history::{Call, History};
 use super::matching::digest_of;
-use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key};
 use crate::model::ids::CoordinationId;
-use crate::model::older_texts;
 use crate::model::request::CoordinationRequest;
-use crate::model::rerun::{CANCEL, Cue, ENDING_KEY, EarlierCall, Fate, Inheritance, SEND, Seed};
-use crate::model::run::{MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::model::workflow::history::{CallKind, CallNumber, Completion, Entry, Event, Key};
+use crate::model::workflow::older_texts;
+use crate::model::workflow::rerun::{
+    CANCEL, Cue, ENDING_KEY, EarlierCall, Fate, Inheritance, SEND, Seed,
+};
+use crate::model::workflow::run::{MessageBody, RunLog};
 
 /// Larger arguments are compared only by their digest.
 const ARGUMENT_BYTES_MAX: usize = 1 << 20;

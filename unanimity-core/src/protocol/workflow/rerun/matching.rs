@@ -10,11 +10,13 @@ use super::super::function::PendingJob;
 use super::super::values::digest;
 use super::super::{Effects, Workflow};
 use super::facts::{lineage, task_of};
-use crate::model::history::{Author, CallKind, CallNumber, Event, Origin, Scheduled};
 use crate::model::ids::hex;
-use crate::model::rerun::{Cue, EarlierCall, Fate, ForeignCall, Inheritance, Names, START};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{Author, CallKind, CallNumber, Event, Origin, Scheduled};
+use crate::model::workflow::rerun::{
+    Cue, EarlierCall, Fate, ForeignCall, Inheritance, Names, START,
+};
 
 /// How many effects of other children a child compares its new calls with.
 const ELSEWHERE_MAX: usize = 256;
@@ -29,7 +31,7 @@ pub(super) struct Held {
 
 /// How far a rerun has come. It is derived from the history again after each replay.
 #[derive(Clone, Debug, Default)]
-pub(in super::super) struct Progress {
+pub(crate) struct Progress {
     is_loaded: bool,
     /// Whether calls no longer wait.
     pub(super) has_caught_up: bool,
@@ -39,7 +41,7 @@ pub(in super::super) struct Progress {
     pub(super) unreached: BTreeSet<(usize, usize)>,
     pub(super) held: Vec<Held>,
     /// The running call for which the held ones wait, and the time at which the rerun stops.
-    pub(in super::super) stall: Option<(CallNumber, Timestamp)>,
+    pub(crate) stall: Option<(CallNumber, Timestamp)>,
     /// The names of the calls that had completed, and may run again.
     repeatable: Names,
     /// The names and digests that no new call may have.
@@ -89,7 +91,7 @@ impl EarlierCall {
 }
 
 impl Progress {
-    pub(in super::super) fn holds_pivot(&self) -> bool {
+    pub(crate) fn holds_pivot(&self) -> bool {
         self.held.iter().any(|it| it.new.policy.target.is_pivot)
     }
 
@@ -161,7 +163,7 @@ impl Workflow {
     }
 
     /// Handles the new calls of a rerun, and keeps it moving. An error is the message of a stop.
-    pub(in super::super) fn catch_up(
+    pub(crate) fn catch_up(
         &mut self,
         now: Timestamp,
         heir: &Inheritance,
@@ -346,7 +348,7 @@ impl Workflow {
     }
 
     /// What the child that a call starts inherits.
-    pub(in super::super) fn inheritance_of(&self, call: &Scheduled) -> Option<Box<Inheritance>> {
+    pub(crate) fn inheritance_of(&self, call: &Scheduled) -> Option<Box<Inheritance>> {
         let heir = self.heir().filter(|_| call.target.kind == CallKind::Child)?;
         let (name, id) = (&call.target.name, &self.assignment.request.id);
         let earlier = call.origin.as_ref().and_then(|it| heir.calls.get(it.index?));

@@ -18,15 +18,15 @@ mod script;
 mod stops;
 
 pub use facts::{Original, children_of, facts};
-pub(super) use matching::Progress;
+pub(crate) use matching::Progress;
 pub use matching::digest_of;
 pub use plan::{Answers, plan};
 
 use std::sync::Arc;
 
 use super::Workflow;
-use crate::model::history::Entry;
-use crate::model::rerun::Inheritance;
+use crate::model::workflow::history::Entry;
+use crate::model::workflow::rerun::Inheritance;
 
 impl Workflow {
     /// Makes this run a rerun.
@@ -38,12 +38,12 @@ impl Workflow {
     }
 
     /// The inheritance, which applies only to the first generation.
-    pub(super) fn heir(&self) -> Option<&Arc<Inheritance>> {
+    pub(crate) fn heir(&self) -> Option<&Arc<Inheritance>> {
         self.heir.as_ref().filter(|_| self.history.generation.is_none())
     }
 
     /// Binds a new rerun to the original's stores, and copies its earlier generations' streams.
-    pub(super) fn begin_rerun(&mut self) {
+    pub(crate) fn begin_rerun(&mut self) {
         let Some(heir) = self.heir().cloned() else { return };
         if !heir.stores.is_empty() {
             self.note(self.binding(heir.stores.clone()));

@@ -8,10 +8,12 @@ use std::sync::Arc;
 use super::facts::{Earliest, lineage, task_of};
 use super::script::topic_of;
 use super::stops::{advice, listed};
-use crate::model::history::{Author, CallKind, Completion};
-use crate::model::rerun::{Cue, EarlierCall, Fate, Inheritance, Names, SEND, START, Seed};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{Author, CallKind, Completion};
+use crate::model::workflow::rerun::{
+    Cue, EarlierCall, Fate, Inheritance, Names, SEND, START, Seed,
+};
 
 /// The space for the arguments of all calls. The others are compared only by their digest.
 const ARGUMENT_BYTES_MAX: usize = 8 << 20;

@@ -9,11 +9,11 @@ use super::super::boundary::Job;
 use super::super::function::PendingJob;
 use super::super::rules::function::Rule;
 use super::super::{Effects, Workflow};
-use crate::model::history::{CallNumber, Entry};
-use crate::model::rerun::{Cue, Inheritance, RESUMPTION_TOPIC};
-use crate::model::run::{CANCEL_ID, Message, MessageBody};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::history::{CallNumber, Entry};
+use crate::model::workflow::rerun::{Cue, Inheritance, RESUMPTION_TOPIC};
+use crate::model::workflow::run::{CANCEL_ID, Message, MessageBody};
 
 /// The topic of a message from the application.
 pub(super) fn topic_of(message: &Message) -> Option<&Text> {
@@ -29,12 +29,12 @@ impl Workflow {
     }
 
     /// Whether this is a rerun whose function is still in the original's time.
-    pub(in super::super) fn follows_script(&self) -> bool {
+    pub(crate) fn follows_script(&self) -> bool {
         self.heir().is_some() && self.history.message(&self.resumption_id()).is_none()
     }
 
     /// Whether the script has ended, but the timers of the function have not been shifted yet.
-    pub(in super::super) fn is_resuming(&self) -> bool {
+    pub(crate) fn is_resuming(&self) -> bool {
         self.heir().is_some() && !self.history.delivered_messages.contains(&self.resumption_id())
     }
 
@@ -44,7 +44,7 @@ impl Workflow {
     }
 
     /// Whether a reused call was abandoned in the original, so that it must time out again.
-    pub(in super::super) fn is_withheld(&self, call: CallNumber) -> bool {
+    pub(crate) fn is_withheld(&self, call: CallNumber) -> bool {
         let earlier = self.heir().and_then(|heir| heir.calls.get(self.reused_index(call)?));
         earlier.is_some_and(|it| it.is_abandoned)
     }

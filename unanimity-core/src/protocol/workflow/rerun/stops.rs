@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use super::super::boundary::RunEffect;
 use super::super::function::Function;
-use super::super::open::Group;
 use super::super::{Effects, Workflow};
 use super::facts::{paths_in, task_of};
 use super::matching::Held;
-use crate::model::history::{Completion, Entry, Event};
 use crate::model::ids::CoordinationId;
-use crate::model::rerun::{EarlierCall, Inheritance, Names, STOP_MARK};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::model::workflow::history::{Completion, Entry, Event};
+use crate::model::workflow::rerun::{EarlierCall, Inheritance, Names, STOP_MARK};
 use crate::protocol::Effect;
+use crate::protocol::workflow::steps::open_calls::Group;
 
 /// How much longer than the whole original one attempt may keep other calls waiting.
 const STALL_MAX: Duration = Duration::from_secs(3_600);
@@ -64,7 +64,7 @@ fn may_repeat(call: &Held, cleanup: &EarlierCall) -> bool {
 }
 
 impl Workflow {
-    pub(in super::super) fn stop_rerun(&mut self, message: String, effects: &mut Effects) {
+    pub(crate) fn stop_rerun(&mut self, message: String, effects: &mut Effects) {
         if self.history.abort_reason.is_none() {
             let warning = format!("the run {}: {message}", self.assignment.request.id);
             effects.late.push(Effect::Run(RunEffect::Warn(warning)));
@@ -147,7 +147,7 @@ impl Workflow {
     }
 
     /// Stops if an attempt does not end, because it may be waiting for a call that is held back.
-    pub(in super::super) fn stop_if_stalled(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn stop_if_stalled(&mut self, now: Timestamp, effects: &mut Effects) {
         let known = self.execution.rerun.stall.take();
         let is_ending = self.is_closing || self.history.abort_reason.is_some();
         if self.execution.rerun.held.is_empty() || is_ending || self.is_settling() {
@@ -221,7 +221,7 @@ impl Workflow {
     }
 
     /// Checks what the function has done since it had received this many events.
-    pub(in super::super) fn check_reply(
+    pub(crate) fn check_reply(
         &mut self,
         now: Timestamp,
         heir: &Inheritance,

@@ -5,17 +5,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempts::{Verdict, is_outage_recorded, requested_delay};
-use super::boundary::{Policy, Purpose, RunEffect, TaskAnswer};
 use super::failures::FailedAttempt;
-use super::function::PendingJob;
-use super::open::{Activity, Group};
-use super::{Effects, PAUSE, Phase, Workflow};
-use crate::model::history::{CallKind, CallNumber, Completion, Entry, FUNCTION, Failure};
+use super::open_calls::{Activity, Group};
+use super::retries::{Verdict, is_outage_recorded, requested_delay};
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
-use crate::model::traceback::Traceback;
+use crate::model::workflow::history::{CallKind, CallNumber, Completion, Entry, FUNCTION, Failure};
+use crate::model::workflow::traceback::Traceback;
 use crate::protocol::Effect;
+use crate::protocol::workflow::boundary::{Policy, Purpose, RunEffect, TaskAnswer};
+use crate::protocol::workflow::function::PendingJob;
+use crate::protocol::workflow::{Effects, PAUSE, Phase, Workflow};
 
 const IN_DOUBT: &str = "the step is a pivot and may have succeeded; check that, and then retry or \
     resolve the step";
@@ -27,7 +27,7 @@ const FUNCTION_ERRORS_REPEATED: usize = 10;
 type Report = (String, Option<Traceback>);
 
 impl Workflow {
-    pub(super) fn answered(
+    pub(crate) fn answered(
         &mut self,
         now: Timestamp,
         (call, answer): (CallNumber, TaskAnswer),
@@ -249,7 +249,7 @@ impl Workflow {
     }
 
     /// Records an error of the function for operators, unless a replay has only repeated it.
-    pub(super) fn note_function_error(&mut self, now: Timestamp, message: String, text: &str) {
+    pub(crate) fn note_function_error(&mut self, now: Timestamp, message: String, text: &str) {
         let errors = &self.history.function_errors;
         let last = errors.all().last();
         // Processes with different code may take turns, and must not fill the history.
@@ -274,7 +274,7 @@ impl Workflow {
     }
 
     /// Ends an open call, and passes its outcome to the function or to the compensations.
-    pub(super) fn complete(&mut self, at: Timestamp, call: CallNumber, completion: Completion) {
+    pub(crate) fn complete(&mut self, at: Timestamp, call: CallNumber, completion: Completion) {
         let Some(open) = self.open.remove(call) else { return };
         self.release_step_slot(call);
         let Some(stored) = completion.map_value(|value| Some(self.store(value))) else { return };
@@ -296,7 +296,7 @@ impl Workflow {
     }
 
     /// Notes that the service is closing, so that its running attempts do not count as crashes.
-    pub(super) fn close(&mut self, time: Timestamp) {
+    pub(crate) fn close(&mut self, time: Timestamp) {
         self.is_closing = true;
         if self.phase == Phase::Active {
             for call in self.open.of(Group::Working).collect::<Vec<_>>() {

@@ -6,23 +6,23 @@
 
 use std::sync::Arc;
 
-use super::attempts::{COMPENSATION_DELAYS, ISOLATED_FROM};
-use super::boundary::{Compensated, NewCall, Policy, Purpose, RunEffect, Task};
-use super::open::{Activity, Group, OpenCall};
-use super::{Effects, Workflow};
-use crate::model::history::{
-    CallKind, CallNumber, Cause, Completion, Entry, Origin, Scheduled, Stored, Target,
-};
-use crate::model::queue::{Holder, Stage};
+use super::open_calls::{Activity, Group, OpenCall};
+use super::retries::{COMPENSATION_DELAYS, ISOLATED_FROM};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::model::workflow::history::{
+    CallKind, CallNumber, Cause, Completion, Entry, Origin, Scheduled, Stored, Target,
+};
+use crate::model::workflow::queue::{Holder, Stage};
 use crate::protocol::Effect;
+use crate::protocol::workflow::boundary::{Compensated, NewCall, Policy, Purpose, RunEffect, Task};
+use crate::protocol::workflow::{Effects, Workflow};
 
 const ABANDONED: &str = "the workflow is no longer waiting for it";
 
 impl Workflow {
     /// Opens the calls that the history has not completed.
-    pub(super) fn reopen_calls(&mut self) {
+    pub(crate) fn reopen_calls(&mut self) {
         for (number, call) in self.history.calls.iter().filter(|(_, it)| it.completed.is_none()) {
             let (attempts, is_compensation) = (&call.attempts, call.scheduled.undoes.is_some());
             let activity = match attempts.parked_at {
@@ -47,18 +47,18 @@ impl Workflow {
     }
 
     /// Whether a call is being stopped or compensated, so that no new call may start.
-    pub(super) fn is_settling(&self) -> bool {
+    pub(crate) fn is_settling(&self) -> bool {
         !self.execution.to_undo.is_empty() || self.open.has(Group::Settling)
     }
 
     /// The declaration of a call: that of the current code, or else the recorded one.
-    pub(super) fn target_of(&self, call: CallNumber) -> Option<&Arc<Target>> {
+    pub(crate) fn target_of(&self, call: CallNumber) -> Option<&Arc<Target>> {
         let current = self.policies.get(&call).map(|policy| &policy.target);
         current.or_else(|| Some(&self.history.calls.get(&call)?.scheduled.target))
     }
 
     /// The policy for the attempts of a call.
-    pub(super) fn policy_of(&self, scheduled: &Scheduled) -> Arc<Policy> {
+    pub(crate) fn policy_of(&self, scheduled: &Scheduled) -> Arc<Policy> {
         let declared = self.policies.get(&scheduled.undoes.unwrap_or(scheduled.call)).cloned();
         let unknown = || Arc::new(Policy::default_for(Arc::clone(&scheduled.target)));
         let policy = declared.unwrap_or_else(unknown);
@@ -74,7 +74,7 @@ impl Workflow {
         })
     }
 
-    pub(super) fn abandon(&mut self, call: CallNumber) {
+    pub(crate) fn abandon(&mut self, call: CallNumber) {
         self.execution.abandoned.insert(call);
         if self.open.get(call).is_some() {
             self.open.update(call, |open| open.is_abandoned = true);
@@ -84,8 +84,12 @@ impl Workflow {
     }
 
     /// Handles an abandoned call that has ended.
-    pub(super) fn settle_abandoned(&mut self, call: CallNumber) {
-        let has_succeeded = self.history.calls.get(&call).is_some_and(super::Call::has_succeeded);
+    pub(crate) fn settle_abandoned(&mut self, call: CallNumber) {
+        let has_succeeded = self
+            .history
+            .calls
+            .get(&call)
+            .is_some_and(crate::protocol::workflow::Call::has_succeeded);
         match self.target_of(call).filter(|target| target.is_pivot && has_succeeded) {
             Some(pivot) => self.execution.abandoned_pivot = Some(pivot.name.clone()),
             None => self.queue_compensations(vec![call]),
@@ -93,11 +97,11 @@ impl Workflow {
     }
 
     /// Whether attempts and compensations may start.
-    pub(super) fn may_work(&self) -> bool {
+    pub(crate) fn may_work(&self) -> bool {
         self.function.is_current() || self.history.abort_reason.is_some()
     }
 
-    pub(super) fn advance_calls(&mut self, now: Timestamp, effects: &mut Effects) {
+    pub(crate) fn advance_calls(&mut self, now: Timestamp, effects: &mut Effects) {
         if self.is_closing || !self.advances_calls() {
             return;
         }
@@ -143,7 +147,7 @@ impl Workflow {
         }
     }
 
-    pub(super) fn schedule(&mut self, now: Timestamp, new: NewCall, origin: Option<Origin>) {
+    pub(crate) fn schedule(&mut self, now: Timestamp, new: NewCall, origin: Option<Origin>) {
         let NewCall { path, policy, arguments, undoing, .. } = new;
         let call = self.history.next_call;
         let scheduled = Scheduled {
@@ -235,7 +239,7 @@ impl Workflow {
         }
     }
 
-    pub(super) fn interrupt(&mut self, call: CallNumber, effects: &mut Effects) {
+    pub(crate) fn interrupt(&mut self, call: CallNumber, effects: &mut Effects) {
         if let Some(Activity::Working { purpose, is_interrupted: false }) =
             self.open.get(call).map(|open| &open.activity)
         {

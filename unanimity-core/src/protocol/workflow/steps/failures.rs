@@ -4,7 +4,7 @@
 //! and its tracebacks add little more to the history than its messages do.
 
 use crate::model::time::Timestamp;
-use crate::model::traceback::{Lines, Traceback, difference, new_lines, rebuilt};
+use crate::model::workflow::traceback::{Lines, Traceback, difference, new_lines, rebuilt};
 
 const LATEST_KEPT: usize = 20;
 /// Once the tracebacks of a call have taken this much space, few large differences are recorded.
@@ -43,7 +43,7 @@ impl Failures {
         self.0.as_ref().map_or(&[], |kept| &kept.attempts)
     }
 
-    pub(super) fn push(&mut self, (attempt, at): (u32, Timestamp), message: &str, parts: &[Lines]) {
+    pub(crate) fn push(&mut self, (attempt, at): (u32, Timestamp), message: &str, parts: &[Lines]) {
         let kept = self.0.get_or_insert_default();
         if let Some(text) = rebuilt(&kept.previous, parts).filter(|it| *it != kept.previous) {
             kept.previous = text;
@@ -55,7 +55,7 @@ impl Failures {
     }
 
     /// What the history stores for the traceback of an attempt. `is_last`: no retry follows.
-    pub(super) fn parts_for(&self, text: &str, attempt: u32, is_last: bool) -> Vec<Lines> {
+    pub(crate) fn parts_for(&self, text: &str, attempt: u32, is_last: bool) -> Vec<Lines> {
         let Some(kept) = &self.0 else { return difference("", text) };
         let parts = difference(&kept.previous, text);
         let is_recorded = is_last

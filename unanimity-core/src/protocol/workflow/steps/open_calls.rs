@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::boundary::Purpose;
-use crate::model::history::CallNumber;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::model::workflow::history::CallNumber;
 use crate::protocol::include;
+use crate::protocol::workflow::boundary::Purpose;
 
 /// What is happening to an open call in this machine.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) enum Activity {
+pub(crate) enum Activity {
     /// The next task can start.
     #[default]
     Ready,
@@ -44,40 +44,40 @@ pub(super) enum Activity {
 /// A call that has been scheduled and has not completed.
 #[derive(Clone, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
-pub(super) struct OpenCall {
-    pub(super) activity: Activity,
+pub(crate) struct OpenCall {
+    pub(crate) activity: Activity,
     /// The arguments, unless they must be taken from the history.
-    pub(super) arguments: Option<Arc<Value>>,
+    pub(crate) arguments: Option<Arc<Value>>,
     /// The number of the latest attempt.
-    pub(super) attempt: u32,
+    pub(crate) attempt: u32,
     /// The number of consecutive outages.
-    pub(super) outages: u32,
+    pub(crate) outages: u32,
     /// When the attempt after the latest of them is due, in the run's time.
-    pub(super) outage_due: Option<Timestamp>,
+    pub(crate) outage_due: Option<Timestamp>,
     /// Whether its latest attempt has failed, and it is being retried.
-    pub(super) is_failing: bool,
+    pub(crate) is_failing: bool,
     /// Whether the next attempt must be checked against earlier ones, and recorded as started.
-    pub(super) is_resumed: bool,
+    pub(crate) is_resumed: bool,
     /// Whether it keeps other suspects waiting. See [`Purpose::Isolate`].
-    pub(super) is_isolated: bool,
+    pub(crate) is_isolated: bool,
     /// Whether it is a transaction that an earlier owner may have committed.
-    pub(super) may_have_committed: bool,
+    pub(crate) may_have_committed: bool,
     /// Whether an attempt that has failed in this machine may have succeeded.
-    pub(super) is_in_doubt: bool,
+    pub(crate) is_in_doubt: bool,
     /// Whether the latest error of an attempt in this machine was an outage.
-    pub(super) is_outage: bool,
+    pub(crate) is_outage: bool,
     /// Whether it is the compensation of another call.
-    pub(super) is_compensation: bool,
+    pub(crate) is_compensation: bool,
     /// Whether nothing waits for it any more.
-    pub(super) is_abandoned: bool,
+    pub(crate) is_abandoned: bool,
     /// Whether a child workflow has been asked to stop.
-    pub(super) is_stopping: bool,
+    pub(crate) is_stopping: bool,
     /// Whether its ticket is granted, and no attempt of an earlier owner can have used it.
-    pub(super) has_slot: bool,
+    pub(crate) has_slot: bool,
 }
 
 impl OpenCall {
-    pub(super) fn has_task(&self) -> bool {
+    pub(crate) fn has_task(&self) -> bool {
         matches!(self.activity, Activity::Working { .. })
     }
 
@@ -98,7 +98,7 @@ impl OpenCall {
 
 /// A subset of the open calls.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Group {
+pub(crate) enum Group {
     Working,
     Delegated,
     Delayed,
@@ -125,9 +125,9 @@ const GROUPS: [Group; 9] = [
 ];
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct OpenCalls {
-    /// See [`super::Command::WithdrawPivots`].
-    pub(super) withdraws_pivots: bool,
+pub(crate) struct OpenCalls {
+    /// See [`crate::protocol::workflow::Command::WithdrawPivots`].
+    pub(crate) withdraws_pivots: bool,
     calls: BTreeMap<CallNumber, OpenCall>,
     groups: [BTreeSet<CallNumber>; GROUPS.len()],
     /// The calls that have changed since the machine last looked at them.
@@ -140,42 +140,42 @@ pub(super) struct OpenCalls {
 }
 
 impl OpenCalls {
-    pub(super) fn get(&self, call: CallNumber) -> Option<&OpenCall> {
+    pub(crate) fn get(&self, call: CallNumber) -> Option<&OpenCall> {
         self.calls.get(&call)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.calls.is_empty()
     }
 
-    pub(super) fn numbers(&self) -> impl Iterator<Item = CallNumber> {
+    pub(crate) fn numbers(&self) -> impl Iterator<Item = CallNumber> {
         self.calls.keys().copied()
     }
 
-    pub(super) fn of(&self, group: Group) -> impl Iterator<Item = CallNumber> {
+    pub(crate) fn of(&self, group: Group) -> impl Iterator<Item = CallNumber> {
         self.groups[group as usize].iter().copied()
     }
 
-    pub(super) fn count(&self, group: Group) -> usize {
+    pub(crate) fn count(&self, group: Group) -> usize {
         self.groups[group as usize].len()
     }
 
-    pub(super) fn has(&self, group: Group) -> bool {
+    pub(crate) fn has(&self, group: Group) -> bool {
         !self.groups[group as usize].is_empty()
     }
 
     /// Whether every call is in one of these groups, which must not overlap.
-    pub(super) fn are_all(&self, groups: &[Group]) -> bool {
+    pub(crate) fn are_all(&self, groups: &[Group]) -> bool {
         groups.iter().map(|group| self.groups[*group as usize].len()).sum::<usize>()
             == self.calls.len()
     }
 
-    pub(super) fn insert(&mut self, number: CallNumber, call: OpenCall) {
+    pub(crate) fn insert(&mut self, number: CallNumber, call: OpenCall) {
         self.index(number, &call, true);
         self.calls.insert(number, call);
     }
 
-    pub(super) fn remove(&mut self, number: CallNumber) -> Option<OpenCall> {
+    pub(crate) fn remove(&mut self, number: CallNumber) -> Option<OpenCall> {
         let call = self.calls.remove(&number)?;
         self.index(number, &call, false);
         self.blocked.remove(&number);
@@ -197,19 +197,19 @@ impl OpenCalls {
     }
 
     /// Changes a call, if it is open.
-    pub(super) fn update(&mut self, number: CallNumber, change: impl FnOnce(&mut OpenCall)) {
+    pub(crate) fn update(&mut self, number: CallNumber, change: impl FnOnce(&mut OpenCall)) {
         if let Some(mut call) = self.remove(number) {
             change(&mut call);
             self.insert(number, call);
         }
     }
 
-    pub(super) fn set(&mut self, number: CallNumber, activity: Activity) {
+    pub(crate) fn set(&mut self, number: CallNumber, activity: Activity) {
         self.update(number, |call| call.activity = activity);
     }
 
     /// Makes the calls ready whose time has come.
-    pub(super) fn wake(&mut self, now: Timestamp, run_time: Timestamp) {
+    pub(crate) fn wake(&mut self, now: Timestamp, run_time: Timestamp) {
         let due = |times: &BTreeSet<(Timestamp, CallNumber)>, now| {
             times.first().filter(|(at, _)| *at <= now).map(|(_, call)| *call)
         };
@@ -219,25 +219,25 @@ impl OpenCalls {
     }
 
     /// The next call that has changed.
-    pub(super) fn next_changed(&mut self) -> Option<CallNumber> {
+    pub(crate) fn next_changed(&mut self) -> Option<CallNumber> {
         self.changed.pop_first()
     }
 
-    pub(super) fn block(&mut self, call: CallNumber) {
+    pub(crate) fn block(&mut self, call: CallNumber) {
         self.blocked.insert(call);
     }
 
-    pub(super) fn unblock(&mut self) {
+    pub(crate) fn unblock(&mut self) {
         self.changed.append(&mut self.blocked);
     }
 
     /// When the next attempt is due, in the run's time.
-    pub(super) fn next_attempt(&self) -> Option<(Timestamp, CallNumber)> {
+    pub(crate) fn next_attempt(&self) -> Option<(Timestamp, CallNumber)> {
         self.delays.first().copied()
     }
 
     /// When the next pause ends, in the machine's time.
-    pub(super) fn next_pause_end(&self) -> Option<Timestamp> {
+    pub(crate) fn next_pause_end(&self) -> Option<Timestamp> {
         self.pauses.first().map(|(at, _)| *at)
     }
 }

@@ -4,11 +4,11 @@
 //! pivot gets an attempt after the cancellation, unless an earlier attempt of it may have had an
 //! effect, or another pivot has succeeded.
 
-use super::Workflow;
-use super::function::Function;
-use super::open::OpenCall;
-use crate::model::history::{CANCELLED, CallKind, CallNumber, Cause, Completion};
+use super::open_calls::OpenCall;
 use crate::model::time::Timestamp;
+use crate::model::workflow::history::{CANCELLED, CallKind, CallNumber, Cause, Completion};
+use crate::protocol::workflow::Workflow;
+use crate::protocol::workflow::function::Function;
 
 impl Workflow {
     fn open_pivot(&self, call: CallNumber) -> Option<&OpenCall> {
@@ -17,7 +17,7 @@ impl Workflow {
     }
 
     /// Whether this is an open pivot that has certainly had no effect.
-    pub(super) fn is_unused_pivot(&self, call: CallNumber) -> bool {
+    pub(crate) fn is_unused_pivot(&self, call: CallNumber) -> bool {
         let (Some(open), Some(recorded)) = (self.open_pivot(call), self.history.calls.get(&call))
         else {
             return false;
@@ -28,7 +28,7 @@ impl Workflow {
     }
 
     /// Whether a call must make no attempt, because the run is being cancelled.
-    pub(super) fn may_be_withdrawn(&self, call: CallNumber) -> bool {
+    pub(crate) fn may_be_withdrawn(&self, call: CallNumber) -> bool {
         self.is_unused_pivot(call)
             && !self.history.is_past_pivot
             && self.history.abort_reason.is_none()
@@ -37,7 +37,7 @@ impl Workflow {
     }
 
     /// Lets such a call wait, without the slot that another pivot may need.
-    pub(super) fn hold_back_pivot(&mut self, call: CallNumber) {
+    pub(crate) fn hold_back_pivot(&mut self, call: CallNumber) {
         if self.open.withdraws_pivots {
             self.release_step_slot(call);
         }
@@ -45,7 +45,7 @@ impl Workflow {
     }
 
     /// Ends the pivots of a cancelled function, once none of them can have an effect.
-    pub(super) fn withdraw_pivots(&mut self, now: Timestamp) {
+    pub(crate) fn withdraw_pivots(&mut self, now: Timestamp) {
         self.open.withdraws_pivots &= !self.history.is_past_pivot;
         if !self.open.withdraws_pivots
             || self.execution.new_calls.iter().any(|it| it.policy.target.is_pivot)

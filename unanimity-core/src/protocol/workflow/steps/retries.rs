@@ -6,19 +6,19 @@
 
 use std::time::Duration;
 
-use super::boundary::{Delays, Policy, Task};
 use super::failures::Failures;
-use super::status::RETRY_HINT;
-use crate::model::history::{Entry, Failure};
 use crate::model::ids::InstanceId;
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
+use crate::model::workflow::history::{Entry, Failure};
 use crate::protocol::retry::{Backoff, jitter};
+use crate::protocol::workflow::boundary::{Delays, Policy, Task};
+use crate::protocol::workflow::status::RETRY_HINT;
 
 /// A call is parked after this many consecutive crashes with the same code.
-pub(super) const CRASHES_MAX: u32 = 5;
+pub(crate) const CRASHES_MAX: u32 = 5;
 /// After this many crashes, a call must start alone, so that it can be told from its neighbours.
-pub(super) const ISOLATED_FROM: u32 = 2;
+pub(crate) const ISOLATED_FROM: u32 = 2;
 /// The number of retries of a call without a limit of its own.
 const RETRIES: u32 = 3;
 const BUGS_KEPT: usize = 1_000;
@@ -26,7 +26,7 @@ const BUGS_KEPT: usize = 1_000;
 const REQUESTED_DELAY_MIN: Duration = Duration::from_millis(50);
 const REQUESTED_JITTER_MAX: Duration = Duration::from_secs(5);
 /// The delays of a compensation.
-pub(super) const COMPENSATION_DELAYS: Delays =
+pub(crate) const COMPENSATION_DELAYS: Delays =
     Delays { first: Duration::from_millis(50), factor: 2.0, max: Duration::from_secs(60) };
 
 /// The attempts of one call.
@@ -43,9 +43,9 @@ pub struct Attempts {
     /// The reasons that operators gave for retries.
     pub redrives: Vec<String>,
     /// Whether a failed or interrupted attempt may have succeeded.
-    pub(super) is_in_doubt: bool,
+    pub(crate) is_in_doubt: bool,
     /// The failures that used up a retry.
-    pub(super) failures: u32,
+    pub(crate) failures: u32,
     /// Those of `failures` that were outages.
     counted_outages: u32,
     /// The failures that were followed by a delay from the call's back-off.
@@ -60,7 +60,7 @@ pub struct Attempts {
 
 /// What follows a failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     /// Record this failure, and retry after the delay.
     Retry(Failure, Duration),
     /// The call has no retries left.
@@ -69,7 +69,7 @@ pub(super) enum Verdict {
 
 impl Attempts {
     /// The attempts of a call that was just scheduled.
-    pub(super) fn first() -> Self {
+    pub(crate) fn first() -> Self {
         Self { count: 1, running: Some(Text::default()), ..Self::default() }
     }
 
@@ -79,7 +79,7 @@ impl Attempts {
     }
 
     /// Whether every attempt has ended with an outage or a request to retry, and had no effect.
-    pub(super) fn were_all_refused(&self) -> bool {
+    pub(crate) fn were_all_refused(&self) -> bool {
         self.failures == self.counted_outages
             && self.bugs.is_empty()
             && !self.is_in_doubt
@@ -87,11 +87,11 @@ impl Attempts {
     }
 
     /// Whether the history has an attempt that has started and not ended.
-    pub(super) fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.running.is_some()
     }
 
-    pub(super) fn apply(&mut self, entry: &Entry) {
+    pub(crate) fn apply(&mut self, entry: &Entry) {
         match entry {
             Entry::AttemptStarted { code, .. } => {
                 if let Some(crashed) = self.running.replace(code.clone()) {
@@ -153,14 +153,14 @@ impl Attempts {
     }
 
     /// The consecutive crashes of this code. No attempt may be running here.
-    pub(super) fn crashes_of(&self, code: &str) -> u32 {
+    pub(crate) fn crashes_of(&self, code: &str) -> u32 {
         let earlier = self.crashes.iter().find(|(known, _)| known == code).map_or(0, |it| it.1);
         let is_latest = self.running.as_ref().is_some_and(|it| it.is_empty() || it == code);
         earlier + u32::from(is_latest)
     }
 
     /// Why this instance must not make another attempt with this code, if it must not.
-    pub(super) fn reason_to_hold(
+    pub(crate) fn reason_to_hold(
         &self,
         name: &str,
         (instance, code): (&InstanceId, &str),
@@ -185,7 +185,7 @@ impl Attempts {
     }
 
     /// Decides what follows an error. `outages` is the number of outages that directly preceded it.
-    pub(super) fn after_error(
+    pub(crate) fn after_error(
         &self,
         (is_outage, outages): (bool, u32),
         policy: &Policy,
@@ -232,13 +232,13 @@ impl Delays {
 }
 
 /// The delay that a function has requested, with jitter.
-pub(super) fn requested_delay(least: Duration, seed: u64) -> Duration {
+pub(crate) fn requested_delay(least: Duration, seed: u64) -> Duration {
     let least = least.max(REQUESTED_DELAY_MIN);
     least.saturating_add(jitter((least / 10).min(REQUESTED_JITTER_MAX), seed))
 }
 
 /// Whether the history records an outage that directly follows this many others. A long outage
 /// would otherwise add an entry every few seconds.
-pub(super) fn is_outage_recorded(outages: u32) -> bool {
+pub(crate) fn is_outage_recorded(outages: u32) -> bool {
     outages < 10 || outages.is_multiple_of(100)
 }

@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 
 use super::super::History;
 use super::super::dispatch::{Roster, Schedule, load_of_queue};
-use crate::model::history::{Completion, Entry, HISTORY_VERSION_RERUN};
 use crate::model::ids::InstanceId;
-use crate::model::queue::{Holder, Stage};
 use crate::model::record::Record;
-use crate::model::rerun::{Fate, Inheritance};
-use crate::model::run::{MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::{Typed, Value};
+use crate::model::workflow::history::{Completion, Entry, HISTORY_VERSION_RERUN};
+use crate::model::workflow::queue::{Holder, Stage};
+use crate::model::workflow::rerun::{Fate, Inheritance};
+use crate::model::workflow::run::{MessageBody, RunLog};
 
 /// The second has the records of a run, a joined run, a queue and a schedule, in this order.
 /// The third has a remote start, and a message to the registry of workers. The fourth has a

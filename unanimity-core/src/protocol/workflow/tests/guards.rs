@@ -1,9 +1,9 @@
 //! Tests what the machine parks a function for: crashes, the size of its history, and its stores.
 
 use super::*;
-use crate::model::history::Cause;
 use crate::model::ids::StoreName;
 use crate::model::outcome::Decision;
+use crate::model::workflow::history::Cause;
 
 impl Run {
     /// Replaces the owner with a customized machine, and does not respond to its replay.

@@ -1,8 +1,8 @@
 //! Tests that values are stored once per run, and come back exactly.
 
 use super::super::values::{ValueIndex, Values};
-use crate::model::history::{Entry, Stored};
 use crate::model::value::{Typed, Value};
+use crate::model::workflow::history::{Entry, Stored};
 
 /// The values of one run, which go through JSON like those in a journal.
 #[derive(Default)]

@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::model::dispatcher::queue_id;
-use crate::model::queue::{
+use crate::model::value::Text;
+use crate::model::workflow::dispatcher::queue_id;
+use crate::model::workflow::queue::{
     Change, Claim, Control, Declaration, Limits, Notice, Rate, Report, Stage, Succession,
 };
-use crate::model::value::Text;
 
 fn running(most: usize) -> Limits {
     Limits { max_running: Some(most), ..Limits::default() }

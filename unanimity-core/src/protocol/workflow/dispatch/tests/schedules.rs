@@ -1,9 +1,9 @@
 //! Compares schedules with times that are computed without cron expressions or a zone database.
 
 use super::*;
-use crate::model::dispatcher::schedule_id;
-use crate::model::schedule::{Missed, Plan, ScheduleCommand, ScheduleDefinition, Times};
 use crate::model::value::Value;
+use crate::model::workflow::dispatcher::schedule_id;
+use crate::model::workflow::schedule::{Missed, Plan, ScheduleCommand, ScheduleDefinition, Times};
 
 /// A name, the offsets in hours outside and between the clock changes of 2027, and their times.
 type Zone = (&'static str, [i64; 2], [&'static str; 2]);

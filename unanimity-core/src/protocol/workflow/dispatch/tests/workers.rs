@@ -1,10 +1,10 @@
 //! Tests what dispatchers decide from the roster, the registry behind it, and the watchdog.
 
 use super::*;
-use crate::model::dispatcher::{queue_id, schedule_id};
-use crate::model::queue::{Claim, Declaration, Limits, Signature, Stage};
-use crate::model::schedule::{Missed, Plan, ScheduleCommand, ScheduleDefinition, Times};
 use crate::model::value::Value;
+use crate::model::workflow::dispatcher::{queue_id, schedule_id};
+use crate::model::workflow::queue::{Claim, Declaration, Limits, Signature, Stage};
+use crate::model::workflow::schedule::{Missed, Plan, ScheduleCommand, ScheduleDefinition, Times};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -1,0 +1,7 @@
+//! Implements the engine's ports by calling the methods of Python objects.
+
+pub(super) mod answers;
+pub(super) mod call;
+pub(super) mod enlisted;
+pub(super) mod ports;
+pub(super) mod python_store;

@@ -1,0 +1,11 @@
+//! The Python classes of a running engine and of its journal.
+
+pub(super) mod coordinator;
+pub(super) mod explain;
+pub(super) mod footprints;
+pub(super) mod moving;
+pub(super) mod reader;
+pub(super) mod sagas;
+pub(super) mod start;
+pub(super) mod streams;
+pub(super) mod whole_reads;

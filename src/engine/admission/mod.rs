@@ -1,0 +1,8 @@
+//! What happens to a request before its begin record: validation, planning, permits and order.
+
+pub mod explain;
+pub(super) mod intake;
+pub(super) mod key_queues;
+pub(super) mod key_reads;
+pub(super) mod permits;
+pub(super) mod plan;

@@ -1,0 +1,7 @@
+//! The queries and commands of callers and operators.
+
+pub(super) mod commands;
+pub mod dead_letters;
+pub mod offline;
+pub mod open_work;
+pub(super) mod queries;

@@ -1,0 +1,9 @@
+//! Calls the stores, and handles their outages, pauses, identities and outboxes.
+
+pub(super) mod calls;
+pub(super) mod last_resource;
+pub(super) mod late_stores;
+pub mod outages;
+pub(super) mod outbox;
+pub(super) mod pauses;
+pub mod whole_reads;

@@ -1,0 +1,9 @@
+//! Executes the effects of runs, queues and schedules, and connects them to the workers.
+
+pub(super) mod dispatchers;
+pub(super) mod messages;
+pub(super) mod outgoing;
+pub(super) mod rosters;
+pub(super) mod runs;
+pub(super) mod slot_deadlocks;
+pub(super) mod unattended_runs;

@@ -1,0 +1,9 @@
+//! Validates records, and writes them in batches.
+
+pub(super) mod batch;
+pub(super) mod events;
+pub(super) mod queue;
+pub(super) mod statement;
+pub(super) mod tails;
+pub(super) mod validation;
+pub(super) mod writer;

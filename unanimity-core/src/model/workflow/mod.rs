@@ -1,0 +1,12 @@
+//! The data of workflow runs, queues and schedules. Most of it is a stored format.
+
+pub mod census;
+pub mod dispatcher;
+pub mod history;
+pub mod older_texts;
+pub mod queue;
+pub mod rerun;
+pub mod run;
+pub mod schedule;
+pub mod sleep;
+pub mod traceback;
