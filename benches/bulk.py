@@ -29,7 +29,7 @@ from unanimity.stores import PostgresStore, SqliteStore
 
 sys.path.append(str(Path(__file__).resolve().parent.parent / "tests/python/support"))
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 
 _CREATE = "CREATE TABLE orders (id uuid, name text, price numeric(12, 2), ordered_at timestamptz)"
 _BEGAN = datetime.datetime(2030, 1, 2, 3, 4, 5, 678, tzinfo=datetime.timezone.utc)

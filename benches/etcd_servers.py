@@ -18,7 +18,7 @@ sys.path.append(str(Path(__file__).resolve().parent.parent / "tests/python/suppo
 
 from server import NoServer
 
-from watched_server import WatchedServer
+from servers.watched_server import WatchedServer
 
 _MEMBERS = 3
 

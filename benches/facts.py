@@ -21,8 +21,8 @@ sys.path.append(str(Path(__file__).resolve().parent.parent / "tests/python/suppo
 
 from restate_server import find_restate
 
-from postgres_cluster import find_postgres
-from zookeeper_server import find_zookeeper
+from servers.postgres_cluster import find_postgres
+from servers.zookeeper_server import find_zookeeper
 
 _TARGET = Path(__file__).resolve().parent.parent / "target"
 

@@ -25,9 +25,9 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parent.parent / "tests/python/support"))
 
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
 from unanimity import CoordinationService
 from unanimity.stores import (
     FileStore,

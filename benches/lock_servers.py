@@ -15,8 +15,8 @@ sys.path.append(str(Path(__file__).resolve().parent.parent / "tests/python/suppo
 
 from server import NoServer
 
-from postgres_cluster import PostgresCluster, find_postgres
-from zookeeper_server import ZooKeeperServer, find_zookeeper
+from servers.postgres_cluster import PostgresCluster, find_postgres
+from servers.zookeeper_server import ZooKeeperServer, find_zookeeper
 
 
 class LockDatabase:

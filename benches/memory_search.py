@@ -117,7 +117,7 @@ async def pgvector(folder: Path, vectors: Any) -> AsyncIterator[tuple[Memory, Se
     """PostgreSQL with pgvector and its index, compared with psycopg."""
     import psycopg
 
-    from client_stores import pgvector_cluster
+    from servers.client_stores import pgvector_cluster
 
     length = vectors.shape[1]
     with pgvector_cluster() as cluster:

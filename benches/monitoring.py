@@ -25,8 +25,8 @@ from typing import Any
 
 import server  # noqa: F401 (it adds the support code of the tests to the path)
 
-from postgres_cluster import PostgresCluster
-from server_places import free_port
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_port
 from unanimity import CoordinationService, RaftConsensusService, durable
 from unanimity._console.console import Console
 from unanimity._control.handler import source_of

@@ -15,7 +15,7 @@ sys.path.append(str(Path(__file__).resolve().parent.parent / "tests/python/suppo
 
 from distance import Distance
 
-from postgres_cluster import PostgresCluster, find_postgres
+from servers.postgres_cluster import PostgresCluster, find_postgres
 
 ROWS = 10_000
 _TABLE = f"""

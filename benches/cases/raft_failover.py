@@ -15,7 +15,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/python/support"
 
 from measure import Case, Row, main
 
-from raft_cluster import RaftCluster
+from clusters.raft_cluster import RaftCluster
 
 _KILLS = 5
 

@@ -17,7 +17,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/python/support"
 
 from measure import Case, Row, main
 
-from raft_cluster import NodeProcess, RaftCluster
+from clusters.raft_cluster import NodeProcess, RaftCluster
 
 _CALLERS = 64
 _PATIENCE = 250.0

@@ -21,7 +21,7 @@ from measure import Case, Row, Subject, main, run_callers
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/python/support"))
 
-import page_writer
+from programs import page_writer
 from unanimity import CoordinationService
 from unanimity.memory import Memory
 from unanimity.stores import SqliteStore

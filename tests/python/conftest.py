@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import signal
 import sys
 from collections.abc import Callable, Generator, Iterator
@@ -13,15 +14,15 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from ledger import Ledger
-from mariadb_server import MariaDbServer
-from nats_server import NatsServer
-from postgres_cluster import PostgresCluster
-from rabbitmq_server import RabbitMqServer
-from redis_server import RedisServer
-from server_places import keep_folders_in_memory
-from suite import LONG, sized
+from servers.mariadb_server import MariaDbServer
+from servers.nats_server import NatsServer
+from servers.postgres_cluster import PostgresCluster
+from servers.rabbitmq_server import RabbitMqServer
+from servers.redis_server import RedisServer
+from servers.server_places import keep_folders_in_memory
+from servers.zookeeper_server import ZooKeeperServer
+from suite import LONG, python_path, sized
 from unanimity import CoordinationService
-from zookeeper_server import ZooKeeperServer
 
 pytest_plugins = ["costs", "suite_rules"]
 
@@ -42,6 +43,8 @@ def pytest_configure() -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     keep_folders_in_memory()
+    # A program in a folder of the support code imports from the other folders.
+    os.environ["PYTHONPATH"] = python_path()
     # A deadline would assert speed.
     settings.register_profile(
         "suite",

@@ -15,7 +15,8 @@ import pytest
 
 import unanimity
 from ledger import Ledger, request
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
+from servers.zookeeper_server import ZooKeeperServer
 from suite import SUPPORT
 from unanimity import (
     AbortResult,
@@ -38,7 +39,6 @@ from unanimity import (
 from unanimity._stores.http_protocol import answer_body, read_answer
 from unanimity.testing import DutyResult, ReplayReport, ReplayResult, StoreReport
 from waiting import until
-from zookeeper_server import ZooKeeperServer
 
 TABLES = (SUPPORT / "samples" / "original-tables.sql").read_text()
 

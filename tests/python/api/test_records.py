@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from engine_rows import row, store_row
+from operating.engine_rows import row, store_row
 from unanimity import (
     CoordinationRecord,
     CoordinationType,

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from server_places import closed_address, free_port
+from servers.server_places import closed_address, free_port
 from unanimity import (
     CoordinationConfig,
     CoordinationService,

@@ -16,9 +16,9 @@ import pytest
 
 from boundary.programs import DEVELOPMENT
 from boundary.programs import run as run_program
-from event_bus_backends import KINDS, PATIENCE, Inbox, bus_source, event, make_bus
 from ledger import Ledger
 from ledger import request as make_request
+from servers.event_bus_backends import KINDS, PATIENCE, Inbox, bus_source, event, make_bus
 from unanimity import (
     ConfigError,
     CoordinationService,

@@ -21,12 +21,12 @@ from typing import Any
 
 import pytest
 
-import page_programs
 import suite
 from boundary.programs import run as run_program
 from boundary.programs import start
-from event_bus_backends import PATIENCE, Inbox, bus_source, event, make_bus
-from rabbitmq_server import RabbitMqServer
+from operating import page_programs
+from servers.event_bus_backends import PATIENCE, Inbox, bus_source, event, make_bus
+from servers.rabbitmq_server import RabbitMqServer
 from suite import ROOT
 from test_event_bus_shared import STREAMS, WORKER, in_order, until_handled
 from unanimity import ConfigError, CoordinationService, EventBusError, Permanent, RabbitMqEventBus

@@ -19,9 +19,17 @@ from typing import Any
 import pytest
 
 from boundary.programs import start
-from event_bus_backends import PATIENCE, RABBITMQ, SHARED, Inbox, bus_source, event, make_bus
-from nats_server import NatsServer, find_nats
-from rabbitmq_server import RabbitMqServer, why_no_rabbitmq
+from servers.event_bus_backends import (
+    PATIENCE,
+    RABBITMQ,
+    SHARED,
+    Inbox,
+    bus_source,
+    event,
+    make_bus,
+)
+from servers.nats_server import NatsServer, find_nats
+from servers.rabbitmq_server import RabbitMqServer, why_no_rabbitmq
 from unanimity import ConfigError, EventBusError, NatsEventBus, RabbitMqEventBus
 
 STREAMS = 12

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ledger import Ledger, request
-from metric_readings import Reading, reading_when
+from operating.metric_readings import Reading, reading_when
 from unanimity import (
     CoordinationEventHandler,
     CoordinationService,

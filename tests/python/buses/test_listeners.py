@@ -12,9 +12,9 @@ from datetime import datetime
 import pytest
 
 from ledger import Ledger, request
-from own_listeners import Bus, Metrics
 from unanimity import CommitResult, CoordinationService, Outcome, PrepareResult
 from unanimity.stores import MemoryStore
+from user_code.own_listeners import Bus, Metrics
 
 Make = Callable[..., CoordinationService]
 Ledgers = dict[str, Ledger]

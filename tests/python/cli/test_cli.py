@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from cli_process import journal as journal  # a fixture
-from cli_process import run, run_json
 from ledger import Ledger, request
+from operating.cli_process import journal as journal  # a fixture
+from operating.cli_process import run, run_json
 from unanimity import CommitResult, CoordinationService
 from unanimity.cli import main
 from unanimity.stores import FileStore

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cli_journals import run
+from operating.cli_journals import run
 from unanimity.cli.completion import Verb, verbs
 
 SHELLS = ("bash", "zsh", "fish")

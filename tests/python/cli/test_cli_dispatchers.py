@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from cli_process import run, run_json
-from console_client import Outline, console
+from operating.cli_process import run, run_json
+from operating.console_client import Outline, console
 from suite import SUPPORT
 from unanimity import CoordinationService, SqliteStore
 from unanimity._console.frame import PAGES

@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 
 from boundary.programs import start
-from cli_journals import write_story
 from ledger import Ledger, request
-from postgres_cluster import PostgresCluster
-from server_places import closed_address
+from operating.cli_journals import write_story
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import closed_address
 from unanimity import CoordinationService
 from unanimity._control import client
 from unanimity.cli import doctor_file, main

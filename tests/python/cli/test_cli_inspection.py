@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from cli_journals import copy_coordination, run, start, wait_until_recorded, write_story
 from ledger import Ledger, request
-from postgres_cluster import PostgresCluster
+from operating.cli_journals import copy_coordination, run, start, wait_until_recorded, write_story
+from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

@@ -14,7 +14,7 @@ import pytest
 
 from bad_release import Incident, ids_in, reach
 from bad_release import incident as incident
-from cli_journals import start, write_story
+from operating.cli_journals import start, write_story
 from unanimity import CoordinationService, durable
 from unanimity._base.users import user_name
 from unanimity._workflows import bulk

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from cli_journals import PROGRAM, environment, run, write_story
+from operating.cli_journals import PROGRAM, environment, run, write_story
 from unanimity.cli.output import print_json, say
 from waiting import is_readable
 

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from cli_journals import JOURNAL_VERBS, run, start, write_story
-from postgres_cluster import PostgresCluster
-from server_places import closed_address
+from operating.cli_journals import JOURNAL_VERBS, run, start, write_story
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import closed_address
 from unanimity.cli import main
 from unanimity.cli.completion import verbs
 

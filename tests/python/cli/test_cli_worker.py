@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from cli_process import run
-from deployment import Site, request
-from server_places import free_port
+from operating.cli_process import run
+from operating.deployment import Site, request
+from servers.server_places import free_port
 from unanimity import sync
 from waiting import PATIENCE, eventually
 

@@ -21,12 +21,12 @@ from typing import Any
 
 import pytest
 
-from cli_journals import run_forked
-from control_requests import TOKEN, get, sockets
+from faulty.small_disk import SmallDisk, small_disk
 from ledger import Ledger, request
-from redis_server import RedisServer
-from server_places import free_port
-from small_disk import SmallDisk, small_disk
+from operating.cli_journals import run_forked
+from operating.control_requests import TOKEN, get, sockets
+from servers.redis_server import RedisServer
+from servers.server_places import free_port
 from unanimity import (
     CommitResult,
     ConfigError,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from cli_process import run, run_json
+from operating.cli_process import run, run_json
 from unanimity._demo.archive import describe_skipped, digest_of, find_documents, torn
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cli_journals import run_forked, write_story
+from operating.cli_journals import run_forked, write_story
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from ledger import Ledger, request
-from postgres_cluster import PostgresCluster
-from server_places import closed_address, free_ports
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import closed_address, free_ports
 from unanimity import ConfigError, CoordinationConfig, CoordinationService, RaftConsensusService
 from unanimity._coordination.builders import consensus_of, journal_of
 from unanimity.cli import main

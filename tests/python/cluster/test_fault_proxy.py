@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from fault_proxy import FaultProxy
+from faulty.fault_proxy import FaultProxy
 
 
 def _hello(node_id: str) -> bytes:

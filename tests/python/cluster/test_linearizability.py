@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 import suite
-from linearizability import (
+from clusters.linearizability import (
     NEVER,
     Operation,
     after,

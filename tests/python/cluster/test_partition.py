@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from fault_proxy import FaultProxy
-from raft_cluster import CALM, NodeProcess, RaftCluster
-from server_places import free_ports
+from clusters.raft_cluster import CALM, NodeProcess, RaftCluster
+from faulty.fault_proxy import FaultProxy
+from servers.server_places import free_ports
 from suite import SUPPORT
 
-SCRIPT = SUPPORT / "raft_bus_node.py"
+SCRIPT = SUPPORT / "clusters/raft_bus_node.py"
 
 
 class Cut:

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import trustme
 
-from fault_proxy import FaultProxy
-from raft_cluster import CALM, STEADY, NodeError, NodeProcess, RaftCluster
-from server_places import free_ports
+from clusters.raft_cluster import CALM, STEADY, NodeError, NodeProcess, RaftCluster
+from faulty.fault_proxy import FaultProxy
+from servers.server_places import free_ports
 from waiting import eventually
 
 Found = dict[str, Any]

@@ -6,10 +6,10 @@ import asyncio
 import time
 from pathlib import Path
 
-from cluster_service import ClusterService
+from clusters.cluster_service import ClusterService
+from clusters.raft_cluster import CALM, RaftCluster
 from ledger import Ledger, request
-from raft_cluster import CALM, RaftCluster
-from server_places import free_port
+from servers.server_places import free_port
 from unanimity import TransactionState
 
 COUNT = 30

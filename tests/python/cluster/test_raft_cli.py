@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from cli_journals import run_forked
-from raft_cluster import CALM, SECRET, RaftCluster
-from server_places import closed_address, free_ports, wildcard_address
+from clusters.raft_cluster import CALM, SECRET, RaftCluster
+from operating.cli_journals import run_forked
+from servers.server_places import closed_address, free_ports, wildcard_address
 from waiting import eventually
 
 UNANIMITY = [sys.executable, "-m", "unanimity"]

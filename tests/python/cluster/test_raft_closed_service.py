@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from ledger import Ledger, request
-from server_places import free_ports
+from servers.server_places import free_ports
 from unanimity import CoordinationService, CoordinationType, LockLost, RaftConsensusService, durable
 from waiting import PATIENCE, until
 from workflow_journals import shows

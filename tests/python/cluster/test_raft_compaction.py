@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raft_cluster import RaftCluster
+from clusters.raft_cluster import RaftCluster
 from waiting import eventually
 
 PROPOSALS = 100_000

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 import suite
-from fault_proxy import FaultProxy
-from raft_cluster import NodeError, NodeProcess, RaftCluster
-from raft_faults import Faults, Links, proxied
-from raft_load import Load
-from raft_namespaces import networked, why_not
+from clusters.raft_cluster import NodeError, NodeProcess, RaftCluster
+from clusters.raft_faults import Faults, Links, proxied
+from clusters.raft_load import Load
+from clusters.raft_namespaces import networked, why_not
+from faulty.fault_proxy import FaultProxy
 from waiting import eventually
 
 pytestmark = pytest.mark.long("faults")

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from raft_cluster import SECRET
-from server_places import closed_address, free_ports, wildcard_address
+from clusters.raft_cluster import SECRET
+from servers.server_places import closed_address, free_ports, wildcard_address
 from unanimity import ConfigError, InvalidRequest, RaftConsensusService, ServiceClosed
 
 NODES = [f"{it}={closed_address()}" for it in "abc"]

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from postgres_cluster import PostgresCluster
-from raft_cluster import CALM, NodeDied, NodeProcess, RaftCluster
-from server_places import free_port
+from clusters.raft_cluster import CALM, NodeDied, NodeProcess, RaftCluster
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_port
 from suite import SUPPORT
 from unanimity import CoordinationService, RaftConsensusService
 from unanimity.stores import MemoryStore, PostgresStore
@@ -33,7 +33,7 @@ class Services:
         dsn = postgres.dsn(self._database)
         self.cluster = RaftCluster(folder, root=str(self.root), dsn=dsn, **CALM)
         for node in self.cluster.nodes.values():
-            node.script = SUPPORT / "raft_service_node.py"
+            node.script = SUPPORT / "clusters/raft_service_node.py"
 
     def start(self) -> None:
         """Start the nodes, then the services, which need a majority of them."""

@@ -19,9 +19,9 @@ from typing import Any
 import pytest
 
 import suite
-from postgres_cluster import PostgresCluster
-from raft_cluster import PATIENCE, NodeDied, NodeError, NodeProcess, RaftCluster
-from raft_faults import Faults, proxied
+from clusters.raft_cluster import PATIENCE, NodeDied, NodeError, NodeProcess, RaftCluster
+from clusters.raft_faults import Faults, proxied
+from servers.postgres_cluster import PostgresCluster
 from waiting import eventually
 
 pytestmark = pytest.mark.long("faults")

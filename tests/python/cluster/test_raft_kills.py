@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from clusters.raft_cluster import PATIENCE, NodeDied, NodeProcess, RaftCluster
 from crash.raft_points import CASES, POINTS, RaftCase
-from raft_cluster import PATIENCE, NodeDied, NodeProcess, RaftCluster
 from suite import ROOT
 from waiting import eventually
 

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from fault_proxy import FaultProxy
+from clusters.raft_cluster import CALM, NodeProcess, RaftCluster
+from faulty.fault_proxy import FaultProxy
 from ledger import Ledger, request
-from lock_backends import until
-from raft_cluster import CALM, NodeProcess, RaftCluster
-from server_places import free_ports
+from servers.lock_backends import until
+from servers.server_places import free_ports
 from suite import SUPPORT
 from unanimity import (
     ConfigError,
@@ -28,7 +28,7 @@ from unanimity import (
 )
 from waiting import eventually
 
-SCRIPT = SUPPORT / "raft_lock_node.py"
+SCRIPT = SUPPORT / "clusters/raft_lock_node.py"
 
 
 def _with_locks(cluster: RaftCluster) -> RaftCluster:

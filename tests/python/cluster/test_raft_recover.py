@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from cli_journals import run_forked
-from raft_cluster import STEADY, RaftCluster
+from clusters.raft_cluster import STEADY, RaftCluster
+from operating.cli_journals import run_forked
 
 
 def test_it_changes_nothing_if_running_nodes_reject_its_secret(tmp_path: Path) -> None:

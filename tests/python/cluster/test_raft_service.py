@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ledger import Ledger, request
-from server_places import free_ports
+from servers.server_places import free_ports
 from unanimity import CoordinationService, RaftConsensusService
 
 Make = Callable[..., CoordinationService]

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from cli_journals import run_forked
-from cli_process import journal as journal  # a fixture
-from server_places import closed_address
+from operating.cli_journals import run_forked
+from operating.cli_process import journal as journal  # a fixture
+from servers.server_places import closed_address
 from test_config import DESIGN
 
 

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
-import config_rows_alerts  # noqa: F401  adds its rows to those of config_rows
-import config_rows_control  # noqa: F401  so are these
-import config_rows_servers  # and these
-from config_rows import ROWS, World
+from operating import (
+    config_rows_alerts,  # noqa: F401  adds its rows to those of config_rows
+    config_rows_control,  # noqa: F401  so are these
+    config_rows_servers,  # and these
+)
+from operating.config_rows import ROWS, World
 from unanimity._config.keys import KEYS
 
 # A row that covers several keys runs once.

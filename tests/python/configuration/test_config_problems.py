@@ -7,7 +7,7 @@ import random
 import pytest
 
 import suite
-from config_files import ROOT, problems_of, read
+from operating.config_files import ROOT, problems_of, read
 from test_config import DESIGN
 from unanimity import ConfigError, CoordinationConfig
 from unanimity._config.keys import KEYS

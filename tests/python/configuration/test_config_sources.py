@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from config_files import ROOT, read
+from operating.config_files import ROOT, read
 from test_config import DESIGN
 from unanimity import ConfigError, CoordinationConfig
 from unanimity._base.secrets import Secrets

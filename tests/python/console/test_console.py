@@ -15,11 +15,11 @@ from urllib.parse import quote
 
 import pytest
 
-import browser
-from cli_journals import copy_coordination, start, write_story
-from console_client import Outline, console
-from hostile_views import TEXTS
 from ledger import Ledger
+from operating.cli_journals import copy_coordination, start, write_story
+from operating.console_client import Outline, console
+from operating.hostile_views import TEXTS
+from servers import browser
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

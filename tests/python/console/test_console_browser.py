@@ -15,11 +15,11 @@ from urllib.parse import quote
 import pytest
 import trustme
 
-import console_runs as runs
-from browser import open_browser
-from console_service import TOKEN, RunningService, TlsProxy, running_service
-from control_requests import get
 from ledger import Ledger, request
+from operating import console_runs as runs
+from operating.console_service import TOKEN, RunningService, TlsProxy, running_service
+from operating.control_requests import get
+from servers.browser import open_browser
 from unanimity import (
     CommitResult,
     CoordinationRequest,

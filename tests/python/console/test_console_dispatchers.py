@@ -10,8 +10,8 @@ from urllib.parse import parse_qs, parse_qsl, urlsplit
 
 import pytest
 
-from console_client import Outline, console
-from console_service import RunningService, running_service
+from operating.console_client import Outline, console
+from operating.console_service import RunningService, running_service
 from unanimity import durable, sync
 from unanimity._console import dispatchers
 from unanimity._console.frame import PAGES

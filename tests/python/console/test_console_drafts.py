@@ -12,11 +12,11 @@ from urllib.parse import parse_qsl, quote, urlencode
 
 import pytest
 
-from browser import open_browser
-from console_client import Outline, console
-from console_service import TOKEN, RunningService, running_service
-from control_requests import get
-from hostile_views import TEXTS
+from operating.console_client import Outline, console
+from operating.console_service import TOKEN, RunningService, running_service
+from operating.control_requests import get
+from operating.hostile_views import TEXTS
+from servers.browser import open_browser
 from unanimity import MemoryStore, SqliteStore, durable
 from unanimity._console import drafts
 from unanimity.memory import Memory

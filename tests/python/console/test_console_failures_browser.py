@@ -18,10 +18,10 @@ from urllib.parse import quote
 
 import pytest
 
-import console_runs as runs
 from bad_release import Incident, reach
-from browser import open_browser
-from console_service import TOKEN, RunningService, running_service
+from operating import console_runs as runs
+from operating.console_service import TOKEN, RunningService, running_service
+from servers.browser import open_browser
 from suite import ROOT
 from unanimity import Saga, durable
 from waiting import eventually

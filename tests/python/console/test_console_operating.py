@@ -16,9 +16,9 @@ import pytest
 
 from bad_release import MARKUP, Incident, ids_in, reach
 from bad_release import incident as incident
-from console_client import Outline, console
-from console_service import TOKEN, running_service
-from control_requests import get
+from operating.console_client import Outline, console
+from operating.console_service import TOKEN, running_service
+from operating.control_requests import get
 from unanimity._console import jobs
 from unanimity._workflows import bulk
 from waiting import until

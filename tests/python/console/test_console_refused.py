@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from browser import find_chromium, open_browser
-from console_service import TOKEN, running_service
 from ledger import Ledger
+from operating.console_service import TOKEN, running_service
+from servers.browser import find_chromium, open_browser
 from unanimity import (
     CoordinationRequest,
     CoordinationResult,

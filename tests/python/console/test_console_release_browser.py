@@ -14,8 +14,8 @@ from urllib.parse import quote
 
 import pytest
 
-from browser import open_browser
-from console_service import TOKEN, running_service
+from operating.console_service import TOKEN, running_service
+from servers.browser import open_browser
 from suite import ROOT
 from unanimity import durable
 

@@ -8,9 +8,9 @@ from urllib.parse import quote
 
 import pytest
 
-import console_runs as runs
-from console_client import Outline, console
-from console_service import running_service
+from operating import console_runs as runs
+from operating.console_client import Outline, console
+from operating.console_service import running_service
 from unanimity import CoordinationService, InvalidRequest, durable
 from unanimity._console import console as pages
 from unanimity._console import overview as run_overview

@@ -15,10 +15,10 @@ from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 
 import pytest
 
-import console_runs as runs
-from console_client import Outline, console
-from console_runs import WORKFLOWS, result_of, start, wait_for_state
-from console_service import TOKEN, RunningService, running_service
+from operating import console_runs as runs
+from operating.console_client import Outline, console
+from operating.console_runs import WORKFLOWS, result_of, start, wait_for_state
+from operating.console_service import TOKEN, RunningService, running_service
 from unanimity import durable
 from unanimity._base.workflow_names import WORKFLOW_KEY
 from unanimity._console import run_page, workflows

@@ -14,8 +14,8 @@ import numpy
 import pytest
 
 import suite
-from console_client import Outline
-from hostile_views import TEXTS
+from operating.console_client import Outline
+from operating.hostile_views import TEXTS
 from unanimity import SqliteStore
 from unanimity._drafts.changes import KeyChange, entries_of
 from unanimity._runtime.http_server import Response

@@ -12,7 +12,7 @@ from pathlib import Path
 import nbformat
 import pytest
 
-from browser import open_browser
+from servers.browser import open_browser
 from waiting import eventually
 
 pytestmark = pytest.mark.long("browsers")
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.long("browsers")
 TEXT = r"from $5 to $6, \(x\) and $$y$$"
 CELL = f"""
 from IPython.display import HTML, display
-from hostile_views import shown_of
+from operating.hostile_views import shown_of
 from unanimity import CoordinationService, SqliteStore, durable
 
 text = {TEXT!r}

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from engine_rows import row, store_row
-from hostile_views import TEXTS, record, shown_of
+from operating.engine_rows import row, store_row
+from operating.hostile_views import TEXTS, record, shown_of
 from unanimity import (
     ClusterStatus,
     CoordinationRecord,

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from browser import loaded
-from hostile_views import RUN, TEXTS, shown_of
+from operating.hostile_views import RUN, TEXTS, shown_of
+from servers.browser import loaded
 from unanimity._base.formatting import plain
 
 needs_chromium = pytest.mark.long("browsers")

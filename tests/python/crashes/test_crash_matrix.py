@@ -24,9 +24,9 @@ from crash.heir import BEHIND
 from crash.nursery import Nursery
 from crash.points import CASES, Case, describe
 from crash.world import STORES, World
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
 from suite import ROOT, kill_sample
 
 PAGE = ROOT / "docs" / "internals" / "crash-matrix.md"

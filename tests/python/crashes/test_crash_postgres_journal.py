@@ -15,7 +15,7 @@ import pytest
 from crash.nursery import Nursery
 from crash.points import CASES, Case
 from crash.world import World
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from test_crash_matrix import AT_ONCE, troubles
 
 pytestmark = pytest.mark.long

@@ -23,9 +23,9 @@ import pytest
 from crash.nursery import Nursery
 from crash.step_points import CASES, StepCase, describe
 from crash.step_world import PLACES, StepWorld, repeated
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
 from suite import ROOT, kill_sample
 
 PAGE = ROOT / "docs" / "internals" / "crash-matrix-steps.md"

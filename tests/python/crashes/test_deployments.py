@@ -16,8 +16,16 @@ from pathlib import Path
 
 import pytest
 
-from deployment import EXAMPLE, LIMITS, TICK_SECONDS, Server, Site, request, write_releases
-from postgres_cluster import PostgresCluster
+from operating.deployment import (
+    EXAMPLE,
+    LIMITS,
+    TICK_SECONDS,
+    Server,
+    Site,
+    request,
+    write_releases,
+)
+from servers.postgres_cluster import PostgresCluster
 from suite import seed
 from waiting import eventually
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from boundary.programs import start
-from server_places import free_port
+from servers.server_places import free_port
 from suite import sized
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="platform: it needs LD_PRELOAD")
@@ -41,7 +41,7 @@ COUNTED(rename, (const char *old, const char *new), (old, new))
 STARTS = """
 import asyncio, ctypes, itertools, os, signal, traceback
 from pathlib import Path
-from cluster_service import ClusterService
+from clusters.cluster_service import ClusterService
 from unanimity import CoordinationService, FileStore, JournalEventBus, SqliteStore
 import unanimity._config.reading  # or else every child would import it
 

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
-from deployment import Server, Site
-from incident import DECLARED_LIMIT, IN_CHARGE, OVERRIDDEN_LIMIT
-from raft_cluster import CALM, RaftCluster
+from clusters.raft_cluster import CALM, RaftCluster
+from operating.deployment import Server, Site
+from programs.incident import DECLARED_LIMIT, IN_CHARGE, OVERRIDDEN_LIMIT
 from suite import SUPPORT, sized
 
 _CALLS = ("think", "charge", "reserve", "release", "ship")
@@ -62,7 +62,7 @@ def test_failed_runs_are_rerun_without_repeating_finished_work(
     with Site(tmp_path, journals[0]) as site:
 
         def start(role: str, place: int, **variables: str) -> Server:
-            arguments = SUPPORT / "incident.py", role, journals[place], count
+            arguments = SUPPORT / "programs/incident.py", role, journals[place], count
             return site.start(tmp_path, *arguments, variables=variables)
 
         def ready(worker: Server) -> Server:

@@ -23,9 +23,9 @@ import pytest
 
 from crash.last_child import COUNT
 from crash.nursery import Nursery
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
-from postgres_proxy import PostgresProxy
+from faulty.postgres_proxy import PostgresProxy
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
 from suite import SUPPORT
 
 BOUND = 60.0

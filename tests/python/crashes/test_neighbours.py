@@ -20,14 +20,14 @@ from typing import Any
 import pytest
 
 import suite
-from lock_backends import lock_ensemble
-from postgres_cluster import PostgresCluster
-from raft_cluster import NodeDied, NodeError, NodeProcess, RaftCluster
+from clusters.raft_cluster import NodeDied, NodeError, NodeProcess, RaftCluster
+from servers.lock_backends import lock_ensemble
+from servers.postgres_cluster import PostgresCluster
 from suite import SUPPORT
 from unanimity import PostgresLockManager
 from waiting import eventually
 
-SCRIPT = SUPPORT / "neighbour.py"
+SCRIPT = SUPPORT / "programs/neighbour.py"
 SECONDS = float(os.environ.get("UNANIMITY_FAULT_SECONDS") or 8)
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from boundary.programs import line_of, start
-from outbox_databases import NAMES, OutboxDatabase, make_database
+from servers.outbox_databases import NAMES, OutboxDatabase, make_database
 from suite import sized
 from waiting import eventually
 
@@ -39,7 +39,7 @@ asyncio.run(main())
 # Inserts application rows, each in one transaction with an outbox row.
 WRITER = """
 import itertools
-from outbox_databases import {kind}
+from servers.outbox_databases import {kind}
 
 database = {kind}({place!r})
 connection = database.connect()

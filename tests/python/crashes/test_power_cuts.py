@@ -10,11 +10,11 @@ from contextlib import closing
 import pytest
 
 import suite
-from power_cut_program import opened
-from raft_cluster import RaftCluster
-from server_places import free_port
+from clusters.raft_cluster import RaftCluster
+from faulty.volatile_disk import PowerCut, VolatileDisk
+from programs.power_cut_program import opened
+from servers.server_places import free_port
 from unanimity import JournalError
-from volatile_disk import PowerCut, VolatileDisk
 from waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="platform: it needs LD_PRELOAD")
@@ -34,7 +34,7 @@ class Machine(VolatileDisk):
             return subprocess.run(command, stdout=output, timeout=120, check=False).returncode
 
     def work(self, ids):
-        program = suite.SUPPORT / "power_cut_program.py"
+        program = suite.SUPPORT / "programs/power_cut_program.py"
         return self.python(program, self.root, self.kind, self.port, *ids)
 
     def moment(self):

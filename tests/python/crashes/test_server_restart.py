@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from control_requests import get
 from crash import world as worlds
 from crash.heir import settle
 from crash.world import World
 from ledger import Ledger, request
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
+from operating.control_requests import get
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
 from suite import sized
 from unanimity import CoordinationService, Outcome
 from waiting import until

@@ -16,13 +16,13 @@ from pathlib import Path
 import pytest
 
 import suite
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
-from small_disk import small_disk
-from torture_faults import Faults, Program
-from torture_wire import Wire
-from torture_world import TABLES, Addresses, Story, judge, look, read_stories
+from faulty.small_disk import small_disk
+from faulty.torture_faults import Faults, Program
+from faulty.torture_wire import Wire
+from faulty.torture_world import TABLES, Addresses, Story, judge, look, read_stories
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
 
 pytestmark = pytest.mark.long("torture")
 

@@ -20,7 +20,7 @@ import pytest
 
 import suite
 from crash.world import World
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from suite import SUPPORT, sized
 from waiting import is_readable
 

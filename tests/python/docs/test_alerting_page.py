@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from page_programs import run_program
+from operating.page_programs import run_program
 from suite import ROOT
 from unanimity import CoordinationConfig
 from unanimity._observe.alert_rules import RULES

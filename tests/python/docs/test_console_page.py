@@ -8,8 +8,8 @@ import sys
 import textwrap
 from pathlib import Path
 
-from cli_journals import environment
-from server_places import free_port
+from operating.cli_journals import environment
+from servers.server_places import free_port
 from suite import ROOT
 
 TEXT = (ROOT / "docs" / "operate" / "console.md").read_text(encoding="utf-8")

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import yaml
 
-from cli_journals import PROGRAM, environment
-from control_requests import get
-from server_places import free_port
+from operating.cli_journals import PROGRAM, environment
+from operating.control_requests import get
+from servers.server_places import free_port
 from suite import ROOT
 from unanimity.cli.parser import build_parser
 

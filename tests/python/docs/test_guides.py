@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from client_stores import pgvector_cluster
-from page_programs import run_program
+from operating.page_programs import run_program
+from servers.client_stores import pgvector_cluster
 from suite import ROOT
 
 DOCS = ROOT / "docs"

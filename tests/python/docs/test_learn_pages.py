@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from page_programs import programs_of, run_program
+from operating.page_programs import programs_of, run_program
 from suite import ROOT
 from unanimity import CoordinationType
 

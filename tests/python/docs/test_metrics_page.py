@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from page_programs import programs_of, run_program
-from server_places import free_ports
+from operating.page_programs import programs_of, run_program
+from servers.server_places import free_ports
 from suite import ROOT
 from unanimity import _engine
 

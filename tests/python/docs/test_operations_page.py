@@ -20,8 +20,8 @@ from typing import Any
 
 import pytest
 
-from raft_cluster import SECRET
-from server_places import free_ports
+from clusters.raft_cluster import SECRET
+from servers.server_places import free_ports
 from suite import ROOT, SUPPORT
 
 TEXT = (ROOT / "docs" / "operate" / "operations.md").read_text()
@@ -34,7 +34,7 @@ BLOCKS = {
 ADDRESSES = {"a": "10.0.0.1:7800", "b": "10.0.0.2:7800", "c": "10.0.0.3:7800", "d": "10.0.0.4:7800"}
 _BIN = Path(sys.executable).parent
 _SYSTEMCTL = f"""#!/bin/sh
-exec "{sys.executable}" "{SUPPORT / "operations_systemctl.py"}" "$1" "$MACHINE"
+exec "{sys.executable}" "{SUPPORT / "operating/operations_systemctl.py"}" "$1" "$MACHINE"
 """
 
 

@@ -11,10 +11,10 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
+from servers.zookeeper_server import ZooKeeperServer
 from suite import ROOT
 from unanimity import CoordinationType
-from zookeeper_server import ZooKeeperServer
 
 EXAMPLE = ROOT / "examples" / "original_interface.py"
 

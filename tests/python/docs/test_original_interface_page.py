@@ -7,7 +7,7 @@ import re
 
 import asyncpg
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from suite import ROOT
 from unanimity import CoordinationRequest, CoordinationService, CoordinationType, MemoryStore
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from mariadb_server import MariaDbServer
-from page_programs import programs_of, run_program
-from redis_server import RedisServer
+from operating.page_programs import programs_of, run_program
+from servers.mariadb_server import MariaDbServer
+from servers.redis_server import RedisServer
 from suite import ROOT
 from unanimity import IStorageStore, stores
 

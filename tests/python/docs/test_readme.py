@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from page_programs import run_program
+from operating.page_programs import run_program
 from suite import ROOT
 from unanimity.cli.parser import build_parser
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from browser import open_browser
+from servers.browser import open_browser
 from suite import ROOT
 
 if TYPE_CHECKING:

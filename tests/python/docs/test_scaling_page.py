@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from page_programs import programs_of, run_program
+from operating.page_programs import programs_of, run_program
 from suite import ROOT
 
 TEXT = next((ROOT / "docs").rglob("scaling.md")).read_text()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from page_programs import run_program
+from operating.page_programs import run_program
 from suite import ROOT
 
 pytestmark = pytest.mark.long

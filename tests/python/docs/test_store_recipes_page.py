@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from document_servers import MONGOD, OPENSEARCH, MongoDbServer, OpenSearchServer
+from servers.document_servers import MONGOD, OPENSEARCH, MongoDbServer, OpenSearchServer
 from suite import ROOT
 from unanimity import PrepareRequest
 from unanimity.testing import StoreWords, check_store

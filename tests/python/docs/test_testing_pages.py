@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from http_node import wait_until_open
-from server_places import free_port
+from programs.http_node import wait_until_open
+from servers.server_places import free_port
 from suite import ROOT
 from unanimity.testing._check import _DUTIES
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from page_programs import run_program
+from operating.page_programs import run_program
 from suite import ROOT
 
 TEXT = (ROOT / "docs" / "how-to" / "tracing.md").read_text()

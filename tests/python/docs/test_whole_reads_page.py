@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from page_programs import programs_of, run_program
+from operating.page_programs import programs_of, run_program
 from suite import ROOT
 
 PAGE = ROOT / "docs" / "how-to" / "whole-reads.md"

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     ConfigError,
     CoordinationService,

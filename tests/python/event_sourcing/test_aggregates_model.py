@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from generated_values import fingerprint
+from oracles.generated_values import fingerprint
 from suite import budgeted, seed, sized
 from unanimity import (
     CoordinationService,

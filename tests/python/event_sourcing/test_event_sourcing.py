@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from cluster_service import ClusterService
-from page_programs import programs_of, run_program
-from postgres_cluster import PostgresCluster
-from server_places import free_port
+from clusters.cluster_service import ClusterService
+from operating.page_programs import programs_of, run_program
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_port
 from suite import ROOT
 from unanimity import (
     CoordinationRequest,

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster_service import ClusterService
-from postgres_cluster import PostgresCluster
-from server_places import free_port
+from clusters.cluster_service import ClusterService
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_port
 from suite import python_path
 from unanimity import CoordinationService, Event, IStorageStore
 

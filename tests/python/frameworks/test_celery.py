@@ -25,14 +25,14 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError
 
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
 from suite import ROOT
 from unanimity import CoordinationType, InvalidUse, TransactionAborted
 from unanimity.contrib.celery import TaskStore, attempt_id, send_after_commit, task_request
 from unanimity.sync import CoordinationService, SqliteStore
+from user_code.web_orders import workers_of
 from waiting import eventually
-from web_orders import workers_of
 
 RECEIPT = "celery_orders.send_receipt"
 app = Celery("tests", broker="memory://", set_as_current=False)

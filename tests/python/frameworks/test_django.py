@@ -25,16 +25,16 @@ from django.core.management import call_command
 from django.db import IntegrityError, connections, models, transaction
 from django.test import TestCase, override_settings
 
-from pgbouncer_server import PgBouncer
-from postgres_cluster import PostgresCluster
-from server_places import free_port
+from servers.pgbouncer_server import PgBouncer
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_port
 from suite import ROOT
 from unanimity import ConfigError, InvalidUse, TransactionAborted, durable, sync
 from unanimity.contrib.celery import TaskStore, send_after_commit
 from unanimity.contrib.django import atomic, close_service, database_store, get_service
 from unanimity.contrib.django.testing import keep_no_journal
+from user_code.web_orders import ask, order_while_killing
 from waiting import PATIENCE, eventually
-from web_orders import ask, order_while_killing
 
 if not settings.configured:
     sqlite = {"ENGINE": "django.db.backends.sqlite3"}

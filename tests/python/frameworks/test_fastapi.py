@@ -23,13 +23,13 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Mount, Route, WebSocketRoute
 from starlette.testclient import TestClient
 
-from redis_server import RedisServer
-from server_places import free_port
+from servers.redis_server import RedisServer
+from servers.server_places import free_port
 from unanimity import CoordinationService, InvalidUse, StoreError, UnanimityError, sync
 from unanimity._control.readiness import problems_of
 from unanimity.contrib.starlette import service_lifespan, service_of
 from unanimity.stores import MemoryStore, RedisStore
-from web_orders import ask, order_while_killing
+from user_code.web_orders import ask, order_while_killing
 
 
 def make_service() -> CoordinationService:

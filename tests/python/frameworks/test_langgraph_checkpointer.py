@@ -16,13 +16,13 @@ from langgraph.graph import END, START, StateGraph
 from langgraph.store.base import BaseStore
 from langgraph.types import Command, RetryPolicy, interrupt
 
-import replay_agent
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from unanimity import sync
 from unanimity.contrib.langgraph import LangGraphCheckpointer, LangGraphStore
 from unanimity.memory import Memory
 from unanimity.stores import PostgresStore, SqliteStore
 from unanimity.testing import replay
+from user_code import replay_agent
 
 CONFIG: Any = {"configurable": {"thread_id": "1"}}
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 pytest.importorskip("langgraph")
-import random_graphs
-from postgres_cluster import PostgresCluster
+from oracles import random_graphs
+from servers.postgres_cluster import PostgresCluster
 from suite import budgeted, seed, sized
 from unanimity import PostgresStore, SqliteStore, sync
 

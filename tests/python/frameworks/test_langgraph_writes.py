@@ -27,7 +27,7 @@ from langgraph.graph import END, START, StateGraph
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, RetryPolicy, interrupt
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from unanimity import InvalidRequest, PostgresStore, SqliteStore, sync
 from unanimity.contrib.langgraph import LangGraphCheckpointer, LangGraphStore
 from unanimity.memory import Memory

@@ -14,7 +14,7 @@ import pytest
 if sys.version_info < (3, 11):
     pytest.skip("platform: pydantic-ai needs Python 3.11", allow_module_level=True)
 pytest.importorskip("pydantic_ai")
-from page_programs import run_program
+from operating.page_programs import run_program
 from suite import ROOT, SUPPORT
 from unanimity.contrib.pydantic_ai import send_answer
 from unanimity.sync import CoordinationService
@@ -27,7 +27,12 @@ OUTPUT = "find-0=0 find-1=10 find-2=20 lend=lent"
 
 def run_until(point: str, folder: Path) -> list[str]:
     """Run the agent, kill it at this point, and return what it has printed."""
-    command = [sys.executable, SUPPORT / "pydantic_ai_program.py", folder / "journal.db", point]
+    command = [
+        sys.executable,
+        SUPPORT / "programs/pydantic_ai_program.py",
+        folder / "journal.db",
+        point,
+    ]
     environment = {**os.environ, "PYTHONHASHSEED": "1" if point == "nowhere" else "2"}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:

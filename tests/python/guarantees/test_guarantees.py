@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from guarantee_work import KINDS
-from server_places import free_ports
+from programs.guarantee_work import KINDS
+from servers.server_places import free_ports
 from suite import ROOT, SUPPORT
 from unanimity import CoordinationType, RaftConsensusService
 from unanimity.testing._fork_server import ForkServer
@@ -64,7 +64,7 @@ class World:
             (self.folder / "shared").touch()
         ours, theirs = socket.socketpair()
         with theirs:
-            program = [str(SUPPORT / "guarantee_work.py"), settings]
+            program = [str(SUPPORT / "programs/guarantee_work.py"), settings]
             child = self.forks.start(program, stdin=theirs.fileno(), folder=self.folder)
         self.processes.append(Process(child, *await asyncio.open_connection(sock=ours)))
         return self.processes[-1]
@@ -286,7 +286,7 @@ def _cases():
 @pytest.fixture(scope="session")
 def forks():
     preloaded = ("unanimity._workflows.runtime", "unanimity._control.stuck")
-    with ForkServer("guarantee_work", *preloaded) as server:
+    with ForkServer("programs.guarantee_work", *preloaded) as server:
         yield server
 
 

@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from outbox_databases import NAMES, make_database
-from server_places import free_ports
+from servers.outbox_databases import NAMES, make_database
+from servers.server_places import free_ports
 from suite import SUPPORT, seed, sized
 from unanimity import (
     CoordinationService,
@@ -36,7 +36,7 @@ CASES = [
 
 @pytest.fixture(scope="module")
 def forks():
-    with ForkServer("order_work") as server:
+    with ForkServer("programs.order_work") as server:
         yield server
 
 
@@ -80,7 +80,10 @@ async def test_three_processes_end_with_the_last_committed_values(
     async def start(name):
         ours, theirs = socket.socketpair()
         with theirs:
-            program = [str(SUPPORT / "order_work.py"), json.dumps([kind, journal, name, outbox])]
+            program = [
+                str(SUPPORT / "programs/order_work.py"),
+                json.dumps([kind, journal, name, outbox]),
+            ]
             child = forks.start(program, stdin=theirs.fileno(), folder=tmp_path)
         processes[name] = child, *await asyncio.open_connection(sock=ours)
 

@@ -12,9 +12,9 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
-from guarantee_work import resources
 from ledger import Ledger, request
-from server_places import free_port, free_ports
+from programs.guarantee_work import resources
+from servers.server_places import free_port, free_ports
 from unanimity import (
     CoordinationService,
     CoordinationType,

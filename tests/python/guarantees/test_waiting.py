@@ -10,8 +10,8 @@ import psycopg
 import pymysql
 import pytest
 
-from outbox_databases import make_database
-from pgbouncer_server import PgBouncer, find_pgbouncer
+from servers.outbox_databases import make_database
+from servers.pgbouncer_server import PgBouncer, find_pgbouncer
 from unanimity import (
     CoordinationService,
     CoordinationType,

@@ -19,10 +19,10 @@ from typing import Any
 import numpy
 import pytest
 
-from cli_journals import run, wait_until_recorded
 from ledger import Ledger, request
-from postgres_cluster import PostgresCluster
-from server_places import free_port
+from operating.cli_journals import run, wait_until_recorded
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_port
 from suite import ROOT
 from unanimity import (
     CoordinationService,

@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from cli_journals import run
-from cli_process import run_json
-from move_places import InCluster, InPostgres
-from move_worker import service_on
+from operating.cli_journals import run
+from operating.cli_process import run_json
+from programs.move_worker import service_on
 from rerun_features import ORIGINALS, WORKFLOWS, calls, fill, finish, new_service, order, pack
-from server_places import free_ports
+from servers.server_places import free_ports
 from suite import SUPPORT
 from unanimity import CoordinationService, InvalidRequest, durable
 from unanimity._coordination.internals import Internals
 from unanimity.testing import HistoryMismatch, replay_histories
+from user_code.move_places import InCluster, InPostgres
 from workflow_journals import on_journal as on_journal
 
 LONG = pytest.mark.long

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from cli_process import run_json
-from move_places import InCluster, InPostgres
-from move_worker import service_on
-from server_places import free_ports
+from operating.cli_process import run_json
+from programs.move_worker import service_on
+from servers.server_places import free_ports
 from unanimity import CoordinationService
 from unanimity._engine import schedule_id
 from unanimity._workflows.runtime import SETTINGS
+from user_code.move_places import InCluster, InPostgres
 from workflow_features import OPEN_RUNS, WORKFLOWS, fill, finish, new_service
 from workflow_journals import until_suspended
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from cli_journals import run, wait_until_recorded
-from postgres_cluster import PostgresCluster
-from server_places import free_ports
+from operating.cli_journals import run, wait_until_recorded
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_ports
 from suite import sized
 from unanimity import (
     CoordinationRequest,

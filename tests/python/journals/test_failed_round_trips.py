@@ -6,12 +6,12 @@ import subprocess
 import sys
 from collections import Counter
 from functools import partial
-from pathlib import Path
 
 import pytest
 
 import suite
-from counted_requests import (
+from faulty.wire_faults import WireFaults
+from oracles.counted_requests import (
     EXPECTED,
     check_effects,
     counting_service,
@@ -20,7 +20,7 @@ from counted_requests import (
     request_until_done,
     seen,
 )
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     CoordinationService,
     LockError,
@@ -32,7 +32,6 @@ from unanimity import (
     durable,
 )
 from waiting import until
-from wire_faults import WireFaults
 from workflow_journals import quick_suspension as quick_suspension
 from workflow_journals import until_suspended
 
@@ -196,7 +195,7 @@ async def test_a_queued_run_takes_effect_once_and_frees_its_slots(faults, failin
 @pytest.mark.parametrize("kind", EXPECTED)
 @pytest.mark.sampled(every=4)
 def test_a_request_takes_effect_once_if_the_journal_file_cannot_grow(kind, tmp_path):
-    program = Path(suite.__file__).with_name("failed_writes_program.py")
+    program = suite.SUPPORT / "programs/failed_writes_program.py"
     subprocess.run([sys.executable, program, kind, tmp_path / "journal.db"], check=True)
 
 

@@ -13,8 +13,8 @@ from typing import Any
 import psycopg
 import pytest
 
-from cli_journals import run_forked
-from postgres_cluster import PostgresCluster
+from operating.cli_journals import run_forked
+from servers.postgres_cluster import PostgresCluster
 from suite import ROOT
 from unanimity import (
     CoordinationRequest,

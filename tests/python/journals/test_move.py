@@ -16,11 +16,10 @@ from typing import Any
 
 import pytest
 
-from cli_journals import run
-from move_places import InCluster, InPostgres, Place
-from move_worker import MOVED, service_on, words_in
-from postgres_cluster import PostgresCluster
-from server_places import closed_address
+from operating.cli_journals import run
+from programs.move_worker import MOVED, service_on, words_in
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import closed_address
 from suite import SUPPORT, sized
 from unanimity import (
     CoordinationRequest,
@@ -33,9 +32,10 @@ from unanimity import (
     durable,
 )
 from unanimity._workflows.runtime import SETTINGS
+from user_code.move_places import InCluster, InPostgres, Place
 from waiting import until
 
-_WORKER = SUPPORT / "move_worker.py"
+_WORKER = SUPPORT / "programs/move_worker.py"
 PATIENCE = 60.0
 MORE = sized(gate=10, long=20)
 # Where `unanimity move` is killed.

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from cli_process import run_json
+from operating.cli_process import run_json
 from suite import ROOT, SUPPORT
 from unanimity import CoordinationService
 from unanimity.stores import MemoryStore

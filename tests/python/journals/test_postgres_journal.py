@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
-from cli_journals import run_forked
 from ledger import Ledger, request
-from postgres_cluster import PostgresCluster
-from server_places import closed_address
+from operating.cli_journals import run_forked
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import closed_address
 from suite import sized
 from unanimity import (
     CommitResult,

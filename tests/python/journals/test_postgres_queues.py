@@ -7,8 +7,8 @@ from collections import Counter
 import psycopg
 import pytest
 
-from cli_process import run as command
-from postgres_cluster import PostgresCluster
+from operating.cli_process import run as command
+from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, InvalidRequest, durable
 from unanimity._engine import COMPACT_TOPIC
 from waiting import until

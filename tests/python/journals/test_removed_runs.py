@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from cli_journals import run, wait_until_recorded
-from cluster_service import ClusterService
-from postgres_cluster import PostgresCluster
-from server_places import free_ports
+from clusters.cluster_service import ClusterService
+from operating.cli_journals import run, wait_until_recorded
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_ports
 from suite import sized
 from unanimity import CoordinationService, durable
 from unanimity.stores import SqliteStore

@@ -12,11 +12,10 @@ from typing import Any
 
 import pytest
 
-from cli_journals import run as run_command
 from ledger import Ledger, request
-from postgres_cluster import PostgresCluster
-from server_places import free_port
-from staged_folder import Folder
+from operating.cli_journals import run as run_command
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_port
 from suite import ROOT
 from unanimity import (
     CommitResult,
@@ -29,6 +28,7 @@ from unanimity import (
     Saga,
 )
 from unanimity.stores import FileStore, PostgresStore, SqliteStore
+from user_code.staged_folder import Folder
 
 MakeService = Callable[..., CoordinationService]
 

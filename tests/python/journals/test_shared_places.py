@@ -11,7 +11,7 @@ import psycopg
 import pytest
 from redis import Redis
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     CoordinationService,
     PostgresEventBus,

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from cli_journals import run, wait_until_recorded
+from operating.cli_journals import run, wait_until_recorded
 from suite import sized
 from unanimity import CoordinationService, JournalEventBus, Saga
 from unanimity.stores import FileStore, MemoryStore, SqliteStore

@@ -18,14 +18,14 @@ from typing import Any
 import pytest
 
 import stored_runs
-from cli_journals import run
-from move_places import InCluster
-from move_worker import service_on
-from postgres_cluster import PostgresCluster
-from server_places import free_ports
+from operating.cli_journals import run
+from programs.move_worker import service_on
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_ports
 from stored_runs import CALLS, KEEP, WORKFLOWS
 from suite import SUPPORT, python_path
 from unanimity import CoordinationService
+from user_code.move_places import InCluster
 from waiting import until
 from workflow_journals import shows
 

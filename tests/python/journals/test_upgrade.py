@@ -22,9 +22,9 @@ from typing import Any
 
 import pytest
 
-from postgres_cluster import PostgresCluster
 from released import FIRST, LAST, WITH_SAGA_RUNS, released_python
-from server_places import free_ports
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_ports
 from suite import SUPPORT
 from unanimity import CoordinationRequest, CoordinationService, CoordinationType
 from unanimity._engine import JournalReader, postgres_ddl

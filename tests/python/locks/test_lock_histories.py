@@ -11,8 +11,8 @@ import time
 import pytest
 
 import suite
-from lock_backends import fresh, lock_ensemble, lock_server
-from server_places import free_ports
+from servers.lock_backends import fresh, lock_ensemble, lock_server
+from servers.server_places import free_ports
 from waiting import eventually
 
 
@@ -41,7 +41,7 @@ def test_a_history_with_faults_has_no_overlap_and_leaves_no_lock(kind, request, 
     def start(slot):
         words = [f"{seed}-{next(lives)}", tmp_path / "j.db", component, json.dumps(options[slot])]
         with history.open("a") as out, log.open("a") as errors:
-            program = [sys.executable, suite.SUPPORT / "lock_history_worker.py"]
+            program = [sys.executable, suite.SUPPORT / "programs/lock_history_worker.py"]
             workers[slot] = subprocess.Popen([*program, *words], stdout=out, stderr=errors)
 
     def all_say(what):

@@ -8,7 +8,7 @@ from contextvars import copy_context
 
 import pytest
 
-from lock_backends import KINDS, fresh, make_manager
+from servers.lock_backends import KINDS, fresh, make_manager
 from unanimity import (
     CoordinationService,
     DeadlockDetected,

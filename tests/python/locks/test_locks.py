@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from lock_backends import KINDS, Manager, fresh, make_manager, try_lock, until
+from servers.lock_backends import KINDS, Manager, fresh, make_manager, try_lock, until
 from suite import sized
 from unanimity import (
     ActiveLock,

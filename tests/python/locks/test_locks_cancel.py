@@ -13,7 +13,7 @@ import pytest
 
 import suite
 from boundary.programs import run as run_program
-from lock_backends import KINDS, Manager, fresh, make_manager, until
+from servers.lock_backends import KINDS, Manager, fresh, make_manager, until
 from unanimity import LocalLockManager, LockType, ServiceElsewhere
 
 X, S = LockType.EXCLUSIVE, LockType.SHARED

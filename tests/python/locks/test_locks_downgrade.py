@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from lock_backends import KINDS, Manager, fresh, make_manager, until
+from servers.lock_backends import KINDS, Manager, fresh, make_manager, until
 from suite import sized
 from unanimity import IDistributedLockManager, InvalidRequest, LockInfo, LockType
 

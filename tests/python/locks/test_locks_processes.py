@@ -22,7 +22,7 @@ import pytest
 
 from boundary.programs import line_of, start
 from ledger import request as make_request
-from lock_backends import fresh, lock_ensemble, lock_server
+from servers.lock_backends import fresh, lock_ensemble, lock_server
 from suite import python_path, sized
 from unanimity import (
     CoordinationRequest,

@@ -12,11 +12,10 @@ from typing import Any
 import pytest
 
 from boundary.programs import run as run_program
-from cli_process import run, run_json
 from ledger import Ledger, request
-from lock_backends import fresh, lock_database, lock_ensemble, until
-from own_listeners import Bus, Metrics
-from server_places import closed_address
+from operating.cli_process import run, run_json
+from servers.lock_backends import fresh, lock_database, lock_ensemble, until
+from servers.server_places import closed_address
 from unanimity import (
     ConfigError,
     CoordinationService,
@@ -30,6 +29,7 @@ from unanimity import (
     PostgresLockManager,
     ZooKeeperLockManager,
 )
+from user_code.own_listeners import Bus, Metrics
 from waiting import until as wait_until
 
 Make = Callable[..., CoordinationService]

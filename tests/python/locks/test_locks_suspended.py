@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from lock_backends import Manager, fresh
-from postgres_cluster import PostgresCluster
+from servers.lock_backends import Manager, fresh
+from servers.postgres_cluster import PostgresCluster
+from servers.zookeeper_server import ZooKeeperServer, find_zookeeper
 from unanimity import LocalLockManager, LockType, PostgresLockManager, ZooKeeperLockManager
-from zookeeper_server import ZooKeeperServer, find_zookeeper
 
 SESSION_MS = 8_000
 PATIENCE_SECONDS = 30.0

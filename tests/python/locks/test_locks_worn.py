@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from servers.zookeeper_server import ZooKeeperServer, find_zookeeper
 from unanimity import LockType, ZooKeeperLockManager
-from zookeeper_server import ZooKeeperServer, find_zookeeper
 
 ROOT = "/memory_os/locks"
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import unanimity.sync
-from lock_backends import until
+from servers.lock_backends import until
 from unanimity import (
     AbortResult,
     CommitResult,

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from cli_journals import run
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
-from sql_databases import KINDS, Database
+from operating.cli_journals import run
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
+from servers.sql_databases import KINDS, Database
 from unanimity import (
     CoordinationService,
     CoordinationType,

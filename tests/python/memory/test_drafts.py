@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy
 import pytest
 
-from memory_parts import files_with, postgres_parts, sqlite_parts, word_counts
+from oracles.memory_parts import files_with, postgres_parts, sqlite_parts, word_counts
 from suite import ROOT
 from unanimity import (
     ConfigError,

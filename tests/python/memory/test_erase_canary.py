@@ -13,10 +13,19 @@ from random import Random
 
 import pytest
 
-import canary
-from canary import MARKER, MEMORY_WAYS, SHOP_WAYS, Person, World, drafts_in, markers_in, new_person
-from owned_history import STEPS, History, maintain
-from server_places import free_ports
+from oracles import canary
+from oracles.canary import (
+    MARKER,
+    MEMORY_WAYS,
+    SHOP_WAYS,
+    Person,
+    World,
+    drafts_in,
+    markers_in,
+    new_person,
+)
+from oracles.owned_history import STEPS, History, maintain
+from servers.server_places import free_ports
 from suite import EXHAUSTIVE, ROTATION, python_path, rotated, seed, sized
 
 JOURNALS = ["file", *(pytest.param(it, marks=pytest.mark.long) for it in ("postgres", "cluster"))]

@@ -13,7 +13,7 @@ from uuid import UUID
 
 import pytest
 
-from cli_journals import run as run_command
+from operating.cli_journals import run as run_command
 from suite import sized
 from unanimity import (
     CoordinationRequest,

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster_service import ClusterService
+from clusters.cluster_service import ClusterService
 from rerun_features import until_recorded
-from server_places import free_ports
+from servers.server_places import free_ports
 from unanimity import CoordinationService, InvalidRequest, SqliteStore, durable
 from unanimity._audit.person import Person
 from unanimity._coordination.internals import Internals

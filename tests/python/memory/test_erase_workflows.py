@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster_service import ClusterService
-from server_places import free_ports
+from clusters.cluster_service import ClusterService
+from servers.server_places import free_ports
 from unanimity import CoordinationService, FileStore, SqliteStore, durable
 from unanimity._audit.person import Person
 from unanimity._coordination.internals import Internals

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from graph_stores import ENGINES, expected_graph, graph_store, stored_graph
+from servers.graph_stores import ENGINES, expected_graph, graph_store, stored_graph
 from suite import seed
 from unanimity import CoordinationService, SqliteStore, TransactionAborted
 from unanimity._facts.graph import FactGraph

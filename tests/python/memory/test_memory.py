@@ -18,10 +18,10 @@ from uuid import UUID
 import pytest
 
 import suite
-from memory_filters import check_filters
-from memory_parts import Database, all_parts, postgres_parts, sqlite_parts
-from page_programs import programs_of, run_program
-from postgres_cluster import PostgresCluster
+from operating.page_programs import programs_of, run_program
+from oracles.memory_filters import check_filters
+from oracles.memory_parts import Database, all_parts, postgres_parts, sqlite_parts
+from servers.postgres_cluster import PostgresCluster
 from suite import ROOT
 from unanimity import (
     CoordinationService,

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from memory_parts import all_parts, postgres_parts, sqlite_parts
-from postgres_cluster import PostgresCluster
+from oracles.memory_parts import all_parts, postgres_parts, sqlite_parts
+from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     CoordinationService,
     InvalidRequest,

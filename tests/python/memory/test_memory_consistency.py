@@ -14,7 +14,7 @@ from llama_index.core.schema import TextNode
 from llama_index.core.vector_stores import VectorStoreQuery
 
 import waiting
-from memory_parts import Match, word_counts
+from oracles.memory_parts import Match, word_counts
 from unanimity import CoordinationService, LockTimeout, SqliteStore, sync
 from unanimity.contrib.langchain import LangChainStore
 from unanimity.contrib.langgraph import LangGraphStore

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from graph_stores import ENGINES, graph_store, run_directly, stored_graph
+from servers.graph_stores import ENGINES, graph_store, run_directly, stored_graph
 from suite import seed
 from unanimity import CoordinationService, DraftOutdated, FileStore, SqliteStore
 from unanimity._audit import graph_keys

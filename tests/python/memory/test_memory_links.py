@@ -7,8 +7,8 @@ from enum import Enum
 
 import pytest
 
-from memory_parts import all_parts, files_with, postgres_parts, sqlite_parts, word_counts
-from page_programs import programs_of, run_program
+from operating.page_programs import programs_of, run_program
+from oracles.memory_parts import all_parts, files_with, postgres_parts, sqlite_parts, word_counts
 from suite import ROOT
 from unanimity import CoordinationService, InvalidRequest, SqliteStore
 from unanimity.memory import Memory

@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
-import memory_model_workflow as workflow
-from client_stores import FalkorServer, pgvector_cluster
-from memory_model import ABORTED, CONFLICT, INVALID, OUTDATED
-from memory_model_checker import Checker
-from memory_model_driver import Driver, Stores
-from memory_model_operations import Call, Erase, Propose, Review, Together
-from memory_model_worker import Worker
+from oracles import memory_model_workflow as workflow
+from oracles.memory_model import ABORTED, CONFLICT, INVALID, OUTDATED
+from oracles.memory_model_checker import Checker
+from oracles.memory_model_driver import Driver, Stores
+from oracles.memory_model_operations import Call, Erase, Propose, Review, Together
+from oracles.memory_model_worker import Worker
+from servers.client_stores import FalkorServer, pgvector_cluster
 from suite import budgeted, seed, sized
 from unanimity.testing import replay
 from unanimity.testing._fork_server import ForkServer
@@ -79,7 +79,9 @@ def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stores]:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[ForkServer]:
-    with ForkServer("memory_model_driver", *sized(gate=[], long=["qdrant_client"])) as started:
+    with ForkServer(
+        "oracles.memory_model_driver", *sized(gate=[], long=["qdrant_client"])
+    ) as started:
         yield started
 
 

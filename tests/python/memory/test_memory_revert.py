@@ -6,7 +6,7 @@ from datetime import datetime, timezone
 
 import pytest
 
-from memory_parts import all_parts, postgres_parts, sqlite_parts, word_counts
+from oracles.memory_parts import all_parts, postgres_parts, sqlite_parts, word_counts
 from unanimity import InvalidRequest, RevertConflict, SqliteStore
 from unanimity.memory import Memory
 

@@ -16,8 +16,8 @@ from uuid import UUID
 
 import pytest
 
-from client_stores import VECTOR_STORES, pgvector_cluster
-from postgres_cluster import PostgresCluster
+from servers.client_stores import VECTOR_STORES, pgvector_cluster
+from servers.postgres_cluster import PostgresCluster
 from suite_rules import with_client
 from unanimity import CoordinationService, InvalidRequest
 from unanimity.memory import Memory

@@ -15,9 +15,9 @@ from llama_index.core.schema import TextNode
 from llama_index.core.vector_stores import MetadataFilter, MetadataFilters, VectorStoreQuery
 
 import suite
-from client_stores import make_chroma, pgvector_cluster
-from memory_parts import Database
-from search_model import FILTERS, SUBJECTS, SearchModel, embed, random_item, random_text
+from oracles.memory_parts import Database
+from oracles.search_model import FILTERS, SUBJECTS, SearchModel, embed, random_item, random_text
+from servers.client_stores import make_chroma, pgvector_cluster
 from unanimity import CoordinationService, InvalidRequest, MemoryStore, PostgresStore, SqliteStore
 from unanimity._memory.vectors import RESULTS_MAX
 from unanimity.contrib.langchain import LangChainStore

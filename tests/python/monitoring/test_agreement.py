@@ -12,11 +12,11 @@ from contextlib import AsyncExitStack
 import pytest
 
 import suite
-from alert_recorder import Heard
-from cli_journals import run
-from console_client import Outline, console
-from metric_readings import Reading, reading_when
-from server_places import free_ports
+from operating.alert_recorder import Heard
+from operating.cli_journals import run
+from operating.console_client import Outline, console
+from operating.metric_readings import Reading, reading_when
+from servers.server_places import free_ports
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from alert_recorder import PATIENCE, Heard, fail
 from deadlines import EXPIRING
 from ledger import Ledger, request
-from own_consensus import Agreement
-from server_places import free_ports
+from operating.alert_recorder import PATIENCE, Heard, fail
+from servers.server_places import free_ports
+from servers.webhook_receiver import WebhookReceiver
 from suite import SUPPORT
 from unanimity import (
     CoordinationService,
@@ -32,8 +32,8 @@ from unanimity import (
     RaftConsensusService,
     WebhookAlerting,
 )
+from user_code.own_consensus import Agreement
 from waiting import until
-from webhook_receiver import WebhookReceiver
 
 Make = Callable[..., CoordinationService]
 QUICK = {"evaluation_interval_seconds": 0.02, "resolve_after_seconds": 0.1}

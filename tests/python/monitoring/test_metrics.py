@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from ledger import Ledger, request
-from metric_readings import Reading, reading_when
+from operating.metric_readings import Reading, reading_when
 from unanimity import (
     CommitResult,
     CoordinationService,
@@ -497,7 +497,7 @@ def test_every_metric_that_is_shown_is_in_the_table(make_service: Make, ledgers:
 
 
 def test_a_cluster_node_reports_its_state() -> None:
-    from server_places import free_ports
+    from servers.server_places import free_ports
     from unanimity import RaftConsensusService
 
     alone = PrometheusMetrics()

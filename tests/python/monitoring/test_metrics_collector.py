@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import suite
-from metric_readings import Reading
+from operating.metric_readings import Reading
 from unanimity import PrometheusMetrics
 
 

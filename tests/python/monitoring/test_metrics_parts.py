@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from ledger import Ledger, request
-from metric_readings import Reading, reading_when
-from postgres_cluster import PostgresCluster
+from operating.metric_readings import Reading, reading_when
+from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

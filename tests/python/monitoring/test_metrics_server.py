@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from metric_readings import Reading
+from operating.metric_readings import Reading
 from unanimity import ConfigError, MetricsServer, PrometheusMetrics
 
 

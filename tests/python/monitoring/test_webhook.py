@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 import trustme
 
+from servers.webhook_receiver import WebhookReceiver
 from unanimity import ConfigError, LogAlerting, WebhookAlerting
 from unanimity._observe.webhook_delivery import Retries
-from webhook_receiver import WebhookReceiver
 
 PATIENCE = 30.0
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import unanimity
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from suite import sized
 
 

@@ -12,7 +12,7 @@ from http.cookiejar import CookieJar
 
 import pytest
 
-from portable_program import JOBS, job, open_service, transfer
+from programs.portable_program import JOBS, job, open_service, transfer
 from suite import SUPPORT
 from unanimity import CoordinationService, FileStore, TransactionAborted
 
@@ -32,7 +32,7 @@ def process(*arguments):
 
 
 def program(role, folder):
-    return process(SUPPORT / "portable_program.py", role, folder)
+    return process(SUPPORT / "programs/portable_program.py", role, folder)
 
 
 def command(*arguments):

@@ -15,7 +15,7 @@ RUNS = sized(gate=1, long=5)
 AT_ONCE = 3
 
 NODE = """
-from server_places import free_port
+from servers.server_places import free_port
 from unanimity import RaftConsensusService
 
 def node(**more):

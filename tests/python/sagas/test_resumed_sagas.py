@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from suite import python_path
 from unanimity import CoordinationService, OperationRequest, Outcome, Participant, Saga
 

@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from engine_rows import row
+from operating.engine_rows import row
 from unanimity import (
     CoordinationRecord,
     CoordinationRequest,

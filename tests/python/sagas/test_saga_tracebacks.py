@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster_service import ClusterService
-from console_client import Outline, console
-from server_places import free_ports
+from clusters.cluster_service import ClusterService
+from operating.console_client import Outline, console
+from servers.server_places import free_ports
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from sql_databases import ROUTES, Database
+from servers.sql_databases import ROUTES, Database
 from unanimity import StoreError, TransactionAborted
 from waiting import until
 

@@ -19,7 +19,9 @@ from uuid import UUID
 
 import pytest
 
-from client_stores import (
+from operating.page_programs import programs_of, run_program
+from oracles.memory_filters import check_filters
+from servers.client_stores import (
     CYPHER,
     POINTS,
     VECTOR_STORES,
@@ -36,10 +38,8 @@ from client_stores import (
     s3_client,
     s3_server,
 )
-from memory_filters import check_filters
-from page_programs import programs_of, run_program
-from postgres_cluster import PostgresCluster
-from server_places import closed_address, free_port
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import closed_address, free_port
 from suite import ROOT, sized
 from suite_rules import with_client
 from unanimity import (

@@ -14,7 +14,7 @@ from typing import Any
 import numpy
 import pytest
 
-from sql_databases import KINDS, ROUTES, Database
+from servers.sql_databases import KINDS, ROUTES, Database
 from unanimity import InvalidRequest, StoreError, TransactionAborted
 
 CONTAINERS = ([1, 2], (1, 2), {1, 2}, [1], [], ["a", "b"], [[1, 2]], {"id": 1}, numpy.array([1, 2]))

@@ -20,7 +20,7 @@ from uuid import UUID
 import pytest
 from psycopg.types.json import Jsonb
 
-from sql_databases import DRIVER_ERRORS, KINDS, ROUTES, Database, Served
+from servers.sql_databases import DRIVER_ERRORS, KINDS, ROUTES, Database, Served
 from suite import seed, sized
 from unanimity import StoreError, TransactionAborted
 

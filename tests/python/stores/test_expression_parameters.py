@@ -11,7 +11,7 @@ from decimal import Decimal
 
 import pytest
 
-from sql_databases import KINDS, ROUTES, Database
+from servers.sql_databases import KINDS, ROUTES, Database
 from unanimity import TransactionAborted
 
 NOON = datetime(2030, 1, 2, 12)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from pgbouncer_server import PgBouncer, find_pgbouncer
-from sql_databases import KINDS, ROUTES, Database, Served
+from servers.pgbouncer_server import PgBouncer, find_pgbouncer
+from servers.sql_databases import KINDS, ROUTES, Database, Served
 from unanimity import StoreError, TransactionAborted
 
 KEYS = {

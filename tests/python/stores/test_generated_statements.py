@@ -9,8 +9,8 @@ import pymysql
 import pytest
 
 import suite
-from sql_databases import DRIVER_ERRORS, ROUTES, Database
-from sql_grammar import FAMILIES, Grammar
+from oracles.sql_grammar import FAMILIES, Grammar
+from servers.sql_databases import DRIVER_ERRORS, ROUTES, Database
 from unanimity import StoreError, TransactionAborted
 
 # Floats hold these exactly, and their text has a different order.

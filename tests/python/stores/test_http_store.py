@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 
 from broken_stores import HonestStore
-from http_node import TOKEN, Node
 from ledger import Ledger
-from server_places import free_port
+from programs.http_node import TOKEN, Node
+from servers.server_places import free_port
 from unanimity import (
     AbortResult,
     ConfigError,

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from client_stores import FalkorServer, make_falkor
-from graph_stores import make_ladybug
+from servers.client_stores import FalkorServer, make_falkor
+from servers.graph_stores import make_ladybug
 from suite_rules import with_client
 from unanimity import OperationRequest, PrepareRequest
 from unanimity._stores.staged_duties import StagedDuties, staging_at

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from client_stores import CYPHER
-from graph_stores import make_ladybug
+from servers.client_stores import CYPHER
+from servers.graph_stores import make_ladybug
 from unanimity import (
     ConfigError,
     CoordinationService,

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from mariadb_server import MariaDbServer, find_mariadb
-from nats_server import NatsServer, find_nats
-from redis_server import RedisServer, find_redis
+from servers.mariadb_server import MariaDbServer, find_mariadb
+from servers.nats_server import NatsServer, find_nats
+from servers.redis_server import RedisServer, find_redis
 from suite import ROOT, SUPPORT
 from unanimity import CoordinationService, EventBusError, NatsEventBus, UnanimityError
 from unanimity.stores import MemoryStore, MySqlStore, RedisStore

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from ledger import Ledger, request
-from mariadb_server import MariaDbServer
-from server_places import closed_address
-from sql_databases import Database
+from servers.mariadb_server import MariaDbServer
+from servers.server_places import closed_address
+from servers.sql_databases import Database
 from unanimity import (
     ConfigError,
     CoordinationService,

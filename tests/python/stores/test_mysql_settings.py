@@ -8,8 +8,8 @@ from decimal import Decimal
 import pymysql
 import pytest
 
-from mariadb_server import MariaDbServer
-from sql_databases import ROUTES, Database
+from servers.mariadb_server import MariaDbServer
+from servers.sql_databases import ROUTES, Database
 from unanimity import Saga, StoreError, TransactionAborted
 from waiting import until
 

@@ -12,8 +12,8 @@ from uuid import UUID
 import numpy
 import pytest
 
-from mariadb_server import MariaDbServer
-from sql_databases import DRIVER_ERRORS, Database
+from servers.mariadb_server import MariaDbServer
+from servers.sql_databases import DRIVER_ERRORS, Database
 from unanimity import StoreError, TransactionAborted
 from unanimity.stores import MySqlStore
 

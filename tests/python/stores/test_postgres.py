@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from ledger import Ledger, request
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from suite import ROOT
 from unanimity import CoordinationService, Outcome, StoreError, UnanimityError
 from unanimity.stores import FileStore, PostgresStore

@@ -13,10 +13,10 @@ from typing import Any, ClassVar
 
 import pytest
 
+from faulty.postgres_proxy import PostgresProxy
 from ledger import Ledger, request
-from pgbouncer_server import PgBouncer, find_pgbouncer
-from postgres_cluster import PostgresCluster
-from postgres_proxy import PostgresProxy
+from servers.pgbouncer_server import PgBouncer, find_pgbouncer
+from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     ConfigError,
     CoordinationService,

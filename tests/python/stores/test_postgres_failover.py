@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 
 from ledger import Ledger
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     CoordinationService,
     LockType,

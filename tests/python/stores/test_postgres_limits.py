@@ -9,7 +9,7 @@ from contextlib import suppress
 import asyncpg
 import pytest
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, Outcome, TransactionAborted, TransactionInDoubt
 from unanimity.stores import PostgresStore
 

@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 import pytest
 
-from pgbouncer_server import PgBouncer, find_pgbouncer
-from postgres_cluster import PostgresCluster
+from servers.pgbouncer_server import PgBouncer, find_pgbouncer
+from servers.postgres_cluster import PostgresCluster
 from suite import sized
 from unanimity import CoordinationService, PrepareRequest, TransactionAborted
 from unanimity.stores import MemoryStore, PostgresStore

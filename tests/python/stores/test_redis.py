@@ -15,8 +15,8 @@ import pytest
 
 import suite
 from ledger import Ledger, request
-from redis_server import RedisServer
-from server_places import closed_address, free_port
+from servers.redis_server import RedisServer
+from servers.server_places import closed_address, free_port
 from unanimity import (
     ConfigError,
     CoordinationService,

@@ -17,14 +17,14 @@ from typing import Any
 
 import pytest
 
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
-from refusal_cells import WAYS, Cell, Place, Shown, cells_of
-from refusal_keys import FilePlace, MemoryPlace, RedisPlace, SqlitePlace, StagedPlace
-from refusal_mariadb import MariaDbPlace
-from refusal_postgres import DRIVERS, PostgresPlace
-from small_disk import SmallDisk, small_disk
+from faulty.refusal_cells import WAYS, Cell, Place, Shown, cells_of
+from faulty.refusal_keys import FilePlace, MemoryPlace, RedisPlace, SqlitePlace, StagedPlace
+from faulty.refusal_mariadb import MariaDbPlace
+from faulty.refusal_postgres import DRIVERS, PostgresPlace
+from faulty.small_disk import SmallDisk, small_disk
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
 from suite import ROOT, sized
 from unanimity import CoordinationService, TransactionAborted, TransactionInDoubt
 from unanimity.stores import FileStore

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from mariadb_server import MariaDbServer
-from pgbouncer_server import PgBouncer
-from postgres_cluster import PostgresCluster
-from sql_databases import KINDS, ROUTES, Database
+from servers.mariadb_server import MariaDbServer
+from servers.pgbouncer_server import PgBouncer
+from servers.postgres_cluster import PostgresCluster
+from servers.sql_databases import KINDS, ROUTES, Database
 from unanimity import CoordinationService, TransactionAborted
 from unanimity.stores import MySqlStore, PostgresStore, SqliteStore
 

@@ -16,12 +16,12 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
+from faulty.wire_counts import Counter, Counts, MySqlReader, PostgresReader, RedisReader, counted
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
 from unanimity import CoordinationService, LockType, PostgresLockManager
 from unanimity.stores import MemoryStore, MySqlStore, PostgresStore, RedisStore
-from wire_counts import Counter, Counts, MySqlReader, PostgresReader, RedisReader, counted
 
 CREATE = "CREATE TABLE account (id INTEGER PRIMARY KEY, v INTEGER)"
 READERS = {"postgres": PostgresReader, "redis": RedisReader, "mysql": MySqlReader}

@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from client_stores import s3_client, s3_server
-from minio_server import MinioServer, find_minio
+from servers.client_stores import s3_client, s3_server
+from servers.minio_server import MinioServer, find_minio
 from suite import python_path
 from unanimity import PrepareRequest
 from unanimity.stores import S3Store
@@ -122,7 +122,7 @@ def test_a_prepared_put_survives_the_expiry_of_minio(tmp_path: Path) -> None:
 
 KILLED_AFTER_CREATE = """
 import asyncio, signal, sys
-from client_stores import s3_client
+from servers.client_stores import s3_client
 from unanimity import PrepareRequest
 from unanimity.stores import S3Store
 

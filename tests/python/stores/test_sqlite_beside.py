@@ -17,7 +17,7 @@ import pytest
 import sqlalchemy
 
 import suite
-from sql_databases import ROUTES, Database
+from servers.sql_databases import ROUTES, Database
 from unanimity import CoordinationService, PrepareRequest
 from unanimity.stores import MemoryStore, SqliteStore
 from waiting import eventually

@@ -18,9 +18,8 @@ from typing import Any
 
 import pytest
 
-from pgbouncer_server import PgBouncer, find_pgbouncer
-from postgres_cluster import PostgresCluster
-from staged_folder import DIES, Carrying, Folder
+from servers.pgbouncer_server import PgBouncer, find_pgbouncer
+from servers.postgres_cluster import PostgresCluster
 from suite import SUPPORT
 from unanimity import (
     ConfigError,
@@ -36,6 +35,7 @@ from unanimity._stores.staging import holder_of_step
 from unanimity._stores.staging_postgres import _schema_of
 from unanimity.stores import PostgresStore, SqliteStore
 from unanimity.testing import check_store
+from user_code.staged_folder import DIES, Carrying, Folder
 from waiting import until
 
 
@@ -129,7 +129,7 @@ def test_a_failed_save_stages_nothing(tmp_path: Path) -> None:
 
 COMMIT = """
 import asyncio, sys
-from staged_folder import Folder
+from user_code.staged_folder import Folder
 from unanimity import PrepareRequest
 
 async def work():
@@ -143,7 +143,7 @@ asyncio.run(work())
 
 STEP = """
 import asyncio, sys
-from staged_folder import Folder
+from user_code.staged_folder import Folder
 from unanimity import OperationRequest
 
 async def work():
@@ -346,7 +346,7 @@ def test_a_lost_lock_is_refused_by_its_token(tmp_path: Path) -> None:
 
 REPLICA = """
 import asyncio, sys
-from staged_folder import Folder
+from user_code.staged_folder import Folder
 from unanimity import CoordinationService
 from unanimity.stores import PostgresStore
 

@@ -13,8 +13,7 @@ from typing import Any
 
 import pytest
 
-from server_places import free_port
-from staged_folder import Folder
+from servers.server_places import free_port
 from unanimity import (
     CoordinationService,
     CoordinationType,
@@ -27,6 +26,7 @@ from unanimity import (
 from unanimity._stores.clients import Client
 from unanimity._stores.refusals import denial_of, refusal_of
 from unanimity.cli import main
+from user_code.staged_folder import Folder
 from waiting import until
 
 

@@ -10,7 +10,7 @@ from uuid import UUID
 
 import pytest
 
-from sql_databases import KINDS, ROUTES, Database
+from servers.sql_databases import KINDS, ROUTES, Database
 from unanimity import TransactionAborted
 
 REJECTED = object()

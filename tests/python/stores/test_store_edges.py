@@ -9,7 +9,7 @@ from datetime import date, datetime, timedelta
 import psycopg
 import pytest
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from unanimity import FileStore, InvalidRequest, PostgresStore, SqliteStore, StoreError
 from unanimity._stores.key_pattern import KeyPattern
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from client_stores import (
+from servers.client_stores import (
     chroma_at,
     make_chroma,
     make_lance,
@@ -27,8 +27,8 @@ from client_stores import (
     s3_client,
     s3_server,
 )
-from postgres_cluster import PostgresCluster
-from server_places import free_port
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_port
 from suite import ROOT
 from unanimity import CoordinationService, InvalidRequest, TransactionAborted
 from unanimity.stores import ChromaStore, PostgresStore, QdrantStore, S3Store, SqliteStore

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from suite import LONG
 
 EXPIRING = 2.0

@@ -116,6 +116,8 @@ def _differs_when_long(path: Path) -> bool:
         if re.search(r"\b(?:sized|seed|kill_sample|LONG|hypothesis)\b", source):
             return True
         names = set(re.findall(r"^ *(?:from|import) ([\w.]+)", source, re.MULTILINE))
+        modules = re.findall(r"^ *from (\w+) import ([\w, ]+)", source, re.MULTILINE)
+        names |= {f"{folder}.{it}" for folder, line in modules for it in line.split(", ")}
         names -= {"suite", __name__}
         folders = (file.parent, Path(__file__).parent)
         found = {it / f"{name.replace('.', '/')}.py" for it in folders for name in names}

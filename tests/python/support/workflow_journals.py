@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from cluster_service import ClusterService
-from server_places import free_ports
+from clusters.cluster_service import ClusterService
+from servers.server_places import free_ports
 from unanimity import CoordinationService, durable
 from unanimity._workflows import retries
 from unanimity._workflows.runtime import SETTINGS

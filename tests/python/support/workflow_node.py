@@ -11,7 +11,7 @@ import sys
 from typing import Any
 
 import workflow_shop
-from raft_node import Told, die_with_parent, listen_to
+from clusters.raft_node import Told, die_with_parent, listen_to
 from unanimity import CoordinationService, RaftConsensusService
 
 

@@ -17,9 +17,9 @@ import pytest
 
 import broken_stores
 from broken_stores import HonestStore
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
 from suite import SUPPORT
 from unanimity import ConfigError, OperationRequest, Participant
 from unanimity._demo.search_index import SearchIndex

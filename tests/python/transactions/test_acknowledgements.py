@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 from deadlines import expire_heartbeat
-from postgres_cluster import PostgresCluster
-from server_places import free_ports
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_ports
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

@@ -18,11 +18,11 @@ from typing import Any
 
 import pytest
 
-from cli_journals import run_forked
 from crash.world import World
 from deadlines import EXPIRING
 from ledger import Ledger, request
-from postgres_cluster import PostgresCluster
+from operating.cli_journals import run_forked
+from servers.postgres_cluster import PostgresCluster
 from suite import SUPPORT
 from unanimity import (
     AbortResult,

@@ -13,7 +13,7 @@ import anyio
 import pytest
 
 import unanimity
-from cancelling import WAYS, cancelled
+from faulty.cancelling import WAYS, cancelled
 from ledger import Ledger, request
 from unanimity import CoordinationService, InProcessEventBus, LockType
 from unanimity._runtime.cleanup import run_to_completion

@@ -12,8 +12,8 @@ from typing import Any
 
 from deadlines import EXPIRING
 from ledger import Ledger, request
-from own_consensus import Agreement
 from unanimity import CoordinationService, Outcome, TransactionState
+from user_code.own_consensus import Agreement
 from waiting import until
 
 Make = Callable[..., CoordinationService]

@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from server_places import free_port
+from servers.server_places import free_port
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

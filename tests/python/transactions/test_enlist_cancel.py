@@ -24,8 +24,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from cancelling import WAYS, cancelled, moments
-from postgres_cluster import PostgresCluster
+from faulty.cancelling import WAYS, cancelled, moments
+from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService
 from unanimity._coordination import enlist
 from unanimity.stores import FileStore, PostgresStore

@@ -27,8 +27,8 @@ from sqlalchemy.ext.asyncio import (
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session
 from sqlalchemy.orm import sessionmaker as plain_sessionmaker
 
-from cancelling import cancelled
-from postgres_cluster import PostgresCluster
+from faulty.cancelling import cancelled
+from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     ConfigError,
     CoordinationService,

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService
 from unanimity.stores import FileStore, MemoryStore, PostgresStore, SqliteStore
 from waiting import until

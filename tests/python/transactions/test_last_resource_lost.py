@@ -17,9 +17,9 @@ import psycopg
 import pytest
 
 from deadlines import EXPIRING
+from faulty.postgres_proxy import PostgresProxy
 from ledger import request
-from postgres_cluster import PostgresCluster
-from postgres_proxy import PostgresProxy
+from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationResult, CoordinationService, Outcome, TransactionAborted
 from unanimity.stores import FileStore, PostgresStore
 from waiting import until

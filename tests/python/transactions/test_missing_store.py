@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
-import missing_store_program
-from cli_journals import run_forked
+from operating.cli_journals import run_forked
+from programs import missing_store_program
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -36,7 +36,9 @@ def folder(tmp_path, monkeypatch):
 
 
 def recover(name):
-    return run_forked("recover", "--journal", "j.db", "--stores", f"missing_store_program:{name}")
+    return run_forked(
+        "recover", "--journal", "j.db", "--stores", f"programs.missing_store_program:{name}"
+    )
 
 
 def test_a_mistyped_path_is_refused_and_the_right_one_recovers(folder):

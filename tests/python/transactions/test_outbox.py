@@ -23,8 +23,8 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import scoped_session, sessionmaker
 
-from any_values import EXAMPLES, is_same
-from outbox_databases import NAMES, OutboxDatabase, make_database
+from oracles.any_values import EXAMPLES, is_same
+from servers.outbox_databases import NAMES, OutboxDatabase, make_database
 from unanimity import (
     ConfigError,
     CoordinationRequest,

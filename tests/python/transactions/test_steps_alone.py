@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from cluster_service import ClusterService
+from clusters.cluster_service import ClusterService
 from deadlines import EXPIRING
-from server_places import free_port
+from servers.server_places import free_port
 from unanimity import (
     AbortResult,
     CommitResult,

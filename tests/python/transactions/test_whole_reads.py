@@ -17,11 +17,11 @@ from typing import Any
 
 import pytest
 
-import page_writer
 import suite
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
+from programs import page_writer
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
 from unanimity import (
     CommitResult,
     CoordinationService,

@@ -99,7 +99,7 @@ async def test_an_object_that_cannot_be_read_completely_is_rejected(session: Ses
 
 @pytest.mark.long("clients")
 async def test_the_objects_of_sqlmodel_are_loaded_or_rejected() -> None:
-    from sqlmodel_shop import Item, Shelf, filled_session
+    from user_code.sqlmodel_shop import Item, Shelf, filled_session
 
     with filled_session() as session:
         item = session.get(Item, 1)
@@ -161,6 +161,6 @@ def test_an_error_may_refer_to_itself() -> None:
 
 def test_the_models_and_errors_of_django() -> None:
     # Django's settings are global.
-    program = Path(__file__).parents[1] / "support" / "django_values.py"
+    program = Path(__file__).parents[1] / "support" / "programs/django_values.py"
     done = subprocess.run([sys.executable, program], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr

@@ -18,8 +18,8 @@ import numpy
 import pydantic
 import pytest
 
-from generated_values import Generator, fingerprint
 from ledger import request
+from oracles.generated_values import Generator, fingerprint
 from suite import budgeted, seed, sized
 from unanimity import CoordinationService, InvalidRequest, MemoryStore, register_type
 from unanimity._engine import run_plan, values_from_json, values_to_json

@@ -20,7 +20,7 @@ def both_processes(program: str, *arguments: object) -> tuple[str, str]:
     outputs = []
     for which, hash_seed, code in (("first", "1", -signal.SIGKILL), ("second", "2", 0)):
         done = subprocess.run(
-            [sys.executable, str(SUPPORT / program), *map(str, arguments), which],
+            [sys.executable, str(SUPPORT / "programs" / program), *map(str, arguments), which],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,

@@ -24,7 +24,7 @@ import pydantic
 import pytest
 from typing_extensions import NotRequired, TypedDict
 
-from generated_values import Batch, Color, Generator, Page, Tags, fingerprint
+from oracles.generated_values import Batch, Color, Generator, Page, Tags, fingerprint
 from suite import budgeted, seed, sized
 from unanimity import InvalidRequest, register_type
 from unanimity._engine import values_from_json, values_to_json

@@ -25,11 +25,11 @@ import numpy
 import pytest
 from hypothesis import given, settings
 
-from any_values import BERLIN, EXAMPLES, VALUES, Colour, draw_values, is_same
-from event_bus_backends import KINDS, Inbox, bus_source, make_bus
 from ledger import Ledger, request
-from postgres_cluster import PostgresCluster
-from server_places import free_ports
+from oracles.any_values import BERLIN, EXAMPLES, VALUES, Colour, draw_values, is_same
+from servers.event_bus_backends import KINDS, Inbox, bus_source, make_bus
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_ports
 from suite import SUPPORT, sized
 from unanimity import (
     ConfigError,
@@ -127,7 +127,7 @@ def test_values_are_the_same_after_a_crash(
 ) -> None:
     values = draw_values()
     (tmp_path / "given").write_bytes(pickle.dumps(values))
-    child = [sys.executable, SUPPORT / "values_child.py"]
+    child = [sys.executable, SUPPORT / "programs/values_child.py"]
     kind = request.node.callspec.params["journal"]
     for code in (9, 0):
         life = subprocess.run([*child, journal, tmp_path, kind], capture_output=True, text=True)
@@ -268,7 +268,7 @@ def test_an_enum_that_cannot_be_imported_is_stored_as_its_value() -> None:
     local = enum.Enum("Local", {"A": "a"})
     assert values_from_json(values_to_json([local.A], "it")) == ["a"]
     text = values_to_json(Colour.RED, "it").replace("Colour", "Color")
-    with pytest.raises(LookupError, match=r"Color was not found; import the module any_values"):
+    with pytest.raises(LookupError, match=r"Color was not found; import the module oracles\.any_"):
         values_from_json(text)
 
 

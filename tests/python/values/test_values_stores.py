@@ -19,12 +19,12 @@ import pytest
 import uvicorn
 from psycopg.types.range import Range
 
-from any_values import BERLIN, EXAMPLES, Colour, draw_values, is_same
 from ledger import Ledger
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
-from server_places import free_ports
+from oracles.any_values import BERLIN, EXAMPLES, Colour, draw_values, is_same
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
+from servers.server_places import free_ports
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from cluster_service import ClusterService
-from postgres_cluster import PostgresCluster
-from run_owner import owner_of
-from server_places import free_ports
+from clusters.cluster_service import ClusterService
+from operating.run_owner import owner_of
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_ports
 from test_workflows_processes import journal_of
 from unanimity import CoordinationService, durable
 from unanimity._workflows.runtime import SETTINGS

@@ -19,13 +19,13 @@ import httpx
 import pytest
 import requests
 
-import workflow_crashing
+from programs import workflow_crashing
+from programs.workflow_crashing import Alerts
 from unanimity import ConfigError, CoordinationService, durable, sync
 from unanimity._base.outages import is_outage
 from unanimity._workflows.runtime import SETTINGS
 from unanimity.testing import memory_service, skip_time
 from waiting import until
-from workflow_crashing import Alerts
 from workflow_journals import NewService, next_due, on_journal  # noqa: F401
 
 HOUR = 3600

@@ -9,17 +9,17 @@ from types import ModuleType
 
 import pytest
 
-from cli_process import run_json
-from server_places import free_ports
+from operating.cli_process import run_json
+from servers.server_places import free_ports
 from unanimity import CoordinationService, InvalidRequest, Permanent, UnanimityError, durable
 from unanimity._workflows import definitions
 from unanimity._workflows.check import RecordedRun, problem_in_history
 from unanimity._workflows.description import history_in
 from unanimity._workflows.worker import WorkflowStore
 from unanimity.testing import memory_service
+from user_code.workflow_log import empty_log, gates, held, log, note  # noqa: F401
 from waiting import PATIENCE, until
 from workflow_journals import quick_suspension, shows, until_suspended  # noqa: F401
-from workflow_log import empty_log, gates, held, log, note  # noqa: F401
 
 BOOKING = """
 @durable.step(compensation=lambda: log.append(f"undo {__name__}"))

@@ -6,12 +6,12 @@ import pytest
 
 from unanimity import InvalidRequest, durable
 from unanimity.testing import memory_service, skip_time
+from user_code.workflow_log import empty_log as empty_log
+from user_code.workflow_log import log, note, reserve
 from workflow_journals import next_due, until_suspended
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
 from workflow_journals import short_backoff as short_backoff
-from workflow_log import empty_log as empty_log
-from workflow_log import log, note, reserve
 
 
 @durable.workflow

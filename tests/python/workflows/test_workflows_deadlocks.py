@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from cli_journals import run as run_command
+from operating.cli_journals import run as run_command
 from unanimity import CoordinationService, DeadlockDetected, durable
 from waiting import until
 from workflow_journals import on_journal as on_journal

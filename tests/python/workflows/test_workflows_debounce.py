@@ -8,13 +8,13 @@ import pytest
 from unanimity import durable
 from unanimity._workflows.inbox import Inbox
 from unanimity.testing import memory_service, skip_time
+from user_code.workflow_log import empty_log as empty_log
+from user_code.workflow_log import log, note, reserve
 from waiting import until
 from workflow_journals import next_due
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
 from workflow_journals import short_backoff as short_backoff
-from workflow_log import empty_log as empty_log
-from workflow_log import log, note, reserve
 
 
 @durable.workflow(key="user", debounce_seconds=3000, debounce_max_seconds=9000)

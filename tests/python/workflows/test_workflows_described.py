@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pytest
 
-from server_places import free_port
+from servers.server_places import free_port
 from unanimity import CoordinationService, InvalidRequest, durable
 from waiting import until
 

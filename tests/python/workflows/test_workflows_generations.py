@@ -7,12 +7,12 @@ from contextlib import closing
 import suite
 from unanimity import CoordinationService, InvalidUse, durable, sync
 from unanimity.testing import memory_service
+from user_code.workflow_log import empty_log as empty_log
+from user_code.workflow_log import held, log, note, reserve
 from workflow_journals import next_due
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
 from workflow_journals import short_backoff as short_backoff
-from workflow_log import empty_log as empty_log
-from workflow_log import held, log, note, reserve
 
 
 @durable.step

@@ -12,9 +12,9 @@ from types import SimpleNamespace
 
 import pytest
 
-import cli_process
-from alert_recorder import Heard
-from small_disk import small_disk
+from faulty.small_disk import small_disk
+from operating import cli_process
+from operating.alert_recorder import Heard
 from unanimity import ConfigError, CoordinationService, InvalidRequest, UnanimityError, durable
 from unanimity._workflows.call_executor import Isolation
 from unanimity._workflows.driver import Scheduler

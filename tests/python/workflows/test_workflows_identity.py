@@ -11,11 +11,11 @@ import pytest
 from unanimity import CoordinationService, Permanent, durable
 from unanimity._workflows.inbox import Inbox
 from unanimity.testing import memory_service
+from user_code.workflow_log import empty_log as empty_log
+from user_code.workflow_log import log, note, reserve
 from waiting import until
 from workflow_journals import on_journal as on_journal
 from workflow_journals import short_backoff as short_backoff
-from workflow_log import empty_log as empty_log
-from workflow_log import log, note, reserve
 
 
 async def state_of(run):

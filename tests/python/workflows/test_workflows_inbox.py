@@ -5,8 +5,8 @@ import logging
 
 import pytest
 
-from cluster_service import ClusterService
-from server_places import free_ports
+from clusters.cluster_service import ClusterService
+from servers.server_places import free_ports
 from unanimity import CoordinationService, InvalidRequest, TransactionAborted, durable
 from unanimity._workflows.inbox import Inbox
 from unanimity.testing import memory_service

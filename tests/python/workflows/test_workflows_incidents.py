@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 import suite
-from generated_incidents import INCIDENTS, Incident, child, generated, walk
+from oracles.generated_incidents import INCIDENTS, Incident, child, generated, walk
 from unanimity import InvalidRequest, Permanent, durable
 from unanimity._workflows import reruns
 from unanimity.testing import memory_service, skip_time

@@ -11,7 +11,7 @@ import pytest
 
 import suite
 from unanimity.testing import replay
-from workflow_programs import PROGRAMS, make_service
+from user_code.workflow_programs import PROGRAMS, make_service
 
 # Even the shortest program writes more records than this.
 RECORDS = 12

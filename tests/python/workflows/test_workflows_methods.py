@@ -6,10 +6,10 @@ import pytest
 
 from unanimity import CoordinationService, InvalidRequest, durable
 from unanimity.testing import skip_time
+from user_code.workflow_log import empty_log as empty_log
+from user_code.workflow_log import log
 from workflow_journals import next_due
 from workflow_journals import short_backoff as short_backoff
-from workflow_log import empty_log as empty_log
-from workflow_log import log
 
 
 class Bank:

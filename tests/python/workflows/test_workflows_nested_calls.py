@@ -9,8 +9,8 @@ from unanimity import InvalidUse, Permanent, durable
 from unanimity._runtime.attempt import AttemptGroup, UserCode
 from unanimity._runtime.bridge import run_attempt
 from unanimity.testing import memory_service
+from user_code.workflow_log import empty_log, log  # noqa: F401
 from waiting import PATIENCE, until
-from workflow_log import empty_log, log  # noqa: F401
 
 
 @durable.step

@@ -8,9 +8,9 @@ import pytest
 
 from unanimity import ConfigError, CoordinationService, UnanimityError, durable
 from unanimity.testing import memory_service
+from user_code.workflow_log import empty_log, gates, log, note, reserve  # noqa: F401
 from waiting import PATIENCE, until
 from workflow_journals import short_backoff, shows  # noqa: F401
-from workflow_log import empty_log, gates, log, note, reserve  # noqa: F401
 
 
 def order_with(attempt, **options):

@@ -19,11 +19,11 @@ import pytest
 
 import suite
 import workflow_shop
-from cli_journals import run as run_command
-from console_client import Outline, console
+from clusters.raft_cluster import RaftCluster
 from deadlines import expire_heartbeat
-from postgres_cluster import PostgresCluster
-from raft_cluster import RaftCluster
+from operating.cli_journals import run as run_command
+from operating.console_client import Outline, console
+from servers.postgres_cluster import PostgresCluster
 from suite import SUPPORT
 from unanimity import CoordinationService, durable
 from unanimity._workflows.check import check_open_runs
@@ -116,7 +116,7 @@ def test_another_cluster_node_resumes_after_a_kill(
 def test_a_process_that_was_paused_and_replaced_starts_nothing_of_its_run(
     next_call: str, tmp_path: Path, postgres: PostgresCluster
 ) -> None:
-    program = [sys.executable, str(SHOP.with_name("workflow_paused.py"))]
+    program = [sys.executable, str(SUPPORT / "programs/workflow_paused.py")]
     journal = journal_of("postgres", tmp_path, postgres)
     program += [journal, next_call]
     with ExitStack() as stack:
@@ -139,7 +139,7 @@ def test_a_process_that_was_paused_and_replaced_starts_nothing_of_its_run(
 def test_a_process_that_was_paused_and_replaced_does_not_trust_its_memory(
     heir: str, tmp_path: Path, postgres: PostgresCluster
 ) -> None:
-    program = [sys.executable, str(SHOP.with_name("workflow_paused.py"))]
+    program = [sys.executable, str(SUPPORT / "programs/workflow_paused.py")]
     journal = journal_of("postgres", tmp_path, postgres)
     program += [journal, "child"]
     with ExitStack() as stack:

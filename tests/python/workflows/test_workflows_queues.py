@@ -12,13 +12,13 @@ import pytest
 import suite
 from unanimity import ConfigError, CoordinationService, InvalidUse, durable
 from unanimity.testing import memory_service, skip_time
+from user_code.workflow_log import empty_log as empty_log
+from user_code.workflow_log import gates, held, log, note
 from waiting import until
 from workflow_journals import next_due, until_suspended
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
 from workflow_journals import short_backoff as short_backoff
-from workflow_log import empty_log as empty_log
-from workflow_log import gates, held, log, note
 
 
 def limited(key="tenant", **limits):

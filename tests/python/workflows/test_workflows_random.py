@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import suite
-from simulated_workflows import JUMP_SECONDS, Simulation, World
+from oracles.simulated_workflows import JUMP_SECONDS, Simulation, World
 from unanimity import durable, sync
 
 # A simulation has this many runs. The long suite tries 10,000 in total, for the four kinds.

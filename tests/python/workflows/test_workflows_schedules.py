@@ -9,13 +9,13 @@ import pytest
 from unanimity import InvalidRequest, durable, sync
 from unanimity._engine import schedule_id
 from unanimity.testing import memory_service, skip_time
+from user_code.workflow_log import empty_log as empty_log
+from user_code.workflow_log import log, note
 from waiting import eventually
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
 from workflow_journals import short_backoff as short_backoff
 from workflow_journals import until_suspended
-from workflow_log import empty_log as empty_log
-from workflow_log import log, note
 
 HOUR = timedelta(hours=1)
 

@@ -9,9 +9,9 @@ from itertools import pairwise
 
 import pytest
 
-import queue_worker
 import suite
-from queue_worker import NAMES
+from programs import queue_worker
+from programs.queue_worker import NAMES
 from test_workflows_processes import journal_of
 from unanimity import CoordinationService
 from waiting import until

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from programs.workflow_crashing import Alerts
 from unanimity import CoordinationService, InvalidRequest, UnanimityError, durable, sync
 from unanimity._workflows.runtime import SETTINGS
 from unanimity.testing import memory_service
 from waiting import until
-from workflow_crashing import Alerts
 from workflow_journals import NewService, next_due, on_journal  # noqa: F401
 
 DAY = 86_400

@@ -9,13 +9,13 @@ import pytest
 
 from unanimity import CoordinationService, InvalidRequest, InvalidUse, durable
 from unanimity.testing import memory_service
+from user_code.workflow_log import empty_log as empty_log
+from user_code.workflow_log import gates, log
 from waiting import until
 from workflow_journals import next_due, until_suspended
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
 from workflow_journals import short_backoff as short_backoff
-from workflow_log import empty_log as empty_log
-from workflow_log import gates, log
 
 
 @dataclass

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, JournalError, MemoryStore, durable
 from unanimity._workflows import driver
 from unanimity._workflows.runtime import SETTINGS

@@ -13,8 +13,8 @@ from itertools import starmap
 
 import pytest
 
-from cluster_service import ClusterService
-from server_places import free_ports
+from clusters.cluster_service import ClusterService
+from servers.server_places import free_ports
 from unanimity import (
     ConfigError,
     CoordinationService,
@@ -28,10 +28,10 @@ from unanimity._coordination.internals import Internals
 from unanimity._workflows.bulk import has_cancellation
 from unanimity._workflows.cleanup_code import has_cleanup
 from unanimity.testing import memory_service, skip_time
+from user_code.workflow_log import empty_log as empty_log
+from user_code.workflow_log import log, note
 from waiting import PATIENCE, until
 from workflow_journals import shows
-from workflow_log import empty_log as empty_log
-from workflow_log import log, note
 
 UNSERVED = "no live process has the workflow 'ingest'"
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any
 
-from server_places import free_ports
+from servers.server_places import free_ports
 from unanimity.testing._fork_server import ForkedProcess, shared
 from waiting import eventually
 

@@ -16,10 +16,10 @@ from concurrent import futures
 from pathlib import Path
 from typing import Any, Protocol
 
+from clusters.raft_cluster import NodeDied, NodeError, NodeProcess, RaftCluster
 from crash.raft_points import POINTS
-from fault_proxy import FaultProxy
-from raft_cluster import NodeDied, NodeError, NodeProcess, RaftCluster
-from server_places import free_ports
+from faulty.fault_proxy import FaultProxy
+from servers.server_places import free_ports
 
 
 class Links(Protocol):

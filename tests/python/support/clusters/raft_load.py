@@ -15,8 +15,8 @@ from collections.abc import Mapping
 from concurrent import futures
 from types import TracebackType
 
-from linearizability import Operation, proposed, read, told, unexplained
-from raft_cluster import PATIENCE, NodeDied, NodeError, NodeProcess, RaftCluster
+from clusters.linearizability import Operation, proposed, read, told, unexplained
+from clusters.raft_cluster import PATIENCE, NodeDied, NodeError, NodeProcess, RaftCluster
 
 CALLS_A_KEY = 12
 """About how often a key is used before the next one is."""

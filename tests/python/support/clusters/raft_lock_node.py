@@ -13,7 +13,7 @@ import sys
 import time
 from typing import Any
 
-from raft_node import Told, die_with_parent, listen_to
+from clusters.raft_node import Told, die_with_parent, listen_to
 from unanimity import LockType, RaftConsensusService, RaftLockManager
 
 

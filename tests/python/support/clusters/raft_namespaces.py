@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from raft_cluster import RaftCluster
+from clusters.raft_cluster import RaftCluster
 
 _PORT = 7800
 

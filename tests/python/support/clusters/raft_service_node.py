@@ -12,7 +12,7 @@ import logging
 import sys
 from typing import Any
 
-from raft_node import Told, die_with_parent, listen_to
+from clusters.raft_node import Told, die_with_parent, listen_to
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

@@ -10,7 +10,7 @@ import json
 import sys
 from typing import Any
 
-from raft_node import Told, die_with_parent, listen_to
+from clusters.raft_node import Told, die_with_parent, listen_to
 from unanimity import RaftConsensusService
 
 

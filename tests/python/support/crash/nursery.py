@@ -22,7 +22,7 @@ class Nursery(ForkServer):
 
     def __init__(self) -> None:
         ours = ("unanimity._config.reading", "unanimity._demo.search_index")
-        super().__init__("asyncpg", "redis_server", "sqlite3", *ours)
+        super().__init__("asyncpg", "servers.redis_server", "sqlite3", *ours)
 
     def run_armed(
         self, module: str, arguments: list[str], armed: str = "", **more: str

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from redis_server import ask
+from servers.redis_server import ask
 from unanimity import CoordinationRequest, CoordinationService, CoordinationType, Participant
 from unanimity.stores import FileStore, MySqlStore, PostgresStore, RedisStore, SqliteStore
 

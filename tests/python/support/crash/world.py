@@ -16,7 +16,7 @@ from typing import Any
 
 from crash.index import ArmedIndex, BlindIndex, ExclusiveIndex, HastyIndex, RefusingIndex
 from crash.shared import SharedIndex
-from redis_server import ask
+from servers.redis_server import ask
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

@@ -17,11 +17,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, ClassVar
 
-from redis_server import RedisServer
-from refusal_cells import Cell, Place, Shown, coordinated, ordered
-from staged_folder import Folder
+from faulty.refusal_cells import Cell, Place, Shown, coordinated, ordered
+from servers.redis_server import RedisServer
 from unanimity import CoordinationService, PrepareRequest
 from unanimity.stores import FileStore, MemoryStore, RedisStore, SqliteStore
+from user_code.staged_folder import Folder
 
 # ---- SQLite -----------------------------------------------------------------------------------
 

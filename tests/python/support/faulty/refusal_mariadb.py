@@ -15,8 +15,8 @@ from typing import Any, ClassVar
 
 import pymysql
 
-from mariadb_server import MariaDbServer
-from refusal_cells import WAYS, Cell, Place, Shown, coordinated, ordered
+from faulty.refusal_cells import WAYS, Cell, Place, Shown, coordinated, ordered
+from servers.mariadb_server import MariaDbServer
 from unanimity import CoordinationService
 from unanimity.stores import MySqlStore
 

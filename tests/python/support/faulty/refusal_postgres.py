@@ -18,8 +18,8 @@ import psycopg
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from postgres_cluster import PostgresCluster
-from refusal_cells import PATIENCE, WAYS, Cell, Place, Shown, coordinated, ordered
+from faulty.refusal_cells import PATIENCE, WAYS, Cell, Place, Shown, coordinated, ordered
+from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService
 from unanimity.stores import PostgresStore
 

@@ -21,12 +21,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from mariadb_server import MariaDbServer
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
-from small_disk import SmallDisk
-from torture_wire import Wire
-from torture_world import Addresses
+from faulty.small_disk import SmallDisk
+from faulty.torture_wire import Wire
+from faulty.torture_world import Addresses
+from servers.mariadb_server import MariaDbServer
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
 
 HERE = Path(__file__).parent
 PATIENCE = 90.0

@@ -24,7 +24,7 @@ import psycopg
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from torture_world import COUNTERS, Addresses, make_stores, place_of, read_stories
+from faulty.torture_world import COUNTERS, Addresses, make_stores, place_of, read_stories
 from unanimity import (
     CoordinationService,
     InvalidRequest,

@@ -17,9 +17,9 @@ from typing import Any
 import asyncpg
 import pymysql
 
-from redis_server import ask
-from staged_folder import Folder
+from servers.redis_server import ask
 from unanimity.stores import FileStore, MySqlStore, PostgresStore, RedisStore, SqliteStore
+from user_code.staged_folder import Folder
 
 COUNTERS = 12
 PLACES = ("postgres", "mysql", "redis", "lite", "files", "staged")

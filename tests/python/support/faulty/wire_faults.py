@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 from itertools import count
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 
 # Sync and Query end a request, and ReadyForQuery ends its response.
 _END_OF_REQUEST, _END_OF_RESPONSE = (b"S", b"Q"), (b"Z",)

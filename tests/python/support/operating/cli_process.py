@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from cli_journals import run_forked
 from ledger import Ledger, request
+from operating.cli_journals import run_forked
 from unanimity import CoordinationService, PrepareResult
 
 

@@ -23,7 +23,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from ledger import Ledger, request
-from server_places import closed_address, free_ports, wildcard_address
+from servers.server_places import closed_address, free_ports, wildcard_address
 from unanimity import (
     ConfigError,
     CoordinationConfig,

@@ -15,11 +15,11 @@ from typing import Any
 
 import trustme
 
-from alert_recorder import Heard, fail
-from config_rows import PATIENCE, World, alone, cross, row
 from ledger import Ledger, request
-from own_consensus import Agreement
-from server_places import free_ports
+from operating.alert_recorder import Heard, fail
+from operating.config_rows import PATIENCE, World, alone, cross, row
+from servers.server_places import free_ports
+from servers.webhook_receiver import WebhookReceiver
 from unanimity import (
     CommitResult,
     LocalLockManager,
@@ -29,8 +29,8 @@ from unanimity import (
     WebhookAlerting,
     durable,
 )
+from user_code.own_consensus import Agreement
 from waiting import until
-from webhook_receiver import WebhookReceiver
 
 LOOKS = "evaluation_interval_seconds"
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from config_rows import World, row
-from control_requests import TOKEN, get, sockets
 from ledger import Ledger
+from operating.config_rows import World, row
+from operating.control_requests import TOKEN, get, sockets
 
 
 @row("control.enabled")

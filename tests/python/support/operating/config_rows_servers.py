@@ -9,10 +9,10 @@ import asyncpg
 import pytest
 import trustme
 
-from config_rows import PATIENCE, World, row
 from ledger import Ledger, request
-from postgres_cluster import PostgresCluster
-from server_places import closed_address
+from operating.config_rows import PATIENCE, World, row
+from servers.postgres_cluster import PostgresCluster
+from servers.server_places import closed_address
 from unanimity import (
     IDistributedLockManager,
     LocalLockManager,

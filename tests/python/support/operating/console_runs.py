@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from console_service import RunningService
+from operating.console_service import RunningService
 from unanimity import durable
 from waiting import eventually
 

@@ -17,7 +17,7 @@ import urllib.request
 from dataclasses import dataclass
 from pathlib import Path
 
-from server_places import free_port
+from servers.server_places import free_port
 from suite import ROOT
 from waiting import eventually
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime, timezone
 from typing import Any
 
-from engine_rows import row, store_row
+from operating.engine_rows import row, store_row
 from unanimity import (
     ClusterStatus,
     CoordinationRecord,

@@ -21,7 +21,7 @@ from random import Random
 from typing import Any, TypedDict
 from uuid import UUID
 
-from cluster_service import ClusterService
+from clusters.cluster_service import ClusterService
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

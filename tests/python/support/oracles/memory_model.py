@@ -14,7 +14,7 @@ from hashlib import sha256
 from itertools import pairwise
 from typing import Any
 
-from memory_model_operations import (
+from oracles.memory_model_operations import (
     QUERY,
     Call,
     Diff,

@@ -9,11 +9,11 @@ from contextlib import suppress
 from itertools import permutations, zip_longest
 from typing import Any
 
-from memory_model import CONFLICT, OUTDATED, Model
-from memory_model_driver import Driver
-from memory_model_generator import Generator
-from memory_model_operations import Erase, Failure, Observation, Operation, Review, Together
-from memory_model_worker import SECONDS, Killed, Worker
+from oracles.memory_model import CONFLICT, OUTDATED, Model
+from oracles.memory_model_driver import Driver
+from oracles.memory_model_generator import Generator
+from oracles.memory_model_operations import Erase, Failure, Observation, Operation, Review, Together
+from oracles.memory_model_worker import SECONDS, Killed, Worker
 
 UNKNOWN = "unknown"
 """The result of an operation whose process was killed."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from memory_model_operations import (
+from oracles.memory_model_operations import (
     QUERY,
     Call,
     Diff,
@@ -62,7 +62,7 @@ class Stores:
         if kind == "ladybug":
             return LadybugStore(self.folder / "graph.lbug", staging=file)
         # This imports pytest, which would double the cost of most killed processes.
-        from client_stores import VECTOR_STORES, make_falkor
+        from servers.client_stores import VECTOR_STORES, make_falkor
 
         if kind in VECTOR_STORES:
             return VECTOR_STORES[kind](str(self.folder), file)
@@ -177,7 +177,7 @@ class Driver:
 
     async def check_graph(self, facts: Facts) -> None:
         if (store := self._parts["graph"]) is not True:
-            from graph_stores import expected_graph, stored_graph
+            from servers.graph_stores import expected_graph, stored_graph
 
             expected = expected_graph({id: (item.subject, item) for id, item in facts.items()})
             stored = await stored_graph(store)

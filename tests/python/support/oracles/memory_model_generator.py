@@ -6,8 +6,8 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from memory_model import Model, document_of, texts
-from memory_model_operations import (
+from oracles.memory_model import Model, document_of, texts
+from oracles.memory_model_operations import (
     Call,
     Erase,
     Operation,

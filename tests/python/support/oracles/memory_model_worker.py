@@ -9,7 +9,7 @@ from functools import partial
 from multiprocessing.connection import Connection, Pipe
 from typing import Any
 
-from memory_model_driver import Driver, Stores
+from oracles.memory_model_driver import Driver, Stores
 from unanimity.testing._fork_server import ForkServer
 
 SECONDS = 120

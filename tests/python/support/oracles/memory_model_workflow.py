@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from memory_model_checker import UNKNOWN, Checker
-from memory_model_driver import Driver, Stores
-from memory_model_operations import Call, Propose, Review, Together, text_of
+from oracles.memory_model_checker import UNKNOWN, Checker
+from oracles.memory_model_driver import Driver, Stores
+from oracles.memory_model_operations import Call, Propose, Review, Together, text_of
 from unanimity import CoordinationService, durable
 from waiting import until
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster
 from unanimity.stores import FileStore, MemoryStore, PostgresStore, SqliteStore
 
 

@@ -11,7 +11,7 @@ from datetime import datetime, timezone
 from random import Random
 from typing import Any
 
-from canary import Account, World, store_unrecorded
+from oracles.canary import Account, World, store_unrecorded
 from unanimity import CoordinationType, InvalidRequest
 from unanimity._coordination.internals import Internals
 from unanimity.aggregates import Aggregates

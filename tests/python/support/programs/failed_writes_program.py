@@ -10,8 +10,8 @@ import logging
 import resource
 import sys
 
-import counted_requests
-from counted_requests import EXPECTED, check_effects, counting_service, request_until_done
+from oracles import counted_requests
+from oracles.counted_requests import EXPECTED, check_effects, counting_service, request_until_done
 from unanimity._coordination.internals import Internals
 from waiting import until
 

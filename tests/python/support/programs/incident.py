@@ -15,8 +15,8 @@ import signal
 import sys
 from pathlib import Path
 
-from move_worker import service_on
-from raft_node import die_with_parent
+from clusters.raft_node import die_with_parent
+from programs.move_worker import service_on
 from unanimity import CoordinationService, SqliteStore, durable
 from unanimity._workflows import bulk
 

@@ -15,7 +15,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from raft_node import Told, die_with_parent, listen_to
+from clusters.raft_node import Told, die_with_parent, listen_to
 from unanimity import (
     AbortResult,
     CommitResult,

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
-import outbox_databases
+from servers import outbox_databases
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

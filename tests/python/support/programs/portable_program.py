@@ -79,7 +79,7 @@ async def leave(folder):
 
 if __name__ == "__main__":
     # Workflows are recorded with their module, which must be the one that the test imports.
-    import portable_program as this
+    from programs import portable_program as this
 
     roles = {"transfer": this.transfer_forever, "work": this.work, "leave": this.leave}
     asyncio.run(roles[sys.argv[1]](Path(sys.argv[2])))

@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from datetime import datetime
 from pathlib import Path
 
-from raft_node import die_with_parent
+from clusters.raft_node import die_with_parent
 from unanimity import CoordinationService, durable
 
 NAMES = "abcd"

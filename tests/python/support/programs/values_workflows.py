@@ -12,7 +12,7 @@ import signal
 import sys
 from typing import Any
 
-from generated_values import Generator, fingerprint
+from oracles.generated_values import Generator, fingerprint
 from unanimity import CoordinationService, durable
 from waiting import until
 

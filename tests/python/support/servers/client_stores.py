@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from minio_server import LOGIN, MinioServer, find_minio
-from postgres_cluster import PostgresCluster
-from redis_server import RedisServer
+from servers.minio_server import LOGIN, MinioServer, find_minio
+from servers.postgres_cluster import PostgresCluster
+from servers.redis_server import RedisServer
 from unanimity.stores import (
     ChromaStore,
     FalkorStore,

@@ -8,8 +8,8 @@ import socket
 import urllib.request
 from pathlib import Path
 
-from server_places import free_port
-from watched_server import WatchedServer
+from servers.server_places import free_port
+from servers.watched_server import WatchedServer
 
 MONGOD = os.environ.get("UNANIMITY_TEST_MONGODB")
 OPENSEARCH = os.environ.get("UNANIMITY_TEST_OPENSEARCH")

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 import unanimity
-from nats_server import NatsServer, find_nats
-from postgres_cluster import PostgresCluster, find_postgres
-from rabbitmq_server import RabbitMqServer, why_no_rabbitmq
+from servers.nats_server import NatsServer, find_nats
+from servers.postgres_cluster import PostgresCluster, find_postgres
+from servers.rabbitmq_server import RabbitMqServer, why_no_rabbitmq
 from unanimity import IEventBus
 
 RABBITMQ = pytest.param("rabbitmq", marks=pytest.mark.long("clients"))

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from client_stores import FalkorServer, make_falkor
+from servers.client_stores import FalkorServer, make_falkor
 from unanimity._client_stores.ladybug import LadybugStore
 from unanimity._facts.links import Links
 

@@ -14,8 +14,9 @@ from typing import Any
 
 import pytest
 
-from postgres_cluster import PostgresCluster, find_postgres
-from server_places import free_ports
+from servers.postgres_cluster import PostgresCluster, find_postgres
+from servers.server_places import free_ports
+from servers.zookeeper_server import ZooKeeperServer, find_zookeeper
 from unanimity import (
     LocalLockManager,
     LockAcquisitionResult,
@@ -27,7 +28,6 @@ from unanimity import (
     RaftLockManager,
     ZooKeeperLockManager,
 )
-from zookeeper_server import ZooKeeperServer, find_zookeeper
 
 KINDS = ["local", "postgres", "zookeeper", "raft"]
 

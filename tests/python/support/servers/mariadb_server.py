@@ -14,8 +14,8 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from server_places import make_data
-from watched_server import WatchedServer
+from servers.server_places import make_data
+from servers.watched_server import WatchedServer
 
 _DURABLE = ("--innodb-flush-log-at-trx-commit=1", "--sync-binlog=1")
 _SMALL = ("--innodb-buffer-pool-size=32M", "--innodb-log-file-size=32M", "--performance-schema=off")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import urllib.request
 
-from server_places import free_port
-from watched_server import WatchedServer
+from servers.server_places import free_port
+from servers.watched_server import WatchedServer
 
 LOGIN = {"aws_access_key_id": "test", "aws_secret_access_key": "not-a-secret"}
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import shutil
 import socket
 
-from watched_server import WatchedServer
+from servers.watched_server import WatchedServer
 
 
 def find_nats() -> str | None:

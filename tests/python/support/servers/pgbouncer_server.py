@@ -13,8 +13,8 @@ import subprocess
 import time
 from types import TracebackType
 
-from postgres_cluster import find_postgres
-from server_places import free_port, server_folder
+from servers.postgres_cluster import find_postgres
+from servers.server_places import free_port, server_folder
 
 _SETTINGS = """[databases]
 * = host=127.0.0.1 port={server} user=postgres

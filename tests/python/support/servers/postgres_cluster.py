@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from server_places import free_port, make_data, server_folder
+from servers.server_places import free_port, make_data, server_folder
 
 _PROGRAMS = "UNANIMITY_TEST_POSTGRES"
 """Names a folder of server programs to use instead of the newest installed version."""

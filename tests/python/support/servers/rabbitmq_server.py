@@ -13,8 +13,8 @@ import socket
 import subprocess
 from pathlib import Path
 
-from server_places import free_port
-from watched_server import WatchedServer
+from servers.server_places import free_port
+from servers.watched_server import WatchedServer
 
 # Debian's command changes the user first; the script behind it does not.
 _PROGRAM = Path(os.environ.get("UNANIMITY_TEST_RABBITMQ", "/usr/lib/rabbitmq/bin/rabbitmq-server"))

@@ -11,7 +11,7 @@ import shutil
 import socket
 from typing import BinaryIO
 
-from watched_server import WatchedServer
+from servers.watched_server import WatchedServer
 
 
 def find_redis() -> str | None:

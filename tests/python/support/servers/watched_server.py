@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from types import TracebackType
 from typing import TypeVar
 
-from server_places import free_port, server_folder
+from servers.server_places import free_port, server_folder
 
 _WATCH = """
 folder=$1; shift

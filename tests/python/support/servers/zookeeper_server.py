@@ -10,7 +10,7 @@ import socket
 import struct
 from pathlib import Path
 
-from watched_server import WatchedServer
+from servers.watched_server import WatchedServer
 
 _JAR = Path("/usr/share/java/zookeeper.jar")
 # These shorten the start, which takes longer than most tests.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from raft_cluster import SECRET, RaftCluster
+from clusters.raft_cluster import SECRET, RaftCluster
 from unanimity import JournalEventBus, PostgresEventBus
 
 # The standalone nodes form a majority. The others belong to two services.

@@ -1,0 +1,1 @@
+"""Raft clusters of real processes, with their load and their checker."""

@@ -1,0 +1,1 @@
+"""Proxies, disks and stores that fail on purpose."""

@@ -1,0 +1,1 @@
+"""Drives the command line, the console, the configuration and the monitoring."""

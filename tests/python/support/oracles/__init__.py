@@ -1,0 +1,1 @@
+"""Generators of inputs, and the plain models that predict their results."""

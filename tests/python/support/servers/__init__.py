@@ -1,0 +1,1 @@
+"""Real servers on loopback ports, and the clients and stores that use them."""

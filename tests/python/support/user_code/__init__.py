@@ -1,0 +1,1 @@
+"""Stores, workflows and clients as a user would write them."""
