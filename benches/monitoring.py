@@ -28,8 +28,8 @@ import server  # noqa: F401 (it adds the support code of the tests to the path)
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_port
 from unanimity import CoordinationService, RaftConsensusService, durable
-from unanimity._console.console import Console
-from unanimity._control.handler import source_of
+from unanimity._operate.console.router import Console
+from unanimity._operate.control.handler import source_of
 from unanimity._runtime.http_server import Request
 
 _SAMPLES = 9

@@ -22,8 +22,8 @@ import numpy
 from measure import Case, Row, arguments
 
 from unanimity import SqliteStore
-from unanimity._facts.change_log import FORMAT
-from unanimity._facts.links import Links
+from unanimity._governance.facts.change_log import FORMAT
+from unanimity._governance.facts.links import Links
 from unanimity.memory import Memory, Relation
 
 _SMALL, _DIMENSIONS, _LIMIT = 1_000, 384, 10

@@ -7,10 +7,10 @@ importing the package stays cheap.
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING
 
 from ._base import forks as _forks
+from ._base import module_names as _module_names
 from ._exceptions import (
     ConfigError,
     ConsensusError,
@@ -48,47 +48,49 @@ from ._types import (
 )
 
 if TYPE_CHECKING:
-    from importlib.machinery import ModuleSpec
-
-    from ._audit.erasure import Erasure, StoreErasure
-    from ._audit.report import Comparison, Difference
-    from ._config import ConfigProblem, ConfigSetting, CoordinationConfig
-    from ._consensus import IConsensusService
-    from ._consensus.raft import LogEntry, RaftConsensusService
-    from ._consensus.views import ClusterStatus
-    from ._control.stuck_work import StuckWork
-    from ._coordination.plan import CoordinationPlan, StorePart
-    from ._coordination.saga import Saga, SagaStep
-    from ._coordination.transaction import Transaction
-    from ._events import IEventBus, ParkedEvent, Subscription
-    from ._events.buses import (
+    from ._backends.consensus import IConsensusService
+    from ._backends.consensus.raft import LogEntry, RaftConsensusService
+    from ._backends.consensus.views import ClusterStatus
+    from ._backends.events import IEventBus, ParkedEvent, Subscription
+    from ._backends.events.buses import (
         InProcessEventBus,
         JournalEventBus,
         NatsEventBus,
         PostgresEventBus,
     )
-    from ._events.rabbitmq.bus import RabbitMqEventBus
-    from ._history.latency import Latency, LatencyRow
-    from ._history.overview import Overview
-    from ._history.records import CoordinationRecord, History, RecoveryReport, StoreRecord
-    from ._history.steps import DeadLetter, StepRecord
-    from ._history.streams import ProjectionRecord, Snapshot
-    from ._history.timeline import Timeline, TimelineEntry
-    from ._locks import (
+    from ._backends.events.rabbitmq.bus import RabbitMqEventBus
+    from ._backends.locks import (
         ActiveLock,
         Deadlock,
         IDistributedLockManager,
         LockAcquisitionResult,
         LockInfo,
     )
-    from ._locks.managers import LocalLockManager, PostgresLockManager, ZooKeeperLockManager
-    from ._locks.raft import RaftLockManager
-    from ._locks.views import LockTable, WaitGraph
+    from ._backends.locks.managers import (
+        LocalLockManager,
+        PostgresLockManager,
+        ZooKeeperLockManager,
+    )
+    from ._backends.locks.raft import RaftLockManager
+    from ._backends.locks.views import LockTable, WaitGraph
+    from ._config import ConfigProblem, ConfigSetting, CoordinationConfig
+    from ._coordination.plan import CoordinationPlan, StorePart
+    from ._coordination.saga import Saga, SagaStep
+    from ._coordination.transactions.block import Transaction
+    from ._governance.comparison.report import Comparison, Difference
+    from ._governance.erasure.eraser import Erasure, StoreErasure
     from ._observe.alerting import LogAlerting
+    from ._observe.history.latency import Latency, LatencyRow
+    from ._observe.history.overview import Overview
+    from ._observe.history.records import CoordinationRecord, History, RecoveryReport, StoreRecord
+    from ._observe.history.steps import DeadLetter, StepRecord
+    from ._observe.history.streams import ProjectionRecord, Snapshot
+    from ._observe.history.timeline import Timeline, TimelineEntry
     from ._observe.metrics import IAlertingService, IMetricsCollector
     from ._observe.metrics_server import MetricsServer
     from ._observe.prometheus import PrometheusMetrics
     from ._observe.webhook import WebhookAlerting
+    from ._operate.control.stuck_work import StuckWork
     from ._service import CoordinationService, ICoordinationService
     from ._service.event_handler import CoordinationEventHandler
     from ._stores import (
@@ -247,15 +249,15 @@ __all__ = [
 ]
 
 _LATE = {
-    "IConsensusService": "_consensus",
-    "IEventBus": "_events",
-    "ParkedEvent": "_events",
-    "Subscription": "_events",
-    "ActiveLock": "_locks",
-    "Deadlock": "_locks",
-    "IDistributedLockManager": "_locks",
-    "LockAcquisitionResult": "_locks",
-    "LockInfo": "_locks",
+    "IConsensusService": "_backends.consensus",
+    "IEventBus": "_backends.events",
+    "ParkedEvent": "_backends.events",
+    "Subscription": "_backends.events",
+    "ActiveLock": "_backends.locks",
+    "Deadlock": "_backends.locks",
+    "IDistributedLockManager": "_backends.locks",
+    "LockAcquisitionResult": "_backends.locks",
+    "LockInfo": "_backends.locks",
     "IAlertingService": "_observe.metrics",
     "IMetricsCollector": "_observe.metrics",
     "ChromaStore": "stores",
@@ -287,49 +289,49 @@ _LATE = {
     "ConfigProblem": "_config",
     "CoordinationService": "_service",
     "ICoordinationService": "_service",
-    "InProcessEventBus": "_events.buses",
-    "JournalEventBus": "_events.buses",
-    "PostgresEventBus": "_events.buses",
-    "NatsEventBus": "_events.buses",
-    "RabbitMqEventBus": "_events.rabbitmq.bus",
+    "InProcessEventBus": "_backends.events.buses",
+    "JournalEventBus": "_backends.events.buses",
+    "PostgresEventBus": "_backends.events.buses",
+    "NatsEventBus": "_backends.events.buses",
+    "RabbitMqEventBus": "_backends.events.rabbitmq.bus",
     "CoordinationEventHandler": "_service.event_handler",
     "PrometheusMetrics": "_observe.prometheus",
     "MetricsServer": "_observe.metrics_server",
-    "LocalLockManager": "_locks.managers",
-    "PostgresLockManager": "_locks.managers",
-    "ZooKeeperLockManager": "_locks.managers",
+    "LocalLockManager": "_backends.locks.managers",
+    "PostgresLockManager": "_backends.locks.managers",
+    "ZooKeeperLockManager": "_backends.locks.managers",
     "LogAlerting": "_observe.alerting",
     "WebhookAlerting": "_observe.webhook",
-    "LogEntry": "_consensus.raft",
-    "RaftConsensusService": "_consensus.raft",
-    "RaftLockManager": "_locks.raft",
-    "Transaction": "_coordination.transaction",
+    "LogEntry": "_backends.consensus.raft",
+    "RaftConsensusService": "_backends.consensus.raft",
+    "RaftLockManager": "_backends.locks.raft",
+    "Transaction": "_coordination.transactions.block",
     "Saga": "_coordination.saga",
     "SagaStep": "_coordination.saga",
     "Participant": "_stores.participant",
     "register_type": "_values",
     "ParticipantOperation": "_stores.participant",
-    "CoordinationRecord": "_history.records",
-    "StoreRecord": "_history.records",
-    "Timeline": "_history.timeline",
-    "TimelineEntry": "_history.timeline",
-    "Overview": "_history.overview",
-    "Latency": "_history.latency",
-    "LatencyRow": "_history.latency",
-    "LockTable": "_locks.views",
-    "WaitGraph": "_locks.views",
-    "ClusterStatus": "_consensus.views",
-    "History": "_history.records",
-    "RecoveryReport": "_history.records",
-    "StepRecord": "_history.steps",
-    "StuckWork": "_control.stuck_work",
-    "DeadLetter": "_history.steps",
-    "Snapshot": "_history.streams",
-    "ProjectionRecord": "_history.streams",
-    "Comparison": "_audit.report",
-    "Difference": "_audit.report",
-    "Erasure": "_audit.erasure",
-    "StoreErasure": "_audit.erasure",
+    "CoordinationRecord": "_observe.history.records",
+    "StoreRecord": "_observe.history.records",
+    "Timeline": "_observe.history.timeline",
+    "TimelineEntry": "_observe.history.timeline",
+    "Overview": "_observe.history.overview",
+    "Latency": "_observe.history.latency",
+    "LatencyRow": "_observe.history.latency",
+    "LockTable": "_backends.locks.views",
+    "WaitGraph": "_backends.locks.views",
+    "ClusterStatus": "_backends.consensus.views",
+    "History": "_observe.history.records",
+    "RecoveryReport": "_observe.history.records",
+    "StepRecord": "_observe.history.steps",
+    "StuckWork": "_operate.control.stuck_work",
+    "DeadLetter": "_observe.history.steps",
+    "Snapshot": "_observe.history.streams",
+    "ProjectionRecord": "_observe.history.streams",
+    "Comparison": "_governance.comparison.report",
+    "Difference": "_governance.comparison.report",
+    "Erasure": "_governance.erasure.eraser",
+    "StoreErasure": "_governance.erasure.eraser",
 }
 
 
@@ -352,20 +354,7 @@ if not TYPE_CHECKING:
         return value
 
 
-class _OldModuleNames:
-    """Resolves the module names found in pickles from earlier releases."""
-
-    @staticmethod
-    def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        """Resolve a module name that no other finder has recognized."""
-        if not name.startswith("unanimity._"):
-            return None
-        from ._base.module_names import spec_of
-
-        return spec_of(name)
-
-
-sys.meta_path.append(_OldModuleNames)
+_module_names.resolve_old_names()
 _forks.protect_imports()
 
 

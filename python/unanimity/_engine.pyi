@@ -12,7 +12,7 @@ from contextvars import Context
 from os import PathLike
 from typing import Any, Generic, Literal, TypeAlias, TypeVar, final
 
-from ._locks import ActiveLock, Deadlock, LockAcquisitionResult, LockInfo
+from ._backends.locks import ActiveLock, Deadlock, LockAcquisitionResult, LockInfo
 from ._types import CoordinationRequest, CoordinationResult, Event, LockType
 
 __all__ = [

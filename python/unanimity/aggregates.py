@@ -30,16 +30,16 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar,
 
 from ._base.forks import cached_property
 from ._base.log import logger
-from ._coordination.retries import retry
+from ._coordination.transactions.retry_loop import retry
 from ._exceptions import ConfigError, InvalidRequest, InvalidUse, TransactionAborted
 from ._stores.upcasting import SCHEMA_VERSION, latest_version, tagged_data, upcast
 from ._types import CoordinationType
-from ._values.annotations import signature_of
 from ._values.capture import Arguments
 from ._values.compare import is_same
-from ._values.hints import ANY, Hint, hints_of
 from ._values.recording import EVENTS
 from ._values.snapshots import read_attributes, record_attributes
+from ._values.type_hints.annotations import signature_of
+from ._values.type_hints.hints import ANY, Hint, hints_of
 
 if TYPE_CHECKING:
     from ._service import CoordinationService

@@ -19,9 +19,9 @@ from types import TracebackType
 from typing import Any, Literal, Protocol
 
 from ._base.barriers import ENTERED
-from ._drivers.barrier import Driver, Query, driver_of
 from ._engine import POSTGRES_BARRIER, SQLITE_BARRIER, values_from_json, values_to_json
 from ._exceptions import InvalidUse, Permanent, UnanimityError
+from ._stores.drivers.barrier import Driver, Query, driver_of
 
 __all__ = ["AlreadyCompensated", "Barrier", "First", "barrier"]
 

@@ -31,15 +31,26 @@ from uuid import UUID
 
 from ._base.arguments import NAME_MAX
 from ._base.log import logger as named_logger
-from ._drafts.changes import KeyChange
-from ._drafts.draft import ServiceDraft
-from ._drafts.in_workflow import Draft, DraftDecision
-from ._drafts.proposal import Proposal
 from ._exceptions import DraftOutdated, InvalidRequest, InvalidUse
-from ._workflows import fan_out, streams
-from ._workflows.bulk import BulkResult
-from ._workflows.closures import call_function
-from ._workflows.definitions import (
+from ._governance.drafts.changes import KeyChange
+from ._governance.drafts.draft import ServiceDraft
+from ._governance.drafts.in_workflow import Draft, DraftDecision
+from ._governance.drafts.proposal import Proposal
+from ._workflows.client.bulk_actions import BulkResult
+from ._workflows.client.dispatcher_listing import QueueChange, QueueSummary, ScheduleSummary
+from ._workflows.client.queue_handle import QueueHandle
+from ._workflows.client.reruns import PlannedStep, RerunPlan
+from ._workflows.client.run_description import (
+    WorkflowDescription,
+    WorkflowFailure,
+    WorkflowMessage,
+    WorkflowStep,
+)
+from ._workflows.client.run_handle import WorkflowRun
+from ._workflows.client.run_listing import WorkflowSummary
+from ._workflows.client.schedules import Schedule
+from ._workflows.declarations import fan_out, streams
+from ._workflows.declarations.decorators import (
     CallKind,
     StepFunction,
     StepOptions,
@@ -47,31 +58,20 @@ from ._workflows.definitions import (
     check_compensation,
     step_options,
 )
-from ._workflows.description import (
-    WorkflowDescription,
-    WorkflowFailure,
-    WorkflowMessage,
-    WorkflowStep,
-)
-from ._workflows.dispatchers import QueueChange, QueueSummary, ScheduleSummary
+from ._workflows.declarations.fan_out import ChildRun
+from ._workflows.declarations.inline_steps import call_function
+from ._workflows.declarations.queues import Queue
+from ._workflows.declarations.remote_workflows import remote_workflow
+from ._workflows.declarations.retry_policy import Backoff, RetryAfter
+from ._workflows.declarations.run_options import RunOptions
+from ._workflows.declarations.step_binding import as_function
+from ._workflows.declarations.streams import StreamItem
+from ._workflows.declarations.string_limits import limited_text
+from ._workflows.declarations.transactions import TransactionBlock, TransactionFunction
 from ._workflows.errors import StepFailed, WorkflowCancelled
-from ._workflows.fan_out import ChildRun
-from ._workflows.handle import WorkflowRun
-from ._workflows.listing import WorkflowSummary
-from ._workflows.queue_handle import QueueHandle
-from ._workflows.queues import Queue
-from ._workflows.remote import remote_workflow
-from ._workflows.reruns import PlannedStep, RerunPlan
-from ._workflows.retries import Backoff, RetryAfter
-from ._workflows.run import current_run, run_here
-from ._workflows.run_options import RunOptions
-from ._workflows.schedules import Schedule
-from ._workflows.step_binding import as_function
-from ._workflows.streams import StreamItem
-from ._workflows.texts import limited_text
-from ._workflows.transactions import TransactionBlock, TransactionFunction
-from ._workflows.turns import BLOCKS, awaited
-from ._workflows.variables import CURRENT_TASK
+from ._workflows.replay.context_variables import CURRENT_TASK
+from ._workflows.replay.run_state import current_run, run_here
+from ._workflows.replay.sync_thread import BLOCKS, awaited
 
 __all__ = [
     "Backoff",

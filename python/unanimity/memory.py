@@ -26,13 +26,19 @@ from ._base.batches import batches
 from ._base.log import logger
 from ._base.times import sortable_time
 from ._coordination.internals import Internals, TransactionInternals
-from ._coordination.transaction import Transaction
-from ._drafts.recording import is_recording
+from ._coordination.transactions.block import Transaction
 from ._exceptions import InvalidRequest
-from ._facts.change_log import missing_owners
-from ._facts.links import NO_LINKS, Relation
-from ._facts.marks import commit_private
-from ._memory.arguments import (
+from ._governance.drafts.recording import is_recording
+from ._governance.facts.change_log import missing_owners
+from ._governance.facts.links import NO_LINKS, Relation
+from ._governance.facts.marks import commit_private
+from ._memory.changes.documents import Chunk, Document, DocumentChanges, facts_of, sources_of
+from ._memory.changes.editor import Editor, missing
+from ._memory.changes.in_draft import MemoryDrafts
+from ._memory.changes.reverts import MemoryChange, list_changes, log_of, revert
+from ._memory.core import MemoryCore
+from ._memory.search.searcher import Found, Query, Search
+from ._memory.storage.arguments import (
     check_id,
     check_subject,
     check_text,
@@ -44,18 +50,12 @@ from ._memory.arguments import (
     require_result,
     revised,
 )
-from ._memory.core import MemoryCore
-from ._memory.documents import Chunk, Document, DocumentChanges, facts_of, sources_of
-from ._memory.drafted import MemoryDrafts
-from ._memory.editor import Editor, missing
-from ._memory.edits import DELETE, Edit, LinkArguments, links_of
-from ._memory.embedder import Embed
-from ._memory.history import FactVersion, checked_since, checked_time
-from ._memory.matching import check_filters
-from ._memory.reverts import MemoryChange, list_changes, log_of, revert
-from ._memory.rows import no_column
-from ._memory.search import Found, Query, Search
-from ._memory.stores import MemoryStores, check_stores
+from ._memory.storage.edits import DELETE, Edit, LinkArguments, links_of
+from ._memory.storage.embedder import Embed
+from ._memory.storage.history import FactVersion, checked_since, checked_time
+from ._memory.storage.metadata_filter import check_filters
+from ._memory.storage.rows import no_column
+from ._memory.storage.stores import MemoryStores, check_stores
 from ._runtime.blocking import async_of
 from ._runtime.noted_calls import noted_by
 from ._runtime.resource import AsyncResource
@@ -63,8 +63,8 @@ from ._service import CoordinationService
 from .stores import SqlStore
 
 if TYPE_CHECKING:
-    from ._audit.erasure import Erasure
-    from ._audit.report import Comparison
+    from ._governance.comparison.report import Comparison
+    from ._governance.erasure.eraser import Erasure
 
 __all__ = ["DocumentChanges", "Fact", "FactVersion", "Memory", "MemoryChange", "Relation"]
 

@@ -24,9 +24,9 @@ from ._engine import values_to_json
 from ._exceptions import ConfigError
 from ._stores.listing import pages_of
 from ._stores.operations import AddOperation, KeyValueOperations
-from ._stores.staged_duties import StagedDuties, in_thread, staging_at
-from ._stores.staging import Change, CheckFailed, Refused
-from ._stores.staging_sqlite import TextStaging
+from ._stores.staged.area import Change, CheckFailed, Refused
+from ._stores.staged.duties import StagedDuties, in_thread, staging_at
+from ._stores.staged.sqlite_area import TextStaging
 
 __all__ = ["StagedStore"]
 

@@ -3,7 +3,7 @@
 Most are implemented in Rust and run without holding the GIL. A service's engine uses `_native`
 directly. The methods here are for using a store without a service, and for reading committed data.
 The stores that are built on a server's Python client derive from `StagedStore` and live in
-`_client_stores`. Their client library is imported when a store is created.
+`_stores.clients`. Their client library is imported when a store is created.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from ._stores import (
     PrepareRequest,
     PrepareResult,
 )
-from ._stores.clients import checked_text
+from ._stores.lazy_client import checked_text
 from ._stores.listing import keys_of_folder, pages_of
 from ._stores.operations import (
     AddOperation,
@@ -42,19 +42,19 @@ from ._stores.operations import (
     RedisOperations,
     SqlOperations,
 )
-from ._stores.pgvector import Distance, nearest_rows
-from ._stores.row_reads import ReadsRows, RowSnapshot
+from ._stores.sql.pgvector import Distance, nearest_rows
+from ._stores.sql.row_reads import ReadsRows, RowSnapshot
 from ._stores.vectors import Match
 from ._types import CoordinationRequest
 
 if TYPE_CHECKING:
-    from ._client_stores.chroma import ChromaStore
-    from ._client_stores.falkor import FalkorStore
-    from ._client_stores.ladybug import LadybugStore
-    from ._client_stores.lance import LanceStore
-    from ._client_stores.qdrant import QdrantStore
-    from ._client_stores.s3 import S3Store
-    from ._stores.outbox_block import OutboxBlock
+    from ._stores.clients.chroma import ChromaStore
+    from ._stores.clients.falkor import FalkorStore
+    from ._stores.clients.ladybug import LadybugStore
+    from ._stores.clients.lance import LanceStore
+    from ._stores.clients.qdrant import QdrantStore
+    from ._stores.clients.s3 import S3Store
+    from ._stores.sql.outbox_block import OutboxBlock
 
 __all__ = [
     "ChromaStore",
@@ -89,7 +89,7 @@ def __getattr__(name: str) -> object:
     """Import a client-based store on first use."""
     if name not in _LATE:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value: object = getattr(import_module(f"{__package__}._client_stores.{_LATE[name]}"), name)
+    value: object = getattr(import_module(f"{__package__}._stores.clients.{_LATE[name]}"), name)
     globals()[name] = value
     return value
 
@@ -296,7 +296,7 @@ class SqlStore(ReadsRows, NativeStore):
         `Transaction.enlist` accepts, or one from a MySQL driver such as PyMySQL, aiomysql or
         asyncmy. Raises `InvalidRequest` if no service could run the request.
         """
-        from ._stores.outbox import write_intent
+        from ._stores.sql.outbox import write_intent
 
         await write_intent(connection, request, self._dialects)
 
@@ -315,7 +315,7 @@ class SqlStore(ReadsRows, NativeStore):
             ...         async with people.after_commit(connection) as later:
             ...             later.on(index).put("ann", name)
         """
-        from ._stores.outbox_block import OutboxBlock
+        from ._stores.sql.outbox_block import OutboxBlock
 
         return OutboxBlock(partial(self.outbox, connection), coordination_id)
 

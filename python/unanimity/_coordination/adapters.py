@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any
 
-from .._consensus import IConsensusService
+from .._backends.consensus import IConsensusService
+from .._backends.locks import IDistributedLockManager
+from .._backends.locks.native import NativeLockManager
 from .._exceptions import ConfigError
-from .._locks import IDistributedLockManager
-from .._locks.native import NativeLockManager
 from .._runtime.blocking import async_of
 from .._stores import IStorageStore, PythonStore
 from .._types import CoordinationRequest, CoordinationType
@@ -108,7 +108,7 @@ def consensus_for_engine(service: object) -> object | None:
         return None
     _check_methods(service, "consensus service", _CONSENSUS_METHODS)
     if isinstance(service, IConsensusService) and hasattr(service, "for_service"):
-        from .._consensus.raft import RaftConsensusService
+        from .._backends.consensus.raft import RaftConsensusService
 
         if _is_unchanged(service, RaftConsensusService, _CONSENSUS_METHODS):
             return service.for_service()  # type: ignore[no-any-return]

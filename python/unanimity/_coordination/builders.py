@@ -10,19 +10,19 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from .._backends.locks.managers import LocalLockManager, PostgresLockManager, ZooKeeperLockManager
 from .._base.journal_address import is_postgres_journal
 from .._base.log import logger
 from .._config import CoordinationConfig
 from .._config.node import check_authentication, cluster_keeps_journal, has_cluster, node_id_of
 from .._exceptions import ConfigError
-from .._locks.managers import LocalLockManager, PostgresLockManager, ZooKeeperLockManager
 
 if TYPE_CHECKING:
     from .. import _engine
-    from .._consensus.raft import RaftConsensusService
-    from .._events import IEventBus
-    from .._locks import IDistributedLockManager
-    from .._locks.native import NativeLockManager
+    from .._backends.consensus.raft import RaftConsensusService
+    from .._backends.events import IEventBus
+    from .._backends.locks import IDistributedLockManager
+    from .._backends.locks.native import NativeLockManager
     from .._observe.tracing import Tracing
     from .._observe.webhook import WebhookAlerting
 
@@ -41,7 +41,7 @@ def consensus_of(
         return None
     this = node_id_of(config) if node_id is None else node_id
     check_authentication(config)
-    from .._consensus.raft import RaftConsensusService
+    from .._backends.consensus.raft import RaftConsensusService
 
     tls = {name: getattr(config.tls, name) for name in _TLS}
     secret_file = config.setting("secret").through
@@ -133,8 +133,8 @@ def is_shared(config: CoordinationConfig) -> bool:
 
 
 def _raft_locks(consensus: object, bounds: dict[str, Any]) -> IDistributedLockManager:
-    from .._consensus.raft import RaftConsensusService
-    from .._locks.raft import RaftLockManager
+    from .._backends.consensus.raft import RaftConsensusService
+    from .._backends.locks.raft import RaftLockManager
 
     if not isinstance(consensus, RaftConsensusService):
         raise ConfigError(
@@ -149,7 +149,7 @@ def event_bus_of(config: CoordinationConfig, journal: str | None) -> IEventBus |
     bus = config.event_bus
     if bus.backend == "none":
         return None
-    from .._events import buses
+    from .._backends.events import buses
 
     if bus.backend == "in_process":
         return buses.InProcessEventBus(queue_size=bus.queue_size)

@@ -16,9 +16,9 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, cast
 
 from .. import _engine
+from .._backends.locks.held import HeldLocks, acquire_locks
 from .._base.arguments import checked_seconds, checked_text
 from .._exceptions import InvalidRequest, LockError, LockTimeout
-from .._locks.held import HeldLocks, acquire_locks
 from .._stores.names import name_in
 from .._types import LockType
 from .snapshots import Snapshots

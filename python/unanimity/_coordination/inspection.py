@@ -1,6 +1,6 @@
 """Inspection of a running service: its history, locks, latencies, an overview, `watch()`.
 
-A mixin of `CoordinationService`. The journal's own records are in `_history.records`. Nothing here
+A mixin of `CoordinationService`. The journal's records are in `_observe.history`. Nothing here
 modifies or stores anything. Invariants: every query is bounded in size; the views are imported on
 first use.
 """
@@ -21,10 +21,10 @@ from .._types import CoordinationType, TransactionState
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
 
-    from .._history.latency import Latency
-    from .._history.overview import Overview
-    from .._history.records import CoordinationRecord, History
-    from .._locks.views import LockTable, WaitGraph
+    from .._backends.locks.views import LockTable, WaitGraph
+    from .._observe.history.latency import Latency
+    from .._observe.history.overview import Overview
+    from .._observe.history.records import CoordinationRecord, History
 
     Arguments = TypeVarTuple("Arguments")
 _Made = TypeVar("_Made")
@@ -62,7 +62,7 @@ class ServiceInspection:
         limit: int = 100,
     ) -> History:
         """List coordinations, most recent first."""
-        from .._history.records import CoordinationRecord, History, history_filter
+        from .._observe.history.records import CoordinationRecord, History, history_filter
 
         chosen = history_filter(state, coordination_type, store, since, limit)
         return History(await self._history_rows(chosen, CoordinationRecord.from_engine))
@@ -79,7 +79,7 @@ class ServiceInspection:
 
     async def _describe(self, coordination_id: str) -> CoordinationRecord | None:
         """Return the record alone. `describe` may add what displays it."""
-        from .._history.records import CoordinationRecord
+        from .._observe.history.records import CoordinationRecord
 
         checked_text(coordination_id, "coordination_id")
         row = await self._call_coordinator(Coordinator.describe, coordination_id)
@@ -91,7 +91,7 @@ class ServiceInspection:
         A shared lock manager includes the locks of other processes. Raises `InvalidRequest` if no
         resource is given and a custom lock manager does not implement `list_locks()`.
         """
-        from .._locks.views import LockTable
+        from .._backends.locks.views import LockTable
 
         manager = await self._locks()
         if resource_id is not None:
@@ -110,7 +110,7 @@ class ServiceInspection:
 
         Raises `InvalidRequest` if a custom lock manager does not implement `wait_for_graph()`.
         """
-        from .._locks.views import LockTable, WaitGraph
+        from .._backends.locks.views import LockTable, WaitGraph
 
         manager = await self._locks()
         if not hasattr(manager, "wait_for_graph"):
@@ -136,7 +136,7 @@ class ServiceInspection:
         The figures cover the last `limit` finished coordinations of all processes, up to 10,000. A
         duration is measured from the begin record to the end record.
         """
-        from .._history.latency import LATENCY_COORDINATIONS_MAX, Latency
+        from .._observe.history.latency import LATENCY_COORDINATIONS_MAX, Latency
 
         if isinstance(limit, int) and limit > LATENCY_COORDINATIONS_MAX:
             raise InvalidRequest(
@@ -154,7 +154,7 @@ class ServiceInspection:
 
     async def overview(self) -> Overview:
         """Return the number of coordinations in each state, and the most recent ones."""
-        from .._history.overview import Overview
+        from .._observe.history.overview import Overview
 
         status = await self._call_coordinator(Coordinator.journal_status)
         latest = await self.history(limit=_OVERVIEW_COORDINATIONS)
@@ -176,7 +176,7 @@ class ServiceInspection:
         after `timeout` seconds. Without an id, it continues until the timeout. Returns the latest
         record, or None if the id is unknown.
         """
-        from .._history.overview import watch_all, watch_one
+        from .._observe.history.overview import watch_all, watch_one
 
         if not 0.01 <= interval_seconds <= 3600:
             raise InvalidRequest(

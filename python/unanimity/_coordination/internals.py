@@ -10,10 +10,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from .._backends.events.buses import InProcessEventBus
 from .._base.formatting import command
 from .._base.journal_address import shown_journal
 from .._engine import Coordinator, Runs, Waits
-from .._events.buses import InProcessEventBus
 from .._exceptions import ServiceClosed
 from .._observe.alerting import LogAlerting
 
@@ -22,15 +22,15 @@ if TYPE_CHECKING:
 
     from typing_extensions import Unpack
 
-    from .._history.records import CoordinationRecord
-    from .._locks import IDistributedLockManager
+    from .._backends.locks import IDistributedLockManager
+    from .._observe.history.records import CoordinationRecord
     from .._observe.tracing import Tracing
     from .._runtime.attempt import AttemptGroup
     from .._types import CoordinationRequest, CoordinationResult
     from .inspection import Arguments
     from .protocols import ControlEndpoint, WorkflowHost
     from .service import ServiceCore
-    from .transaction import Transaction
+    from .transactions.block import Transaction
 
 __all__ = ["Internals", "TransactionInternals"]
 

@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from threading import Thread
 from typing import TYPE_CHECKING
 
+from .._backends.locks.block_locks import LentLock
+from .._backends.locks.native import NativeLockManager
 from .._base.contexts import contextmanager
 from .._base.ids import mint
 from .._exceptions import UnanimityError
-from .._locks.lent import LentLock
-from .._locks.native import NativeLockManager
 from .._runtime.cleanup import run_later
 from .._runtime.loop_thread import waiting_thread
 from .._types import LockType, TransactionState

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from .._exceptions import InvalidRequest, UnanimityError
 from .._types import CoordinationResult, Outcome
 from .._values.tracebacks import RemoteTraceback
-from .attempts import attempt_id, is_later_attempt
+from .transactions.retry_attempts import attempt_id, is_later_attempt
 
 if TYPE_CHECKING:
     from .service import ServiceCore
@@ -100,7 +100,7 @@ async def _wait_for_first_attempt(service: ServiceCore, coordination_id: str) ->
 
 async def _is_in_outbox(service: ServiceCore, coordination_id: str) -> bool:
     """Whether a request with this id is pending in the outbox of one of the service's stores."""
-    from .._stores.outbox import has_outbox, refusal_of
+    from .._stores.sql.outbox import has_outbox, refusal_of
     from ..stores import SqlStore
 
     for store in service.stores.values():

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.timeouts import with_timeout
 from .._exceptions import InvalidRequest
-from .._stores.staged_duties import in_thread
+from .._stores.staged.duties import in_thread
 from .._types import TransactionState
 
 if TYPE_CHECKING:

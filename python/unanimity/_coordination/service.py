@@ -20,6 +20,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
 from .. import _engine
+from .._backends.consensus import IConsensusService
+from .._backends.events import IEventBus
+from .._backends.events.buses import NativeEventBus
+from .._backends.locks import IDistributedLockManager
+from .._backends.locks.block_locks import annotated, cover, covering, is_any_lent, lent_to
+from .._backends.locks.journal import locks_of_journal, usable, warn_of_custom
+from .._backends.locks.managers import LocalLockManager
 from .._base.arguments import checked_text
 from .._base.batches import batches
 from .._base.ids import mint
@@ -27,10 +34,7 @@ from .._base.journal_address import checked_journal
 from .._base.timeouts import with_timeout
 from .._base.workflow_names import workflows_in
 from .._config import CoordinationConfig, as_config, settings_of
-from .._consensus import IConsensusService
 from .._engine import Coordinator, Runs, Streams
-from .._events import IEventBus
-from .._events.buses import NativeEventBus
 from .._exceptions import (
     ConsensusError,
     InvalidRequest,
@@ -39,10 +43,6 @@ from .._exceptions import (
     ServiceClosed,
     UnanimityError,
 )
-from .._locks import IDistributedLockManager
-from .._locks.journal import locks_of_journal, usable, warn_of_custom
-from .._locks.lent import annotated, cover, covering, is_any_lent, lent_to
-from .._locks.managers import LocalLockManager
 from .._observe.alert_watch import AlertWatch, Watched
 from .._observe.alerting import LogAlerting
 from .._observe.prometheus import EngineMetrics, PrometheusMetrics, reads_engine
@@ -54,7 +54,7 @@ from .._runtime.cleanup import run_later
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
 from .._stores import IStorageStore
-from .._stores.in_use import take_leases
+from .._stores.leases import take_leases
 from .._stores.operations import FieldCheck
 from .._types import (
     CoordinationContext,
@@ -74,8 +74,6 @@ from .adapters import (
     start_nodes,
     store_for_engine,
 )
-from .attempts import IdLock, Retry
-from .awaiting import add_recorded_cause, end_for_caller, note_free_id, status_for_caller
 from .builders import (
     alerting_of,
     consensus_of,
@@ -84,25 +82,27 @@ from .builders import (
     lock_manager_of,
     tracing_of,
 )
-from .closing import ServiceState, Shutdown
+from .consistent_reads import ServiceReads
 from .internals import Internals
 from .lock_holders import showing_wait
-from .pending_rows import flush_async
+from .outcome_lookup import add_recorded_cause, end_for_caller, note_free_id, status_for_caller
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
 from .refusals import Refusals
 from .rejections import RejectionEvents
-from .retries import Backoff, retry
 from .service_locks import ServiceLock
+from .shutdown import ServiceState, Shutdown
 from .streams import EventStreams
-from .transaction import Transaction
-from .whole_reads import ServiceReads
+from .transactions.block import Transaction
+from .transactions.pending_rows import flush_async
+from .transactions.retry_attempts import IdLock, Retry
+from .transactions.retry_loop import Backoff, retry
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-    from .._history.records import RecoveryReport
-    from .._history.steps import DeadLetter
-    from .._locks.native import NativeLockManager
+    from .._backends.locks.native import NativeLockManager
+    from .._observe.history.records import RecoveryReport
+    from .._observe.history.steps import DeadLetter
     from .._observe.tracing import Tracing
     from .inspection import Arguments
     from .plan import CoordinationPlan
@@ -741,7 +741,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         were finished then in its report.
         """
         report: dict[str, list[str]] = await self._call_coordinator(Coordinator.recover)
-        from .._history.records import RecoveryReport
+        from .._observe.history.records import RecoveryReport
 
         return RecoveryReport(**report)
 
@@ -769,7 +769,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
     async def dead_letters(self) -> list[DeadLetter]:
         """List the parked steps, which have exhausted their retries and need manual action."""
-        from .._history.steps import DeadLetter
+        from .._observe.history.steps import DeadLetter
 
         return await self._dead_letter_rows(DeadLetter.from_engine)
 
@@ -812,7 +812,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             coordination_id: Retry only the steps of this coordination.
             reason: A note to record in the journal.
         """
-        from .._history.steps import chosen_letters, is_projection
+        from .._observe.history.steps import chosen_letters, is_projection
 
         given = {"store": store, "message": message, "coordination_id": coordination_id}
         for name, value in {**given, "reason": reason}.items():

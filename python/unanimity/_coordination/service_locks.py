@@ -17,12 +17,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from .. import _engine
+from .._backends.locks import ActiveLock, IDistributedLockManager, LockAcquisitionResult
+from .._backends.locks.block_locks import LentLock
+from .._backends.locks.native import NativeLockManager
 from .._base.ids import mint
 from .._base.timeouts import with_timeout
 from .._exceptions import DeadlockDetected, InvalidUse, LockError, LockLost, LockTimeout
-from .._locks import ActiveLock, IDistributedLockManager, LockAcquisitionResult
-from .._locks.lent import LentLock
-from .._locks.native import NativeLockManager
 from .._runtime.attempt import join_threads
 from .._runtime.cleanup import run_to_completion
 from .._types import LockType

@@ -25,7 +25,7 @@ from .._runtime import bridge
 from .._runtime.cleanup import run_later, run_to_completion
 from .._runtime.threads import NoThread
 from .._stores import PythonStore, is_async, own_method
-from .._stores.in_use import release_leases
+from .._stores.leases import release_leases
 from .adapters import store_for_engine
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._exceptions import InvalidRequest
 from .._stores.names import name_in
-from .._stores.row_reads import RowSnapshot
+from .._stores.sql.row_reads import RowSnapshot
 
 if TYPE_CHECKING:
     from .service import ServiceCore
@@ -50,7 +50,7 @@ class Snapshots:
 
     async def __aenter__(self) -> Snapshots:
         # Imported here to avoid a circular import.
-        from .whole_reads import Reading
+        from .consistent_reads import Reading
 
         reading = Reading(self._service, self._timeout, tries_without_locks=1)
         keys = dict.fromkeys(self._names)

@@ -20,7 +20,7 @@ from .._values.capture import snapshot
 from .inspection import ServiceInspection
 
 if TYPE_CHECKING:
-    from .._history.streams import ProjectionRecord, Snapshot
+    from .._observe.history.streams import ProjectionRecord, Snapshot
 
 _EVENTS_PER_PAGE = 256
 # The long-poll timeout, which lets an iterator notice that it has been closed.
@@ -133,14 +133,14 @@ class EventStreams(ServiceInspection):
         if row is None:
             return None
         version, state, taken_at = row
-        from .._history.streams import Snapshot
+        from .._observe.history.streams import Snapshot
 
         return Snapshot(stream_id, version, state, utc_time(taken_at))
 
     async def projections(self) -> list[ProjectionRecord]:
         """Return each store's progress through the events."""
         rows = await self._call_coordinator(Streams.projections)
-        from .._history.streams import ProjectionRecord
+        from .._observe.history.streams import ProjectionRecord
 
         return [ProjectionRecord(*row) for row in rows]
 

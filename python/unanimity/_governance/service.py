@@ -15,9 +15,9 @@ from ..stores import SqlStore
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from .comparison import Rebuild
-    from .erasure import Erasure
-    from .report import Comparison
+    from .comparison.comparer import Rebuild
+    from .comparison.report import Comparison
+    from .erasure.eraser import Erasure
 
 
 class AuditedService(ServiceCore):
@@ -60,8 +60,8 @@ class AuditedService(ServiceCore):
         those that have not finished by then. The report counts all differences, and lists the first
         `limit`.
         """
-        from .comparison import Comparer, check_arguments
-        from .keys import keys_of
+        from .comparison.comparer import Comparer, check_arguments
+        from .keys.store_keys import keys_of
 
         keys = self._keys(keys)[0]
         truth = check_arguments(keys, truth, repair)
@@ -91,7 +91,7 @@ class AuditedService(ServiceCore):
         one. After reviewing such `locations`, pass those that hold none of the person's data as
         `checked`, and the records, events and drafts that are the person's as `confirmed`.
         """
-        from .erasure import erase
+        from .erasure.eraser import erase
 
         if not any(isinstance(it, SqlStore) for it in self.stores.values()):
             keys = keys or {}

@@ -15,14 +15,14 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from .._audit.keys import keys_of
 from .._base.batches import batches
 from .._exceptions import InvalidRequest
+from .._governance.keys.store_keys import keys_of
 from .._views.model import Facts, Table, View
 from .._views.viewed import Printed
 from .comparison import GraphComparer
-from .unindexed import unindexed_among
-from .vectors import VectorDatabase, VectorTable
+from .storage.unindexed import unindexed_among
+from .storage.vectors import VectorDatabase, VectorTable
 
 if TYPE_CHECKING:
     from .core import MemoryCore

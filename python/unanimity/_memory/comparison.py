@@ -11,25 +11,25 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .._audit.comparison import Comparer, Rebuild, Repair, check_arguments
-from .._audit.graph_keys import LINKS, FactKeys, content_of
-from .._audit.keys import StoredContent, TableKeys, keys_of
-from .._audit.records import records_of
-from .._audit.report import Comparison, Difference
 from .._base.batches import batches
 from .._exceptions import InvalidRequest, UnanimityError
-from .._facts.graph import LOCATION
-from .._facts.marks import NOTED_IDS
+from .._governance.comparison.comparer import Comparer, Rebuild, Repair, check_arguments
+from .._governance.comparison.report import Comparison, Difference
+from .._governance.facts.graph import LOCATION
+from .._governance.facts.marks import NOTED_IDS
+from .._governance.keys.graph_keys import LINKS, FactKeys, content_of
+from .._governance.keys.journal_pages import records_of
+from .._governance.keys.store_keys import StoredContent, TableKeys, keys_of
 from .._tables import Operation
-from .arguments import embedded
-from .editor import missing
-from .unindexed import is_unindexed, unindexed_among
-from .words import INDEXES_WORDS
+from .changes.editor import missing
+from .search.keywords import INDEXES_WORDS
+from .storage.arguments import embedded
+from .storage.unindexed import is_unindexed, unindexed_among
 
 if TYPE_CHECKING:
-    from .._coordination.transaction import Transaction
+    from .._coordination.transactions.block import Transaction
     from .core import MemoryCore
-    from .stores import MemoryStores
+    from .storage.stores import MemoryStores
 
 
 _LISTED_MAX = 1000

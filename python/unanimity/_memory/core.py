@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from .editor import Editor
-from .search import Search
-from .stores import MemoryStores
+from .changes.editor import Editor
+from .search.searcher import Search
+from .storage.stores import MemoryStores
 
 
 @dataclass(frozen=True, eq=False)

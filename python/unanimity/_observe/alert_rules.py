@@ -16,7 +16,7 @@ from typing import Any
 
 from .._base.formatting import command
 from .._config import ConfigSection
-from .._history.census import Census, Count
+from .history.census import Census, Count
 
 _HOUR = 3_600.0
 _DAY = 86_400.0

@@ -27,8 +27,8 @@ from .._exceptions import ServiceClosed
 from .alerting import ALERT_LOGGER
 
 if TYPE_CHECKING:
-    from .._history.census import Census
     from .alert_rules import Alert, AlertRules
+    from .history.census import Census
 
 _log = logger(ALERT_LOGGER)
 
@@ -133,7 +133,7 @@ class AlertWatch:
         service = self._service()
         if self._is_counting or service is None:
             return
-        from .._history.census import UNLIMITED, Census
+        from .history.census import UNLIMITED, Census
 
         def keep(both: asyncio.Future[Any]) -> None:
             self._is_counting = False
@@ -156,9 +156,9 @@ class AlertWatch:
     def _find_missing_stores(self, coordinator: _engine.Coordinator) -> None:
         """Report open coordinations of dead processes if this service lacks one of their stores."""
         from .._base.workflow_names import store_name, workflows_in
-        from .._history.missing_stores import find_missing_stores
-        from .._history.records import CoordinationRecord, history_filter
         from .alert_rules import Alert
+        from .history.missing_stores import find_missing_stores
+        from .history.records import CoordinationRecord, history_filter
 
         loop = asyncio.get_running_loop()
         rows: asyncio.Future[_engine.Rows] = loop.create_future()

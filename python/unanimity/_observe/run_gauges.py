@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import product
 from typing import TYPE_CHECKING
 
-from .._history.census import COUNT_MAX, OPEN_STATES, Census, Count
+from .history.census import COUNT_MAX, OPEN_STATES, Census, Count
 
 if TYPE_CHECKING:
     from .._engine import Coordinator, _Sample

@@ -12,43 +12,43 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast
 
-from .._audit.service import AuditedService
+from .._backends.consensus import IConsensusService
+from .._backends.locks import IDistributedLockManager
 from .._base.arguments import checked_text
 from .._base.timeouts import with_timeout
 from .._base.workflow_names import call_in
 from .._config import CoordinationConfig, config_of
-from .._consensus import IConsensusService
-from .._console.site import ConsoleSite
-from .._control.endpoint import Endpoint, endpoint_of, open_when_started
 from .._coordination.protocols import AlertSender, EventPublisher, MetricsRecorder
 from .._coordination.service import DEFAULT_JOURNAL
-from .._coordination.transaction import Transaction
-from .._locks import IDistributedLockManager
+from .._coordination.transactions.block import Transaction
+from .._governance.service import AuditedService
+from .._operate.console.site import ConsoleSite
+from .._operate.control.endpoint import Endpoint, endpoint_of, open_when_started
 from .._runtime.blocking import ServiceLoop
 from .._stores import IStorageStore
 from .._types import (
     CoordinationRequest,
     CoordinationResult,
 )
-from .._workflows.signatures import checks_workflow_arguments
+from .._workflows.client.start_signatures import checks_workflow_arguments
 
 if TYPE_CHECKING:
     from datetime import datetime, timedelta, tzinfo
 
-    from .._control.readiness import Readiness
-    from .._control.stuck_work import StuckWork
-    from .._drafts.draft import ServiceDraft
-    from .._drafts.proposal import Proposal
-    from .._history.records import CoordinationRecord
-    from .._workflows.bulk import BulkResult
-    from .._workflows.definitions import WorkflowFunction
-    from .._workflows.dispatchers import QueueList, ScheduleList
-    from .._workflows.handle import WorkflowRun
-    from .._workflows.listing import WorkflowSummary
-    from .._workflows.queue_handle import QueueHandle
-    from .._workflows.queues import Queue
-    from .._workflows.runtime import Workflows
-    from .._workflows.schedules import Schedule
+    from .._governance.drafts.draft import ServiceDraft
+    from .._governance.drafts.proposal import Proposal
+    from .._observe.history.records import CoordinationRecord
+    from .._operate.control.readiness import Readiness
+    from .._operate.control.stuck_work import StuckWork
+    from .._workflows.client.bulk_actions import BulkResult
+    from .._workflows.client.dispatcher_listing import QueueList, ScheduleList
+    from .._workflows.client.queue_handle import QueueHandle
+    from .._workflows.client.run_handle import WorkflowRun
+    from .._workflows.client.run_listing import WorkflowSummary
+    from .._workflows.client.schedules import Schedule
+    from .._workflows.declarations.decorators import WorkflowFunction
+    from .._workflows.declarations.queues import Queue
+    from .._workflows.worker.service_workflows import Workflows
     from .blocking import CoordinationService as BlockingService
 
 _Answer = TypeVar("_Answer")
@@ -160,7 +160,7 @@ class CoordinationService(AuditedService, ICoordinationService):
             node_id=node_id,
         )
         if workflows is not None:
-            from .._workflows.runtime import Workflows
+            from .._workflows.worker.service_workflows import Workflows
 
             self._workflows = Workflows(self, workflows)
 
@@ -234,7 +234,7 @@ class CoordinationService(AuditedService, ICoordinationService):
             state: List only runs in this state, or in one of these.
             labels: List only runs that have all of these labels.
         """
-        from .._workflows.listing import list_runs, run_filter
+        from .._workflows.client.run_listing import list_runs, run_filter
 
         return list_runs(self, run_filter(workflow, state, labels))
 
@@ -264,7 +264,7 @@ class CoordinationService(AuditedService, ICoordinationService):
             dry_run: Change nothing, and only count.
             progress: Called with the count before anything changes, and then after every 200 runs.
         """
-        from .._workflows.bulk import Selection, cancel_all
+        from .._workflows.client.bulk_actions import Selection, cancel_all
 
         selection = Selection(workflow, state, labels, since, until)
         return await cancel_all(self._runs(), selection, reason, dry_run, progress)
@@ -282,7 +282,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         progress: Callable[[BulkResult], object] | None = None,
     ) -> BulkResult:
         """Retry the parked runs that match. The arguments are those of `cancel_workflows`."""
-        from .._workflows.bulk import Selection, retry_all
+        from .._workflows.client.bulk_actions import Selection, retry_all
 
         selection = Selection(workflow, state, labels, since, until)
         return await retry_all(self._runs(), selection, reason, dry_run, progress)
@@ -307,8 +307,8 @@ class CoordinationService(AuditedService, ICoordinationService):
         which a run finished. `state` is "failed" by default. A run that has a rerun is skipped, and
         so is one that was cancelled, replaced or aborted. The state "cancelled" selects those.
         """
-        from .._workflows.bulk import Selection, rerun_all
-        from .._workflows.reruns import Answers
+        from .._workflows.client.bulk_actions import Selection, rerun_all
+        from .._workflows.client.reruns import Answers
 
         selection = Selection(workflow, state, labels, since, until)
         answers = Answers(from_step, keep, allow)
@@ -332,7 +332,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         which times still get a run if they pass while no process is running, or while the previous
         run is open. Calling this again with the same `id` changes the definition.
         """
-        from .._workflows.schedules import check_unambiguous, define, times_of
+        from .._workflows.client.schedules import check_unambiguous, define, times_of
 
         schedule, times = self.get_schedule(id), times_of(cron, every_seconds, zone)
         known = self._runs().checked(workflow)
@@ -345,31 +345,31 @@ class CoordinationService(AuditedService, ICoordinationService):
 
     def get_schedule(self, id: str) -> Schedule:
         """Return a handle to the schedule with this id."""
-        from .._workflows.schedules import Schedule
+        from .._workflows.client.schedules import Schedule
 
         return Schedule(self._runs(), id)
 
     async def schedules(self) -> ScheduleList:
         """List the schedules in the journal with their next times, sorted by id."""
-        from .._workflows.dispatchers import list_schedules
+        from .._workflows.client.dispatcher_listing import list_schedules
 
         return await list_schedules(self)
 
     def get_queue(self, name: str | Queue) -> QueueHandle:
         """Return a handle with which to pause this queue, or to override its limits."""
-        from .._workflows.queue_handle import QueueHandle
+        from .._workflows.client.queue_handle import QueueHandle
 
         return QueueHandle(self._runs(), name)
 
     async def queues(self) -> QueueList:
         """List the queues in the journal with their loads and limits, sorted by name."""
-        from .._workflows.dispatchers import list_queues
+        from .._workflows.client.dispatcher_listing import list_queues
 
         return await list_queues(self)
 
     def draft(self, title: str) -> ServiceDraft:
         """Begin a draft, which collects changes for review. In a workflow, use `durable.Draft`."""
-        from .._drafts.draft import ServiceDraft
+        from .._governance.drafts.draft import ServiceDraft
 
         return ServiceDraft(self, title)
 
@@ -381,7 +381,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         limit: int | None = None,
     ) -> list[Proposal]:
         """List the drafts for these reviewers in this state, newest first. None matches any."""
-        from .._drafts.proposal import Proposal, find_drafts
+        from .._governance.drafts.proposal import Proposal, find_drafts
         from .._views.viewed import ViewedList
 
         found = await find_drafts(self, reviewers, state, limit)
@@ -389,8 +389,8 @@ class CoordinationService(AuditedService, ICoordinationService):
 
     async def get_draft(self, id: str) -> Proposal | None:
         """Return the draft with this id, or None if there is none."""
-        from .._drafts.proposal import Proposal
-        from .._drafts.stored import StoredDraft
+        from .._governance.drafts.proposal import Proposal
+        from .._governance.drafts.stored import StoredDraft
 
         stored = await StoredDraft.find(self, checked_text(id, "id"))
         return None if stored is None else await Proposal._read(stored)
@@ -402,7 +402,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         its journal or a store is unavailable. The reason is logged. The first call starts the
         service.
         """
-        from .._control.readiness import Readiness
+        from .._operate.control.readiness import Readiness
 
         if self._readiness is None:
             self._readiness = Readiness()
@@ -414,7 +414,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         A coordination counts as stuck if it has made no progress for `after_seconds`. Parked steps
         are always listed.
         """
-        from .._control.stuck_work import find_stuck
+        from .._operate.control.stuck_work import find_stuck
 
         await self._locks()  # starts the service if necessary
         return await find_stuck(self, after_seconds)
@@ -428,7 +428,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         if record is None:
             return await self._step(coordination_id)
         if record._run is not None:
-            from .._workflows.description import display_as_run
+            from .._workflows.client.run_description import display_as_run
 
             await display_as_run(self, record)
         return record
@@ -438,7 +438,7 @@ class CoordinationService(AuditedService, ICoordinationService):
     async def _step(self, id: object) -> CoordinationRecord | None:
         if not isinstance(id, str) or call_in(id) is None:
             return None
-        from .._workflows.step_records import step_in
+        from .._workflows.client.step_records import step_in
 
         return await step_in(self, id)
 
@@ -446,7 +446,7 @@ class CoordinationService(AuditedService, ICoordinationService):
     async def get_coordination_status(self, coordination_id: str) -> CoordinationResult | None:
         if (step := await self._step(coordination_id)) is None:
             return await super().get_coordination_status(coordination_id)
-        from .._workflows.step_records import result_of_step
+        from .._workflows.client.step_records import result_of_step
 
         return result_of_step(step)
 
@@ -456,7 +456,7 @@ class CoordinationService(AuditedService, ICoordinationService):
     ) -> CoordinationResult:
         if (step := await self._step(coordination_id)) is None:
             return await super().wait_for(coordination_id, timeout)
-        from .._workflows.step_records import wait_for_step
+        from .._workflows.client.step_records import wait_for_step
 
         return await with_timeout(wait_for_step(self, step), timeout)
 
@@ -465,7 +465,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         step = await self._step(coordination_id) if outcome in ("commit", "abort") else None
         if step is None:
             return await super().resolve(coordination_id, outcome, reason)
-        from .._workflows.step_records import resolve_step
+        from .._workflows.client.step_records import resolve_step
 
         return await resolve_step(self, step, outcome, checked_text(reason, "reason"))
 

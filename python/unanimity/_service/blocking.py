@@ -11,30 +11,29 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
 from .. import stores as _stores
+from .._backends.consensus import IConsensusService
+from .._backends.consensus.raft import LogEntry
+from .._backends.consensus.raft import RaftConsensusService as _RaftConsensusService
+from .._backends.events import Subscription as _Subscription
+from .._backends.events import buses as _buses
+from .._backends.events.rabbitmq import bus as _rabbitmq
+from .._backends.locks import ActiveLock, IDistributedLockManager
+from .._backends.locks import managers as _managers
+from .._backends.locks.native import Holding as _Holding
+from .._backends.locks.native import NativeLockManager as _NativeLockManager
+from .._backends.locks.raft import RaftLockManager as _RaftLockManager
 from .._base.contexts import contextmanager
 from .._config import CoordinationConfig
-from .._consensus import IConsensusService
-from .._consensus.raft import LogEntry
-from .._consensus.raft import RaftConsensusService as _RaftConsensusService
-from .._coordination.attempts import IdLock, Retry
+from .._coordination.consistent_reads import Keys, Reading
 from .._coordination.internals import TransactionInternals
-from .._coordination.pending_rows import flush
 from .._coordination.saga import Saga as _Saga
 from .._coordination.service import DEFAULT_JOURNAL
 from .._coordination.service_locks import ServiceLock as _ServiceLock
 from .._coordination.snapshots import Snapshots as _Snapshots
-from .._coordination.transaction import Transaction as _Transaction
-from .._coordination.whole_reads import Keys, Reading
-from .._drivers.connections import connection_of_thread
-from .._events import Subscription as _Subscription
-from .._events import buses as _buses
-from .._events.rabbitmq import bus as _rabbitmq
+from .._coordination.transactions.block import Transaction as _Transaction
+from .._coordination.transactions.pending_rows import flush
+from .._coordination.transactions.retry_attempts import IdLock, Retry
 from .._exceptions import InvalidUse, UnanimityError
-from .._locks import ActiveLock, IDistributedLockManager
-from .._locks import managers as _managers
-from .._locks.native import Holding as _Holding
-from .._locks.native import NativeLockManager as _NativeLockManager
-from .._locks.raft import RaftLockManager as _RaftLockManager
 from .._runtime.blocking import (
     Attribute,
     Blocking,
@@ -49,17 +48,18 @@ from .._runtime.blocking import (
 )
 from .._runtime.bridge import in_thread
 from .._stores import IStorageStore
+from .._stores.drivers.connections import connection_of_thread
 from .._stores.operations import OffersOperations
-from .._stores.outbox_block import OutboxBlock as _OutboxBlock
-from .._stores.row_reads import RowSnapshot as _RowSnapshot
-from .._stores.staged_duties import StagedDuties as _StagedDuties
+from .._stores.sql.outbox_block import OutboxBlock as _OutboxBlock
+from .._stores.sql.row_reads import RowSnapshot as _RowSnapshot
+from .._stores.staged.duties import StagedDuties as _StagedDuties
 from .._types import CoordinationContext, CoordinationRequest, CoordinationResult
 from .._views.viewed import ViewedList
-from .._workflows.handle import WorkflowRun as _WorkflowRun
-from .._workflows.queue_handle import QueueHandle as _QueueHandle
-from .._workflows.reruns import RerunPlan
-from .._workflows.run import run_here
-from .._workflows.schedules import Schedule as _Schedule
+from .._workflows.client.queue_handle import QueueHandle as _QueueHandle
+from .._workflows.client.reruns import RerunPlan
+from .._workflows.client.run_handle import WorkflowRun as _WorkflowRun
+from .._workflows.client.schedules import Schedule as _Schedule
+from .._workflows.replay.run_state import run_here
 from . import CoordinationService as _CoordinationService
 from .blocking_drafts import Proposal, ServiceDraft
 
@@ -67,8 +67,8 @@ if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
 
     from .._coordination.protocols import AlertSender, EventPublisher, MetricsRecorder
-    from .._workflows.definitions import WorkflowFunction
-    from .._workflows.signatures import BlockingStartWorkflow
+    from .._workflows.client.start_signatures import BlockingStartWorkflow
+    from .._workflows.declarations.decorators import WorkflowFunction
     from .django import DjangoBlock
 
     _Arguments = TypeVarTuple("_Arguments")

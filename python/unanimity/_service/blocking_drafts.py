@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from .._drafts.changes import KeyChange
-from .._drafts.draft import ServiceDraft as _ServiceDraft
-from .._drafts.proposal import Proposal as _Proposal
+from .._governance.drafts.changes import KeyChange
+from .._governance.drafts.draft import ServiceDraft as _ServiceDraft
+from .._governance.drafts.proposal import Proposal as _Proposal
 from .._runtime.blocking import Attribute, Blocking, blocking, plain
 
 __all__ = ["Proposal", "ServiceDraft"]

@@ -13,7 +13,7 @@ from typing import Any
 from .._base.module_names import keep_module_name
 from .._exceptions import InvalidRequest
 from .._runtime.blocking import async_of
-from .in_use import live_services
+from .leases import live_services
 
 __all__ = ["StoreName", "name_in", "offered_by"]
 

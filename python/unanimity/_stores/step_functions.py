@@ -16,10 +16,10 @@ from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from .._exceptions import ConfigError, InvalidRequest, InvalidUse
-from .._values.annotations import signature_of
-from .._values.binder import Binder, accepts_call, unmarked
 from .._values.calls import read_arguments, record_argument, record_step_result
-from .._values.declarations import computed_defaults, may_alter_arguments
+from .._values.type_hints.annotations import signature_of
+from .._values.type_hints.argument_binding import Binder, accepts_call, unmarked
+from .._values.type_hints.declarations import computed_defaults, may_alter_arguments
 from . import AbortResult, CommitResult, OperationRequest, OperationResult, PrepareResult, is_async
 from .operations import COMMON_FIELDS
 

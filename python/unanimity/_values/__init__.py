@@ -31,7 +31,7 @@ from zoneinfo import ZoneInfo
 
 from .._exceptions import ConfigError
 from .caching import clear_class_caches
-from .lazy import advice_for, is_mapped, load_columns
+from .kinds.lazy_objects import advice_for, is_mapped, load_columns
 from .operation_id import OperationId
 from .problems import Problem
 from .tags import TAG_NAME, Tagged, from_engine, to_engine

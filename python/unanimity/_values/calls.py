@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any
 
-from .conversions import Conversions
-from .hints import ANY, Hint, hints_of
 from .recording import SAGAS, Codec
+from .type_hints.conversions import Conversions
+from .type_hints.hints import ANY, Hint, hints_of
 
 __all__ = [
     "read_arguments",

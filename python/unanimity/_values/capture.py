@@ -20,9 +20,9 @@ from typing import Any, TypeVar, cast
 from .._engine import copy_value
 from . import decode, encode, is_registered
 from .compare import is_same
-from .lazy import is_mapped
-from .objects import attributes_of, fields_of, is_model, model_state, set_attributes
-from .standard import base_of
+from .kinds.lazy_objects import is_mapped
+from .kinds.objects import attributes_of, fields_of, is_model, model_state, set_attributes
+from .kinds.standard_library import base_of
 from .tags import Tagged, tagged
 
 __all__ = ["Arguments", "copy_object", "copy_with_class", "snapshot"]

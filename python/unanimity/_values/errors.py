@@ -15,17 +15,17 @@ from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, TypeAlias
 
 from .._base.error_groups import is_group
-from . import http_errors, validation_errors
-from .credentials import without_credentials
-from .hints import ANY
-from .lazy import is_lazy_text
+from .kinds import http_errors, validation_errors
+from .kinds.lazy_objects import is_lazy_text
+from .kinds.objects import set_attributes, slots_of
 from .limits import check_limits
+from .masking.credentials import without_credentials
 from .names import loaded_class, name_of, names_of, short_name, shown, subclasses_named
-from .objects import set_attributes, slots_of
 from .problems import Problem
 from .reader import Reader
 from .tags import untagged
 from .tracebacks import RemoteTraceback
+from .type_hints.hints import ANY
 from .writer import Writer
 
 __all__ = ["error_from_record", "rebuilt_error", "record_of_error"]

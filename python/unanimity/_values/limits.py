@@ -13,7 +13,7 @@ from typing import Any
 
 from . import encode, is_registered
 from .caching import by_class
-from .objects import attributes_of, fields_of, is_model, model_state, state_of
+from .kinds.objects import attributes_of, fields_of, is_model, model_state, state_of
 from .problems import Problem
 from .tags import SCALARS, Tagged
 

@@ -17,12 +17,12 @@ from uuid import UUID
 
 from . import is_registered
 from .caching import ClassCache
-from .hints import ANY, Hint
-from .lazy import is_mapped
+from .kinds.lazy_objects import is_mapped
+from .kinds.objects import INTERNAL, caches_hash, fields_of, is_model, slots_of
+from .kinds.standard_library import base_of
 from .names import name_of, names_of, recorded_class
-from .objects import INTERNAL, caches_hash, fields_of, is_model, slots_of
-from .standard import base_of
 from .tags import Tag, Tagged, tagged, untagged
+from .type_hints.hints import ANY, Hint
 from .writer import Writer
 
 __all__ = ["Mode", "Plan", "new_object", "plan_of"]

@@ -14,15 +14,16 @@ from enum import Enum
 from itertools import chain, repeat
 from typing import Any
 
-from . import decode, encode, is_registered, pydantic_types
-from .hints import ANY, Hint
-from .mappings import row_of
+from . import decode, encode, is_registered
+from .kinds.mappings import row_of
+from .kinds.objects import fields_of, restored, set_attributes
+from .kinds.sets import stable
+from .kinds.standard_library import BASES, FACTORIES, LEAVES, base_of, is_struct_sequence
 from .names import loaded_class, name_of, short_name, shown, subclasses_named
-from .objects import fields_of, restored, set_attributes
 from .problems import MissingClass, NotRebuilt, Problem
-from .sets import stable
-from .standard import BASES, FACTORIES, LEAVES, base_of, is_struct_sequence
 from .tags import SCALARS, Tag, Tagged, untagged
+from .type_hints import pydantic_types
+from .type_hints.hints import ANY, Hint
 
 __all__ = ["Reader", "WrongClass"]
 

@@ -13,16 +13,16 @@ from typing import Any
 from .._base.contexts import contextmanager
 from .._engine import run_plan
 from .._exceptions import InvalidRequest
-from .checks import check_value
 from .compare import difference
-from .conversions import Conversions, ConvertingReader
-from .hints import ANY, Hint
+from .kinds.sets import stabilized
 from .limits import BYTES_MAX, check_limits
 from .names import shown
 from .plans import plan_of
 from .problems import ADVICE, MissingClass, NotRebuilt, Problem
-from .sets import stabilized
 from .tags import Tag, tagged
+from .type_hints.checks import check_value
+from .type_hints.conversions import Conversions, ConvertingReader
+from .type_hints.hints import ANY, Hint
 from .writer import Writer
 
 __all__ = [

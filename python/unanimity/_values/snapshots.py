@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from .hints import ANY
+from .kinds.objects import fields_of
 from .limits import check_limits, parts_of
-from .objects import fields_of
 from .problems import Problem
 from .recording import WORKFLOWS, exact, recording
 from .tags import SCALARS, Tagged
+from .type_hints.hints import ANY
 
 __all__ = ["read_attributes", "record_attributes"]
 

@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 
 from .._base.error_groups import is_group
 from .._base.formatting import plain
-from . import http_errors
-from .credentials import MASK, UNKNOWN, masked_message, masked_source, secrets_in_value
-from .frame_secrets import secrets_in_frames, secrets_of_process
+from .kinds import http_errors
 from .limits import check_limits
+from .masking.credentials import MASK, UNKNOWN, masked_message, masked_source, secrets_in_value
+from .masking.frame_secrets import secrets_in_frames, secrets_of_process
 
 __all__ = [
     "RemoteTraceback",

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from . import encode
+from .kinds.sets import StableFrozenSet, StableSet
 from .limits import check_limits
 from .names import shown
 from .problems import Problem
 from .recording import recording
-from .sets import StableFrozenSet, StableSet
 from .tags import SCALARS, Tagged
 
 __all__ = ["as_earlier_releases", "for_stores"]

@@ -16,21 +16,22 @@ from fractions import Fraction
 from typing import Any
 from uuid import UUID
 
-from . import decode, encode, is_registered, pydantic_types
+from . import decode, encode, is_registered
 from .compare import is_same
-from .hints import ANY, hint_of
-from .lazy import PASS_THE_KEY, mapped_names
+from .kinds.lazy_objects import PASS_THE_KEY, mapped_names
+from .kinds.mappings import is_row
+from .kinds.objects import attributes_of, fields_of, is_model, left_missing, model_state, state_of
+from .kinds.recreated_attributes import check_not_advanced, check_not_emptied, check_recreated
+from .kinds.sets import StableFrozenSet, StableSet, in_stable_order
+from .kinds.standard_library import FACTORIES, LEAVES, Form, base_of, is_struct_sequence
 from .limits import check_limits
-from .mappings import is_row
 from .names import name_of, names_of, shown
-from .objects import attributes_of, fields_of, is_model, left_missing, model_state, state_of
 from .operation_id import OperationId
 from .problems import ADVICE, Problem
 from .reader import Reader
-from .recreated import check_not_advanced, check_not_emptied, check_recreated
-from .sets import StableFrozenSet, StableSet, in_stable_order
-from .standard import FACTORIES, LEAVES, Form, base_of, is_struct_sequence
 from .tags import SCALARS, Tag, Tagged, tagged, untagged
+from .type_hints import pydantic_types
+from .type_hints.hints import ANY, hint_of
 
 __all__ = ["Writer"]
 

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from itertools import pairwise
 from typing import Any
 
-from .._values.credentials import (
+from .._values.masking.credentials import (
     MASK,
     is_descriptive_field,
     is_secret_field,

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable
 from typing import TypeAlias
 
 from .. import _engine
-from .._consensus.client import RaftClient
-from .._consensus.views import ClusterStatus
+from .._backends.consensus.client import RaftClient
+from .._backends.consensus.views import ClusterStatus
 from .._exceptions import ConsensusError
 
 Answers: TypeAlias = "dict[str, ClusterStatus | ConsensusError]"

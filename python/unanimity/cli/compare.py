@@ -8,7 +8,7 @@ from dataclasses import asdict
 from operator import methodcaller
 from typing import Any
 
-from .._audit.report import Comparison, Difference
+from .._governance.comparison.report import Comparison, Difference
 from .journal import existing_journal
 from .output import UsageError, report, say
 from .recover import check_paths, stores_of

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from .._types import CoordinationType, TransactionState
-from .._workflows.bulk import STATES
+from .._workflows.client.bulk_actions import STATES
 from .output import print_json
 from .parser import build_parser
 

@@ -16,11 +16,11 @@ from functools import partial
 
 from .._base.formatting import journal_options
 from .._base.secrets import Secrets
-from .._console.access import Access
-from .._console.console import Console
-from .._control.handler import respond_in_thread
-from .._control.source import Source
 from .._observe.metrics_server import address_of, listen
+from .._operate.console.access import Access
+from .._operate.console.router import Console
+from .._operate.control.handler import respond_in_thread
+from .._operate.control.source import Source
 from .._runtime.http_server import HttpServer
 from .._runtime.system import wait_interruptibly
 from .._runtime.threads import Threads

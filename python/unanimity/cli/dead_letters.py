@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 from .._base.formatting import command, count_of, moment, plain
 from .._base.workflow_names import call_in
-from .._control.client import ServiceClient
-from .._control.redriving import Plan, parked_steps, plan_of
 from .._exceptions import InvalidRequest
-from .._history.steps import DeadLetter, is_projection
+from .._observe.history.steps import DeadLetter, is_projection
+from .._operate.control.client import ServiceClient
+from .._operate.control.redriving import Plan, parked_steps, plan_of
 from .._views.text import text_table
 from .journal import open_reader
 from .output import print_json, report, say, warn
@@ -23,7 +23,7 @@ from .services import driver_of, services_by_owner
 from .signature import signed_reason
 
 if TYPE_CHECKING:
-    from .._control.source import Reader
+    from .._operate.control.source import Reader
 
 _HEADERS = ("operation", "coordination", "store", "type", "work", "attempts", "since", "message")
 

@@ -21,7 +21,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from .._demo.archive import (
+from .._engine import make_private_folder
+from .._exceptions import ConfigError, StoreError
+from .._views.text import text_table
+from . import output
+from ._demo.archive import (
     Archive,
     Document,
     Holdings,
@@ -30,10 +34,6 @@ from .._demo.archive import (
     find_documents,
     torn,
 )
-from .._engine import make_private_folder
-from .._exceptions import ConfigError, StoreError
-from .._views.text import text_table
-from . import output
 from .journal import open_journal
 from .output import print_json
 from .progress import Progress

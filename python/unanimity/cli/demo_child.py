@@ -13,9 +13,9 @@ import threading
 import time
 from pathlib import Path
 
-from .._demo.archive import Archive, Document, find_documents
-from .._demo.search_index import SearchIndex
 from .._stores import CommitResult
+from ._demo.archive import Archive, Document, find_documents
+from ._demo.search_index import SearchIndex
 
 
 class HaltingIndex(SearchIndex):

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any
 from .._base.formatting import command, count_of
 from .._base.journal_address import is_postgres_journal
 from .._config.node import durability_warnings
-from .._control.stuck import AFTER_SECONDS, causes_of, find_open_work
 from .._exceptions import UnanimityError
-from .._history.records import ALL, CoordinationRecord, history_filter
+from .._observe.history.records import ALL, CoordinationRecord, history_filter
+from .._operate.control.stuck import AFTER_SECONDS, causes_of, find_open_work
 from .._views.text import text_table
 from .config import notes_on
 from .doctor_certificates import certificate_findings
@@ -36,8 +36,8 @@ from .output import report, size
 from .services import CLUSTER, is_in_cluster, reader_in_cluster, services_by_owner
 
 if TYPE_CHECKING:
-    from .._control.source import Reader
     from .._engine import JournalReader
+    from .._operate.control.source import Reader
 
 _HEADERS = ("severity", "check", "what", "what to do")
 _DAY = 86_400.0

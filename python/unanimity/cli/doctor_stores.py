@@ -20,7 +20,7 @@ from .._base.paths import is_dir, is_file
 from .._base.timeouts import awaited
 from .._engine import files_prepared
 from .._exceptions import StoreError, UnanimityError
-from .._history.records import CoordinationRecord
+from .._observe.history.records import CoordinationRecord
 from ..stores import SqliteStore
 from .doctor_servers import store_server_findings
 from .findings import Finding, bad, note, ok, warning

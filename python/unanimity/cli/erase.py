@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from .._audit.erasure import Erasure, StoreErasure
-from .._audit.table_search import progress
+from .._governance.erasure.eraser import Erasure, StoreErasure
+from .._governance.erasure.table_search import progress
 from .compare import audit, by_name
 from .output import report, warn
 

@@ -13,19 +13,19 @@ from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
 from .._base.times import utc_time, utc_time_or_none
-from .._history.export import PAGE, csv_rows, pages
-from .._history.records import CoordinationRecord
+from .._observe.history.export import PAGE, csv_rows, pages
+from .._observe.history.records import CoordinationRecord
 from .._views.data import as_json, as_plain
 from .._views.shortened import shortened
-from .._workflows.closure_fingerprints import without_fingerprint
-from .._workflows.description import describe_with
-from .._workflows.legacy import history_of
+from .._workflows.client.legacy_runs import history_of
+from .._workflows.client.run_description import describe_with
+from .._workflows.replay.inline_step_fingerprints import without_fingerprint
 from .journal import filter_of, open_reader, short_record, whole_records
 from .output import UsageError, print_json_list
 
 if TYPE_CHECKING:
-    from .._control.source import Reader
     from .._engine import RecordedCall
+    from .._operate.control.source import Reader
 
 
 __all__ = ["csv_rows", "export_verb", "pages"]

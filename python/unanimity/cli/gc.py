@@ -24,8 +24,8 @@ from .._base.formatting import count_of
 from .._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, workflows_in
 from .._coordination.internals import Internals
 from .._engine import ERASURE_NOTE_KEY
-from .._history.export import pages
-from .._history.records import history_filter
+from .._observe.history.export import pages
+from .._observe.history.records import history_filter
 from .journal import existing_journal, open_journal
 from .output import UsageError, pairs, print_json, say, size
 from .progress import Progress
@@ -33,8 +33,8 @@ from .recover import check_paths, stores_of
 from .services import all_in_cluster, call_service, is_in_cluster
 
 if TYPE_CHECKING:
-    from .._control.source import Reader
     from .._engine import JournalReader
+    from .._operate.control.source import Reader
 
 _DAY = 86_400.0
 # The default of retention.finished_days.

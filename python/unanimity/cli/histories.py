@@ -15,14 +15,14 @@ from .._base.formatting import count_of, plain
 from .._base.workflow_names import is_dispatcher
 from .._engine import RunHistory
 from .._exceptions import InvalidRequest
-from .._history.records import CoordinationRecord
-from .._workflows.history_files import HEADER, RecordedRun, line_of
+from .._observe.history.records import CoordinationRecord
+from .._workflows.client.history_files import HEADER, RecordedRun, line_of
 from .journal import open_reader
 from .output import UsageError, report, warn
 from .workflows import chosen_runs
 
 if TYPE_CHECKING:
-    from .._control.source import Reader
+    from .._operate.control.source import Reader
 
 _LIMIT = 100
 _FILTERS = ("state", "type", "store", "since", "until", "workflow", "label", "limit")

@@ -19,18 +19,18 @@ from .._base.formatting import command, count_of, plain
 from .._base.journal_address import is_postgres_journal, refuse_address, shown_journal
 from .._base.paths import is_file
 from .._base.workflow_names import WORKFLOW_KEY, call_in
-from .._control.client import ServiceClient
-from .._control.store_states import StoreState, one_per_store, states_of
 from .._engine import JournalReader, version, without_secrets
 from .._exceptions import InvalidRequest, JournalError
-from .._history.census import RUN_STATES, UNLIMITED, Census
-from .._history.disk_space import full_disk
-from .._history.records import ALL, CoordinationRecord, History, history_filter
-from .._values.credentials import secrets_in_value
+from .._observe.history.census import RUN_STATES, UNLIMITED, Census
+from .._observe.history.disk_space import full_disk
+from .._observe.history.records import ALL, CoordinationRecord, History, history_filter
+from .._operate.control.client import ServiceClient
+from .._operate.control.store_states import StoreState, one_per_store, states_of
+from .._values.masking.credentials import secrets_in_value
 from .._views.masked import masked
 from .._views.shortened import shortened
-from .._workflows.listing import read_runs, reject_dispatcher, run_filter, summary_of
-from .._workflows.step_records import describe_or_step
+from .._workflows.client.run_listing import read_runs, reject_dispatcher, run_filter, summary_of
+from .._workflows.client.step_records import describe_or_step
 from .output import UsageError, pairs, print_json, print_json_list, report, say, warn
 from .services import CLUSTER as IN_CLUSTER
 from .services import driver_of, is_in_cluster, reader_in_cluster, services_by_owner
@@ -38,7 +38,7 @@ from .signature import signed_reason
 from .store_states import print_states
 
 if TYPE_CHECKING:
-    from .._control.source import Reader
+    from .._operate.control.source import Reader
 
 
 # Stands in for the path when the journal is in a cluster.

@@ -12,17 +12,17 @@ from argparse import Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from .._backends.locks import LockInfo
+from .._backends.locks.managers import PostgresLockManager, ZooKeeperLockManager
+from .._backends.locks.views import LockTable, WaitGraph
 from .._coordination.builders import is_shared, lock_manager_of
 from .._exceptions import JournalError
-from .._locks import LockInfo
-from .._locks.managers import PostgresLockManager, ZooKeeperLockManager
-from .._locks.views import LockTable, WaitGraph
 from .journal import open_reader
 from .output import UsageError, print_json, report
 from .services import services_of
 
 if TYPE_CHECKING:
-    from .._locks.native import NativeLockManager
+    from .._backends.locks.native import NativeLockManager
 
 
 def locks_verb(arguments: Namespace) -> int:

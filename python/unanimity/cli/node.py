@@ -16,15 +16,15 @@ import sys
 from argparse import Namespace
 
 from .. import _engine
+from .._backends.consensus.raft import RaftConsensusService
 from .._base.formatting import plain
 from .._base.timeouts import with_timeout
 from .._config import CoordinationConfig
-from .._consensus.raft import RaftConsensusService
-from .._console.site import ConsoleSite
-from .._control.endpoint import endpoint_of_node
-from .._control.node_watch import watched
 from .._coordination.builders import consensus_of
 from .._exceptions import ConfigError
+from .._operate.console.site import ConsoleSite
+from .._operate.control.endpoint import endpoint_of_node
+from .._operate.control.node_watch import watched
 from .._runtime.system import on_signals
 from .output import print_json, warn
 

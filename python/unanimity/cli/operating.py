@@ -14,10 +14,10 @@ from functools import partial
 
 from .._base.formatting import count_of, plain
 from .._base.users import user_name
-from .._control.operating import LIMITS, Operator, check_override
 from .._exceptions import InvalidRequest
-from .._workflows.bulk import BulkResult, Selection
-from .._workflows.reruns import Answers, note_on_cleanup
+from .._operate.control.workflow_actions import LIMITS, Operator, check_override
+from .._workflows.client.bulk_actions import BulkResult, Selection
+from .._workflows.client.reruns import Answers, note_on_cleanup
 from .journal import parse_time
 from .output import UsageError, print_json, report, say, warn
 from .progress import Progress

@@ -11,8 +11,8 @@ from argparse import Namespace
 from .._base.formatting import count_of, plain
 from .._base.journal_address import shown_journal
 from .._base.users import user_name
-from .._control.client import ServiceClient
 from .._exceptions import InvalidRequest
+from .._operate.control.client import ServiceClient
 from .journal import open_reader
 from .output import report
 from .services import services_of

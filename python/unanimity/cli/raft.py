@@ -15,12 +15,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from .._backends.consensus.client import RaftClient
+from .._backends.consensus.raft import checked_secret
+from .._backends.consensus.views import ClusterStatus
 from .._base.formatting import journal_options, plain, quoted
 from .._base.secrets import text_of
 from .._config import CoordinationConfig
-from .._consensus.client import RaftClient
-from .._consensus.raft import checked_secret
-from .._consensus.views import ClusterStatus
 from .._exceptions import ConfigError
 from .cluster import status_of_all
 from .output import UsageError, report

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import command, count_of, plain
 from .._base.paths import exists
-from .._control.stuck import future_of, open_coordinations
 from .._engine import without_secrets
 from .._exceptions import ConfigError
-from .._history.missing_stores import find_missing_stores
-from .._history.records import ALL, CoordinationRecord, RecoveryReport
+from .._observe.history.missing_stores import find_missing_stores
+from .._observe.history.records import ALL, CoordinationRecord, RecoveryReport
+from .._operate.control.stuck import future_of, open_coordinations
 from .._types import TransactionState
 from ..stores import classes_by_kind
 from .journal import existing_journal, open_reader
@@ -28,7 +28,7 @@ from .services import all_in_cluster, call_service, is_in_cluster
 from .values import address as address_from
 
 if TYPE_CHECKING:
-    from .._control.client import ServiceClient
+    from .._operate.control.client import ServiceClient
     from .._service import CoordinationService
 
 _SHOWN_MAX = 20

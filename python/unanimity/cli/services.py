@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._base import workflow_names
 from .._base.journal_address import is_postgres_journal
-from .._control.client import ServiceClient, running_services
-from .._control.local_sockets import NODE
 from .._exceptions import JournalError
-from .._workflows.step_records import describe_or_step
+from .._operate.control.client import ServiceClient, running_services
+from .._operate.control.local_sockets import NODE
+from .._workflows.client.step_records import describe_or_step
 from .output import UsageError
 
 if TYPE_CHECKING:
     from .._config import CoordinationConfig
-    from .._control.source import Reader, Service
-    from .._history.records import CoordinationRecord
+    from .._observe.history.records import CoordinationRecord
+    from .._operate.control.source import Reader, Service
     from .._service import CoordinationService
 
 _Answer = TypeVar("_Answer")

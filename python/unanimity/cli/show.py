@@ -12,24 +12,24 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import plain
 from .._base.workflow_names import is_dispatcher
-from .._control.stuck import AFTER_SECONDS, OpenWork, find_open_work
 from .._engine import QUEUE_WORKFLOW
-from .._history.records import CoordinationRecord
+from .._observe.history.records import CoordinationRecord
+from .._operate.control.stuck import AFTER_SECONDS, OpenWork, find_open_work
 from .._views.data import as_json, as_plain
 from .._views.model import View
 from .._views.shortened import shortened
 from .._views.text import text_of, text_table
-from .._workflows.description import read_run
-from .._workflows.dispatchers import queues_in, schedules_in
-from .._workflows.step_records import describe_or_step
+from .._workflows.client.dispatcher_listing import queues_in, schedules_in
+from .._workflows.client.run_description import read_run
+from .._workflows.client.step_records import describe_or_step
 from .journal import masked_record, open_reader, print_record, short_record, unknown_id
 from .output import pairs, print_json, report, say
 from .services import services_by_owner
 from .store_states import print_states
 
 if TYPE_CHECKING:
-    from .._control.source import Reader
-    from .._workflows.description import WorkflowDescription
+    from .._operate.control.source import Reader
+    from .._workflows.client.run_description import WorkflowDescription
 
 _STEPS_MAX = 200
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .._base.users import user_name
-from .._history.operators import signed
+from .._observe.history.operators import signed
 
 __all__ = ["signed_reason", "user_name"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from .._base.formatting import plain
-from .._control.store_states import States, StoreState, one_per_store, states_of
+from .._operate.control.store_states import States, StoreState, one_per_store, states_of
 from .output import say
 
 __all__ = ["States", "StoreState", "one_per_store", "print_states", "states_of"]

@@ -6,7 +6,8 @@ from argparse import Namespace
 from functools import partial
 
 from .._base.formatting import plain
-from .._control.stuck import (
+from .._observe.history.records import ALL
+from .._operate.control.stuck import (
     AFTER_SECONDS,
     OPEN_MAX,
     Cause,
@@ -18,7 +19,6 @@ from .._control.stuck import (
     open_coordinations,
     sample_of,
 )
-from .._history.records import ALL
 from .._views.text import terminal_columns, text_table
 from .journal import open_reader
 from .output import print_json, say

@@ -17,15 +17,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import plain
-from .._control.stuck import OpenWork, find_open_work
-from .._history.records import ALL, CoordinationRecord, history_filter
+from .._observe.history.records import ALL, CoordinationRecord, history_filter
+from .._operate.control.stuck import OpenWork, find_open_work
 from .._views.text import terminal_columns, text_table
 from .journal import open_reader
 from .output import pairs, print_json, say
 from .services import services_by_owner
 
 if TYPE_CHECKING:
-    from .._control.source import Reader, Service
+    from .._operate.control.source import Reader, Service
 
 _FINISHED = ("committed", "aborted", "failed")
 _HEADERS = ("coordination", "state", "type", "age", "stores", "why stuck")

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from http.client import HTTPConnection, HTTPException
 
 from .._base.contexts import contextmanager
-from .._control.endpoint import parse_listen
-from .._control.handler import respond_in_thread
 from .._observe.metrics_server import address_of, listen, metrics_response
+from .._operate.control.endpoint import parse_listen
+from .._operate.control.handler import respond_in_thread
 from .._runtime.http_server import HttpServer, Pending, Request, Response
 from .._runtime.threads import Threads
 

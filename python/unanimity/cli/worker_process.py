@@ -20,10 +20,10 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from .._base.log import logger
-from .._control.handler import Handler, handler_of_service, restart_reason
 from .._coordination.internals import Internals
 from .._coordination.protocols import WorkflowHost
 from .._exceptions import UnanimityError
+from .._operate.control.handler import Handler, handler_of_service, restart_reason
 from .._runtime.blocking import Blocking, async_of
 from .._runtime.http_server import HttpServer, Pending, Request, Response
 from .._runtime.loop_thread import wait_for

@@ -17,9 +17,15 @@ from .._exceptions import ConfigError, InvalidUse, JournalError
 from .._runtime.blocking import async_of
 from .._service import CoordinationService
 from .._views.text import text_table
-from .._workflows.check import check_open_runs, check_schedules
-from .._workflows.dispatchers import find_queues, find_schedules
-from .._workflows.listing import RUN_STATES, find_runs, reject_dispatcher, run_filter, runs_table
+from .._workflows.client.dispatcher_listing import find_queues, find_schedules
+from .._workflows.client.run_listing import (
+    RUN_STATES,
+    find_runs,
+    reject_dispatcher,
+    run_filter,
+    runs_table,
+)
+from .._workflows.worker.deployment_check import check_open_runs, check_schedules
 from .journal import existing_journal, filter_of, open_reader
 from .loading import load_service
 from .output import UsageError, print_json, report, say, warn
@@ -27,8 +33,8 @@ from .services import call_service, is_in_cluster, reader_in_cluster, services_o
 
 if TYPE_CHECKING:
     from .._config import CoordinationConfig
-    from .._control.source import Reader
-    from .._workflows.listing import WorkflowSummary
+    from .._operate.control.source import Reader
+    from .._workflows.client.run_listing import WorkflowSummary
 
 _Answer = TypeVar("_Answer")
 

@@ -21,10 +21,15 @@ from langchain_core.embeddings import Embeddings
 from langchain_core.vectorstores import VectorStore
 
 from .._exceptions import InvalidRequest
-from .._memory.arguments import captured_embedding, check_subject, checked_limit, plain_metadata
-from .._memory.matching import ORDERS, check_filters, comparisons_in, has_values
-from .._memory.ranking import FUSED_SCORE_MAX
-from .._memory.search import Query
+from .._memory.search.ranking import FUSED_SCORE_MAX
+from .._memory.search.searcher import Query
+from .._memory.storage.arguments import (
+    captured_embedding,
+    check_subject,
+    checked_limit,
+    plain_metadata,
+)
+from .._memory.storage.metadata_filter import ORDERS, check_filters, comparisons_in, has_values
 from ._either_memory import EitherMemory
 
 if TYPE_CHECKING:

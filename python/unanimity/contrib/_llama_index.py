@@ -32,8 +32,8 @@ from llama_index.core.vector_stores.utils import (
 )
 
 from .._exceptions import InvalidRequest
-from .._memory.arguments import captured_embedding, checked_limit, plain_metadata
-from .._memory.search import Query
+from .._memory.search.searcher import Query
+from .._memory.storage.arguments import captured_embedding, checked_limit, plain_metadata
 from ._either_memory import EitherMemory
 
 if TYPE_CHECKING:

@@ -35,10 +35,10 @@ from pydantic_ai.models import Model
 from .. import durable
 from .._base.extras import unsupported
 from .._exceptions import ConfigError, InvalidUse
-from .._workflows.definitions import step_options
-from .._workflows.queues import check_queue_use
-from .._workflows.run import run_here
-from .._workflows.variables import CURRENT_TASK, withholding
+from .._workflows.declarations.decorators import step_options
+from .._workflows.declarations.queues import check_queue_use
+from .._workflows.replay.context_variables import CURRENT_TASK, withholding
+from .._workflows.replay.run_state import run_here
 from ._pydantic_ai_steps import MessageWaiter, NotRetryable, StepBackend, finds_tool_functions
 
 # The members of an annotated union.

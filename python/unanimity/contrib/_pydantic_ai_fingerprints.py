@@ -21,7 +21,7 @@ from pydantic_ai.models import Model
 from pydantic_core import to_jsonable_python
 
 from .._base.ids import mint
-from .._workflows.closure_fingerprints import digest_of, scalars_in
+from .._workflows.replay.inline_step_fingerprints import digest_of, scalars_in
 from ._pydantic_ai_deps import fields_of
 
 # The fields of the framework's own classes that hold times, generated ids and usage.

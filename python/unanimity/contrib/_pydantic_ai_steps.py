@@ -35,10 +35,10 @@ from pydantic_core import PydanticSerializationError, to_jsonable_python
 from .. import durable
 from .._base.arguments import checked_text
 from .._exceptions import InvalidRequest
-from .._workflows.closures import call_closure
-from .._workflows.definitions import StepFunction, StepOptions, WorkflowFunction
-from .._workflows.transactions import TransactionFunction
-from .._workflows.variables import CURRENT_TASK, IS_DYNAMIC_TOOL
+from .._workflows.declarations.decorators import StepFunction, StepOptions, WorkflowFunction
+from .._workflows.declarations.inline_steps import call_closure
+from .._workflows.declarations.transactions import TransactionFunction
+from .._workflows.replay.context_variables import CURRENT_TASK, IS_DYNAMIC_TOOL
 from ._pydantic_ai_deps import checked_result, digests_of, with_changes
 from ._pydantic_ai_fingerprints import fingerprint_of_operation
 

@@ -22,7 +22,7 @@ from kombu.exceptions import EncodeError
 
 from .. import sync
 from .._coordination.internals import TransactionInternals
-from .._coordination.transaction import Transaction
+from .._coordination.transactions.block import Transaction
 from .._engine import values_from_json, values_to_json
 from .._exceptions import ConfigError, InvalidUse, Permanent
 from .._runtime.blocking import Blocking
@@ -30,8 +30,8 @@ from .._runtime.loop_thread import is_loop_running_here
 from .._service.blocking import connection_for_outbox
 from .._service.running import start_patiently
 from .._stores import OperationRequest
-from .._stores.outbox import write_intent
 from .._stores.participant import Participant
+from .._stores.sql.outbox import write_intent
 from .._types import CoordinationRequest, CoordinationType
 from .._values.capture import snapshot
 from ._celery_messages import Overlay, name_of, publish, render

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 from ._late import LateClass
 
 if TYPE_CHECKING:
-    from ._langgraph import LangGraphStore
-    from ._langgraph_checkpointer import LangGraphCheckpointer
+    from ._langgraph_parts.checkpointer import LangGraphCheckpointer
+    from ._langgraph_parts.store import LangGraphStore
 else:
     LangGraphCheckpointer = LateClass(
-        "_langgraph_checkpointer", "LangGraphCheckpointer", "langgraph"
+        "_langgraph_parts.checkpointer", "LangGraphCheckpointer", "langgraph"
     )
-    LangGraphStore = LateClass("_langgraph", "LangGraphStore", "langgraph")
+    LangGraphStore = LateClass("_langgraph_parts.store", "LangGraphStore", "langgraph")
 
 __all__ = ["LangGraphCheckpointer", "LangGraphStore"]

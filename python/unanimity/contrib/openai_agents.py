@@ -16,13 +16,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import checked_text
-from .._memory.edits import check_subject_kept
+from .._memory.storage.edits import check_subject_kept
 from .._types import LockType
 from ._either_memory import EitherMemory
 
 if TYPE_CHECKING:
     from .. import sync
-    from .._coordination.transaction import Transaction
+    from .._coordination.transactions.block import Transaction
     from ..memory import Memory
 
 __all__ = ["MemorySession"]

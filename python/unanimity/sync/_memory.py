@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from .._memory.documents import Chunk, DocumentChanges
-from .._memory.embedder import Embed
+from .._memory.changes.documents import Chunk, DocumentChanges
+from .._memory.storage.embedder import Embed
 from .._runtime.blocking import Attribute, BlockingContext, blocking, forwarded, same_signature
 from .._runtime.bridge import in_thread
 from .._stores import is_async

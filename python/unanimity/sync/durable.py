@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, TypeVar
 from .. import durable as _durable
 from .._exceptions import InvalidUse
 from .._runtime.blocking import same_signature
-from .._workflows.definitions import StepFunction, WorkflowFunction
+from .._workflows.declarations.decorators import StepFunction, WorkflowFunction
 from ..durable import (
     Backoff,
     BulkResult,
@@ -158,7 +158,7 @@ def step(function: Any = None, /, **options: Any) -> Any:
 
 
 if TYPE_CHECKING:
-    from .._workflows.transactions import TransactionBlock
+    from .._workflows.declarations.transactions import TransactionBlock
 
     class _Block(TransactionBlock):
         def __call__(  # type: ignore[override]

@@ -12,7 +12,7 @@ from .._runtime.blocking import Blocking, async_of
 from .._service import CoordinationService
 
 if TYPE_CHECKING:
-    from .._workflows.runtime import Workflows
+    from .._workflows.worker.service_workflows import Workflows
     from ..sync import CoordinationService as BlockingService
 
 # Steps run in real time while the clock is advanced. This is the interval for polling them.
@@ -48,7 +48,7 @@ def skip_time(service: Any, seconds: float) -> Any:
 
 
 async def _skip_time(service: CoordinationService, seconds: float) -> None:
-    from .._workflows.dispatchers import wake_for_test
+    from .._workflows.client.dispatcher_listing import wake_for_test
 
     workflows = cast("Workflows | None", Internals(service).workflows)
     if workflows is None:

@@ -17,13 +17,13 @@ from .._stores.names import StoreName
 from .._stores.operations import AddOperation, Operations
 from .._values.compare import is_same
 from .._values.untyped import for_stores
-from .._workflows.check import missing_workflow, problem_in_history
-from .._workflows.history_files import read_histories
-from .._workflows.runtime import workflows_by_name
+from .._workflows.client.history_files import read_histories
+from .._workflows.worker.deployment_check import missing_workflow, problem_in_history
+from .._workflows.worker.service_workflows import workflows_by_name
 
 if TYPE_CHECKING:
     from .._engine import RunHistory
-    from .._workflows.definitions import WorkflowFunction
+    from .._workflows.declarations.decorators import WorkflowFunction
 
 __all__ = ["HistoryMismatch", "replay_histories"]
 

@@ -17,11 +17,11 @@ import pytest
 import unanimity
 from suite import ROOT
 from unanimity import _engine, stores, sync
+from unanimity._backends.events import buses
+from unanimity._backends.locks import managers
+from unanimity._backends.locks.native import NativeLockManager
 from unanimity._config.keys import KEYS
 from unanimity._coordination import builders
-from unanimity._events import buses
-from unanimity._locks import managers
-from unanimity._locks.native import NativeLockManager
 from unanimity.testing import memory_service
 
 BINDINGS = ROOT / "python" / "bindings" / "src"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 from pathlib import Path
 
 from suite import ROOT
@@ -13,7 +14,7 @@ PACKAGE = ROOT / "python" / "unanimity"
 SERVICE = (
     "_coordination/",
     "_service/",
-    "_audit/service.py",
+    "_governance/service.py",
     "_runtime/",
     "_stores/",
 )
@@ -54,3 +55,16 @@ def test_add_ons_use_no_private_member_of_a_service_or_transaction():
         if node.attr not in of_wrapper
     ]
     assert found == []
+
+
+def test_the_folders_stay_small():
+    assert len([*PACKAGE.glob("_*/__init__.py")]) <= 14
+    sizes = Counter(
+        path.parent
+        for root in ("python", "src", "unanimity-core/src", "tests/python/support")
+        for path in (ROOT / root).rglob("*")
+        if path.suffix in (".py", ".rs") and not path.stem.endswith("_test")
+        if path.stem not in ("__init__", "mod")
+    )
+    # The modules of the command line are public paths.
+    assert [folder for folder, size in sizes.items() if size > 22] == [PACKAGE / "cli"]

@@ -19,7 +19,7 @@ from unanimity import (
     RecoveryReport,
     TransactionState,
 )
-from unanimity._history.records import history_filter
+from unanimity._observe.history.records import history_filter
 
 
 def test_a_record_has_aware_utc_times_to_the_microsecond() -> None:

@@ -20,7 +20,7 @@ import pytest
 import unanimity
 from unanimity._base.formatting import command
 from unanimity._base.log import logger
-from unanimity._history.export import _no_formula
+from unanimity._observe.history.export import _no_formula
 from unanimity.cli.parser import build_parser
 
 SOURCE = Path(unanimity.__file__).parent
@@ -119,7 +119,12 @@ def found_in(pattern: str, places: str, *allowed: str) -> list[str]:
 
 def test_every_logger_is_made_by_the_one_function() -> None:
     assert (
-        found_in(r"logging\.getLogger\(", "**/*.py", "_base/log.py", "_events/rabbitmq/server.py")
+        found_in(
+            r"logging\.getLogger\(",
+            "**/*.py",
+            "_base/log.py",
+            "_backends/events/rabbitmq/server.py",
+        )
         == []
     )
 

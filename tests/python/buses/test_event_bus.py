@@ -221,7 +221,7 @@ def test_a_plain_handler_that_takes_too_long_is_not_called_again_while_it_runs(r
 
 @pytest.mark.sampled(every=3)
 def test_a_hung_handler_does_not_block_unsubscribing_or_closing(run: Run, monkeypatch) -> None:
-    monkeypatch.setattr("unanimity._events.async_handler._ENDING_SECONDS", 0.05)
+    monkeypatch.setattr("unanimity._backends.events.async_handler._ENDING_SECONDS", 0.05)
     may_end, log = threading.Event(), []
 
     def handler(_: dict[str, Any]) -> None:

@@ -31,7 +31,7 @@ from suite import ROOT
 from test_event_bus_shared import STREAMS, WORKER, in_order, until_handled
 from unanimity import ConfigError, CoordinationService, EventBusError, Permanent, RabbitMqEventBus
 from unanimity import sync as blocking
-from unanimity._events.rabbitmq.partition import decoded
+from unanimity._backends.events.rabbitmq.partition import decoded
 from waiting import until
 
 PAGE = ROOT / "docs" / "how-to" / "events.md"

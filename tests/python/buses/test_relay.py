@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from unanimity._events.relay import Offer, Relay
+from unanimity._backends.events.relay import Offer, Relay
 
 
 async def test_a_stopped_relay_ignores_offers_and_every_stop_waits_for_the_handler() -> None:

@@ -16,8 +16,8 @@ from operating.cli_process import run, run_json
 from operating.console_client import Outline, console
 from suite import SUPPORT
 from unanimity import CoordinationService, SqliteStore
-from unanimity._console.frame import PAGES
 from unanimity._engine import schedule_id
+from unanimity._operate.console.html.frame import PAGES
 from workflow_features import MARKUP, OPEN_RUNS, cancel_all, fill, new_service
 
 QUEUE = "unanimity.queue/imports"

@@ -23,7 +23,7 @@ from operating.cli_journals import write_story
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import closed_address
 from unanimity import CoordinationService
-from unanimity._control import client
+from unanimity._operate.control import client
 from unanimity.cli import doctor_file, main
 from unanimity.stores import FileStore, PostgresStore, SqliteStore
 from unanimity.testing import faults

@@ -26,9 +26,9 @@ from unanimity import (
     Saga,
     TransactionState,
 )
-from unanimity._control import stuck
-from unanimity._history import export
-from unanimity._history.records import CoordinationRecord
+from unanimity._observe.history import export
+from unanimity._observe.history.records import CoordinationRecord
+from unanimity._operate.control import stuck
 from unanimity.cli import main
 from unanimity.stores import FileStore, MemoryStore
 from waiting import until

@@ -17,8 +17,8 @@ from bad_release import incident as incident
 from operating.cli_journals import start, write_story
 from unanimity import CoordinationService, durable
 from unanimity._base.users import user_name
-from unanimity._workflows import bulk
-from unanimity._workflows.runtime import Workflows
+from unanimity._workflows.client import bulk_actions
+from unanimity._workflows.worker.service_workflows import Workflows
 from unanimity.cli import main
 from waiting import until
 
@@ -127,7 +127,7 @@ async def test_a_cancellation_reports_the_runs_that_are_still_queued(
     incident = Incident(str(tmp_path / "journal.db"), None)
     await queue_runs(incident, "a")
     monkeypatch.setattr(Workflows, "cancel", not_yet_read)
-    monkeypatch.setattr(bulk, "_LEAVE_SECONDS", 0, raising=False)
+    monkeypatch.setattr(bulk_actions, "_LEAVE_SECONDS", 0, raising=False)
     assert "1 run is still queued" in await command(incident, "cancel-all", "--state=queued")
 
 

@@ -37,7 +37,7 @@ from unanimity import (
     Participant,
     RaftConsensusService,
 )
-from unanimity._control import client, local_sockets
+from unanimity._operate.control import client, local_sockets
 from unanimity.cli import main
 from unanimity.stores import RedisStore
 from waiting import until

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from operating.cli_process import run, run_json
-from unanimity._demo.archive import describe_skipped, digest_of, find_documents, torn
+from unanimity.cli._demo.archive import describe_skipped, digest_of, find_documents, torn
 
 
 def documents(folder: Path, count: int) -> Path:

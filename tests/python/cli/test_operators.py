@@ -13,7 +13,7 @@ import pytest
 from ledger import Ledger, request
 from test_control import in_words, parked, told
 from unanimity import CommitResult, CoordinationService
-from unanimity._history.operators import Intervention, interventions_in, signed, unsigned
+from unanimity._observe.history.operators import Intervention, interventions_in, signed, unsigned
 
 __all__ = ["in_words", "told"]
 

@@ -11,7 +11,7 @@ from test_config import DESIGN
 from unanimity import ConfigError, CoordinationConfig
 from unanimity._base.secrets import Secrets
 from unanimity._config.keys import KEYS, TABLE
-from unanimity._control.endpoint import tokens_of
+from unanimity._operate.control.endpoint import tokens_of
 
 
 def test_no_two_keys_share_a_name_a_section_or_a_variable() -> None:

@@ -30,8 +30,8 @@ from unanimity import (
     PrepareResult,
     Saga,
 )
-from unanimity._console.frame import PAGES
-from unanimity._console.locks import _root_holder
+from unanimity._operate.console.html.frame import PAGES
+from unanimity._operate.console.pages.locks import _root_holder
 from unanimity._runtime.http_server import Response
 
 Ask = Callable[..., Response]

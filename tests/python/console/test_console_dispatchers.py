@@ -13,8 +13,8 @@ import pytest
 from operating.console_client import Outline, console
 from operating.console_service import RunningService, running_service
 from unanimity import durable, sync
-from unanimity._console import dispatchers
-from unanimity._console.frame import PAGES
+from unanimity._operate.console.html.frame import PAGES
+from unanimity._operate.console.pages import dispatchers
 from unanimity.testing import memory_service
 from waiting import until
 from workflow_features import MARKUP, WORKFLOWS, fill

@@ -18,7 +18,7 @@ from operating.control_requests import get
 from operating.hostile_views import TEXTS
 from servers.browser import open_browser
 from unanimity import MemoryStore, SqliteStore, durable
-from unanimity._console import drafts
+from unanimity._operate.console.pages import drafts
 from unanimity.memory import Memory
 from waiting import eventually
 

@@ -19,8 +19,8 @@ from bad_release import incident as incident
 from operating.console_client import Outline, console
 from operating.console_service import TOKEN, running_service
 from operating.control_requests import get
-from unanimity._console import jobs
-from unanimity._workflows import bulk
+from unanimity._operate.console.pages import jobs
+from unanimity._workflows.client import bulk_actions
 from waiting import until
 
 
@@ -154,14 +154,14 @@ async def test_a_failing_workflow_is_not_presented_as_a_store(incident: Incident
 async def test_a_bulk_action_shows_its_progress_and_can_be_stopped(
     incident: Incident, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    apply_to, is_held = bulk._apply_to, threading.Event()
+    apply_to, is_held = bulk_actions._apply_to, threading.Event()
 
-    async def held_after_one_page(runs: Any, act: Any, before: bulk.BulkResult) -> Any:
+    async def held_after_one_page(runs: Any, act: Any, before: bulk_actions.BulkResult) -> Any:
         await until(lambda: not (before.changed and is_held.is_set()))
         return await apply_to(runs, act, before)
 
-    monkeypatch.setattr(bulk, "_apply_to", held_after_one_page)
-    monkeypatch.setattr(bulk, "_PAGE", 1)
+    monkeypatch.setattr(bulk_actions, "_apply_to", held_after_one_page)
+    monkeypatch.setattr(bulk_actions, "_PAGE", 1)
     monkeypatch.setattr(jobs, "_WAIT_SECONDS", 0)
     async with incident.worker() as service, tab_of(incident) as tab:
         await incident.start(service, incident.ingest, "failed", "a", "b")

@@ -12,8 +12,8 @@ from operating import console_runs as runs
 from operating.console_client import Outline, console
 from operating.console_service import running_service
 from unanimity import CoordinationService, InvalidRequest, durable
-from unanimity._console import console as pages
-from unanimity._console import overview as run_overview
+from unanimity._operate.console import router as pages
+from unanimity._operate.console.pages import overview as run_overview
 from waiting import eventually
 
 HOSTILE = "<img src=x onerror=alert(1)> & 100%"

@@ -21,11 +21,11 @@ from operating.console_runs import WORKFLOWS, result_of, start, wait_for_state
 from operating.console_service import TOKEN, RunningService, running_service
 from unanimity import durable
 from unanimity._base.workflow_names import WORKFLOW_KEY
-from unanimity._console import run_page, workflows
-from unanimity._console.frame import PAGES
-from unanimity._control.service_reader import ServiceReader
 from unanimity._engine import REGISTRY_ID
-from unanimity._history.records import CoordinationRecord, history_filter
+from unanimity._observe.history.records import CoordinationRecord, history_filter
+from unanimity._operate.console.html.frame import PAGES
+from unanimity._operate.console.pages import run_page, workflows
+from unanimity._operate.control.service_reader import ServiceReader
 from unanimity._runtime.http_server import Response
 from unanimity._views.model import Lanes
 from unanimity._views.svg import svg_of_picture

@@ -17,7 +17,7 @@ import suite
 from operating.console_client import Outline
 from operating.hostile_views import TEXTS
 from unanimity import SqliteStore
-from unanimity._drafts.changes import KeyChange, entries_of
+from unanimity._governance.drafts.changes import KeyChange, entries_of
 from unanimity._runtime.http_server import Response
 from unanimity._views.diff import WordDiffer, diff_html, diff_text
 from unanimity.memory import Memory, MemoryChange

@@ -60,6 +60,6 @@ def test_a_service_with_its_configuration_answers_as_shown(tmp_path: Path) -> No
 
 
 def test_every_page_of_the_console_is_named() -> None:
-    from unanimity._console.frame import PAGES
+    from unanimity._operate.console.html.frame import PAGES
 
     assert [name for _, name in PAGES if f"| {name} |" not in TEXT] == []

@@ -12,7 +12,7 @@ import unanimity
 from suite import ROOT
 from unanimity import CoordinationService, History, durable
 from unanimity._coordination.inspection import ServiceInspection
-from unanimity._history.records import _KINDS
+from unanimity._observe.history.records import _KINDS
 from unanimity._views.svg import _PHASES
 
 TEXT = (ROOT / "docs" / "reference" / "views.md").read_text(encoding="utf-8")

@@ -26,7 +26,7 @@ from starlette.testclient import TestClient
 from servers.redis_server import RedisServer
 from servers.server_places import free_port
 from unanimity import CoordinationService, InvalidUse, StoreError, UnanimityError, sync
-from unanimity._control.readiness import problems_of
+from unanimity._operate.control.readiness import problems_of
 from unanimity.contrib.starlette import service_lifespan, service_of
 from unanimity.stores import MemoryStore, RedisStore
 from user_code.web_orders import ask, order_while_killing

@@ -29,7 +29,7 @@ from langgraph.store.base import (
 from langgraph.store.memory import InMemoryStore
 
 from unanimity import InvalidRequest, TransactionAborted, sync
-from unanimity.contrib import _langgraph
+from unanimity.contrib._langgraph_parts import store as _langgraph
 from unanimity.contrib.langgraph import LangGraphStore
 from unanimity.memory import Memory
 from unanimity.stores import FileStore, SqliteStore

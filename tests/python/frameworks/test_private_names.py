@@ -35,7 +35,7 @@ def test_the_extras_declare_the_supported_versions() -> None:
 def test_a_renamed_key_of_langgraph_is_detected(
     module: str, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from unanimity.contrib._langgraph_check import check_langgraph
+    from unanimity.contrib._langgraph_parts.check import check_langgraph
     from unanimity.contrib.langgraph import LangGraphCheckpointer
 
     memory = Memory(SqliteStore(tmp_path / "facts.db"), journal="memory:")

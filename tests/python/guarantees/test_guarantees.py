@@ -285,7 +285,10 @@ def _cases():
 
 @pytest.fixture(scope="session")
 def forks():
-    preloaded = ("unanimity._workflows.runtime", "unanimity._control.stuck")
+    preloaded = (
+        "unanimity._workflows.worker.service_workflows",
+        "unanimity._operate.control.stuck",
+    )
     with ForkServer("programs.guarantee_work", *preloaded) as server:
         yield server
 

@@ -14,7 +14,7 @@ from programs.move_worker import service_on
 from servers.server_places import free_ports
 from unanimity import CoordinationService
 from unanimity._engine import schedule_id
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from user_code.move_places import InCluster, InPostgres
 from workflow_features import OPEN_RUNS, WORKFLOWS, fill, finish, new_service
 from workflow_journals import until_suspended

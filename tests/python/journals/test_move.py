@@ -31,7 +31,7 @@ from unanimity import (
     Participant,
     durable,
 )
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from user_code.move_places import InCluster, InPostgres, Place
 from waiting import until
 

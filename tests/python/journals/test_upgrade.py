@@ -28,7 +28,7 @@ from servers.server_places import free_ports
 from suite import SUPPORT
 from unanimity import CoordinationRequest, CoordinationService, CoordinationType
 from unanimity._engine import JournalReader, postgres_ddl
-from unanimity._history.records import history_filter
+from unanimity._observe.history.records import history_filter
 from unanimity.stores import PostgresStore
 from upgrade_workflows import PARTS, ended, fails, sleeps
 

@@ -24,8 +24,8 @@ from unanimity import (
     PrepareResult,
     StoreError,
 )
-from unanimity._audit.keys import _is_upsert
-from unanimity._facts.marks import NOTED_IDS
+from unanimity._governance.facts.marks import NOTED_IDS
+from unanimity._governance.keys.store_keys import _is_upsert
 from unanimity.staged import StagedStore
 from unanimity.stores import (
     FileStore,

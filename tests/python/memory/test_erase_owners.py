@@ -21,8 +21,8 @@ from unanimity import (
     SqliteStore,
     durable,
 )
-from unanimity._audit import journal_erasure, table_search
 from unanimity._coordination.internals import Internals
+from unanimity._governance.erasure import journal_erasure, table_search
 from unanimity.memory import Memory
 
 USER = UUID("0f8fad5b-d9cb-469f-a165-70867728950e")

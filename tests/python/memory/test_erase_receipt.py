@@ -27,10 +27,10 @@ from unanimity import (
     SqliteStore,
     durable,
 )
-from unanimity._audit import erasure
-from unanimity._console import page_cache
-from unanimity._console.console import Console
-from unanimity._control.source import Source
+from unanimity._governance.erasure import eraser
+from unanimity._operate.console import page_cache
+from unanimity._operate.console.router import Console
+from unanimity._operate.control.source import Source
 from unanimity._runtime.http_server import Request
 from unanimity.cli.journal import open_reader
 from unanimity.memory import Memory
@@ -351,7 +351,7 @@ async def test_a_subject_is_found_in_mysql(mariadb):
 
 @in_full
 async def test_a_large_journal_is_listed_until_it_is_rewritten(service, monkeypatch):
-    monkeypatch.setattr(erasure, "_REWRITE_BYTES_MAX", 0)
+    monkeypatch.setattr(eraser, "_REWRITE_BYTES_MAX", 0)
     await add_ann(service)
     for _ in range(2):
         assert (await service.erase("ann", KEYS)).locations == ["space"]

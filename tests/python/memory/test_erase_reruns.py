@@ -14,8 +14,8 @@ from clusters.cluster_service import ClusterService
 from rerun_features import until_recorded
 from servers.server_places import free_ports
 from unanimity import CoordinationService, InvalidRequest, SqliteStore, durable
-from unanimity._audit.person import Person
 from unanimity._coordination.internals import Internals
+from unanimity._governance.erasure.person import Person
 from waiting import PATIENCE
 
 PERSON, SECRET = "annabelle", "a secret"

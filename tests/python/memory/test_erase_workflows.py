@@ -14,10 +14,10 @@ import pytest
 from clusters.cluster_service import ClusterService
 from servers.server_places import free_ports
 from unanimity import CoordinationService, FileStore, SqliteStore, durable
-from unanimity._audit.person import Person
 from unanimity._coordination.internals import Internals
 from unanimity._engine import schedule_id
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._governance.erasure.person import Person
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.testing import skip_time
 from waiting import PATIENCE, until
 from workflow_features import DAY, chat, ingest, tidy, until_receiving

@@ -13,8 +13,8 @@ import pytest
 from servers.graph_stores import ENGINES, expected_graph, graph_store, stored_graph
 from suite import seed
 from unanimity import CoordinationService, SqliteStore, TransactionAborted
-from unanimity._facts.graph import FactGraph
-from unanimity._facts.links import NO_LINKS, Links, LinkTable, Relation
+from unanimity._governance.facts.graph import FactGraph
+from unanimity._governance.facts.links import NO_LINKS, Links, LinkTable, Relation
 from unanimity._tables import Table
 
 pytestmark = pytest.mark.long("clients")

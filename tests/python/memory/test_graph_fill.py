@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from unanimity import SqliteStore
-from unanimity._facts import graph
+from unanimity._governance.facts import graph
 from unanimity.memory import Memory
 
 

@@ -30,7 +30,7 @@ from unanimity import (
     PrepareResult,
     TransactionAborted,
 )
-from unanimity._audit.erasure import Eraser
+from unanimity._governance.erasure.eraser import Eraser
 from unanimity.memory import Fact, Memory
 from unanimity.staged import StagedStore
 from unanimity.stores import FileStore, MemoryStore, SqliteStore
@@ -313,7 +313,7 @@ def test_a_revision_is_retried_if_other_writers_bypass_the_journal(
             assert await memory.get("1") == Fact("1", "text", {"count": 31})
             interruptions = 1 << 30
             clock = itertools.count(step=30)
-            monkeypatch.setattr("unanimity._memory.editor.monotonic", clock.__next__)
+            monkeypatch.setattr("unanimity._memory.changes.editor.monotonic", clock.__next__)
             with pytest.raises(
                 TransactionAborted, match="'1' was not changed: for 70 seconds, every"
             ):

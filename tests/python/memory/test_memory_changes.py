@@ -21,7 +21,7 @@ from unanimity import (
     TransactionAborted,
     durable,
 )
-from unanimity._memory import embedder
+from unanimity._memory.storage import embedder
 from unanimity.memory import Fact, Memory
 
 pytest.importorskip("numpy")

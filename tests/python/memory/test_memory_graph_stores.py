@@ -15,10 +15,10 @@ import pytest
 from servers.graph_stores import ENGINES, graph_store, run_directly, stored_graph
 from suite import seed
 from unanimity import CoordinationService, DraftOutdated, FileStore, SqliteStore
-from unanimity._audit import graph_keys
-from unanimity._client_stores.ladybug import LadybugStore
-from unanimity._facts.links import LinkTable
+from unanimity._governance.facts.links import LinkTable
+from unanimity._governance.keys import graph_keys
 from unanimity._memory.adoption import adopt
+from unanimity._stores.clients.ladybug import LadybugStore
 from unanimity.memory import Memory
 
 pytestmark = pytest.mark.long("clients")
@@ -245,7 +245,7 @@ async def test_searches_do_not_count_an_unfilled_graph_each_time(
 ) -> None:
     counted, count = [], LinkTable.count_entities
     monkeypatch.setattr(LinkTable, "count_entities", lambda it: counted.append(it) or count(it))
-    monkeypatch.setattr("unanimity._facts.graph._RECOUNT_SECONDS", 3600)
+    monkeypatch.setattr("unanimity._governance.facts.graph._RECOUNT_SECONDS", 3600)
     async with memory_in(tmp_path, True) as memory:
         await memory.remember("office", "It is in Oslo", entities=["Acme"])
     async with memory_in(tmp_path, store) as memory:

@@ -10,10 +10,10 @@ from datetime import datetime, timezone
 import pytest
 
 from unanimity import PostgresStore, SqliteStore
-from unanimity._audit.records import records_of
-from unanimity._memory import words
-from unanimity._memory.tokens import terms_of_query, terms_of_text
-from unanimity._memory.words import _digest
+from unanimity._governance.keys.journal_pages import records_of
+from unanimity._memory.search import keywords
+from unanimity._memory.search.keywords import _digest
+from unanimity._memory.search.tokens import terms_of_query, terms_of_text
 from unanimity.memory import Memory
 
 NOTES = {"keys": {"rows": "notes.nr"}, "columns": {"text": "body", "subject": "owner"}}
@@ -164,8 +164,8 @@ async def test_a_text_that_changes_while_it_is_being_indexed_keeps_no_old_terms(
         notes.run("UPDATE notes SET body = 'coffee' WHERE nr = '1'")
         return entries(rows)
 
-    entries = words._entries
-    monkeypatch.setattr(words, "_entries", entries_then_change)
+    entries = keywords._entries
+    monkeypatch.setattr(keywords, "_entries", entries_then_change)
     async with notes.memory() as memory:
         assert await found(memory, "tea") == [] and await found(memory, "coffee") == ["1"]
         assert {_digest("tea"), _digest("filler")} & await indexed_terms(memory) == {

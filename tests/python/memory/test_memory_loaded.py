@@ -11,8 +11,8 @@ import pytest
 
 import suite
 from unanimity import SqliteStore
-from unanimity._memory import loaded
-from unanimity._memory.vectors import ScannedVectors
+from unanimity._memory.storage import vector_cache
+from unanimity._memory.storage.vectors import ScannedVectors
 from unanimity.memory import Memory
 
 pytest.importorskip("numpy")
@@ -28,7 +28,7 @@ def memory_in(folder: Path) -> Memory:
 def test_searches_see_what_any_process_has_changed(
     kept: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(loaded, "_CHANGES_KEPT", kept)
+    monkeypatch.setattr(vector_cache, "_CHANGES_KEPT", kept)
     seed = suite.seed()
     chance = random.Random(seed)
 
@@ -74,7 +74,7 @@ def test_embeddings_of_several_lengths_and_large_tables_stay_on_disk(
             for n in range(5):
                 await memory.remember(f"{n}", "text", [1.0, n])
             assert [fact.id for fact in await memory.recall([1, 9], limit=2)] == ["4", "3"]
-            monkeypatch.setattr(loaded, "_BYTES_MAX", 40)
+            monkeypatch.setattr(vector_cache, "_BYTES_MAX", 40)
             await memory.remember("5", "text", [1.0, 5])
             assert [fact.id for fact in await memory.recall([1, 9], limit=2)] == ["5", "4"]
             vectors: Any = memory._stores.vectors

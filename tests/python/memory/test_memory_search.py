@@ -191,7 +191,7 @@ def test_facts_expire(
         def now(cls, tz: Any = None) -> datetime:
             return now
 
-    monkeypatch.setattr("unanimity._memory.rows.datetime", Clock)
+    monkeypatch.setattr("unanimity._memory.storage.rows.datetime", Clock)
 
     async def main() -> None:
         nonlocal now

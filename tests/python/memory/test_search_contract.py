@@ -19,7 +19,7 @@ from oracles.memory_parts import Database
 from oracles.search_model import FILTERS, SUBJECTS, SearchModel, embed, random_item, random_text
 from servers.client_stores import make_chroma, pgvector_cluster
 from unanimity import CoordinationService, InvalidRequest, MemoryStore, PostgresStore, SqliteStore
-from unanimity._memory.vectors import RESULTS_MAX
+from unanimity._memory.storage.vectors import RESULTS_MAX
 from unanimity.contrib.langchain import LangChainStore
 from unanimity.contrib.langgraph import LangGraphStore
 from unanimity.contrib.llama_index import LlamaIndexStore

@@ -26,8 +26,8 @@ from unanimity import (
     RaftConsensusService,
     durable,
 )
-from unanimity._history.census import OPEN_STATES, RUN_STATES, Census
 from unanimity._observe import run_gauges
+from unanimity._observe.history.census import OPEN_STATES, RUN_STATES, Census
 from unanimity._observe.run_gauges import NAMES_MAX
 from unanimity.cli.journal import open_reader
 from waiting import until

@@ -27,7 +27,7 @@ from unanimity import (
     Overview,
     WaitGraph,
 )
-from unanimity._locks.held import acquire_locks
+from unanimity._backends.locks.held import acquire_locks
 from unanimity.stores import MemoryStore
 from waiting import until
 

@@ -31,7 +31,7 @@ from unanimity import (
     TransactionState,
     durable,
 )
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.stores import MemoryStore, SqliteStore
 from waiting import until
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from unanimity._client_stores import chroma
+from unanimity._stores.clients import chroma
 
 # Two SQLite libraries in one process would release each other's locks.
 RENAME = """import sqlite3, sys

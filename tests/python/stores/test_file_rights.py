@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from unanimity import CoordinationService
-from unanimity._demo.archive import Archive
-from unanimity._stores.staging_sqlite import FileStaging
+from unanimity._stores.staged.sqlite_area import FileStaging
+from unanimity.cli._demo.archive import Archive
 from unanimity.stores import FileStore
 
 

@@ -11,8 +11,8 @@ from servers.client_stores import FalkorServer, make_falkor
 from servers.graph_stores import make_ladybug
 from suite_rules import with_client
 from unanimity import OperationRequest, PrepareRequest
-from unanimity._stores.staged_duties import StagedDuties, staging_at
-from unanimity._stores.staging import Change
+from unanimity._stores.staged.area import Change
+from unanimity._stores.staged.duties import StagedDuties, staging_at
 
 MARKERS = "MATCH (d:UnanimityDone) RETURN d"
 TEXTS = "MATCH (t:Text) RETURN t.name"

@@ -20,7 +20,7 @@ from unanimity import (
     SqliteStore,
     StoreError,
 )
-from unanimity._client_stores.ladybug import LadybugStore
+from unanimity._stores.clients.ladybug import LadybugStore
 from unanimity.testing import check_store
 
 pytestmark = pytest.mark.long("clients")

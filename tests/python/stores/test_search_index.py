@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from unanimity import PrepareRequest, StoreError
-from unanimity._demo.search_index import SearchIndex
+from unanimity.cli._demo.search_index import SearchIndex
 
 
 def prepare(index: SearchIndex, transaction_id: str, key: str, **changes: Any) -> str:

@@ -31,8 +31,8 @@ from unanimity import (
     StoreError,
 )
 from unanimity._stores import FencingToken
-from unanimity._stores.staging import holder_of_step
-from unanimity._stores.staging_postgres import _schema_of
+from unanimity._stores.staged.area import holder_of_step
+from unanimity._stores.staged.postgres_area import _schema_of
 from unanimity.stores import PostgresStore, SqliteStore
 from unanimity.testing import check_store
 from user_code.staged_folder import DIES, Carrying, Folder

@@ -23,7 +23,7 @@ from unanimity import (
     TransactionAborted,
     TransactionFailed,
 )
-from unanimity._stores.clients import Client
+from unanimity._stores.lazy_client import Client
 from unanimity._stores.refusals import denial_of, refusal_of
 from unanimity.cli import main
 from user_code.staged_folder import Folder

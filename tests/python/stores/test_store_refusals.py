@@ -400,7 +400,7 @@ def make_strict_qdrant(folder: Path) -> Any:
 @named(QDRANT)
 def test_qdrant(row: Row, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("qdrant_client")
-    from unanimity._client_stores import qdrant
+    from unanimity._stores.clients import qdrant
 
     for name in ("_REQUEST_BYTES_MAX", "_REQUEST_BYTES", "_LARGE_BYTES"):
         monkeypatch.setattr(qdrant, name, getattr(qdrant, name) // SCALE)

@@ -13,8 +13,8 @@ import pytest
 from clusters.cluster_service import ClusterService
 from servers.server_places import free_ports
 from unanimity import CoordinationService, durable
-from unanimity._workflows import retries
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.declarations import retry_policy
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from waiting import until
 
 NewService = Callable[..., CoordinationService]
@@ -35,7 +35,7 @@ def on_journal(request: Any, tmp_path: Path) -> NewService:
 @pytest.fixture(autouse=True)
 def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the default delays between retries, in each module that imports this."""
-    monkeypatch.setattr(retries, "DEFAULT_BACKOFF", durable.Backoff(0.001, 1, 0.001))
+    monkeypatch.setattr(retry_policy, "DEFAULT_BACKOFF", durable.Backoff(0.001, 1, 0.001))
 
 
 @pytest.fixture

@@ -22,8 +22,8 @@ from servers.postgres_cluster import PostgresCluster
 from servers.redis_server import RedisServer
 from suite import SUPPORT
 from unanimity import ConfigError, OperationRequest, Participant
-from unanimity._demo.search_index import SearchIndex
 from unanimity.barrier import Work, barrier
+from unanimity.cli._demo.search_index import SearchIndex
 from unanimity.stores import (
     FileStore,
     MemoryStore,

@@ -24,13 +24,13 @@ _ENDS = ("__aexit__", "_end", "aclose", "close", "leave", "unsubscribe")
 # Awaits that call `run_to_completion` internally, or that run inside it.
 _ELSEWHERE = {
     "_base/contexts.py": {"anext(self._generator)", "self._generator.athrow(error)"},
-    "_coordination/enlist.py": {"connection.discard()", "self._roll_back()"},
-    "_events/__init__.py": {"end()"},
-    "_locks/native.py": {"self._release_held(held)"},
+    "_coordination/transactions/enlist.py": {"connection.discard()", "self._roll_back()"},
+    "_backends/events/__init__.py": {"end()"},
+    "_backends/locks/native.py": {"self._release_held(held)"},
     # `gather` passes a cancellation on to its task, and still waits for it.
     "_base/timeouts.py": {"asyncio.gather(task, return_exceptions=True)"},
     "_runtime/cleanup.py": {"_wait_uncancellable(task)"},
-    "_coordination/transaction.py": {
+    "_coordination/transactions/block.py": {
         "self._coordinate(self._enlisted)",
         "enlisted.release(checks=True)",
         "self._locks.release()",
@@ -40,17 +40,17 @@ _ELSEWHERE = {
 # user's transaction are rolled back with it.
 _MAY_END = {
     # Any error leaves the outcome unknown, and the engine then looks up the row itself.
-    "_coordination/enlist.py": {"self._has_committed(row)"},
-    "_stores/outbox_block.py": {"self._write(self._request)"},
-    "_coordination/transaction.py": {
+    "_coordination/transactions/enlist.py": {"self._has_committed(row)"},
+    "_stores/sql/outbox_block.py": {"self._write(self._request)"},
+    "_coordination/transactions/block.py": {
         "self._check_before_end()",
         "self._service.coordinate_transaction(self._request)",
     },
-    "_workflows/transactions.py": {"self._begin()"},
+    "_workflows/declarations/transactions.py": {"self._begin()"},
     # The withdrawal continues in the engine, and the requester's next request waits for it.
-    "_locks/native.py": {"asyncio.wait([done], timeout=_WITHDRAWAL_SECONDS)"},
+    "_backends/locks/native.py": {"asyncio.wait([done], timeout=_WITHDRAWAL_SECONDS)"},
     # A step of a workflow. If the run ends without it, the draft can no longer be approved.
-    "_drafts/in_workflow.py": {
+    "_governance/drafts/in_workflow.py": {
         "self._row('cancel', lambda it: it.withdraw('cancelled', OPEN_STATES))"
     },
     "barrier.py": {"self._driver.drive_async(self._leave())"},
@@ -58,9 +58,9 @@ _MAY_END = {
 # Modules where several tasks await one operation, which must outlive a cancelled waiter.
 _SHARED_WAITS = {
     "_coordination/service.py",
-    "_events/relay.py",
+    "_backends/events/relay.py",
     "_stores/http_app.py",
-    "_workflows/handle.py",
+    "_workflows/client/run_handle.py",
 }
 
 
@@ -83,7 +83,7 @@ def _sources() -> Iterator[tuple[str, str]]:
     for path in sorted(PACKAGE.rglob("*.py")):
         name = path.relative_to(PACKAGE).as_posix()
         # These run in their own event loops, which are never cancelled.
-        if not name.startswith(("cli/", "testing/", "_events/rabbitmq/")):
+        if not name.startswith(("cli/", "testing/", "_backends/events/rabbitmq/")):
             yield name, path.read_text(encoding="utf-8")
 
 

@@ -27,7 +27,7 @@ from sqlalchemy.orm import Session
 from faulty.cancelling import WAYS, cancelled, moments
 from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService
-from unanimity._coordination import enlist
+from unanimity._coordination.transactions import enlist
 from unanimity.stores import FileStore, PostgresStore
 
 Make = Callable[..., CoordinationService]

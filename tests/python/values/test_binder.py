@@ -5,7 +5,7 @@ import itertools
 
 import pytest
 
-from unanimity._values.binder import Binder
+from unanimity._values.type_hints.argument_binding import Binder
 
 FUNCTIONS = [
     lambda: None,

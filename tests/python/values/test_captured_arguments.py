@@ -56,8 +56,8 @@ MODULES = (
 )
 # Classes whose instances a public method returns.
 RETURNED = {
-    "._stores.outbox_block": ["OutboxBlock"],
-    "._workflows.transactions": ["TransactionBlock"],
+    "._stores.sql.outbox_block": ["OutboxBlock"],
+    "._workflows.declarations.transactions": ["TransactionBlock"],
     "._stores.operations": [it for it in operations.__all__ if it.endswith("Operations")],
 }
 TAKES_VALUE = re.compile(

@@ -25,9 +25,9 @@ from sqlalchemy.orm import (
 
 from unanimity import InvalidRequest, durable
 from unanimity._engine import values_from_json, values_to_json
-from unanimity._values.hints import ANY
 from unanimity._values.recording import WORKFLOWS
-from unanimity._workflows.values import error_from_record, record_of_error
+from unanimity._values.type_hints.hints import ANY
+from unanimity._workflows.replay.recorded_values import error_from_record, record_of_error
 from unanimity.testing import memory_service
 
 

@@ -15,8 +15,8 @@ import pytest
 
 import suite
 from unanimity import PostgresStore
-from unanimity._values.credentials import masked_message
 from unanimity._values.errors import error_from_record, record_of_error
+from unanimity._values.masking.credentials import masked_message
 from unanimity._values.tracebacks import Report, report_of
 from unanimity._views.masked import masked
 

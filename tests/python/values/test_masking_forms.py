@@ -10,7 +10,7 @@ from itertools import product
 import pytest
 
 import suite
-from unanimity._values.credentials import (
+from unanimity._values.masking.credentials import (
     is_secret_field,
     masked_message,
     masked_source,

@@ -24,10 +24,10 @@ from suite import budgeted, seed, sized
 from unanimity import CoordinationService, InvalidRequest, MemoryStore, register_type
 from unanimity._engine import run_plan, values_from_json, values_to_json
 from unanimity._values import recording
-from unanimity._values.hints import ANY, hint_of
 from unanimity._values.limits import check_limits, stored_parts
 from unanimity._values.plans import plan_of
 from unanimity._values.recording import EVENTS, SAGAS, WORKFLOWS
+from unanimity._values.type_hints.hints import ANY, hint_of
 
 
 class Size(str, enum.Enum):

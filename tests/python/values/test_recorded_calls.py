@@ -27,8 +27,8 @@ from unanimity._stores import step_functions
 from unanimity._values.recording import WORKFLOWS, Codec
 from unanimity._values.tags import Tag, tagged
 from unanimity._values.untyped import as_earlier_releases
-from unanimity._workflows import run as run_module
-from unanimity._workflows.values import unchecked_message
+from unanimity._workflows.replay import run_state as run_module
+from unanimity._workflows.replay.recorded_values import unchecked_message
 from unanimity.testing import memory_service
 from waiting import until
 
@@ -182,7 +182,9 @@ def as_an_earlier_release(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
     with monkeypatch.context() as patch:
         patch.setattr(type(WORKFLOWS), "record", record)
-        patch.setattr("unanimity._workflows.values.run_plan", lambda *_: NotImplemented)
+        patch.setattr(
+            "unanimity._workflows.replay.recorded_values.run_plan", lambda *_: NotImplemented
+        )
         patch.setattr(run_module, "read_message", lambda value, *_: unchecked_message(value, Any))
         yield
 

@@ -23,8 +23,8 @@ import pytest
 
 from unanimity import CoordinationService, durable
 from unanimity._engine import values_from_json, values_to_json
-from unanimity._workflows.causes import MISTAKES
-from unanimity._workflows.values import error_from_record, record_of_error
+from unanimity._workflows.replay.error_policy import MISTAKES
+from unanimity._workflows.replay.recorded_values import error_from_record, record_of_error
 from unanimity.testing import memory_service
 
 SECRET = "swordfish-4711"

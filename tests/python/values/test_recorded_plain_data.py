@@ -17,9 +17,9 @@ from requests.structures import CaseInsensitiveDict
 
 from unanimity._engine import values_from_json, values_to_json
 from unanimity._values import decode
-from unanimity._values.hints import ANY, hint_of
 from unanimity._values.recording import EVENTS, SAGAS, WORKFLOWS, Codec
 from unanimity._values.tags import untagged
+from unanimity._values.type_hints.hints import ANY, hint_of
 
 
 class Size(str, enum.Enum):

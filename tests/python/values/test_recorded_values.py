@@ -30,7 +30,6 @@ from unanimity import InvalidRequest, register_type
 from unanimity._engine import values_from_json, values_to_json
 from unanimity._values import names
 from unanimity._values.compare import is_same
-from unanimity._values.hints import hint_of, hints_of
 from unanimity._values.recording import (
     EVENTS,
     SAGAS,
@@ -41,6 +40,7 @@ from unanimity._values.recording import (
     read_message,
 )
 from unanimity._values.tags import untagged
+from unanimity._values.type_hints.hints import hint_of, hints_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection

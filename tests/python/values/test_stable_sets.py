@@ -13,8 +13,8 @@ from uuid import UUID
 import pytest
 
 from suite import seed
-from unanimity._values import sets
-from unanimity._values.sets import StableSet, in_stable_order
+from unanimity._values.kinds import sets
+from unanimity._values.kinds.sets import StableSet, in_stable_order
 
 
 @pytest.mark.parametrize(

@@ -10,11 +10,11 @@ import httpx
 import pytest
 
 from unanimity._values import tracebacks
-from unanimity._values.credentials import masked_message, secrets_in_value
 from unanimity._values.errors import rebuilt_error, record_of_error
+from unanimity._values.masking.credentials import masked_message, secrets_in_value
 from unanimity._values.tracebacks import TEXT_MAX, attach_traceback, report_of
 from unanimity._views.masked import masked
-from unanimity._workflows.description import _without
+from unanimity._workflows.client.run_description import _without
 
 needs_groups = pytest.mark.skipif(sys.version_info < (3, 11), reason="platform: no groups")
 

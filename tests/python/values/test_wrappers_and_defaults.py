@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from unanimity import CoordinationService, InvalidRequest, Participant, Permanent, Saga, durable
-from unanimity._workflows.run import Run
+from unanimity._workflows.replay.run_state import Run
 from unanimity.testing import memory_service
 from waiting import until
 

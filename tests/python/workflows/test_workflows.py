@@ -23,7 +23,7 @@ from unanimity import (
     durable,
     sync,
 )
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.stores import FileStore, MemoryStore
 from unanimity.testing import memory_service, skip_time
 from waiting import until

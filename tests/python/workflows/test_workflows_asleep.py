@@ -17,7 +17,7 @@ from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
 from test_workflows_processes import journal_of
 from unanimity import CoordinationService, durable
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from waiting import until
 
 KINDS = ("file", "postgres", "cluster")

@@ -23,7 +23,7 @@ from programs import workflow_crashing
 from programs.workflow_crashing import Alerts
 from unanimity import ConfigError, CoordinationService, durable, sync
 from unanimity._base.outages import is_outage
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import NewService, next_due, on_journal  # noqa: F401

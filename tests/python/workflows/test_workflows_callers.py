@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 
 from unanimity import ConfigError, CoordinationService, InvalidRequest, InvalidUse, durable, sync
-from unanimity._workflows import loop
-from unanimity._workflows.fingerprint import fingerprint
+from unanimity._workflows.replay import event_loop
+from unanimity._workflows.replay.code_fingerprints import fingerprint
 from unanimity.testing import memory_service
 from waiting import until
 
@@ -145,7 +145,7 @@ async def test_an_item_that_cannot_be_serialized_fails_alone():
 
 
 async def test_a_function_that_blocks_the_event_loop_is_reported_once(caplog, monkeypatch):
-    monkeypatch.setattr(loop, "_BLOCKING_SECONDS", 0.01)
+    monkeypatch.setattr(event_loop, "_BLOCKING_SECONDS", 0.01)
 
     @durable.workflow
     async def sleeper():

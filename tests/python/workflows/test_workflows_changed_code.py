@@ -12,10 +12,10 @@ import pytest
 from operating.cli_process import run_json
 from servers.server_places import free_ports
 from unanimity import CoordinationService, InvalidRequest, Permanent, UnanimityError, durable
-from unanimity._workflows import definitions
-from unanimity._workflows.check import RecordedRun, problem_in_history
-from unanimity._workflows.description import history_in
-from unanimity._workflows.worker import WorkflowStore
+from unanimity._workflows.client.run_description import history_in
+from unanimity._workflows.declarations import decorators
+from unanimity._workflows.worker.deployment_check import RecordedRun, problem_in_history
+from unanimity._workflows.worker.task_dispatcher import WorkflowStore
 from unanimity.testing import memory_service
 from user_code.workflow_log import empty_log, gates, held, log, note  # noqa: F401
 from waiting import PATIENCE, until
@@ -82,7 +82,7 @@ async def test_a_compensation_never_comes_from_another_module(
 
         return trip
 
-    monkeypatch.setitem(definitions._STEPS, "book", {})
+    monkeypatch.setitem(decorators._STEPS, "book", {})
     old, new = release(load(recorded)), release(load(other))
     async with service_on(tmp_path, old) as service:
         for id in ("replayed", "aborted", "moved"):
@@ -92,7 +92,7 @@ async def test_a_compensation_never_comes_from_another_module(
         with pytest.raises(UnanimityError):
             await service.get_workflow("replayed").result(PATIENCE)
     # The module exists, but this process has not imported it.
-    del definitions._STEPS["book"][recorded]
+    del decorators._STEPS["book"][recorded]
     monkeypatch.delitem(sys.modules, recorded)
     (source := tmp_path / recorded.partition(".")[0]).mkdir()
     monkeypatch.syspath_prepend(tmp_path)
@@ -119,11 +119,11 @@ async def test_a_compensation_never_comes_from_another_module(
     ],
 )
 def test_only_the_workflows_file_has_two_names(monkeypatch, recorded, now, workflow, is_found):
-    monkeypatch.setitem(definitions._STEPS, "book", {})
+    monkeypatch.setitem(decorators._STEPS, "book", {})
     monkeypatch.setitem(sys.modules, now, module := ModuleType(now))
     vars(module).update(durable=durable, __file__="/srv/agency/trips.py")
     exec(BOOKING, vars(module))
-    assert (definitions.known_step("book", recorded, workflow) is module.book) == is_found
+    assert (decorators.known_step("book", recorded, workflow) is module.book) == is_found
 
 
 @pytest.mark.parametrize(
@@ -364,8 +364,10 @@ async def test_a_run_of_an_earlier_release_keeps_its_cleanup(tmp_path, monkeypat
             await note("cleaned")
 
     with monkeypatch.context() as earlier:
-        earlier.setattr("unanimity._workflows.worker.fingerprint_of_workflow", lambda _: "")
-        earlier.setattr("unanimity._workflows.worker.has_cleanup", lambda _: False)
+        earlier.setattr(
+            "unanimity._workflows.worker.task_dispatcher.fingerprint_of_workflow", lambda _: ""
+        )
+        earlier.setattr("unanimity._workflows.worker.task_dispatcher.has_cleanup", lambda _: False)
         async with service_on(tmp_path, old) as service:
             await shows(await service.start_workflow(old, id="a"), "go")
     # Neither a version that does not match nor a process without the code may end it.

@@ -9,8 +9,12 @@ from uuid import UUID
 import pytest
 
 from unanimity import CoordinationService, durable
-from unanimity._workflows.closure_fingerprints import LongValues, arguments_with, fingerprint_of
-from unanimity._workflows.closures import call_closure
+from unanimity._workflows.declarations.inline_steps import call_closure
+from unanimity._workflows.replay.inline_step_fingerprints import (
+    LongValues,
+    arguments_with,
+    fingerprint_of,
+)
 from unanimity.testing import memory_service
 from workflow_journals import shows
 

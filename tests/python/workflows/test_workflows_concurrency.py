@@ -12,7 +12,7 @@ from multiprocessing.pool import ThreadPool
 import pytest
 
 from unanimity import CoordinationService, InvalidUse, durable, sync
-from unanimity._workflows.run import Run
+from unanimity._workflows.replay.run_state import Run
 from waiting import until
 from workflow_journals import shows
 

@@ -14,7 +14,7 @@ from suite import seed, sized
 from unanimity import CoordinationService, durable
 from unanimity._coordination.internals import Internals
 from unanimity._engine import position_in_queue, queue_id
-from unanimity._workflows import closure_fingerprints
+from unanimity._workflows.replay import inline_step_fingerprints
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import on_journal, shows  # noqa: F401
@@ -35,7 +35,7 @@ async def test_a_bound_document_is_hashed_once(document, monkeypatch):
         for at in range(5):
             await durable.call("embed", lambda at=at: document[at])
 
-    monkeypatch.setattr(closure_fingerprints, "sha256", sha256)
+    monkeypatch.setattr(inline_step_fingerprints, "sha256", sha256)
     async with memory_service(workflows=[ingest]) as service:
         await (await service.start_workflow(ingest)).result(30)
     assert SIZE < sum(hashed) < 2 * SIZE
@@ -57,7 +57,7 @@ async def test_replays_and_reruns_recognize_long_values(is_earlier, tmp_path, mo
 
     with monkeypatch.context() as patch:
         if is_earlier:
-            patch.setattr(closure_fingerprints, "_DESCRIPTION_MAX", float("inf"))
+            patch.setattr(inline_step_fingerprints, "_DESCRIPTION_MAX", float("inf"))
         async with new_service() as service:
             await shows(await service.start_workflow(ingest, id="run"), "'go'")
     async with new_service() as service:

@@ -6,7 +6,7 @@ from datetime import datetime, timedelta, timezone
 import pytest
 
 from unanimity import durable
-from unanimity._workflows.inbox import Inbox
+from unanimity._workflows.declarations.transaction_operations import Inbox
 from unanimity.testing import memory_service, skip_time
 from user_code.workflow_log import empty_log as empty_log
 from user_code.workflow_log import log, note, reserve

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from unanimity import CoordinationService, TransactionFailed, durable, sync
-from unanimity._workflows import loop
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.replay import event_loop
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from waiting import until
 
 done: list[str] = []
@@ -132,7 +132,7 @@ def test_cleanup_steps_run_once_and_not_on_eviction(name: str, tmp_path: Path) -
 def test_endless_retries_in_a_failed_saga_block_park_the_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(loop, "_CALLBACKS_MAX", 1000)
+    monkeypatch.setattr(event_loop, "_CALLBACKS_MAX", 1000)
 
     @durable.workflow
     async def trip() -> None:

@@ -16,9 +16,9 @@ from faulty.small_disk import small_disk
 from operating import cli_process
 from operating.alert_recorder import Heard
 from unanimity import ConfigError, CoordinationService, InvalidRequest, UnanimityError, durable
-from unanimity._workflows.call_executor import Isolation
-from unanimity._workflows.driver import Scheduler
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.call_executor import Isolation
+from unanimity._workflows.worker.run_driver import Scheduler
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.stores import FileStore, MemoryStore, SqliteStore
 from unanimity.testing import memory_service
 from workflow_journals import shows

@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from unanimity import CoordinationService, Permanent, durable
-from unanimity._workflows.inbox import Inbox
+from unanimity._workflows.declarations.transaction_operations import Inbox
 from unanimity.testing import memory_service
 from user_code.workflow_log import empty_log as empty_log
 from user_code.workflow_log import log, note, reserve

@@ -8,7 +8,7 @@ import pytest
 from clusters.cluster_service import ClusterService
 from servers.server_places import free_ports
 from unanimity import CoordinationService, InvalidRequest, TransactionAborted, durable
-from unanimity._workflows.inbox import Inbox
+from unanimity._workflows.declarations.transaction_operations import Inbox
 from unanimity.testing import memory_service
 from workflow_journals import on_journal as on_journal
 

@@ -11,7 +11,7 @@ import pytest
 import suite
 from oracles.generated_incidents import INCIDENTS, Incident, child, generated, walk
 from unanimity import InvalidRequest, Permanent, durable
-from unanimity._workflows import reruns
+from unanimity._workflows.client import reruns
 from unanimity.testing import memory_service, skip_time
 
 BATCH, ROUNDS_MAX = 20, 12
@@ -20,7 +20,7 @@ BATCH, ROUNDS_MAX = 20, 12
 @pytest.fixture(autouse=True)
 def without_logs(monkeypatch):
     # Searching each traceback's programs for credentials would take a third of the time.
-    monkeypatch.setattr("unanimity._values.credentials._VALUES_SEARCHED", 0)
+    monkeypatch.setattr("unanimity._values.masking.credentials._VALUES_SEARCHED", 0)
     # Each poll visits all runs of the batch.
     monkeypatch.setattr("unanimity.testing._clock._POLL_SECONDS", 0.02)
     logging.disable()

@@ -12,8 +12,8 @@ import pytest
 
 from suite import seed
 from unanimity import CoordinationService, InvalidRequest, InvalidUse, durable, sync
-from unanimity._workflows import listing
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.client import run_listing
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.testing import memory_service
 from waiting import until
 from workflow_journals import NewService, next_due, on_journal  # noqa: F401
@@ -74,7 +74,7 @@ def test_every_filter_lists_what_a_plain_list_would(
     on_journal: NewService,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(listing, "_PAGE", 4)
+    monkeypatch.setattr(run_listing, "_PAGE", 4)
     monkeypatch.setitem(SETTINGS, "run_idle_seconds", 3600)
     chance = random.Random(seed())
     states, values = ["completed", "failed", "waiting", "parked"], ["a", "a%", "", "ü'\"\\"]

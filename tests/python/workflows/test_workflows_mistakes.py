@@ -28,7 +28,7 @@ from unanimity import (
     durable,
     sync,
 )
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.testing import memory_service, skip_time
 from workflow_journals import short_backoff  # noqa: F401
 

@@ -10,7 +10,7 @@ import pytest
 
 from suite import sized
 from unanimity import CoordinationService, InvalidRequest, durable
-from unanimity._workflows import bulk
+from unanimity._workflows.client import bulk_actions
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import on_journal as on_journal
@@ -139,7 +139,7 @@ async def test_a_pause_stops_neither_timeouts_nor_schedules():
 
 @pytest.fixture
 def small_pages(monkeypatch):
-    monkeypatch.setattr(bulk, "_PAGE", 4)
+    monkeypatch.setattr(bulk_actions, "_PAGE", 4)
 
 
 async def test_a_bulk_cancellation_counts_first_and_keeps_to_its_filter(on_journal, small_pages):
@@ -284,7 +284,7 @@ async def test_a_repeated_bulk_cancellation_skips_the_runs_that_are_cleaning_up(
 
 @pytest.mark.parametrize("queued", [False, True])
 async def test_a_bulk_cancellation_reaches_parents_before_their_children(monkeypatch, queued):
-    monkeypatch.setattr(bulk, "_PAGE", 1)
+    monkeypatch.setattr(bulk_actions, "_PAGE", 1)
     queue, fallbacks = durable.Queue("q", max_running=1), []
 
     @durable.workflow(queue=queue if queued else None)
@@ -340,7 +340,7 @@ async def test_a_bulk_cancellation_counts_a_parent_once_and_keeps_to_its_filter(
 
 
 async def test_no_queued_run_starts_during_a_bulk_cancellation(monkeypatch):
-    monkeypatch.setattr(bulk, "_PAGE", 1)
+    monkeypatch.setattr(bulk_actions, "_PAGE", 1)
     provider = Provider(max_running=1)
     async with memory_service(workflows=[provider.job]) as service:
         await service.get_queue("model").pause()

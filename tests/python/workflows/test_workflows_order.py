@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from unanimity import CoordinationService, Permanent, durable
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import next_due

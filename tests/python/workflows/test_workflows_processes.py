@@ -26,8 +26,8 @@ from operating.console_client import Outline, console
 from servers.postgres_cluster import PostgresCluster
 from suite import SUPPORT
 from unanimity import CoordinationService, durable
-from unanimity._workflows.check import check_open_runs
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.deployment_check import check_open_runs
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.cli.journal import open_reader
 from unanimity.stores import FileStore, MemoryStore
 from waiting import eventually

@@ -156,7 +156,9 @@ async def test_tasks_that_raced_never_swap_their_values(tmp_path, monkeypatch, s
     with monkeypatch.context() as patch:
         if recorded_by == "other Python":
             kind = "task" if sys.version_info >= (3, 12) else "inline"
-            patch.setattr("unanimity._workflows.run.OWN_PIN", f"unanimity.wait_for {kind}")
+            patch.setattr(
+                "unanimity._workflows.replay.run_state.OWN_PIN", f"unanimity.wait_for {kind}"
+            )
         async with CoordinationService({}, journal=tmp_path / "j", workflows=[race]) as service:
             run = await service.start_workflow(race, id="run")
             for value in (1, 2):

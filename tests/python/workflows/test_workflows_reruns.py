@@ -22,7 +22,7 @@ from unanimity import (
     sync,
 )
 from unanimity._coordination.internals import Internals
-from unanimity._workflows import driver
+from unanimity._workflows.worker import run_driver
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import on_journal as on_journal
@@ -2273,12 +2273,12 @@ async def test_cleanup_is_named_and_need_not_be_reached(how, monkeypatch):
     world = World("ship")
     ship, mark = world.step("ship"), world.step("mark")
     if how == "unrecorded":
-        record = driver.record_of_failed_run
+        record = run_driver.record_of_failed_run
 
         def as_earlier_releases(*arguments):
             return {key: it for key, it in record(*arguments).items() if key != "unanimity.ending"}
 
-        monkeypatch.setattr(driver, "record_of_failed_run", as_earlier_releases)
+        monkeypatch.setattr(run_driver, "record_of_failed_run", as_earlier_releases)
 
     def in_thread() -> None:
         try:

@@ -10,7 +10,7 @@ import pytest
 
 from programs.workflow_crashing import Alerts
 from unanimity import CoordinationService, InvalidRequest, UnanimityError, durable, sync
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.testing import memory_service
 from waiting import until
 from workflow_journals import NewService, next_due, on_journal  # noqa: F401

@@ -21,7 +21,7 @@ from unanimity import (
     durable,
     sync,
 )
-from unanimity._workflows import transaction_attempts
+from unanimity._workflows.worker import transaction_attempts
 from unanimity.testing import memory_service
 from waiting import until
 from workflow_journals import short_backoff  # noqa: F401

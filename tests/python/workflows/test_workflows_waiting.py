@@ -10,8 +10,8 @@ import pytest
 
 from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, JournalError, MemoryStore, durable
-from unanimity._workflows import driver
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker import run_driver
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import next_due, short_backoff  # noqa: F401
@@ -119,7 +119,7 @@ def test_a_message_that_comes_during_a_replay_stays_behind_older_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The replay yields after each callback, and loops until the test lets it continue.
-    monkeypatch.setattr(driver, "_TURN_SECONDS", 0.0)
+    monkeypatch.setattr(run_driver, "_TURN_SECONDS", 0.0)
 
     @durable.workflow
     async def collect() -> list[int]:

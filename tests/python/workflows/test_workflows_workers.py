@@ -25,8 +25,8 @@ from unanimity import (
     sync,
 )
 from unanimity._coordination.internals import Internals
-from unanimity._workflows.bulk import has_cancellation
-from unanimity._workflows.cleanup_code import has_cleanup
+from unanimity._workflows.client.bulk_actions import has_cancellation
+from unanimity._workflows.declarations.cleanup_detection import has_cleanup
 from unanimity.testing import memory_service, skip_time
 from user_code.workflow_log import empty_log as empty_log
 from user_code.workflow_log import log, note

@@ -1,6 +1,7 @@
 //! The kinds of event bus: the settings of each, and how it is built from them.
 //!
-//! `unanimity._events.buses` validates the settings and uses the same names. Times are in seconds.
+//! `unanimity._backends.events.buses` validates the settings and uses the same names. Times are in
+//! seconds.
 
 use std::path::PathBuf;
 use std::sync::Arc;

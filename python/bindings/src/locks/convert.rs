@@ -20,10 +20,10 @@ use crate::once::{OnceCell, intern};
 use crate::values::convert::Class;
 use crate::values::rows::{Rows, list_of};
 
-static RESULT: Class = Class::new("unanimity._locks", "LockAcquisitionResult");
-static ACTIVE: Class = Class::new("unanimity._locks", "ActiveLock");
-static INFO: Class = Class::new("unanimity._locks", "LockInfo");
-static DEADLOCK: Class = Class::new("unanimity._locks", "Deadlock");
+static RESULT: Class = Class::new("unanimity._backends.locks", "LockAcquisitionResult");
+static ACTIVE: Class = Class::new("unanimity._backends.locks", "ActiveLock");
+static INFO: Class = Class::new("unanimity._backends.locks", "LockInfo");
+static DEADLOCK: Class = Class::new("unanimity._backends.locks", "Deadlock");
 
 /// The resource, lock type and requester, as passed by the caller.
 pub(crate) type Names<'py> = (Bound<'py, PyAny>, Bound<'py, PyAny>, Bound<'py, PyAny>);

@@ -1,7 +1,7 @@
 //! The kinds of lock manager: the settings of each, and how it is built from them.
 //!
-//! `unanimity._locks` validates the settings and uses the same names. Invariant: nothing is opened
-//! here. A manager that has a server connects on first use.
+//! `unanimity._backends.locks` validates the settings and uses the same names. Invariant: nothing
+//! is opened here. A manager that has a server connects on first use.
 
 use std::path::PathBuf;
 use std::sync::Arc;

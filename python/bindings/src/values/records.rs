@@ -216,7 +216,7 @@ pub(crate) fn status(py: Python<'_>, status: &JournalStatus) -> PyResult<Py<PyAn
     Ok(dict.into_any().unbind())
 }
 
-/// Converts a filter that `_history.records.history_filter` has already validated.
+/// Converts a filter that `_observe.history.records.history_filter` has already validated.
 pub(crate) fn filter(filter: &Bound<'_, PyDict>) -> PyResult<HistoryFilter> {
     let item = |key: &str| filter.get_item(key).map(|found| found.filter(|value| !value.is_none()));
     let states: Vec<String> = item("states")?.map_or(Ok(Vec::new()), |s| s.extract())?;

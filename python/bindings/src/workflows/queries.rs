@@ -300,7 +300,7 @@ impl Runs {
     }
 }
 
-/// Converts a filter that `_workflows.listing.run_filter` has already validated.
+/// Converts a filter that `_workflows.client.run_listing.run_filter` has already validated.
 pub(crate) fn filter_of(filter: &Bound<'_, PyDict>) -> PyResult<RunFilter> {
     let py = filter.py();
     let item = |key: &str| filter.get_item(key).map(|found| found.filter(|value| !value.is_none()));

@@ -43,7 +43,7 @@ impl<T: Lost> ReplyOnce<T> {
     }
 }
 
-/// Adapts `_workflows.worker.WorkflowStore`.
+/// Adapts `_workflows.worker.task_dispatcher.WorkflowStore`.
 pub(crate) struct PythonWorker {
     bridge: Arc<Shared>,
     worker: Arc<Py<PyAny>>,

@@ -9,6 +9,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any
 
+from ..._base.module_names import keep_module_name
+
 
 class IConsensusService(ABC):
     """The interface of a consensus service, which makes the decisions of coordinations final.
@@ -38,3 +40,6 @@ class IConsensusService(ABC):
     @abstractmethod
     async def get_consensus_status(self, coordination_id: str) -> dict[str, Any] | None:
         """Return the final decision as a dict with the key "decision", or None if there is none."""
+
+
+keep_module_name(__name__)

@@ -12,10 +12,10 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Concatenate, ParamSpec, TypeVar
 
-from .. import _engine
-from .._base.arguments import checked_text
-from .._exceptions import ConfigError, ConsensusError
-from .._runtime.bridge import call_engine
+from ... import _engine
+from ..._base.arguments import checked_text
+from ..._exceptions import ConfigError, ConsensusError
+from ..._runtime.bridge import call_engine
 from .raft import checked_secret, checked_tls
 from .views import ClusterStatus
 

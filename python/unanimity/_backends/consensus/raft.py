@@ -14,17 +14,17 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from .. import _engine
-from .._base.arguments import checked_count, checked_text
-from .._base.module_names import keep_module_name
-from .._base.times import utc_time
-from .._config.node_directory import create_default, default_directory, is_memory
-from .._exceptions import ConfigError, ServiceClosed
-from .._observe.prometheus import EngineMetrics
-from .._runtime.bridge import call_engine
-from .._runtime.cleanup import run_to_completion
-from .._runtime.resource import AsyncResource
-from .._stores.in_use import close_after_services
+from ... import _engine
+from ..._base.arguments import checked_count, checked_text
+from ..._base.module_names import keep_module_name
+from ..._base.times import utc_time
+from ..._config.node_directory import create_default, default_directory, is_memory
+from ..._exceptions import ConfigError, ServiceClosed
+from ..._observe.prometheus import EngineMetrics
+from ..._runtime.bridge import call_engine
+from ..._runtime.cleanup import run_to_completion
+from ..._runtime.resource import AsyncResource
+from ..._stores.leases import close_after_services
 from . import IConsensusService
 from .views import ClusterStatus
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from .._base.module_names import keep_module_name
-from .._views.model import Facts, State, Table, View
-from .._views.viewed import Printed
+from ..._base.module_names import keep_module_name
+from ..._views.model import Facts, State, Table, View
+from ..._views.viewed import Printed
 
 
 class ClusterStatus(dict[str, Any], Printed):

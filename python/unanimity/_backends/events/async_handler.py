@@ -7,11 +7,11 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any
 
-from .._base.log import logger
-from .._runtime.attempt import AttemptGroup, UserCode
-from .._runtime.bridge import in_step_thread
-from .._runtime.cleanup import run_later
-from .._stores import is_async
+from ..._base.log import logger
+from ..._runtime.attempt import AttemptGroup, UserCode
+from ..._runtime.bridge import in_step_thread
+from ..._runtime.cleanup import run_later
+from ..._stores import is_async
 from . import EventHandler
 
 __all__ = ["DEFAULT_ATTEMPTS", "after_handlers", "async_handler", "selected_type", "stream_of"]

@@ -10,14 +10,14 @@ from __future__ import annotations
 import os
 from typing import Any, ClassVar
 
-from .. import _engine
-from .._base.arguments import checked_count, checked_seconds, checked_text
-from .._base.journal_address import checked_journal
-from .._base.module_names import keep_module_name
-from .._exceptions import ConfigError, EventBusError
-from .._runtime.bridge import call_engine, end_idle_threads
-from .._runtime.cleanup import run_to_completion
-from .._runtime.resource import AsyncResource
+from ... import _engine
+from ..._base.arguments import checked_count, checked_seconds, checked_text
+from ..._base.journal_address import checked_journal
+from ..._base.module_names import keep_module_name
+from ..._exceptions import ConfigError, EventBusError
+from ..._runtime.bridge import call_engine, end_idle_threads
+from ..._runtime.cleanup import run_to_completion
+from ..._runtime.resource import AsyncResource
 from . import EventHandler, IEventBus, ParkedEvent, Subscription
 from .async_handler import DEFAULT_ATTEMPTS, after_handlers, async_handler, selected_type
 

@@ -12,12 +12,12 @@ import contextlib
 from functools import partial
 from typing import Any
 
-from .._base.outages import is_outage
-from .._engine import Waits
-from .._runtime.attempt import UserCode
-from .._runtime.bridge import run_attempt
-from .._runtime.exits import is_for_program
-from .._stores.errors import is_permanent, report_store_error
+from ..._base.outages import is_outage
+from ..._engine import Waits
+from ..._runtime.attempt import UserCode
+from ..._runtime.bridge import run_attempt
+from ..._runtime.exits import is_for_program
+from ..._stores.errors import is_permanent, report_store_error
 from .crossing import Crossing
 
 __all__ = ["Handled", "HandlerCalls", "SubscriberGone"]

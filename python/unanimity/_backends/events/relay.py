@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
-from .. import _engine
-from .._runtime.bridge import bridge_for_running_loop
+from ... import _engine
+from ..._runtime.bridge import bridge_for_running_loop
 from .calls import Handled, SubscriberGone
 
 __all__ = ["Offer", "Relay"]

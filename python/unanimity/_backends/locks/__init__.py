@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Protocol, overload
 
-from .._types import LockType
+from ..._base.module_names import keep_module_name
+from ..._types import LockType
 
 
 class _Grant(Protocol):
@@ -168,3 +169,6 @@ class IDistributedLockManager(ABC):
     @abstractmethod
     async def check_lock_status(self, resource_id: str) -> list[LockInfo]:
         """List a resource's holders, followed by its waiting requests in queue order."""
+
+
+keep_module_name(__name__)

@@ -18,12 +18,12 @@ from contextlib import AsyncExitStack
 from contextvars import ContextVar
 from dataclasses import replace
 
-from .._base.contexts import asynccontextmanager
-from .._base.log import logger
-from .._engine import HELD_LOCKS_KEY, READ_LOCKS_KEY, RUN_KEY, WORKFLOW_KEY, resource_of_key
-from .._exceptions import LockError
-from .._runtime.cleanup import run_later
-from .._types import CoordinationRequest, CoordinationType, LockType
+from ..._base.contexts import asynccontextmanager
+from ..._base.log import logger
+from ..._engine import HELD_LOCKS_KEY, READ_LOCKS_KEY, RUN_KEY, WORKFLOW_KEY, resource_of_key
+from ..._exceptions import LockError
+from ..._runtime.cleanup import run_later
+from ..._types import CoordinationRequest, CoordinationType, LockType
 from . import ActiveLock
 
 __all__ = ["LentLock", "annotated", "cover", "covering", "is_any_lent", "lent_to"]

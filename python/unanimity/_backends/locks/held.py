@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 from typing import TYPE_CHECKING
 
-from .._base.ids import mint
-from .._base.log import logger
-from .._exceptions import LockTimeout
-from .._runtime.cleanup import run_later
+from ..._base.ids import mint
+from ..._base.log import logger
+from ..._exceptions import LockTimeout
+from ..._runtime.cleanup import run_later
 from .native import NativeLockManager
 
 if TYPE_CHECKING:
-    from .._types import LockType
+    from ..._types import LockType
     from . import IDistributedLockManager
 
 _LOG = logger("unanimity.locks")

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from .._base.journal_address import is_postgres_journal
-from .._base.log import logger
-from .._exceptions import LockError
+from ..._base.journal_address import is_postgres_journal
+from ..._base.log import logger
+from ..._exceptions import LockError
 from .managers import LocalLockManager, PostgresLockManager
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def locks_of_journal(
     An in-memory journal is private to one process, and so are its locks.
     """
     if consensus is not None:
-        from .._consensus.raft import RaftConsensusService
+        from ..consensus.raft import RaftConsensusService
 
         if isinstance(consensus, RaftConsensusService):
             from .raft import RaftLockManager

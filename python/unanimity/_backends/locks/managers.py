@@ -9,9 +9,9 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from .._base.arguments import checked_count
-from .._base.module_names import keep_module_name
-from .._exceptions import ConfigError
+from ..._base.arguments import checked_count
+from ..._base.module_names import keep_module_name
+from ..._exceptions import ConfigError
 from . import ActiveLock
 from .native import NativeLockManager, positive
 

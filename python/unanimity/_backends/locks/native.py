@@ -23,19 +23,20 @@ from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, get_args
 
-from .. import _engine
-from .._base.log import logger
-from .._base.timeouts import awaited
-from .._exceptions import ConfigError, InvalidRequest, LockError, LockLost
-from .._runtime.affinity import LoopBound
-from .._runtime.attempt import join_threads
-from .._runtime.bridge import bridge_for_running_loop
-from .._runtime.cleanup import run_to_completion
-from .._runtime.portions import taken
-from .._runtime.resource import AsyncResource
-from .._types import LockType
+from ... import _engine
+from ..._base.log import logger
+from ..._base.module_names import keep_module_name
+from ..._base.timeouts import awaited
+from ..._exceptions import ConfigError, InvalidRequest, LockError, LockLost
+from ..._runtime.affinity import LoopBound
+from ..._runtime.attempt import join_threads
+from ..._runtime.bridge import bridge_for_running_loop
+from ..._runtime.cleanup import run_to_completion
+from ..._runtime.portions import taken
+from ..._runtime.resource import AsyncResource
+from ..._types import LockType
 from . import ActiveLock, Deadlock, IDistributedLockManager, LockAcquisitionResult, LockInfo
-from .lent import LentLock
+from .block_locks import LentLock
 
 if TYPE_CHECKING:
     from .views import LockTable, WaitGraph
@@ -526,3 +527,6 @@ async def _logged(event: str, started: Any) -> None:
         await started
     except Exception:
         _LOG.exception("an %s callback raised an exception", event)
+
+
+keep_module_name(__name__)

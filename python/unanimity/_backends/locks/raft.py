@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from .._base.module_names import keep_module_name
-from .._consensus.raft import RaftConsensusService
-from .._exceptions import ConfigError
+from ..._base.module_names import keep_module_name
+from ..._exceptions import ConfigError
+from ..consensus.raft import RaftConsensusService
 from .native import NativeLockManager
 
 __all__ = ["RaftLockManager"]

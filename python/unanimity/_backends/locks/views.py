@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from .._base.formatting import count_of, enum_value
-from .._base.module_names import keep_module_name
-from .._views.frames import Column, Framed
-from .._views.graphs import draw_waits, wait_circles
-from .._views.model import Facts, State, Table, View, Waits
-from .._views.viewed import Drawn, Printed
+from ..._base.formatting import count_of, enum_value
+from ..._base.module_names import keep_module_name
+from ..._views.frames import Column, Framed
+from ..._views.graphs import draw_waits, wait_circles
+from ..._views.model import Facts, State, Table, View, Waits
+from ..._views.viewed import Drawn, Printed
 from . import LockInfo
 
 _HEADERS = ("resource", "state", "lock", "requester", "since", "until", "token")

@@ -14,22 +14,22 @@ from inspect import CORO_CREATED, getcoroutinestate
 from types import CoroutineType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from .._base.arguments import checked_text
-from .._base.module_names import keep_module_name
-from .._engine import READ_LOCKS_KEY
-from .._exceptions import InvalidUse, LockError, LockTimeout, TransactionError, UnanimityError
-from .._runtime.cleanup import run_to_completion
-from .._runtime.noted_calls import noted_by
-from .._stores.names import name_in, offered_by
-from .._stores.operations import OffersOperations, add_to
-from .._types import CoordinationRequest, CoordinationResult, LockType, TransactionState
-from .._values.operation_id import OperationId
-from .service_locks import KeyLocks
+from ..._base.arguments import checked_text
+from ..._base.module_names import keep_module_name
+from ..._engine import READ_LOCKS_KEY
+from ..._exceptions import InvalidUse, LockError, LockTimeout, TransactionError, UnanimityError
+from ..._runtime.cleanup import run_to_completion
+from ..._runtime.noted_calls import noted_by
+from ..._stores.names import name_in, offered_by
+from ..._stores.operations import OffersOperations, add_to
+from ..._types import CoordinationRequest, CoordinationResult, LockType, TransactionState
+from ..._values.operation_id import OperationId
+from ..service_locks import KeyLocks
 
 if TYPE_CHECKING:
+    from ..protocols import Workflow
+    from ..service import ServiceCore
     from .enlist import EnlistedTransaction
-    from .protocols import Workflow
-    from .service import ServiceCore
 
 _Offered = TypeVar("_Offered")
 # How long a cancelled caller waits for the outcome.

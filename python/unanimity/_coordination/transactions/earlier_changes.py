@@ -13,11 +13,11 @@ from itertools import islice
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any
 
-from .._runtime.loop_thread import waiting_thread
-from .._values.frame_secrets import attributes_of
+from ..._runtime.loop_thread import waiting_thread
+from ..._values.masking.frame_secrets import attributes_of
 
 if TYPE_CHECKING:
-    from .._drivers.connections import OpenConnection
+    from ..._stores.drivers.connections import OpenConnection
     from .enlist import EnlistedTransaction
 
 _PLAIN = (str, bytes, int, float, bool, type(None), type, ModuleType)
@@ -30,7 +30,7 @@ class EarlierChanges:
 
     def __init__(self, work: object) -> None:
         """Look at the function's variables and their attributes, without using any connection."""
-        from .._drivers.connections import connection_of
+        from ..._stores.drivers.connections import connection_of
 
         # Each connection, whether it had pending changes, and whether it may have written.
         self._seen: dict[int, tuple[OpenConnection, bool, bool]] = {}

@@ -18,10 +18,10 @@ from collections import Counter
 from collections.abc import Awaitable, Iterator, Sequence
 from typing import Any, TypeVar
 
-from .._base.contexts import contextmanager
-from .._drivers.connections import OpenConnection, connection_of
-from .._exceptions import ConfigError, InvalidUse, StoreError
-from .._runtime.cleanup import run_to_completion
+from ..._base.contexts import contextmanager
+from ..._exceptions import ConfigError, InvalidUse, StoreError
+from ..._runtime.cleanup import run_to_completion
+from ..._stores.drivers.connections import OpenConnection, connection_of
 from .enlist_databases import Database, database_of
 
 _Answer = TypeVar("_Answer")

@@ -13,10 +13,10 @@ from datetime import datetime, timezone
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
-from .._drivers.connections import OpenConnection, check_not_in_autocommit, sqlstate_of
-from .._exceptions import ConfigError, InvalidUse, StoreError
-from .._runtime.cleanup import run_to_completion
-from ..stores import PostgresStore, SqliteStore
+from ..._exceptions import ConfigError, InvalidUse, StoreError
+from ..._runtime.cleanup import run_to_completion
+from ..._stores.drivers.connections import OpenConnection, check_not_in_autocommit, sqlstate_of
+from ...stores import PostgresStore, SqliteStore
 
 __all__ = ["Database", "database_of"]
 

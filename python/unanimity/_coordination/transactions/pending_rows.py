@@ -9,10 +9,10 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
-from .._values.lazy import is_mapped
+from ..._values.kinds.lazy_objects import is_mapped
 
 if TYPE_CHECKING:
-    from .transaction import Transaction
+    from .block import Transaction
 
 __all__ = ["flush", "flush_async"]
 

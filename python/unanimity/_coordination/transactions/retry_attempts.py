@@ -15,10 +15,10 @@ from hashlib import sha256
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from .._base.arguments import checked_text
-from .._base.ids import ID_CHARACTERS_MAX
-from .._engine import RESULT_KEY
-from .._exceptions import (
+from ..._base.arguments import checked_text
+from ..._base.ids import ID_CHARACTERS_MAX
+from ..._engine import RESULT_KEY
+from ..._exceptions import (
     InvalidRequest,
     InvalidUse,
     LockError,
@@ -26,16 +26,16 @@ from .._exceptions import (
     TransactionInDoubt,
     UnanimityError,
 )
-from .._stores import own_method
-from .._types import CoordinationResult, Outcome
-from .._values.capture import snapshot
+from ..._stores import own_method
+from ..._types import CoordinationResult, Outcome
+from ..._values.capture import snapshot
 from .earlier_changes import EarlierChanges
-from .retries import Backoff, Recover, retry
+from .retry_loop import Backoff, Recover, retry
 
 if TYPE_CHECKING:
-    from .service import ServiceCore
-    from .service_locks import ServiceLock
-    from .transaction import Transaction
+    from ..service import ServiceCore
+    from ..service_locks import ServiceLock
+    from .block import Transaction
 
 __all__ = [
     "ANSWER_KEY",
@@ -217,13 +217,13 @@ class Retry(Attempts):
         """Return the result of the committed attempt, decoded by the annotation of `work`."""
         if not self.is_committed:
             return self.answer
-        from .._values.calls import read_result
+        from ..._values.calls import read_result
 
         return read_result(work, self.answer)
 
     def record_answer(self, transaction: Transaction, work: Any, answer: Any) -> None:
         """Record the return value of `work` along with its type, for `answer_of`."""
-        from .._values.calls import record_result
+        from ..._values.calls import record_result
 
         if self._earlier.may_be_missing_in(transaction._enlisted):
             raise InvalidUse(

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection
 from time import monotonic
 from typing import TypeVar
 
-from .._exceptions import UnanimityError
+from ..._exceptions import UnanimityError
 
 __all__ = ["REJECTIONS", "Backoff", "Conflicts", "Recover", "retry"]
 

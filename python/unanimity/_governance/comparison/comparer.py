@@ -16,22 +16,22 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from .._base.batches import batches
-from .._base.ids import mint
-from .._coordination.internals import Internals
-from .._engine import Change
-from .._exceptions import InvalidRequest, LockTimeout
-from .._facts.marks import PRIVATE
-from .._runtime.bridge import in_thread
-from .._runtime.cleanup import run_to_completion
-from .._runtime.together import together
-from .._types import CoordinationRequest, CoordinationType
-from .keys import Operation, StoredContent, StoreKeys, syntaxes_of
-from .open_coordinations import OpenCoordinations
+from ..._base.batches import batches
+from ..._base.ids import mint
+from ..._coordination.internals import Internals
+from ..._engine import Change
+from ..._exceptions import InvalidRequest, LockTimeout
+from ..._runtime.bridge import in_thread
+from ..._runtime.cleanup import run_to_completion
+from ..._runtime.together import together
+from ..._types import CoordinationRequest, CoordinationType
+from ..facts.marks import PRIVATE
+from ..keys.open_coordinations import OpenCoordinations
+from ..keys.store_keys import Operation, StoredContent, StoreKeys, syntaxes_of
 from .report import KINDS, Comparison, Difference
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 # An id whose content changes in each of this many reads is skipped.
 _READS_MAX = 4

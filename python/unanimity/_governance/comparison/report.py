@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from .._base.formatting import count_of
-from .._views.model import Facts, Table, View
-from .._views.viewed import Printed
+from ..._base.formatting import count_of
+from ..._base.module_names import keep_module_name
+from ..._views.model import Facts, Table, View
+from ..._views.viewed import Printed
 
 KINDS = ("missing", "orphaned", "different")
 
@@ -111,3 +112,6 @@ class Comparison(Printed):
 
 def _outcome(difference: Difference) -> str:
     return f"done: {difference.repair}" if difference.is_repaired else difference.repair
+
+
+keep_module_name(__name__)

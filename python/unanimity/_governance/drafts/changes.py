@@ -9,10 +9,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from .._base.formatting import count_of
-from .._exceptions import DraftOutdated, RevertConflict
-from .._views.diff import WordDiffer, literal, name_literal
-from .._views.model import Diff, DiffEntry, DiffLine, Passage, Section
+from ..._base.formatting import count_of
+from ..._base.module_names import keep_module_name
+from ..._exceptions import DraftOutdated, RevertConflict
+from ..._views.diff import WordDiffer, literal, name_literal
+from ..._views.model import Diff, DiffEntry, DiffLine, Passage, Section
 
 _MISSING: Any = object()
 _EMPTY = ("", "None", "{}", "[]")
@@ -159,3 +160,6 @@ def _reason(keys: Sequence[tuple[str, str]]) -> str:
     named = ", ".join(f"{key!r} in '{store}'" for store, key in keys[:_KEYS_SHOWN])
     more = f" and {len(keys) - _KEYS_SHOWN} more" if len(keys) > _KEYS_SHOWN else ""
     return f"because it conflicts with later changes to {named}{more}"
+
+
+keep_module_name(__name__)

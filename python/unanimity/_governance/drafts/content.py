@@ -6,18 +6,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Protocol
 
-from .._coordination.internals import Internals, TransactionInternals
-from .._engine import values_from_json
-from .._exceptions import InvalidRequest, InvalidUse, TransactionAborted
-from .._stores.names import name_in
-from .._stores.similarity import is_same_vector
-from ..stores import SqlStore
+from ..._coordination.internals import Internals, TransactionInternals
+from ..._engine import values_from_json
+from ..._exceptions import InvalidRequest, InvalidUse, TransactionAborted
+from ..._stores.names import name_in
+from ..._stores.similarity import is_same_vector
+from ...stores import SqlStore
 from .changes import KeyChange
 from .recording import Addition, DraftTransaction, has_values, read_key, value_digest
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .._coordination.transaction import Transaction
+    from ..._coordination.service import ServiceCore
+    from ..._coordination.transactions.block import Transaction
 
 
 Keys = list[tuple[str, str]]

@@ -8,20 +8,21 @@ from datetime import timedelta
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from .._base.arguments import checked_text
-from .._base.ids import mint
-from .._exceptions import InvalidRequest, InvalidUse
-from .._values.capture import Arguments
-from .._workflows.definitions import StepFunction, WorkflowFunction
-from .._workflows.run import run_here
-from .._workflows.transactions import TransactionFunction, taking_transaction
+from ..._base.arguments import checked_text
+from ..._base.ids import mint
+from ..._base.module_names import keep_module_name
+from ..._exceptions import InvalidRequest, InvalidUse
+from ..._values.capture import Arguments
+from ..._workflows.declarations.decorators import StepFunction, WorkflowFunction
+from ..._workflows.declarations.transactions import TransactionFunction, taking_transaction
+from ..._workflows.replay.run_state import run_here
 from .changes import outdated
 from .proposal import Proposal, outdated_keys
 from .recording import DraftTransaction, is_recording
 from .stored import Row, StoredDraft, not_possible, state_of
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 
 _TIMEOUT_MAX = timedelta(days=36_500).total_seconds()
@@ -123,3 +124,6 @@ def checked_timeout(timeout: object) -> float | None:
     raise InvalidRequest(
         f"timeout_seconds must be None, or positive and at most 100 years, got {timeout!r}"
     )
+
+
+keep_module_name(__name__)

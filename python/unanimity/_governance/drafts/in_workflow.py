@@ -14,27 +14,28 @@ from hashlib import sha256
 from itertools import count
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from .._audit.draft_tables import origin_of, topic_of
-from .._coordination.internals import Internals
-from .._engine import INCARNATION_KEY, RUN_KEY
-from .._exceptions import InvalidRequest, InvalidUse, TransactionInDoubt, UnanimityError
-from .._workflows.causes import is_interruption, is_temporary
-from .._workflows.closures import call_closure
-from .._workflows.definitions import StepFunction, step_options
-from .._workflows.retries import RetryAfter
-from .._workflows.run import run_here
-from .._workflows.texts import limited_text
-from .._workflows.transactions import taking_transaction
-from .._workflows.turns import awaited
-from .._workflows.values import Shape
-from .._workflows.variables import CURRENT_TASK
+from ..._base.module_names import keep_module_name
+from ..._coordination.internals import Internals
+from ..._engine import INCARNATION_KEY, RUN_KEY
+from ..._exceptions import InvalidRequest, InvalidUse, TransactionInDoubt, UnanimityError
+from ..._workflows.declarations.decorators import StepFunction, step_options
+from ..._workflows.declarations.inline_steps import call_closure
+from ..._workflows.declarations.retry_policy import RetryAfter
+from ..._workflows.declarations.string_limits import limited_text
+from ..._workflows.declarations.transactions import taking_transaction
+from ..._workflows.replay.context_variables import CURRENT_TASK
+from ..._workflows.replay.error_policy import is_interruption, is_temporary
+from ..._workflows.replay.recorded_values import Shape
+from ..._workflows.replay.run_state import run_here
+from ..._workflows.replay.sync_thread import awaited
+from ..draft_tables import origin_of, topic_of
 from .draft import check_applied, checked_function, checked_timeout
 from .proposal import time_in
 from .recording import DraftTransaction
 from .stored import OPEN_STATES, Row, StoredDraft
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 
 _Result = TypeVar("_Result")
@@ -107,6 +108,8 @@ async def _cancel(id: str) -> None:
         await _patiently(stored.withdraw("cancelled", OPEN_STATES))
 
 
+# Histories record the module of a step.
+_create.__module__ = "unanimity._drafts.in_workflow"
 _create_step: StepFunction[[str, str], None] = StepFunction(
     _create, step_options(None, (), None, compensation=_cancel, author="draft"), "draft_create"
 )
@@ -260,3 +263,6 @@ class Draft:
 
     def __repr__(self) -> str:
         return f"Draft({self.id!r}, {self.title!r})"
+
+
+keep_module_name(__name__)

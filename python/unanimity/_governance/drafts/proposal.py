@@ -6,19 +6,20 @@ import json
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from .._base.arguments import checked_text
-from .._base.ids import mint
-from .._base.times import sortable_time
-from .._exceptions import InvalidRequest, RevertConflict
-from .._views.model import DraftState, Facts, View
-from .._views.viewed import Printed
+from ..._base.arguments import checked_text
+from ..._base.ids import mint
+from ..._base.module_names import keep_module_name
+from ..._base.times import sortable_time
+from ..._exceptions import InvalidRequest, RevertConflict
+from ..._views.model import DraftState, Facts, View
+from ..._views.viewed import Printed
 from .changes import KeyChange, diff_of, outdated, revert_conflict
 from .content import Keys
 from .recording import DraftTransaction
 from .stored import STATES, Row, StoredDraft, not_possible, state_of, tables_of
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 
 def time_in(row: Row, column: str) -> datetime | None:
@@ -178,3 +179,6 @@ async def find_drafts(
             for row in await tables.select(" AND ".join(conditions) + ending, *parameters):
                 found.setdefault(row["id"], (StoredDraft(service, tables, row["id"]), row))
     return sorted(found.values(), key=lambda it: it[1]["created_at"], reverse=True)[:limit]
+
+
+keep_module_name(__name__)

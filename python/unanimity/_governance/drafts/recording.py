@@ -14,23 +14,24 @@ from hashlib import sha256
 from inspect import isawaitable, iscoroutine
 from typing import TYPE_CHECKING, Any
 
-from .._audit.draft_tables import SUBJECT, Name
-from .._base.arguments import checked_text
-from .._base.workflow_names import INBOX_STORE
-from .._coordination.internals import TransactionInternals
-from .._coordination.transaction import Transaction
-from .._engine import Change, texts_in, values_to_json
-from .._exceptions import InvalidRequest, InvalidUse
-from .._runtime.bridge import in_step_thread
-from .._runtime.noted_calls import noted_by
-from .._stores import is_async, own_method
-from .._stores.names import name_in
-from .._types import CoordinationRequest, CoordinationType
-from .._values.untyped import for_stores
+from ..._base.arguments import checked_text
+from ..._base.module_names import keep_module_name
+from ..._base.workflow_names import INBOX_STORE
+from ..._coordination.internals import TransactionInternals
+from ..._coordination.transactions.block import Transaction
+from ..._engine import Change, texts_in, values_to_json
+from ..._exceptions import InvalidRequest, InvalidUse
+from ..._runtime.bridge import in_step_thread
+from ..._runtime.noted_calls import noted_by
+from ..._stores import is_async, own_method
+from ..._stores.names import name_in
+from ..._types import CoordinationRequest, CoordinationType
+from ..._values.untyped import for_stores
+from ..draft_tables import SUBJECT, Name
 from .changes import KeyChange
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 Addition = dict[str, Any]
 _STRUCTURAL_FIELDS = ("store", "operation_id")
@@ -230,3 +231,6 @@ def _names_in(operations: Sequence[Mapping[str, Any]], others: list[Any]) -> set
         # Storing the addition fails too, with an error that has the path to the value.
         return set()
     return {name for name in names if len(name[1]) <= _NAME_LENGTH_MAX}
+
+
+keep_module_name(__name__)

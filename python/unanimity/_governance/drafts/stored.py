@@ -15,7 +15,16 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._audit.draft_tables import (
+from ..._base.module_names import keep_module_name
+from ..._base.times import sortable_time
+from ..._coordination.internals import Internals, TransactionInternals
+from ..._coordination.transactions.retry_loop import REJECTIONS, Conflicts, retry
+from ..._engine import DRAFT_KEY, values_from_json, values_to_json
+from ..._exceptions import ConfigError, InvalidRequest, TransactionAborted
+from ..._tables import Operation
+from ..._types import Outcome
+from ..._workflows.replay.error_policy import is_temporary
+from ..draft_tables import (
     DRAFT_NAMES,
     DRAFT_ORIGIN,
     DRAFT_PREFIX,
@@ -24,21 +33,13 @@ from .._audit.draft_tables import (
     erasure_marks,
     topic_of,
 )
-from .._base.times import sortable_time
-from .._coordination.internals import Internals, TransactionInternals
-from .._coordination.retries import REJECTIONS, Conflicts, retry
-from .._engine import DRAFT_KEY, values_from_json, values_to_json
-from .._exceptions import ConfigError, InvalidRequest, TransactionAborted
-from .._facts.marks import ERASURE_KEY, add_private
-from .._tables import Operation
-from .._types import Outcome
-from .._workflows.causes import is_temporary
+from ..facts.marks import ERASURE_KEY, add_private
 from .content import Content, Keys, digest_of
 from .recording import Addition, DraftTransaction
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .._coordination.transaction import Transaction
+    from ..._coordination.service import ServiceCore
+    from ..._coordination.transactions.block import Transaction
 
 
 _Result = TypeVar("_Result")
@@ -316,3 +317,6 @@ def tables_of(service: ServiceCore) -> list[DraftTables]:
     """Return the stores that can keep drafts. New drafts are kept in the first."""
     preferred = {layer.store for layer in Internals(service).draft_layers.values()}
     return sorted(draft_tables_of(service.stores), key=lambda it: it.store not in preferred)
+
+
+keep_module_name(__name__)

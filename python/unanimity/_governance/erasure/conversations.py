@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, Protocol
 from uuid import uuid4
 from weakref import WeakSet
 
-from .._base.batches import batches
-from .._base.forks import live_members
-from .._base.formatting import count_of
-from .._facts.owners import owner_of
-from .._tables import Operation, Table
-from ..stores import SqlStore
+from ..._base.batches import batches
+from ..._base.forks import live_members
+from ..._base.formatting import count_of
+from ..._tables import Operation, Table
+from ...stores import SqlStore
+from ..facts.owners import owner_of
 
 if TYPE_CHECKING:
-    from .._engine import Change, Trace
-    from .erasure import Erasure
+    from ..._engine import Change, Trace
+    from .eraser import Erasure
     from .person import Scope
 
 

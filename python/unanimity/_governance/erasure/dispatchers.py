@@ -13,17 +13,17 @@ from collections.abc import Collection
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of
-from .._base.ids import mint
-from .._base.workflow_names import is_dispatcher
-from .._coordination.internals import Internals
-from .._engine import COMPACT_TOPIC, QUEUE_WORKFLOW, Runs, queue_in
+from ..._base.formatting import count_of
+from ..._base.ids import mint
+from ..._base.workflow_names import is_dispatcher
+from ..._coordination.internals import Internals
+from ..._engine import COMPACT_TOPIC, QUEUE_WORKFLOW, Runs, queue_in
 from .leftovers import REVIEW, listed
 from .person import CERTAIN, Scope
 
 if TYPE_CHECKING:
-    from .._engine import Trace
-    from .erasure import Erasure
+    from ..._engine import Trace
+    from .eraser import Erasure
 
 
 _POLL_SECONDS = 0.05

@@ -6,13 +6,13 @@ import json
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from .._coordination.internals import Internals
-from .._engine import Change, Trace, values_from_json
-from .._exceptions import InvalidRequest, UnanimityError
-from .._tables import Operation
-from .draft_tables import OWNER, SUBJECT, DraftTables, Name, draft_tables_of, topic_of
+from ..._coordination.internals import Internals
+from ..._engine import Change, Trace, values_from_json
+from ..._exceptions import InvalidRequest, UnanimityError
+from ..._tables import Operation
+from ..draft_tables import OWNER, SUBJECT, DraftTables, Name, draft_tables_of, topic_of
+from ..keys.store_keys import syntaxes_of
 from .generations import by_origin
-from .keys import syntaxes_of
 from .person import CERTAIN, POSSIBLE, Scope
 
 if TYPE_CHECKING:

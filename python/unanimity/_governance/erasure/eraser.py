@@ -18,40 +18,41 @@ from glob import escape
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from .._base import erasures
-from .._base.batches import batches
-from .._base.contexts import contextmanager
-from .._base.formatting import count_of
-from .._base.paths import exists
-from .._coordination.internals import Internals
-from .._engine import Coordinator, changes_in
-from .._events.buses import InProcessEventBus, JournalEventBus
-from .._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
-from .._facts.marks import ERASING, ERASURE_KEY, NOTED_IDS, commit_private, lock_of_subject
-from .._facts.provenance import document_of
-from .._locks.held import acquire_locks
-from .._runtime.bridge import in_thread
-from .._stores.outbox import delete_intent, read_intents
-from .._stores.staged_duties import StagedDuties
-from .._types import LockType
-from .._views.model import Facts, Table, View
-from .._views.viewed import Printed
-from ..stores import FileStore, SqlStore
+from ..._backends.events.buses import InProcessEventBus, JournalEventBus
+from ..._backends.locks.held import acquire_locks
+from ..._base import erasures
+from ..._base.batches import batches
+from ..._base.contexts import contextmanager
+from ..._base.formatting import count_of
+from ..._base.module_names import keep_module_name
+from ..._base.paths import exists
+from ..._coordination.internals import Internals
+from ..._engine import Coordinator, changes_in
+from ..._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
+from ..._runtime.bridge import in_thread
+from ..._stores.sql.outbox import delete_intent, read_intents
+from ..._stores.staged.duties import StagedDuties
+from ..._types import LockType
+from ..._views.model import Facts, Table, View
+from ..._views.viewed import Printed
+from ...stores import FileStore, SqlStore
+from ..facts.marks import ERASING, ERASURE_KEY, NOTED_IDS, commit_private, lock_of_subject
+from ..facts.provenance import document_of
+from ..keys.open_coordinations import OpenCoordinations
+from ..keys.store_keys import NoRows, StoreKeys, TableKeys, keys_of, syntaxes_of
 from .conversations import Conversations
 from .dispatchers import Dispatchers
 from .draft_erasure import DraftErasure
 from .fact_erasure import FactErasure
 from .free_space import overwrite_free_space, purge_files
 from .journal_erasure import ERASING_IDS, JournalErasure
-from .keys import NoRows, StoreKeys, TableKeys, keys_of, syntaxes_of
 from .leftovers import REVIEW, Leftovers, Location, listed
-from .open_coordinations import OpenCoordinations
 from .person import CERTAIN, POSSIBLE, IdMentions, Person, Scope, singulars_of
 from .table_search import TableSearch
 from .uncovered import UncoveredChanges
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 _IDS_PER_BATCH = 200
 # Each round finds new data for as long as other callers keep writing about the person.
@@ -556,3 +557,6 @@ async def erase(
         return await Eraser(Scope(service, person, stores, table, column, patience)).run()
     finally:
         erasures.count += 1
+
+
+keep_module_name(__name__)

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from .._base.batches import batches
-from .._base.times import sortable_time
-from .._facts.change_log import ChangeLog, missing_owners
-from .._facts.links import DOCUMENT, FACT, Links, LinkTable
-from .._facts.marks import commit_private
-from .._facts.owners import RUN_PREFIX, OwnerTable, owner_of, owners_of, recorded
-from .._facts.provenance import (
+from ..._base.batches import batches
+from ..._base.times import sortable_time
+from ..._tables import Operation
+from ..facts.change_log import ChangeLog, missing_owners
+from ..facts.links import DOCUMENT, FACT, Links, LinkTable
+from ..facts.marks import commit_private
+from ..facts.owners import RUN_PREFIX, OwnerTable, owner_of, owners_of, recorded
+from ..facts.provenance import (
     SourceKey,
     chunks_of,
     derived_ids,
@@ -22,7 +23,6 @@ from .._facts.provenance import (
     document_version,
     propagate,
 )
-from .._tables import Operation
 from .person import Scope
 
 _IDS_PER_BATCH = 500

@@ -10,15 +10,15 @@ from pathlib import Path, PurePosixPath
 from time import sleep
 from typing import TYPE_CHECKING, Any
 
-from .._base.paths import exists
-from .._exceptions import UnanimityError
-from .._runtime.bridge import call_engine, in_thread
-from .._stores.staged_duties import StagedDuties
-from ..stores import FileStore, SqliteStore
+from ..._base.paths import exists
+from ..._exceptions import UnanimityError
+from ..._runtime.bridge import call_engine, in_thread
+from ..._stores.staged.duties import StagedDuties
+from ...stores import FileStore, SqliteStore
 from .person import Person
 
 if TYPE_CHECKING:
-    from .erasure import Erasure
+    from .eraser import Erasure
 
 
 _SQLITE_SECONDS = 30

@@ -12,15 +12,15 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of
-from .._base.workflow_names import ORIGINAL_KEY, WORKFLOW_KEY
-from .._engine import INCARNATION_KEY, RESULT_KEY
-from .draft_tables import DRAFT_ORIGIN, origin_of
+from ..._base.formatting import count_of
+from ..._base.workflow_names import ORIGINAL_KEY, WORKFLOW_KEY
+from ..._engine import INCARNATION_KEY, RESULT_KEY
+from ..draft_tables import DRAFT_ORIGIN, origin_of
 from .leftovers import REVIEW, listed
 
 if TYPE_CHECKING:
-    from .._engine import Trace
-    from .erasure import Erasure
+    from ..._engine import Trace
+    from .eraser import Erasure
     from .person import Person
 
 

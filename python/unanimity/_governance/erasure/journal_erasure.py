@@ -18,10 +18,10 @@ from operator import attrgetter
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of
-from .._base.workflow_names import INBOX_STORE, WORKFLOW_KEY, is_dispatcher, workflows_in
-from .._coordination.internals import Internals
-from .._engine import (
+from ..._base.formatting import count_of
+from ..._base.workflow_names import INBOX_STORE, WORKFLOW_KEY, is_dispatcher, workflows_in
+from ..._coordination.internals import Internals
+from ..._engine import (
     ERASURE_NOTE_KEY,
     OPTIONS_KEY,
     Coordinator,
@@ -29,23 +29,23 @@ from .._engine import (
     erase_snapshots,
     is_short_number,
 )
-from .._exceptions import UnanimityError
-from .._facts.links import DOCUMENT, FACT
-from .._facts.marks import ERASING, NOTED_IDS, OWNERS
-from .._facts.owners import RUN_PREFIX
-from .._stores import own_method
+from ..._exceptions import UnanimityError
+from ..._stores import own_method
+from ..draft_tables import DRAFT_NAMES, DRAFT_ORIGIN, DRAFT_PREFIX
+from ..facts.links import DOCUMENT, FACT
+from ..facts.marks import ERASING, NOTED_IDS, OWNERS
+from ..facts.owners import RUN_PREFIX
+from ..keys.store_keys import StoreKeys, TableKeys
 from .conversations import CHECKPOINT_NOTE
-from .draft_tables import DRAFT_NAMES, DRAFT_ORIGIN, DRAFT_PREFIX
 from .generations import EarlierGenerations, linked_to, linked_to_parents
-from .keys import StoreKeys, TableKeys
 from .leftovers import REVIEW, Leftovers, Location, listed
 from .person import CERTAIN, POSSIBLE, Scope, TracedEvent
 from .uncovered import is_of_known_people
 
 if TYPE_CHECKING:
-    from .._engine import Change, Trace
+    from ..._engine import Change, Trace
     from .conversations import Conversations
-    from .erasure import Erasure
+    from .eraser import Erasure
     from .fact_erasure import FactErasure
     from .person import IdMentions
 

@@ -17,20 +17,20 @@ from collections.abc import Collection, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from .._base.batches import batches
-from .._base.formatting import count_of
-from .._base.ids import mint
-from .._base.log import logger
-from .._base.timeouts import awaited
-from .._coordination.internals import Internals
-from .._engine import ERASURE_NOTE_KEY, record_empty
-from .._exceptions import StoreError
-from .._stores import own_method
-from ..stores import SqlStore
+from ..._base.batches import batches
+from ..._base.formatting import count_of
+from ..._base.ids import mint
+from ..._base.log import logger
+from ..._base.timeouts import awaited
+from ..._coordination.internals import Internals
+from ..._engine import ERASURE_NOTE_KEY, record_empty
+from ..._exceptions import StoreError
+from ..._stores import own_method
+from ...stores import SqlStore
 from .written_rows import Scan, WrittenRows
 
 if TYPE_CHECKING:
-    from .._engine import Change, Trace
+    from ..._engine import Change, Trace
     from .person import Scope
 
 

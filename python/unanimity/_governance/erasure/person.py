@@ -19,17 +19,17 @@ from itertools import product
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from .._coordination.internals import Internals
-from .._engine import Change, Search, Trace, is_short_number
-from .._exceptions import InvalidRequest, StoreError
-from .._facts.owners import owner_of
-from .._runtime.portions import taken
-from .._tables import Table
-from ..stores import SqlStore
-from .keys import StoreKeys, TableKeys, syntaxes_of
+from ..._coordination.internals import Internals
+from ..._engine import Change, Search, Trace, is_short_number
+from ..._exceptions import InvalidRequest, StoreError
+from ..._runtime.portions import taken
+from ..._tables import Table
+from ...stores import SqlStore
+from ..facts.owners import owner_of
+from ..keys.store_keys import StoreKeys, TableKeys, syntaxes_of
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 
 # How surely a value refers to the person, as in `Mention`. No mention is 0.

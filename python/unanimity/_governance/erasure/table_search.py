@@ -17,11 +17,11 @@ from itertools import count
 from typing import Any
 from uuid import UUID
 
-from .._exceptions import UnanimityError
-from .._runtime.bridge import in_thread
-from .._tables import Table
-from ..stores import SqliteStore, SqlStore
-from .keys import as_text
+from ..._exceptions import UnanimityError
+from ..._runtime.bridge import in_thread
+from ..._tables import Table
+from ...stores import SqliteStore, SqlStore
+from ..keys.store_keys import as_text
 from .leftovers import Location
 from .person import CERTAIN, POSSIBLE, IdMentions, Scope
 

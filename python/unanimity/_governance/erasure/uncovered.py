@@ -10,17 +10,17 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection
 from typing import TYPE_CHECKING
 
-from .._base.workflow_names import INBOX_STORE, workflows_in
-from .._facts.links import DOCUMENT, FACT
-from .._facts.marks import NOTED_IDS, OWN_PREFIX, PRIVATE
-from .._facts.provenance import document_of
+from ..._base.workflow_names import INBOX_STORE, workflows_in
+from ..draft_tables import DRAFT_PREFIX
+from ..facts.links import DOCUMENT, FACT
+from ..facts.marks import NOTED_IDS, OWN_PREFIX, PRIVATE
+from ..facts.provenance import document_of
+from ..keys.store_keys import KeyValueKeys, StoreKeys, TableKeys
 from .conversations import CHECKPOINT_NOTE
-from .draft_tables import DRAFT_PREFIX
-from .keys import KeyValueKeys, StoreKeys, TableKeys
 from .leftovers import Leftovers, Location
 
 if TYPE_CHECKING:
-    from .._engine import Change, Trace
+    from ..._engine import Change, Trace
     from .person import Scope
 
 

@@ -17,14 +17,14 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from .._base.batches import batches
-from .._runtime.bridge import in_thread
-from .._tables import Table
-from ..stores import SqliteStore, SqlStore
-from .keys import as_text, is_number
+from ..._base.batches import batches
+from ..._runtime.bridge import in_thread
+from ..._tables import Table
+from ...stores import SqliteStore, SqlStore
+from ..keys.store_keys import as_text, is_number
 
 if TYPE_CHECKING:
-    from .._engine import Change
+    from ..._engine import Change
 
 
 # SQLite limits the depth of an expression to 1,000.

@@ -14,10 +14,10 @@ from hashlib import sha256
 from time import monotonic
 from typing import Any
 
-from .._client_stores.falkor import FalkorStore
-from .._client_stores.ladybug import LadybugStore
-from .._stores.staged_duties import in_thread
-from .._tables import Operation
+from ..._stores.clients.falkor import FalkorStore
+from ..._stores.clients.ladybug import LadybugStore
+from ..._stores.staged.duties import in_thread
+from ..._tables import Operation
 from .links import Links, LinkTable
 
 LOCATION = "MemoryFact.id"

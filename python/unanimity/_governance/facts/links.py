@@ -11,8 +11,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from .._base.batches import batches
-from .._tables import Operation, Table
+from ..._base.batches import batches
+from ..._base.module_names import keep_module_name
+from ..._tables import Operation, Table
 
 FACT, DOCUMENT = "fact", "document"
 _ENTITY, _RELATION, _STALE = "entity", "relation", "stale"
@@ -189,3 +190,6 @@ class LinkTable:
         parameters = [subject] * (subject is not None)
         rows = await self._table.fetch(select, *parameters, json.dumps(list(names)))
         return {row["value"]: sorted(found) for row in rows if (found := json.loads(row["ids"]))}
+
+
+keep_module_name(__name__)

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
-from .._coordination.internals import TransactionInternals
-from .._coordination.transaction import Transaction
-from .._tables import Operation
+from ..._coordination.internals import TransactionInternals
+from ..._coordination.transactions.block import Transaction
+from ..._tables import Operation
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 
 NOTED_IDS = "unanimity_ids"

@@ -10,14 +10,14 @@ from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from .._base.log import logger
-from .._exceptions import TransactionAborted
-from .._tables import Operation, Table
+from ..._base.log import logger
+from ..._exceptions import TransactionAborted
+from ..._tables import Operation, Table
 from .links import LinkTable
 from .marks import OWN_PREFIX, commit_private
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 Owners = dict[str, str | None]
 """None for an owner of the current text. A former owner has the time of their last version."""

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from hashlib import sha256
 
-from .._tables import Table
+from ..._tables import Table
 from .links import DOCUMENT, FACT, Links, LinkTable
 
 SourceKey = tuple[str, str]

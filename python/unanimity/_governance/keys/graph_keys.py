@@ -12,12 +12,12 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import Any
 
-from .._client_stores.falkor import FalkorStore
-from .._engine import Change
-from .._exceptions import InvalidRequest
-from .._facts.graph import GraphStore, index_key
-from .._facts.links import Links
-from .keys import Operation, StoredContent, StoreKeys, is_number
+from ..._engine import Change
+from ..._exceptions import InvalidRequest
+from ..._stores.clients.falkor import FalkorStore
+from ..facts.graph import GraphStore, index_key
+from ..facts.links import Links
+from .store_keys import Operation, StoredContent, StoreKeys, is_number
 
 _NODES_PER_PAGE = 10_000
 LINKS = "links"

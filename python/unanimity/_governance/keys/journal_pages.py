@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from .._coordination.internals import Internals
-from .._history.records import history_filter
+from ..._coordination.internals import Internals
+from ..._observe.history.records import history_filter
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 
 _RECORDS_PER_PAGE = 200

@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from .._coordination.internals import Internals
-from .._history.records import ALL, history_filter
+from ..._coordination.internals import Internals
+from ..._observe.history.records import ALL, history_filter
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 _POLL_SECONDS = 0.05
 

@@ -24,17 +24,17 @@ from itertools import pairwise
 from typing import Any
 from uuid import UUID
 
-from .._base.batches import batches
-from .._base.workflow_names import INBOX_STORE
-from .._client_stores.falkor import FalkorStore
-from .._client_stores.ladybug import LadybugStore
-from .._engine import Change, values_to_json
-from .._exceptions import InvalidRequest, StoreError
-from .._facts.graph import LOCATION, is_graph_store
-from .._stores import own_method
-from .._stores.key_pattern import KeyPattern
-from .._tables import Table, marks
-from ..stores import MySqlStore, SqliteStore, SqlStore
+from ..._base.batches import batches
+from ..._base.workflow_names import INBOX_STORE
+from ..._engine import Change, values_to_json
+from ..._exceptions import InvalidRequest, StoreError
+from ..._stores import own_method
+from ..._stores.clients.falkor import FalkorStore
+from ..._stores.clients.ladybug import LadybugStore
+from ..._stores.key_pattern import KeyPattern
+from ..._tables import Table, marks
+from ...stores import MySqlStore, SqliteStore, SqlStore
+from ..facts.graph import LOCATION, is_graph_store
 
 _ROWS_PER_PAGE = 10_000
 # The number of keys per read. This is below SQLite's limit on parameters.

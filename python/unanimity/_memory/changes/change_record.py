@@ -7,18 +7,18 @@ from collections.abc import Mapping
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
-from .._base.ids import mint
-from .._base.times import sortable_time
-from .._coordination.internals import Internals, TransactionInternals
-from .._engine import values_to_json
-from .._facts.change_log import FORMAT
-from .._facts.provenance import document_of
-from .._tables import Operation
-from .edits import Edit, State, encoded, links_of
+from ..._base.ids import mint
+from ..._base.times import sortable_time
+from ..._coordination.internals import Internals, TransactionInternals
+from ..._engine import values_to_json
+from ..._governance.facts.change_log import FORMAT
+from ..._governance.facts.provenance import document_of
+from ..._tables import Operation
+from ..storage.edits import Edit, State, encoded, links_of
 
 if TYPE_CHECKING:
-    from .._coordination.transaction import Transaction
-    from .stores import MemoryStores
+    from ..._coordination.transactions.block import Transaction
+    from ..storage.stores import MemoryStores
 
 
 Saved = dict[str, Any]

@@ -12,19 +12,20 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from .._exceptions import InvalidRequest
-from .._facts.owners import owners_of
-from .._facts.provenance import CHUNK_MARK, document_of
-from .._types import LockType
-from .arguments import check_text, plain_metadata
-from .edits import DELETE, Edit, check_subject_kept, subjects_of
-from .matching import is_unchanged
+from ..._base.module_names import keep_module_name
+from ..._exceptions import InvalidRequest
+from ..._governance.facts.owners import owners_of
+from ..._governance.facts.provenance import CHUNK_MARK, document_of
+from ..._types import LockType
+from ..storage.arguments import check_text, plain_metadata
+from ..storage.edits import DELETE, Edit, check_subject_kept, subjects_of
+from ..storage.metadata_filter import is_unchanged
+from ..storage.rows import COLUMNS, Rows
 from .plan import apply_edits
-from .rows import COLUMNS, Rows
 
 if TYPE_CHECKING:
-    from .joined import JoinedTransaction
-    from .stores import MemoryStores
+    from ..storage.stores import MemoryStores
+    from .in_transaction import JoinedTransaction
 
 
 Chunk = str | tuple[str, Mapping[str, Any]]
@@ -188,3 +189,6 @@ def _parts(chunk: Any, position: int) -> tuple[str, Mapping[str, Any] | None]:
     raise InvalidRequest(
         f"chunk {position} must be a str or a (text, metadata) pair, got {type(chunk).__name__}"
     )
+
+
+keep_module_name(__name__)

@@ -15,26 +15,26 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._coordination.retries import Conflicts, retry
-from .._exceptions import InvalidRequest, TransactionAborted
-from .._facts.links import FACT
-from .._facts.marks import NOTED_IDS, OWNERS
-from .._facts.owners import recorded
-from .._facts.provenance import document_of
-from .arguments import check_id, check_subject, check_text, embedded, plain_metadata
+from ..._coordination.transactions.retry_loop import Conflicts, retry
+from ..._exceptions import InvalidRequest, TransactionAborted
+from ..._governance.facts.links import FACT
+from ..._governance.facts.marks import NOTED_IDS, OWNERS
+from ..._governance.facts.owners import recorded
+from ..._governance.facts.provenance import document_of
+from ..storage.arguments import check_id, check_subject, check_text, embedded, plain_metadata
+from ..storage.edits import DELETE, Edit, LinkArguments, State, check_subject_kept, subjects_of
+from ..storage.history import checked_since
+from ..storage.stores import PAUSE_SECONDS, TRIES_MAX
 from .change_record import ChangeRecord
-from .drafted import part_of
-from .edits import DELETE, Edit, LinkArguments, State, check_subject_kept, subjects_of
-from .grouped import Change, GroupedChanges
-from .history import checked_since
+from .group_commit import Change, GroupedChanges
+from .in_draft import part_of
 from .plan import apply_edits
-from .stores import PAUSE_SECONDS, TRIES_MAX
 
 if TYPE_CHECKING:
-    from .._coordination.transaction import Transaction
-    from .._types import CoordinationResult
-    from .joined import JoinedTransaction
-    from .stores import MemoryStores
+    from ..._coordination.transactions.block import Transaction
+    from ..._types import CoordinationResult
+    from ..storage.stores import MemoryStores
+    from .in_transaction import JoinedTransaction
 
 
 Make = Callable[[Any], Awaitable[Edit | None]]

@@ -16,8 +16,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
-from .._coordination.retries import REJECTIONS
-from .._exceptions import InvalidRequest, TransactionAborted
+from ..._coordination.transactions.retry_loop import REJECTIONS
+from ..._exceptions import InvalidRequest, TransactionAborted
 
 Operation = dict[str, Any]
 _CHANGES_MAX = 64

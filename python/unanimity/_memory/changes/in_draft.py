@@ -11,15 +11,14 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from .._audit.draft_tables import OWNER, SUBJECT, Name
-from .._coordination.internals import TransactionInternals
-from .._drafts.changes import KeyChange
-from .._drafts.recording import Contribution, DraftTransaction, changed_twice
-from .._facts.owners import owners_of, recorded
-from .._facts.provenance import digest_of, document_version
-from .._types import LockType
-from .change_record import read_overwritten
-from .edits import (
+from ..._coordination.internals import TransactionInternals
+from ..._governance.draft_tables import OWNER, SUBJECT, Name
+from ..._governance.drafts.changes import KeyChange
+from ..._governance.drafts.recording import Contribution, DraftTransaction, changed_twice
+from ..._governance.facts.owners import owners_of, recorded
+from ..._governance.facts.provenance import digest_of, document_version
+from ..._types import LockType
+from ..storage.edits import (
     NO_EMBEDDING,
     Edit,
     State,
@@ -29,13 +28,14 @@ from .edits import (
     links_of,
     shown_pair,
 )
-from .embeddings import embedding_in
-from .joined import JoinedTransaction
+from ..storage.embeddings import embedding_in
+from .change_record import read_overwritten
+from .in_transaction import JoinedTransaction
 from .transitions import Transition, apply_transitions, inverse
 
 if TYPE_CHECKING:
-    from .._coordination.transaction import Transaction
-    from .stores import MemoryStores
+    from ..._coordination.transactions.block import Transaction
+    from ..storage.stores import MemoryStores
 
 
 def part_of(stores: MemoryStores, tx: Transaction) -> JoinedTransaction:

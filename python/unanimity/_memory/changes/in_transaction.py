@@ -12,19 +12,19 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from .._coordination.internals import TransactionInternals
-from .._coordination.transaction import Transaction
-from .._exceptions import InvalidRequest
-from .._facts.marks import ERASURE_KEY, NOTED_IDS, OWNERS
-from .._facts.owners import recorded, with_owners
-from .._facts.provenance import SourceKey, chunks_of, document_of
-from .._service import CoordinationService
-from .._types import LockType
+from ..._coordination.internals import TransactionInternals
+from ..._coordination.transactions.block import Transaction
+from ..._exceptions import InvalidRequest
+from ..._governance.facts.marks import ERASURE_KEY, NOTED_IDS, OWNERS
+from ..._governance.facts.owners import recorded, with_owners
+from ..._governance.facts.provenance import SourceKey, chunks_of, document_of
+from ..._service import CoordinationService
+from ..._types import LockType
+from ..storage.edits import Edit, State, links_of, subjects_of
 from .change_record import ChangeRecord
-from .edits import Edit, State, links_of, subjects_of
 
 if TYPE_CHECKING:
-    from .stores import MemoryStores
+    from ..storage.stores import MemoryStores
 
 
 class JoinedTransaction:

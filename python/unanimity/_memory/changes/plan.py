@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from .._exceptions import InvalidRequest
-from .._facts.links import DOCUMENT, FACT, Links, Source
-from .._facts.owners import owners_of, with_owners
-from .._facts.provenance import (
+from ..._exceptions import InvalidRequest
+from ..._governance.facts.links import DOCUMENT, FACT, Links, Source
+from ..._governance.facts.owners import owners_of, with_owners
+from ..._governance.facts.provenance import (
     STALE,
     SourceKey,
     derived_ids,
@@ -20,9 +20,9 @@ from .._facts.provenance import (
     document_version,
     propagate,
 )
-from .._types import LockType
-from .edits import Edit, State, links_of, version_of
-from .joined import JoinedTransaction
+from ..._types import LockType
+from ..storage.edits import Edit, State, links_of, version_of
+from .in_transaction import JoinedTransaction
 
 
 async def apply_edits(

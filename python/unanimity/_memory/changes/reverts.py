@@ -7,19 +7,20 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from .._drafts.changes import KeyChange, diff_of, revert_conflict
-from .._engine import values_from_json
-from .._exceptions import InvalidRequest, StoreError
-from .._facts.change_log import FORMAT, ChangeLog
-from .._views.model import Facts, View
-from .._views.viewed import Printed, ViewedList
-from .edits import State, decoded, shown_pair
-from .embeddings import embedding_in
+from ..._base.module_names import keep_module_name
+from ..._engine import values_from_json
+from ..._exceptions import InvalidRequest, StoreError
+from ..._governance.drafts.changes import KeyChange, diff_of, revert_conflict
+from ..._governance.facts.change_log import FORMAT, ChangeLog
+from ..._views.model import Facts, View
+from ..._views.viewed import Printed, ViewedList
+from ..storage.edits import State, decoded, shown_pair
+from ..storage.embeddings import embedding_in
 from .transitions import Transition, apply_transitions, inverse
 
 if TYPE_CHECKING:
-    from .joined import JoinedTransaction
-    from .stores import MemoryStores
+    from ..storage.stores import MemoryStores
+    from .in_transaction import JoinedTransaction
 
 
 @dataclass(frozen=True)
@@ -112,3 +113,6 @@ def _unknown(change: str) -> InvalidRequest:
         "changes() lists those that can be reverted",
         code="memory.missing",
     )
+
+
+keep_module_name(__name__)

@@ -9,11 +9,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from .._facts.provenance import updated
-from .._stores.similarity import is_same_vector
-from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, is_same_state, links_of, subjects_of
-from .embeddings import Embeddings, embedding_in
-from .joined import JoinedTransaction
+from ..._governance.facts.provenance import updated
+from ..._stores.similarity import is_same_vector
+from ..storage.edits import (
+    NO_EMBEDDING,
+    Edit,
+    State,
+    StoredEmbedding,
+    is_same_state,
+    links_of,
+    subjects_of,
+)
+from ..storage.embeddings import Embeddings, embedding_in
+from .in_transaction import JoinedTransaction
 from .plan import Plan
 
 

@@ -12,7 +12,7 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 
-from .._tables import Operation, Table
+from ..._tables import Operation, Table
 
 Entries = list[tuple[int, int, Mapping[int, int]]]
 """The number of each entry, the length of its text, and the count of each term."""

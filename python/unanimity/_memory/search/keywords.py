@@ -16,14 +16,14 @@ from math import log
 from time import monotonic
 from typing import Any
 
-from .._base.log import logger
-from .._coordination.internals import Internals, TransactionInternals
-from .._exceptions import LockError, UnanimityError
-from .._facts.marks import ERASURE_KEY, NOTED_IDS, OWN_PREFIX, add_private
-from .._runtime.bridge import in_thread
-from .stores import MemoryStores
+from ..._base.log import logger
+from ..._coordination.internals import Internals, TransactionInternals
+from ..._exceptions import LockError, UnanimityError
+from ..._governance.facts.marks import ERASURE_KEY, NOTED_IDS, OWN_PREFIX, add_private
+from ..._runtime.bridge import in_thread
+from ..storage.stores import MemoryStores
+from .keyword_tables import Entries, PostgresWordTables, SqliteWordTables
 from .tokens import Terms, terms_of_text
-from .word_tables import Entries, PostgresWordTables, SqliteWordTables
 
 _logger = logger("unanimity.memory")
 

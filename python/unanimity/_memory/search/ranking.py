@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from itertools import chain
 from typing import Any, NamedTuple
 
-from .._base.batches import batches
-from .._base.log import logger
-from .vectors import LIMIT_GROWTH, RESULTS_MAX, Hit, VectorDatabase, Vectors
+from ..._base.batches import batches
+from ..._base.log import logger
+from ..storage.vectors import LIMIT_GROWTH, RESULTS_MAX, Hit, VectorDatabase, Vectors
 
 _logger = logger("unanimity.memory")
 

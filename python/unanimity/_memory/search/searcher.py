@@ -15,17 +15,17 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, zip_longest
 from typing import Any, NamedTuple
 
-from .._base.forks import cached_property
-from .._base.log import logger
-from .._exceptions import InvalidRequest, LockTimeout
-from .edits import links_of
-from .matching import has_values
+from ..._base.forks import cached_property
+from ..._base.log import logger
+from ..._exceptions import InvalidRequest, LockTimeout
+from ..storage.edits import links_of
+from ..storage.metadata_filter import has_values
+from ..storage.stores import Facts, MemoryStores
+from ..storage.unindexed import unindexed_among
+from ..storage.vectors import LIMIT_GROWTH, searchable
+from .keywords import Words
 from .ranking import FUSED_RANKS, Nearest, Rank, fused
-from .stores import Facts, MemoryStores
 from .tokens import terms_of_query
-from .unindexed import unindexed_among
-from .vectors import LIMIT_GROWTH, searchable
-from .words import Words
 
 _logger = logger("unanimity.memory")
 

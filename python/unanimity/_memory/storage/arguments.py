@@ -15,12 +15,12 @@ from operator import index
 from typing import Any
 from uuid import UUID
 
-from .._engine import values_to_json
-from .._exceptions import InvalidRequest
-from .._facts.links import Relation
-from .._runtime.bridge import in_thread
-from .._stores import is_async
-from .._views.data import as_plain
+from ..._engine import values_to_json
+from ..._exceptions import InvalidRequest
+from ..._governance.facts.links import Relation
+from ..._runtime.bridge import in_thread
+from ..._stores import is_async
+from ..._views.data import as_plain
 from .edits import LinkArguments
 
 # PostgreSQL cannot index much longer values.

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
-from .._coordination.internals import TransactionInternals
-from .._coordination.whole_reads import Named, read_whole
-from .._engine import READ_LOCKS_KEY
-from .._facts.marks import mark_of_replacements
+from ..._coordination.consistent_reads import Named, read_whole
+from ..._coordination.internals import TransactionInternals
+from ..._engine import READ_LOCKS_KEY
+from ..._governance.facts.marks import mark_of_replacements
 
 if TYPE_CHECKING:
     from .stores import MemoryStores

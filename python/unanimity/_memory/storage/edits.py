@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from typing import Any
 
-from .._exceptions import InvalidRequest
-from .._facts.links import NO_LINKS, Links, Relation
-from .._facts.owners import recorded
-from .._facts.provenance import STALE, digest_of
-from .matching import is_equal
+from ..._exceptions import InvalidRequest
+from ..._governance.facts.links import NO_LINKS, Links, Relation
+from ..._governance.facts.owners import recorded
+from ..._governance.facts.provenance import STALE, digest_of
+from .metadata_filter import is_equal
 from .rows import COLUMNS
 
 State = Mapping[str, Any] | None

@@ -13,10 +13,10 @@ from collections.abc import Callable, Sequence
 from inspect import isawaitable
 from typing import Any, Protocol
 
-from .._exceptions import InvalidRequest
-from .._runtime.bridge import in_thread
-from .._stores import is_async
-from .._stores.refusals import pause_after
+from ..._exceptions import InvalidRequest
+from ..._runtime.bridge import in_thread
+from ..._stores import is_async
+from ..._stores.refusals import pause_after
 from .arguments import captured_embedding
 
 

@@ -13,14 +13,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from .._base.arguments import checked_text
-from .._base.ids import mint
-from .._base.log import logger
-from .._exceptions import InvalidRequest, TransactionAborted
-from .._facts.marks import OWN_PREFIX
-from .._tables import Operation, Table
-from ..staged import StagedStore
-from ..stores import PostgresStore
+from ..._base.arguments import checked_text
+from ..._base.ids import mint
+from ..._base.log import logger
+from ..._exceptions import InvalidRequest, TransactionAborted
+from ..._governance.facts.marks import OWN_PREFIX
+from ..._tables import Operation, Table
+from ...staged import StagedStore
+from ...stores import PostgresStore
 from .vectors import VectorDatabase, Vectors
 
 _logger = logger("unanimity.memory")

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from .._base.log import logger
-from .._exceptions import InvalidRequest
-from .._stores.refusals import pause_after
+from ..._base.log import logger
+from ..._exceptions import InvalidRequest
+from ..._stores.refusals import pause_after
 from .arguments import captured_embedding, check_embedding, require_result
 from .edits import NO_EMBEDDING, State, StoredEmbedding
 from .embedder import Embedder
-from .models import Model
+from .embedding_models import Model
 from .unindexed import is_unindexed
 from .vectors import VectorDatabase, Vectors
 

@@ -13,9 +13,10 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any
 
-from .._base.times import sortable_time
-from .._exceptions import InvalidRequest
-from .._tables import Operation, Table
+from ..._base.module_names import keep_module_name
+from ..._base.times import sortable_time
+from ..._exceptions import InvalidRequest
+from ..._tables import Operation, Table
 
 # The `since` of a version that predates the history.
 _UNKNOWN = ""
@@ -193,3 +194,6 @@ def _content(fact: Mapping[str, Any]) -> str:
 
 def _row(id: str, since: str, fact: Mapping[str, Any]) -> list[Any]:
     return [id, since, fact["text"], json.dumps(fact["metadata"])]
+
+
+keep_module_name(__name__)

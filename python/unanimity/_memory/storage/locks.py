@@ -6,12 +6,12 @@ from collections.abc import Collection, Iterable
 from contextlib import ExitStack
 from hashlib import sha256
 
-from .._coordination.internals import Internals
-from .._exceptions import LockError, LockTimeout, TransactionAborted
-from .._facts.marks import ERASURE_KEY, lock_of_subject
-from .._locks.held import acquire_locks
-from .._service import CoordinationService
-from .._types import LockType
+from ..._backends.locks.held import acquire_locks
+from ..._coordination.internals import Internals
+from ..._exceptions import LockError, LockTimeout, TransactionAborted
+from ..._governance.facts.marks import ERASURE_KEY, lock_of_subject
+from ..._service import CoordinationService
+from ..._types import LockType
 from .rows import Rows
 
 

@@ -14,7 +14,7 @@ from decimal import Decimal
 from difflib import get_close_matches
 from typing import Any
 
-from .._exceptions import InvalidRequest
+from ..._exceptions import InvalidRequest
 
 ORDERS: dict[str, Callable[[Any, Any], bool]] = {
     "$gt": operator.gt,

@@ -13,12 +13,12 @@ from datetime import datetime, timezone
 from decimal import Decimal
 from typing import Any
 
-from .._exceptions import InvalidRequest
-from .._facts.links import Links, LinkTable
-from .._facts.owners import OwnerTable
-from .._tables import Operation, Table
-from ..stores import MySqlStore, SqlStore
-from .matching import ORDERS, comparisons_in, has_values, is_scalar, is_unchanged
+from ..._exceptions import InvalidRequest
+from ..._governance.facts.links import Links, LinkTable
+from ..._governance.facts.owners import OwnerTable
+from ..._tables import Operation, Table
+from ...stores import MySqlStore, SqlStore
+from .metadata_filter import ORDERS, comparisons_in, has_values, is_scalar, is_unchanged
 
 _Condition = tuple[str, list[Any]]
 """A SQL condition and its parameters."""

@@ -8,24 +8,25 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from .._coordination.internals import Internals
-from .._coordination.transaction import Transaction
-from .._exceptions import InvalidRequest, TransactionAborted
-from .._facts.change_log import ChangeLog
-from .._facts.graph import LOCATION, FactGraph, is_graph_store
-from .._facts.links import LinkTable
-from .._facts.marks import add_private
-from .._facts.owners import OwnerTable
-from .._runtime.bridge import in_thread
-from .._service import CoordinationService
-from .._stores.key_pattern import KeyPattern
-from .._tables import Operation, Table
-from ..stores import PostgresStore, SqlStore
+from ..._coordination.internals import Internals
+from ..._coordination.transactions.block import Transaction
+from ..._exceptions import InvalidRequest, TransactionAborted
+from ..._governance.facts.change_log import ChangeLog
+from ..._governance.facts.graph import LOCATION, FactGraph, is_graph_store
+from ..._governance.facts.links import LinkTable
+from ..._governance.facts.marks import add_private
+from ..._governance.facts.owners import OwnerTable
+from ..._runtime.bridge import in_thread
+from ..._service import CoordinationService
+from ..._stores.key_pattern import KeyPattern
+from ..._tables import Operation, Table
+from ...stores import PostgresStore, SqlStore
+from .consistent_reads import ConsistentFactReader
 from .embedder import Embed, Embedder
+from .embedding_models import Model
 from .embeddings import Embeddings
 from .history import History
 from .locks import FactLocks
-from .models import Model
 from .rows import COLUMNS, Expiry, Rows
 from .vectors import (
     PostgresVectors,
@@ -36,7 +37,6 @@ from .vectors import (
     VectorTable,
     load_numpy,
 )
-from .whole import ConsistentFactReader
 from .writer import FactWriter
 
 Facts = dict[str, dict[str, Any]]

@@ -11,9 +11,9 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
 from typing import Any
 
-from .._base.batches import batches
-from .._runtime.bridge import in_thread
-from .._tables import Operation, Table
+from ..._base.batches import batches
+from ..._runtime.bridge import in_thread
+from ..._tables import Operation, Table
 
 _BYTES_MAX = 512 << 20
 _CHANGES_KEPT = 10_000

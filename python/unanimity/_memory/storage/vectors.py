@@ -18,19 +18,19 @@ from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from math import hypot
 from typing import Any, NamedTuple
 
-from .._base.batches import batches
-from .._base.log import logger
-from .._exceptions import InvalidRequest
-from .._runtime.bridge import in_thread
-from .._stores.key_pattern import KeyPattern
-from .._stores.pgvector import nearest_rows
-from .._stores.similarity import similarity
-from .._tables import Operation, Table
-from ..staged import StagedStore
-from ..stores import PostgresStore, SqlStore
-from .loaded import LoadedVectors, cosines_of
-from .matching import is_scalar, is_unchanged
+from ..._base.batches import batches
+from ..._base.log import logger
+from ..._exceptions import InvalidRequest
+from ..._runtime.bridge import in_thread
+from ..._stores.key_pattern import KeyPattern
+from ..._stores.similarity import similarity
+from ..._stores.sql.pgvector import nearest_rows
+from ..._tables import Operation, Table
+from ...staged import StagedStore
+from ...stores import PostgresStore, SqlStore
+from .metadata_filter import is_scalar, is_unchanged
 from .unindexed import ITEM_KEY
+from .vector_cache import LoadedVectors, cosines_of
 
 _logger = logger("unanimity.memory")
 

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from .._facts.links import NO_LINKS
-from .._facts.owners import RUN_PREFIX, inherit, owners_of, recorded
-from .._tables import Operation
-from .._workflows.variables import CURRENT_TASK
+from ..._governance.facts.links import NO_LINKS
+from ..._governance.facts.owners import RUN_PREFIX, inherit, owners_of, recorded
+from ..._tables import Operation
+from ..._workflows.replay.context_variables import CURRENT_TASK
 from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, links_of
 from .rows import COLUMNS
 

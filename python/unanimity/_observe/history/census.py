@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from time import time
 from typing import Any
 
-from .._base.workflow_names import DISPATCHERS, is_asleep, workflows_in
-from .._engine import KEYS_PREFIX
+from ..._base.workflow_names import DISPATCHERS, is_asleep, workflows_in
+from ..._engine import KEYS_PREFIX
 
 OPEN_STATES = (
     *("queued", "running", "waiting", "asleep"),

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of, duration, moment
-from .._base.module_names import keep_module_name
-from .._types import CoordinationType, TransactionState
-from .._views.frames import Column, Framed, milliseconds
-from .._views.model import State, Table, View
-from .._views.viewed import Printed
+from ..._base.formatting import count_of, duration, moment
+from ..._base.module_names import keep_module_name
+from ..._types import CoordinationType, TransactionState
+from ..._views.frames import Column, Framed, milliseconds
+from ..._views.model import State, Table, View
+from ..._views.viewed import Printed
 
 if TYPE_CHECKING:
     from .records import CoordinationRecord

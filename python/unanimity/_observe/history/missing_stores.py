@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from .._base.formatting import plain
+from ..._base.formatting import plain
 
 if TYPE_CHECKING:
     from .records import CoordinationRecord
@@ -31,7 +31,7 @@ class MissingStores:
 
     def text(self, **options: str) -> str:
         """Return the warning, with a suggested command. `options` identify the journal."""
-        from .._base.formatting import command
+        from ..._base.formatting import command
 
         one = len(self.ids) == 1
         shown = ", ".join(f"'{plain(id)}'" for id in self.ids[:_NAMED_MAX])

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from .._base.formatting import plain
-from .._base.times import utc_time
+from ..._base.formatting import plain
+from ..._base.times import utc_time
 
 if TYPE_CHECKING:
     from .records import CoordinationRecord

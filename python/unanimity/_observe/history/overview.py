@@ -13,10 +13,10 @@ from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._base.formatting import count_of
-from .._base.module_names import keep_module_name
-from .._views.model import View
-from .._views.viewed import Printed, Viewed
+from ..._base.formatting import count_of
+from ..._base.module_names import keep_module_name
+from ..._views.model import View
+from ..._views.viewed import Printed, Viewed
 from .views import overview_view
 
 if TYPE_CHECKING:

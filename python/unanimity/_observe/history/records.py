@@ -14,15 +14,15 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from typing import Any, overload
 
-from .._base.formatting import count_of, duration
-from .._base.module_names import keep_module_name
-from .._base.times import fields_in
-from .._base.workflow_names import activity_of
-from .._exceptions import InvalidRequest
-from .._types import CoordinationType, Outcome, TransactionState
-from .._views.frames import Column, Framed, to_arrow, to_pandas
-from .._views.model import View
-from .._views.viewed import Drawn, Printed, Viewed
+from ..._base.formatting import count_of, duration
+from ..._base.module_names import keep_module_name
+from ..._base.times import fields_in
+from ..._base.workflow_names import activity_of
+from ..._exceptions import InvalidRequest
+from ..._types import CoordinationType, Outcome, TransactionState
+from ..._views.frames import Column, Framed, to_arrow, to_pandas
+from ..._views.model import View
+from ..._views.viewed import Drawn, Printed, Viewed
 from .steps import StepRecord
 from .timeline import Timeline, timeline_of
 from .views import history_view, record_view, report_view

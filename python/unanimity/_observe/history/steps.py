@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from .._base.module_names import keep_module_name
-from .._base.times import fields_in
+from ..._base.module_names import keep_module_name
+from ..._base.times import fields_in
 from .operators import unsigned
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from .._base.module_names import keep_module_name
+from ..._base.module_names import keep_module_name
 
 
 @dataclass(frozen=True)

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of, duration
-from .._base.module_names import keep_module_name
-from .._views.model import Lane, Lanes, Span, Table, View
-from .._views.viewed import Drawn
+from ..._base.formatting import count_of, duration
+from ..._base.module_names import keep_module_name
+from ..._views.model import Lane, Lanes, Span, Table, View
+from ..._views.viewed import Drawn
 
 if TYPE_CHECKING:
     from .records import CoordinationRecord, StoreRecord

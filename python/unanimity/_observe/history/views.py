@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of
-from .._views.model import Code, Facts, Section, State, Steps, Table, View
+from ..._base.formatting import count_of
+from ..._views.model import Code, Facts, Section, State, Steps, Table, View
 
 if TYPE_CHECKING:
     from .overview import Overview

@@ -24,13 +24,13 @@ from http.cookies import CookieError, SimpleCookie
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, quote, urlsplit
 
-from .._control.api import is_reading
-from .._runtime.http_server import Pending, Request, Response
-from .frame import HEADERS, HTML, document
-from .markup import tag
+from ..._runtime.http_server import Pending, Request, Response
+from ..control.api import is_reading
+from .html.frame import HEADERS, HTML, document
+from .html.markup import tag
 
 if TYPE_CHECKING:
-    from .._base.secrets import Secrets
+    from ..._base.secrets import Secrets
 
 # The last two are the stylesheet and the script of the login page.
 OPEN_PATHS = ("/live", "/ready", "/metrics", "/console.css", "/console.js")

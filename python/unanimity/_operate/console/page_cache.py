@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from .._runtime.http_server import Request, Response
+from ..._runtime.http_server import Request, Response
 
 _FRESH_SECONDS = 3.0
 # The maximum share of time to spend rendering a slow page.

@@ -15,15 +15,20 @@ from functools import cache, partial
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, unquote
 
-from .._base import erasures
-from .._base.forks import cached_property
-from .._base.formatting import count_of, is_blank
-from .._exceptions import JournalError, UnanimityError
-from .._history.census import COUNT_MAX, RUN_STATES, Census
-from .._history.disk_space import full_disk
-from .._history.operators import signed
-from .._runtime.http_server import Request, Response
-from . import (
+from ..._base import erasures
+from ..._base.forks import cached_property
+from ..._base.formatting import count_of, is_blank
+from ..._exceptions import JournalError, UnanimityError
+from ..._observe.history.census import COUNT_MAX, RUN_STATES, Census
+from ..._observe.history.disk_space import full_disk
+from ..._observe.history.operators import signed
+from ..._runtime.http_server import Request, Response
+from .access import form_fields
+from .html.actions import WITHOUT_REASON, FormError, limits_in, message_in
+from .html.frame import Frame, asset, notice, page
+from .html.markup import Visit, here, tag, url_of, visit
+from .page_cache import PageCache
+from .pages import (
     coordinations,
     drafts,
     jobs,
@@ -34,16 +39,11 @@ from . import (
     stores,
     workflows,
 )
-from .access import form_fields
-from .actions import WITHOUT_REASON, FormError, limits_in, message_in
-from .frame import Frame, asset, notice, page
-from .markup import Visit, here, tag, url_of, visit
-from .open_work import OpenWorkView
-from .page_cache import PageCache
-from .refused import RecentRejections
+from .pages.open_work import OpenWorkView
+from .pages.refused import RecentRejections
 
 if TYPE_CHECKING:
-    from .._control.source import Source
+    from ..control.source import Source
 
 _REASON_CHARACTERS_MAX = 1_000
 # The fields that are filled in by the user or the script, and so are not encoded twice.

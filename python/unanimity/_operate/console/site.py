@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-    from .._base.secrets import Secrets
-    from .._consensus.raft import RaftConsensusService
-    from .._control.endpoint import Guard
-    from .._control.handler import Pages
-    from .._control.source import Source
+    from ..._backends.consensus.raft import RaftConsensusService
+    from ..._base.secrets import Secrets
+    from ..control.endpoint import Guard
+    from ..control.handler import Pages
+    from ..control.source import Source
 
 
 class ConsoleSite:
@@ -25,12 +25,12 @@ class ConsoleSite:
 
     def service_pages(self, source: Source) -> Pages:
         """Return the pages of a service."""
-        from .console import Console
+        from .router import Console
 
         return Console(source)
 
     def node_pages(self, node: RaftConsensusService, loop: AbstractEventLoop) -> Pages:
         """Return the pages of a node that runs without a service."""
-        from .stores import node_page
+        from .pages.stores import node_page
 
         return lambda request: node_page(node, loop, request)

@@ -10,10 +10,10 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from .. import _engine, _exceptions
-from .._base.formatting import enum_value, is_blank
-from .._exceptions import InvalidRequest, UnanimityError
-from .._runtime.http_server import Request, Response
+from ... import _engine, _exceptions
+from ..._base.formatting import enum_value, is_blank
+from ..._exceptions import InvalidRequest, UnanimityError
+from ..._runtime.http_server import Request, Response
 
 if TYPE_CHECKING:
     from .service_reader import ServiceReader

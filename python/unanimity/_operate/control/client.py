@@ -15,17 +15,17 @@ from inspect import signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
-from .. import _engine
-from .._exceptions import ServiceClosed, UnanimityError
-from .._locks import LockInfo
-from .._types import Event, LockType
+from ... import _engine
+from ..._backends.locks import LockInfo
+from ..._exceptions import ServiceClosed, UnanimityError
+from ..._types import Event, LockType
 from . import local_sockets
 from .api import PREFIX, raise_error
+from .long_operations import follow
 from .service_reader import ServiceReader
-from .work import follow
 
 if TYPE_CHECKING:
-    from .operating import Report
+    from .workflow_actions import Report
 
 _Parameters = ParamSpec("_Parameters")
 _Answer = TypeVar("_Answer")

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from .._base.arguments import checked_text
-from .._drafts.changes import entries_of
-from .._drafts.content import Content, digest_of
-from .._drafts.proposal import Proposal, find_drafts, outdated_keys, time_in
-from .._drafts.stored import Row, StoredDraft, state_of, tables_of
-from .._exceptions import InvalidRequest
+from ..._base.arguments import checked_text
+from ..._exceptions import InvalidRequest
+from ..._governance.drafts.changes import entries_of
+from ..._governance.drafts.content import Content, digest_of
+from ..._governance.drafts.proposal import Proposal, find_drafts, outdated_keys, time_in
+from ..._governance.drafts.stored import Row, StoredDraft, state_of, tables_of
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from ..._coordination.service import ServiceCore
 
 
 def _summary(row: Row) -> Row:

@@ -17,21 +17,21 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from .._base.contexts import contextmanager
-from .._base.forks import reset_in_child
-from .._base.journal_address import is_postgres_journal
-from .._base.log import logger
-from .._coordination.internals import Internals
-from .._exceptions import ConfigError
-from .._runtime.native_threads import is_replaced
+from ..._base.contexts import contextmanager
+from ..._base.forks import reset_in_child
+from ..._base.journal_address import is_postgres_journal
+from ..._base.log import logger
+from ..._coordination.internals import Internals
+from ..._exceptions import ConfigError
+from ..._runtime.native_threads import is_replaced
 from . import local_sockets
 
 if TYPE_CHECKING:
-    from .._audit.service import AuditedService
-    from .._base.secrets import Secrets
-    from .._config import CoordinationConfig
-    from .._consensus.raft import RaftConsensusService
-    from .._runtime.http_server import HttpServer, Pending, Request, Response
+    from ..._backends.consensus.raft import RaftConsensusService
+    from ..._base.secrets import Secrets
+    from ..._config import CoordinationConfig
+    from ..._governance.service import AuditedService
+    from ..._runtime.http_server import HttpServer, Pending, Request, Response
     from .handler import Handler, Pages
     from .shared_address import AddressLock
     from .source import Source
@@ -94,7 +94,7 @@ class LocalSocket:
 
     def _start_server(self) -> None:
         """Start the server when the first client connects."""
-        from .._runtime.http_server import HttpServer
+        from ..._runtime.http_server import HttpServer
 
         # Give the server thread a reference to this object before the loop drops its own.
         self._server = HttpServer(
@@ -169,7 +169,7 @@ class Endpoint:
         return self._loop.is_closed() or self._is_gone()
 
     def _listen(self, site: Site, config: CoordinationConfig) -> None:
-        from .._observe.metrics_server import address_of
+        from ..._observe.metrics_server import address_of
         from .shared_address import AddressLock
 
         tokens, read_tokens = tokens_of(config), tokens_of(config, "control.read_token")
@@ -194,8 +194,8 @@ class Endpoint:
 
     def _serve(self, host: str, port: int, access: Guard) -> bool:
         """Start the server. Returns False if another service of the journal has the address."""
-        from .._observe.metrics_server import address_of, listen
-        from .._runtime.http_server import HttpServer
+        from ..._observe.metrics_server import address_of, listen
+        from ..._runtime.http_server import HttpServer
 
         lock = self._address_lock
         if lock is not None and not lock.take():
@@ -249,7 +249,7 @@ def tokens_of(config: CoordinationConfig, key: str = "control.token") -> Secrets
     setting = config.setting(key)
     if setting.value is None:
         return None
-    from .._base.secrets import Secrets
+    from ..._base.secrets import Secrets
 
     def check(token: bytes) -> None:
         count = len(token.decode("utf-8", "replace"))

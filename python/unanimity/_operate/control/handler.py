@@ -14,20 +14,20 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, cast
 
-from .._base.journal_address import is_postgres_journal, shown_journal
-from .._base.log import logger
-from .._coordination.internals import Internals
-from .._exceptions import ServiceClosed, UnanimityError
-from .._observe.metrics_server import metrics_response
-from .._observe.prometheus import PrometheusMetrics, reads_engine
-from .._runtime.http_server import Pending, Request, Response
-from .._runtime.threads import Threads
+from ..._base.journal_address import is_postgres_journal, shown_journal
+from ..._base.log import logger
+from ..._coordination.internals import Internals
+from ..._exceptions import ServiceClosed, UnanimityError
+from ..._observe.metrics_server import metrics_response
+from ..._observe.prometheus import PrometheusMetrics, reads_engine
+from ..._runtime.http_server import Pending, Request, Response
+from ..._runtime.threads import Threads
 from . import api, local_sockets
 from .readiness import problems_in, problems_of
 
 if TYPE_CHECKING:
-    from .._audit.service import AuditedService
-    from .._consensus.raft import RaftConsensusService
+    from ..._backends.consensus.raft import RaftConsensusService
+    from ..._governance.service import AuditedService
     from .service_reader import ServiceReader
     from .source import Service, Source
 

@@ -19,9 +19,9 @@ from collections.abc import Iterator
 from glob import escape
 from pathlib import Path
 
-from .. import _engine
-from .._base.contexts import contextmanager
-from .._base.paths import is_dir
+from ... import _engine
+from ..._base.contexts import contextmanager
+from ..._base.paths import is_dir
 
 SUFFIX = ".sock"
 # Stands in for the instance id of a node that runs without a service.

@@ -17,12 +17,12 @@ from threading import Lock
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._coordination.internals import Internals
-from .._exceptions import InvalidRequest, ServiceClosed
+from ..._coordination.internals import Internals
+from ..._exceptions import InvalidRequest, ServiceClosed
 
 if TYPE_CHECKING:
-    from .._audit.service import AuditedService
-    from .operating import Report
+    from ..._governance.service import AuditedService
+    from .workflow_actions import Report
 
 _Answer = TypeVar("_Answer")
 # The result of an operation, and its latest progress, if any.
@@ -88,7 +88,7 @@ class Work:
         loop: asyncio.AbstractEventLoop,
     ) -> str:
         """Start an operation on the service's event loop. Returns the key for its result."""
-        from .operating import OPERATIONS, operate
+        from .workflow_actions import OPERATIONS, operate
 
         if kind not in _KINDS and kind not in OPERATIONS:
             raise InvalidRequest(

@@ -11,17 +11,17 @@ import socket
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
-from .._base.contexts import asynccontextmanager
-from .._coordination.builders import alerting_of
-from .._exceptions import ServiceClosed
-from .._observe.alert_rules import AlertRules, Reading
-from .._observe.alerting import LogAlerting
-from .._runtime.cleanup import run_to_completion
+from ..._base.contexts import asynccontextmanager
+from ..._coordination.builders import alerting_of
+from ..._exceptions import ServiceClosed
+from ..._observe.alert_rules import AlertRules, Reading
+from ..._observe.alerting import LogAlerting
+from ..._runtime.cleanup import run_to_completion
 
 if TYPE_CHECKING:
-    from .._config import CoordinationConfig
-    from .._consensus.raft import RaftConsensusService
-    from .._observe.metrics import IAlertingService
+    from ..._backends.consensus.raft import RaftConsensusService
+    from ..._config import CoordinationConfig
+    from ..._observe.metrics import IAlertingService
 
 
 @asynccontextmanager

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from .._base.log import logger
-from .._coordination.internals import Internals
-from .._runtime.threads import Threads
+from ..._base.log import logger
+from ..._coordination.internals import Internals
+from ..._runtime.threads import Threads
 
 if TYPE_CHECKING:
-    from .. import _engine
-    from .._audit.service import AuditedService
+    from ... import _engine
+    from ..._governance.service import AuditedService
 
 
 _logger = logger("unanimity.control")

@@ -11,12 +11,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from .._base.batches import batches
-from .._base.workflow_names import call_in, workflows_in
-from .._engine import JournalReader
-from .._history.records import ALL, history_filter
-from .._history.steps import DeadLetter, chosen_letters, is_projection
-from .._workflows.listing import read_runs, run_filter
+from ..._base.batches import batches
+from ..._base.workflow_names import call_in, workflows_in
+from ..._engine import JournalReader
+from ..._observe.history.records import ALL, history_filter
+from ..._observe.history.steps import DeadLetter, chosen_letters, is_projection
+from ..._workflows.client.run_listing import read_runs, run_filter
 
 if TYPE_CHECKING:
     from .source import Reader, Service

@@ -17,23 +17,23 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from .. import _engine
-from .._base.formatting import count_of, plain
-from .._base.log import logger
-from .._coordination.internals import Internals
-from .._engine import Coordinator, Runs, Streams
-from .._exceptions import InvalidRequest, ServiceClosed, UnanimityError
-from .._workflows.step_records import describe_or_step
-from .work import Work, follow, submit
+from ... import _engine
+from ..._base.formatting import count_of, plain
+from ..._base.log import logger
+from ..._coordination.internals import Internals
+from ..._engine import Coordinator, Runs, Streams
+from ..._exceptions import InvalidRequest, ServiceClosed, UnanimityError
+from ..._workflows.client.step_records import describe_or_step
+from .long_operations import Work, follow, submit
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-    from .._audit.service import AuditedService
-    from .._coordination.inspection import Arguments
-    from .._locks import LockInfo
-    from .._types import Event
-    from .operating import Report
+    from ..._backends.locks import LockInfo
+    from ..._coordination.inspection import Arguments
+    from ..._governance.service import AuditedService
+    from ..._types import Event
+    from .workflow_actions import Report
 
 _Answer = TypeVar("_Answer")
 
@@ -152,7 +152,7 @@ class ServiceReader:
 
     def change_schedule(self, id: str, command: str, reason: str, by: str) -> str | None:
         """Pause or resume a schedule, or run it now and return the id of the run."""
-        from .._workflows.schedules import Schedule, change
+        from ..._workflows.client.schedules import Schedule, change
 
         schedule = Schedule(cast("Any", Internals(self.service()).required_workflows()), id)
         run_id = self._run_on_loop(lambda _: change(schedule, command))
@@ -244,7 +244,7 @@ class ServiceReader:
     def begin_work(self, kind: str, arguments: dict[str, Any]) -> str:
         """Start an operation that may outlast a request. Returns the key for its result."""
         # Most commands do not need to import the operations.
-        from .operating import OPERATIONS, wording_of
+        from .workflow_actions import OPERATIONS, wording_of
 
         if kind not in OPERATIONS:
             _log(kind.replace("_", " "), None)

@@ -11,8 +11,8 @@ import sys
 import weakref
 from hashlib import sha256
 
-from .. import _engine
-from .._base.forks import reset_in_child
+from ... import _engine
+from ..._base.forks import reset_in_child
 from .local_sockets import folder_for_database
 
 

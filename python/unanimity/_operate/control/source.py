@@ -12,21 +12,21 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from .._base.arguments import NAME_MAX, checked_text
-from .._base.contexts import contextmanager
-from .._base.ids import mint
-from .._base.workflow_names import call_in
-from .._engine import CANCEL_TOPIC, RETRY_TOPIC
-from .._exceptions import InvalidRequest, InvalidUse
-from .._history.steps import cause_of
-from .._workflows.listing import reject_dispatcher, summary_of
-from .._workflows.schedules import change
-from .._workflows.values import plain
-from .operating import InOwnService, Operator, no_service
+from ..._base.arguments import NAME_MAX, checked_text
+from ..._base.contexts import contextmanager
+from ..._base.ids import mint
+from ..._base.workflow_names import call_in
+from ..._engine import CANCEL_TOPIC, RETRY_TOPIC
+from ..._exceptions import InvalidRequest, InvalidUse
+from ..._observe.history.steps import cause_of
+from ..._workflows.client.run_listing import reject_dispatcher, summary_of
+from ..._workflows.client.schedules import change
+from ..._workflows.replay.recorded_values import plain
 from .redriving import parked_steps, plan_of
+from .workflow_actions import InOwnService, Operator, no_service
 
 if TYPE_CHECKING:
-    from .._engine import JournalReader
+    from ..._engine import JournalReader
     from .client import ServiceClient
     from .service_reader import ServiceReader
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import command
-from .._base.times import utc_time_or_none
-from .._base.workflow_names import workflows_in
-from .._exceptions import UnanimityError
+from ..._base.formatting import command
+from ..._base.times import utc_time_or_none
+from ..._base.workflow_names import workflows_in
+from ..._exceptions import UnanimityError
 
 if TYPE_CHECKING:
     from .source import Service

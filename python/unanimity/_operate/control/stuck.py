@@ -17,9 +17,9 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import command, count_of, moment, plain, quoted
-from .._base.times import utc_time
-from .._base.workflow_names import (
+from ..._base.formatting import command, count_of, moment, plain, quoted
+from ..._base.times import utc_time
+from ..._base.workflow_names import (
     NOBODY,
     call_in,
     is_asleep,
@@ -27,15 +27,20 @@ from .._base.workflow_names import (
     store_name,
     workflows_in,
 )
-from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
-from .._exceptions import JournalError, UnanimityError
-from .._history.disk_space import full_disk
-from .._history.operators import is_retry_note
-from .._history.records import CoordinationRecord, history_filter
-from .._history.steps import DeadLetter, cause_of, is_projection
-from .._types import CoordinationType, TransactionState
-from .._workflows.dispatchers import QueueSummary, ScheduleSummary, queues_in, schedule_of
-from .._workflows.listing import (
+from ..._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
+from ..._exceptions import JournalError, UnanimityError
+from ..._observe.history.disk_space import full_disk
+from ..._observe.history.operators import is_retry_note
+from ..._observe.history.records import CoordinationRecord, history_filter
+from ..._observe.history.steps import DeadLetter, cause_of, is_projection
+from ..._types import CoordinationType, TransactionState
+from ..._workflows.client.dispatcher_listing import (
+    QueueSummary,
+    ScheduleSummary,
+    queues_in,
+    schedule_of,
+)
+from ..._workflows.client.run_listing import (
     OPEN_STATES,
     Roster,
     needs_process,

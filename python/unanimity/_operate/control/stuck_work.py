@@ -9,15 +9,15 @@ import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from .._base.formatting import journal_options
-from .._base.module_names import keep_module_name
-from .._history.records import ALL
-from .._runtime.bridge import in_thread
-from .._views.model import Table, View
-from .._views.viewed import Printed
+from ..._base.formatting import journal_options
+from ..._base.module_names import keep_module_name
+from ..._observe.history.records import ALL
+from ..._runtime.bridge import in_thread
+from ..._views.model import Table, View
+from ..._views.viewed import Printed
 
 if TYPE_CHECKING:
-    from .._audit.service import AuditedService
+    from ..._governance.service import AuditedService
     from .stuck import Stuck
 
 __all__ = ["StuckWork", "find_stuck"]

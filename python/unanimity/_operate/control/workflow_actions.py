@@ -12,19 +12,19 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, cast
 
-from .._base.times import utc_time
-from .._coordination.internals import Internals
-from .._exceptions import ConfigError, InvalidRequest, InvalidUse
-from .._workflows import bulk
-from .._workflows.dispatchers import QueueChange, QueueSummary
-from .._workflows.listing import reject_dispatcher
-from .._workflows.queue_handle import QueueHandle
-from .._workflows.queues import Queue
-from .._workflows.reruns import Answers, PlannedStep, RerunPlan
+from ..._base.times import utc_time
+from ..._coordination.internals import Internals
+from ..._exceptions import ConfigError, InvalidRequest, InvalidUse
+from ..._workflows.client import bulk_actions
+from ..._workflows.client.dispatcher_listing import QueueChange, QueueSummary
+from ..._workflows.client.queue_handle import QueueHandle
+from ..._workflows.client.reruns import Answers, PlannedStep, RerunPlan
+from ..._workflows.client.run_listing import reject_dispatcher
+from ..._workflows.declarations.queues import Queue
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .._workflows.runtime import Workflows
+    from ..._coordination.service import ServiceCore
+    from ..._workflows.worker.service_workflows import Workflows
     from .source import Service
 
 Report = Callable[[dict[str, Any]], object]
@@ -84,17 +84,19 @@ async def _change_runs(
     dry_run: bool,
     **answers: Any,
 ) -> dict[str, Any]:
-    def progress(result: bulk.BulkResult) -> None:
+    def progress(result: bulk_actions.BulkResult) -> None:
         report(asdict(result))
 
-    chosen = bulk.Selection(**selection)
+    chosen = bulk_actions.Selection(**selection)
     if action == "rerun":
         return asdict(
-            await bulk.rerun_all(workflows, chosen, Answers(**answers), dry_run, progress)
+            await bulk_actions.rerun_all(workflows, chosen, Answers(**answers), dry_run, progress)
         )
-    if action not in bulk.STATES:
-        raise InvalidRequest(f"action must be one of {', '.join(bulk.STATES)}, got {action!r}")
-    change = bulk.cancel_all if action == "cancel" else bulk.retry_all
+    if action not in bulk_actions.STATES:
+        raise InvalidRequest(
+            f"action must be one of {', '.join(bulk_actions.STATES)}, got {action!r}"
+        )
+    change = bulk_actions.cancel_all if action == "cancel" else bulk_actions.retry_all
     return asdict(await change(workflows, chosen, reason, dry_run, progress))
 
 
@@ -121,8 +123,8 @@ async def _operate_before_closing(
     begun_at = utc_time(workflows.runs.time())
     result = await operate(service, kind, arguments, report)
     if result.get("action") == "cancel" and result["matched"] and not result["is_dry_run"]:
-        selection = bulk.Selection(**arguments["selection"])
-        notes = result["note"], await bulk.wait_for_queued(workflows, selection, begun_at)
+        selection = bulk_actions.Selection(**arguments["selection"])
+        notes = result["note"], await bulk_actions.wait_for_queued(workflows, selection, begun_at)
         result["note"] = "; ".join(filter(None, notes)) or None
     return result
 
@@ -177,12 +179,12 @@ class Operator:
     def change_runs(
         self,
         action: str,
-        selection: bulk.Selection,
+        selection: bulk_actions.Selection,
         reason: str,
         answers: Answers,
         dry_run: bool,
-        progress: bulk.Progress,
-    ) -> bulk.BulkResult:
+        progress: bulk_actions.Progress,
+    ) -> bulk_actions.BulkResult:
         """Cancel, retry or rerun the selected runs. An error from `progress` stops the action."""
         # Older services reject the fields that they do not know.
         given = {name: it for name, it in asdict(selection).items() if it is not None}
@@ -190,9 +192,9 @@ class Operator:
         found = self._call(
             "change_runs",
             {**arguments, **answers.given(), "dry_run": dry_run},
-            lambda it: progress(bulk.BulkResult(**it)),
+            lambda it: progress(bulk_actions.BulkResult(**it)),
         )
-        return bulk.BulkResult(**found)
+        return bulk_actions.BulkResult(**found)
 
     def _call(self, kind: str, arguments: dict[str, Any], report: Report = lambda _: None) -> Any:
         for service in self.services:

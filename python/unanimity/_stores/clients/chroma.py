@@ -17,24 +17,24 @@ from contextlib import closing, nullcontext
 from typing import Any, TypeVar
 from urllib.parse import quote
 
-from .._base.batches import batches, batches_by_size
-from .._base.contexts import contextmanager
-from .._base.extras import needed
-from .._base.module_names import keep_module_name
-from .._exceptions import ConfigError
-from .._stores.clients import Client, checked_text
-from .._stores.operations import AddOperation, ChromaOperations
-from .._stores.refusals import refusal_of_client
-from .._stores.staged_duties import in_thread
-from .._stores.staging import KeyLocked
-from .._stores.vectors import (
+from ..._base.batches import batches, batches_by_size
+from ..._base.contexts import contextmanager
+from ..._base.extras import needed
+from ..._base.module_names import keep_module_name
+from ..._exceptions import ConfigError
+from ..._values.capture import snapshot
+from ..lazy_client import Client, checked_text
+from ..operations import AddOperation, ChromaOperations
+from ..refusals import refusal_of_client
+from ..staged.area import KeyLocked
+from ..staged.duties import in_thread
+from ..vectors import (
     Match,
     check_numbers,
     json_bytes,
     plain_json,
     plain_point,
 )
-from .._values.capture import snapshot
 from .points import PointStore
 
 __all__ = ["ChromaStore"]

@@ -15,15 +15,15 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from .._base.extras import needed
-from .._base.module_names import keep_module_name
-from .._exceptions import ConfigError
-from .._stores.clients import Client, checked_text
-from .._stores.operations import AddOperation, GraphOperations
-from .._stores.staged_duties import StagedDuties, in_thread, staging_at
-from .._stores.staging import Change, CheckFailed, Refused
-from .._stores.vectors import plain_json
-from .._values.capture import snapshot
+from ..._base.extras import needed
+from ..._base.module_names import keep_module_name
+from ..._exceptions import ConfigError
+from ..._values.capture import snapshot
+from ..lazy_client import Client, checked_text
+from ..operations import AddOperation, GraphOperations
+from ..staged.area import Change, CheckFailed, Refused
+from ..staged.duties import StagedDuties, in_thread, staging_at
+from ..vectors import plain_json
 
 __all__ = ["FalkorStore"]
 

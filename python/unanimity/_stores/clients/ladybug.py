@@ -12,13 +12,14 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from .._base.contexts import contextmanager
-from .._base.extras import needed
-from .._exceptions import ConfigError, InvalidRequest
-from .._stores.operations import AddOperation, GraphOperations
-from .._stores.staged_duties import StagedDuties, in_thread, staging_at
-from .._stores.staging import Change, CheckFailed, Refused
-from .._values.capture import snapshot
+from ..._base.contexts import contextmanager
+from ..._base.extras import needed
+from ..._base.module_names import keep_module_name
+from ..._exceptions import ConfigError, InvalidRequest
+from ..._values.capture import snapshot
+from ..operations import AddOperation, GraphOperations
+from ..staged.area import Change, CheckFailed, Refused
+from ..staged.duties import StagedDuties, in_thread, staging_at
 from .ladybug_database import shared_database
 from .ladybug_statements import checked_parameters
 
@@ -201,3 +202,6 @@ class LadybugStore(StagedDuties):
             f"deleted values in {self._shared.path}, which Ladybug does not overwrite; run EXPORT "
             "DATABASE, run IMPORT DATABASE in a new file, and replace the old file with it"
         ]
+
+
+keep_module_name(__name__)

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
 
-from .._base.contexts import contextmanager
-from .._base.log import logger
-from .._exceptions import StoreError
+from ..._base.contexts import contextmanager
+from ..._base.log import logger
+from ..._exceptions import StoreError
 
 __all__ = ["Run", "SharedDatabase", "shared_database"]
 

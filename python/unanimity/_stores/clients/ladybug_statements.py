@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from .._stores.vectors import plain_json
+from ..vectors import plain_json
 
 __all__ = ["checked_parameters"]
 

@@ -13,14 +13,15 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Literal
 
-from .._base.batches import batches, batches_by_size
-from .._base.extras import needed
-from .._exceptions import ConfigError, InvalidRequest
-from .._stores.clients import checked_text
-from .._stores.operations import AddOperation, VectorOperations
-from .._stores.staged_duties import in_thread
-from .._stores.staging import KeyLocked
-from .._stores.vectors import (
+from ..._base.batches import batches, batches_by_size
+from ..._base.extras import needed
+from ..._base.module_names import keep_module_name
+from ..._exceptions import ConfigError, InvalidRequest
+from ..lazy_client import checked_text
+from ..operations import AddOperation, VectorOperations
+from ..staged.area import KeyLocked
+from ..staged.duties import in_thread
+from ..vectors import (
     Match,
     check_numbers,
     json_bytes,
@@ -431,3 +432,6 @@ def _matches(payload: dict[str, Any], allowed: dict[str, list[Any]]) -> bool:
         any(found == one and isinstance(found, bool) is isinstance(one, bool) for one in values)
         for found, values in zip(map(payload.get, allowed), allowed.values(), strict=True)
     )
+
+
+keep_module_name(__name__)

@@ -10,8 +10,8 @@ import json
 from datetime import date, datetime
 from typing import Any, NamedTuple
 
-from .._base.extras import needed
-from .._stores.vectors import plain_json
+from ..._base.extras import needed
+from ..vectors import plain_json
 
 __all__ = ["Columns", "Layout"]
 

@@ -16,13 +16,13 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, TypeVar
 
-from .._base.contexts import contextmanager
-from .._base.extras import needed
-from .._base.log import logger
-from .._exceptions import ConfigError
-from .._runtime.system import holding_lock, sync_folder
-from .._stores.clients import Client
-from .._stores.staging import RefusedForNow
+from ..._base.contexts import contextmanager
+from ..._base.extras import needed
+from ..._base.log import logger
+from ..._exceptions import ConfigError
+from ..._runtime.system import holding_lock, sync_folder
+from ..lazy_client import Client
+from ..staged.area import RefusedForNow
 
 __all__ = ["LanceTable"]
 

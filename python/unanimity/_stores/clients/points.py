@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from .._stores.vectors import is_same_point
-from ..staged import StagedStore
+from ...staged import StagedStore
+from ..vectors import is_same_point
 
 
 class PointStore(StagedStore):

@@ -19,17 +19,17 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from .._base.batches import batches, batches_by_size
-from .._base.extras import needed
-from .._base.module_names import keep_module_name
-from .._exceptions import ConfigError, InvalidRequest
-from .._stores.clients import Client, checked_text
-from .._stores.operations import AddOperation, VectorOperations
-from .._stores.refusals import refusal_of, refusal_of_client, status_of
-from .._stores.staged_duties import in_thread
-from .._stores.staging import RefusedForNow
-from .._stores.vectors import Match, json_bytes, plain_json, plain_point
-from .._values.capture import snapshot
+from ..._base.batches import batches, batches_by_size
+from ..._base.extras import needed
+from ..._base.module_names import keep_module_name
+from ..._exceptions import ConfigError, InvalidRequest
+from ..._values.capture import snapshot
+from ..lazy_client import Client, checked_text
+from ..operations import AddOperation, VectorOperations
+from ..refusals import refusal_of, refusal_of_client, status_of
+from ..staged.area import RefusedForNow
+from ..staged.duties import in_thread
+from ..vectors import Match, json_bytes, plain_json, plain_point
 from .points import PointStore
 from .qdrant_collection import PointRules
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from .._stores.vectors import check_numbers
+from ..vectors import check_numbers
 
 __all__ = ["PointRules"]
 

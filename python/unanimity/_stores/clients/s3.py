@@ -16,17 +16,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, BinaryIO, TypeVar
 
-from .._base.batches import batches
-from .._base.extras import needed
-from .._base.formatting import count_of
-from .._base.module_names import keep_module_name
-from .._exceptions import ConfigError
-from .._stores.clients import Client, checked_text
-from .._stores.operations import AddOperation, ObjectOperations
-from .._stores.refusals import status_of
-from .._stores.staged_duties import note_nothing
-from .._stores.staging import Change, Refused, StagedDataLost
-from ..staged import StagedStore, change_of, key_of
+from ..._base.batches import batches
+from ..._base.extras import needed
+from ..._base.formatting import count_of
+from ..._base.module_names import keep_module_name
+from ..._exceptions import ConfigError
+from ...staged import StagedStore, change_of, key_of
+from ..lazy_client import Client, checked_text
+from ..operations import AddOperation, ObjectOperations
+from ..refusals import status_of
+from ..staged.area import Change, Refused, StagedDataLost
+from ..staged.duties import note_nothing
 from .s3_copies import Copy, is_copy, is_minio, part_size
 
 __all__ = ["S3Store"]

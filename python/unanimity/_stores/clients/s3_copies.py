@@ -13,8 +13,8 @@ import re
 from importlib import import_module
 from typing import Any, BinaryIO
 
-from .._base.log import logger
-from .._stores.refusals import status_of
+from ..._base.log import logger
+from ..refusals import status_of
 
 __all__ = ["Copy", "is_copy", "is_minio", "part_size"]
 

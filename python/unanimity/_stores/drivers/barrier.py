@@ -10,7 +10,7 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from .._exceptions import InvalidUse
+from ..._exceptions import InvalidUse
 from .quirks import (
     begins_with_write,
     class_names,

@@ -16,11 +16,11 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from .._base.extras import unsupported
-from .._exceptions import InvalidUse
-from .._runtime import bridge
-from .._runtime.cleanup import run_to_completion
-from .._runtime.loop_thread import waiting_thread
+from ..._base.extras import unsupported
+from ..._exceptions import InvalidUse
+from ..._runtime import bridge
+from ..._runtime.cleanup import run_to_completion
+from ..._runtime.loop_thread import waiting_thread
 from .quirks import (
     begins_with_write,
     class_names,

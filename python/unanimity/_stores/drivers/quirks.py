@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from contextlib import closing, nullcontext, suppress
 from typing import Any
 
-from .._exceptions import InvalidUse
+from ..._exceptions import InvalidUse
 
 
 def text_for_driver(text: str, paramstyle: str) -> str:

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from .._drivers.connections import (
+from ..._engine import values_to_json
+from ..._exceptions import ConfigError
+from ..._types import CoordinationRequest, CoordinationType
+from ..drivers.connections import (
     OpenConnection,
     connection_of,
     error_number_of,
     sqlstate_of,
 )
-from .._engine import values_to_json
-from .._exceptions import ConfigError
-from .._types import CoordinationRequest, CoordinationType
 from .outbox_check import check_for_outbox
 
 __all__ = ["delete_intent", "has_outbox", "read_intents", "refusal_of", "write_intent"]

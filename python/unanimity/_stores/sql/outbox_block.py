@@ -10,12 +10,13 @@ from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar, overload
 
-from .._base.ids import mint
-from .._exceptions import InvalidRequest
-from .._types import CoordinationRequest, CoordinationType
-from .in_use import live_services
-from .names import StoreName, offered_by
-from .operations import OffersOperations, add_to, operations_of
+from ..._base.ids import mint
+from ..._base.module_names import keep_module_name
+from ..._exceptions import InvalidRequest
+from ..._types import CoordinationRequest, CoordinationType
+from ..leases import live_services
+from ..names import StoreName, offered_by
+from ..operations import OffersOperations, add_to, operations_of
 from .outbox_check import check_for_outbox
 
 __all__ = ["OutboxBlock"]
@@ -90,3 +91,6 @@ class OutboxBlock:
         if kind is None and self._request.operations:
             check_for_outbox(self._request, self._known)
             await self._write(self._request)
+
+
+keep_module_name(__name__)

@@ -12,12 +12,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from .._engine import check_request
-from .._exceptions import InvalidRequest
-from .._types import CoordinationRequest, CoordinationType
-from .in_use import live_services
-from .operations import types_of
-from .step_functions import mistake_in_arguments
+from ..._engine import check_request
+from ..._exceptions import InvalidRequest
+from ..._types import CoordinationRequest, CoordinationType
+from ..leases import live_services
+from ..operations import types_of
+from ..step_functions import mistake_in_arguments
 
 __all__ = ["check_for_outbox"]
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Literal
 
-from .._exceptions import ConfigError
-from .vectors import Match
+from ..._exceptions import ConfigError
+from ..vectors import Match
 
 __all__ = ["Distance", "nearest_rows"]
 

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from .. import _engine
-from .._runtime.bridge import call_engine
-from .sql_values import typed_rows
+from ... import _engine
+from ..._runtime.bridge import call_engine
+from .values import typed_rows
 
 __all__ = ["ReadsRows", "RowSnapshot"]
 

@@ -18,10 +18,11 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
 
-from .._base.batches import batches
-from .._base.contexts import contextmanager
-from .._base.ids import ID_CHARACTERS_MAX
-from .._engine import values_from_json, values_to_json
+from ..._base.batches import batches
+from ..._base.contexts import contextmanager
+from ..._base.ids import ID_CHARACTERS_MAX
+from ..._base.module_names import keep_module_name
+from ..._engine import values_from_json, values_to_json
 
 _DAYS_KEPT = 30
 # A saga may wait a long time for an operator, and still needs the rows of its steps afterward.
@@ -456,3 +457,6 @@ def _changes_of(text: str) -> list[Change]:
         Change(key, values_from_json(*typed) if typed else plain)
         for key, plain, *typed in json.loads(text)
     ]
+
+
+keep_module_name(__name__)

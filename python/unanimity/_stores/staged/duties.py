@@ -17,15 +17,16 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeVar
 
-from .._base.journal_address import refuse_address
-from .._base.log import logger
-from .._engine import is_postgres_address, libpq_address
-from .._exceptions import ConfigError, InvalidRequest
-from .._runtime import bridge
-from .._runtime.cleanup import run_to_completion
-from .._runtime.native_threads import is_replaced
-from .._runtime.threads import Threads
-from . import (
+from ..._base.journal_address import refuse_address
+from ..._base.log import logger
+from ..._base.module_names import keep_module_name
+from ..._engine import is_postgres_address, libpq_address
+from ..._exceptions import ConfigError, InvalidRequest
+from ..._runtime import bridge
+from ..._runtime.cleanup import run_to_completion
+from ..._runtime.native_threads import is_replaced
+from ..._runtime.threads import Threads
+from .. import (
     AbortResult,
     CommitResult,
     IStorageStore,
@@ -34,8 +35,8 @@ from . import (
     PrepareRequest,
     PrepareResult,
 )
-from .refusals import denial_of, refusal_of
-from .staging import (
+from ..refusals import denial_of, refusal_of
+from .area import (
     Change,
     CheckFailed,
     Refused,
@@ -45,8 +46,8 @@ from .staging import (
     StepRecord,
     holder_of_step,
 )
-from .staging_postgres import PostgresStaging
-from .staging_sqlite import FileStaging
+from .postgres_area import PostgresStaging
+from .sqlite_area import FileStaging
 
 __all__ = ["StagedDuties", "in_thread", "note_nothing", "staging_at"]
 
@@ -321,7 +322,7 @@ class StagedDuties(IStorageStore):
             reason,
             extra={"coordination_id": transaction_id, "store": self.store_name, "code": None},
         )
-        from .._base.formatting import command
+        from ..._base.formatting import command
 
         return (
             f"it rejected {what}: {reason}. The change is held: after fixing the cause, run "
@@ -427,3 +428,6 @@ class StagedDuties(IStorageStore):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(name={self.store_name!r})"
+
+
+keep_module_name(__name__)

@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from typing import Any
 
-from .._base.contexts import contextmanager
-from .._base.extras import needed
-from .._exceptions import ConfigError
-from .staging import TABLES, Refused, Staging
+from ..._base.contexts import contextmanager
+from ..._base.extras import needed
+from ..._exceptions import ConfigError
+from .area import TABLES, Refused, Staging
 
 __all__ = ["PostgresStaging"]
 

@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from typing import Any
 
-from .._base.contexts import contextmanager
-from .._engine import make_private_file, make_private_folder
-from .._exceptions import StoreError
-from .._runtime.system import holding_lock
-from .staging import TABLES, Staging
+from ..._base.contexts import contextmanager
+from ..._engine import make_private_file, make_private_folder
+from ..._exceptions import StoreError
+from ..._runtime.system import holding_lock
+from .area import TABLES, Staging
 
 _TABLES = TABLES.format(time="TEXT", large="INTEGER", options="WITHOUT ROWID")
 _BUSY_SECONDS = 30

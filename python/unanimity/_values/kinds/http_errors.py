@@ -14,7 +14,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any
 
-from .credentials import MASK, is_sensitive, may_be_sensitive, secrets_in
+from ..masking.credentials import MASK, is_sensitive, may_be_sensitive, secrets_in
 
 __all__ = ["is_http_error", "restore_parts", "secrets_of", "take_parts"]
 

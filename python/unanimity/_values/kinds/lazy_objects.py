@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Iterator, MappingView
 from io import IOBase
 from typing import Any
 
-from .problems import Problem
+from ..problems import Problem
 
 __all__ = [
     "PASS_THE_KEY",

@@ -10,8 +10,8 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from .names import name_of
-from .problems import MissingClass
+from ..names import name_of
+from ..problems import MissingClass
 
 __all__ = ["is_row", "row_of"]
 

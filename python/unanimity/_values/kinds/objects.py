@@ -15,9 +15,9 @@ from functools import cached_property, partial
 from types import MemberDescriptorType
 from typing import Any, NamedTuple
 
-from .caching import by_class
-from .lazy import PASS_THE_KEY, is_mapped, load_columns, without_relationships
-from .problems import Problem
+from ..caching import by_class
+from ..problems import Problem
+from .lazy_objects import PASS_THE_KEY, is_mapped, load_columns, without_relationships
 
 __all__ = [
     "INTERNAL",

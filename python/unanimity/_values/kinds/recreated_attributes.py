@@ -16,11 +16,11 @@ from random import Random
 from types import FunctionType, GeneratorType
 from typing import Any
 
-from .hints import hint_of
+from ..problems import Problem
+from ..reader import Reader
+from ..tags import SCALARS, Tagged
+from ..type_hints.hints import hint_of
 from .objects import attributes_of, constructed, is_model, model_state
-from .problems import Problem
-from .reader import Reader
-from .tags import SCALARS, Tagged
 
 __all__ = ["check_not_advanced", "check_not_emptied", "check_recreated"]
 

@@ -18,9 +18,10 @@ from pathlib import PurePath
 from typing import Any
 from uuid import UUID
 
-from . import encode, is_registered
+from ..._base.module_names import keep_module_name
+from .. import encode, is_registered
+from ..tags import SCALARS, Tagged
 from .objects import attributes_of, fields_of, set_attributes
-from .tags import SCALARS, Tagged
 
 __all__ = [
     "StableFrozenSet",
@@ -225,3 +226,6 @@ for _kind in (StableSet, StableFrozenSet):
         *(f"__{side}{name}__" for name in ("and", "or", "sub", "xor") for side in ("", "r")),
     ):
         setattr(_kind, _name, _keeping_order(getattr(_kind.builtin, _name)))
+
+
+keep_module_name(__name__)

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from .caching import by_class
-from .problems import Problem
+from ..caching import by_class
+from ..problems import Problem
 from .sets import in_stable_order
 
 __all__ = ["BASES", "FACTORIES", "LEAVES", "Form", "base_of", "is_struct_sequence"]

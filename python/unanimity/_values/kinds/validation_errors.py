@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from .lazy import is_lazy_text
+from .lazy_objects import is_lazy_text
 
 __all__ = ["django_message", "is_django_error", "is_validation_error", "parts_of", "rebuilt"]
 

@@ -9,9 +9,9 @@ from itertools import islice, pairwise
 from typing import Any
 from urllib.parse import parse_qsl, quote, quote_plus, unquote, urlsplit
 
+from ..tags import SCALARS, Tagged, tagged
 from .secret_names import SENTENCE, is_descriptive, is_secret_name
 from .secret_text import MASK, masked_in_message, masked_in_source
-from .tags import SCALARS, Tagged, tagged
 
 __all__ = [
     "MASK",

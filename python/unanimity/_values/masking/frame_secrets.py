@@ -15,7 +15,7 @@ from types import FrameType, GetSetDescriptorType, MemberDescriptorType, ModuleT
 from typing import Any
 from urllib.parse import unquote
 
-from .._base.secrets import store_addresses
+from ..._base.secrets import store_addresses
 from .credentials import is_secret_field, secrets_in_value
 
 __all__ = ["attributes_of", "secrets_in_frames", "secrets_of_process"]

@@ -10,13 +10,13 @@ from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter, Signature
 from typing import Any, NamedTuple
 
-from .._engine import values_to_json
-from .._exceptions import InvalidRequest
+from ..._engine import values_to_json
+from ..._exceptions import InvalidRequest
+from ..compare import is_same
+from ..problems import Problem
+from ..tags import Tag, Tagged, tagged
+from ..writer import Writer
 from .annotations import outer_signature_of
-from .compare import is_same
-from .problems import Problem
-from .tags import Tag, Tagged, tagged
-from .writer import Writer
 
 __all__ = ["Binder", "CallForm", "Recorder", "accepts_call", "unmarked"]
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from ..problems import Problem
 from .hints import ANY, Choice, Hint
-from .problems import Problem
 from .pydantic_types import is_marker
 
 __all__ = ["check_fields", "check_value"]

@@ -15,13 +15,13 @@ from enum import Enum
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from ..kinds.objects import constructed, fields_of, has_aliases, is_model, validated
+from ..problems import MissingClass, Problem
+from ..reader import Reader, WrongClass
+from ..tags import Tagged, untagged
 from .checks import check_fields, check_value
 from .hints import ANY, Choice, Hint
-from .objects import constructed, fields_of, has_aliases, is_model, validated
-from .problems import MissingClass, Problem
 from .pydantic_types import is_pydantic_type, loaded
-from .reader import Reader, WrongClass
-from .tags import Tagged, untagged
 
 __all__ = ["Conversions", "ConvertingReader"]
 

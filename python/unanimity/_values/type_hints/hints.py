@@ -14,8 +14,8 @@ from collections import abc
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, ForwardRef, NamedTuple, TypeVar, get_args, get_origin
 
+from ..caching import by_class
 from .annotations import Unresolved, annotations_of, evaluated, namespace_of
-from .caching import by_class
 
 __all__ = ["ANY", "Choice", "Hint", "hint_of", "hints_of", "is_subclass"]
 

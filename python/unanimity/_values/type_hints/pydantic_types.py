@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from .caching import by_class
-from .problems import Problem
+from ..caching import by_class
+from ..problems import Problem
 
 __all__ = ["dumped", "is_marker", "is_pydantic_type", "loaded"]
 

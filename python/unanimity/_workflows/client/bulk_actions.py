@@ -17,24 +17,25 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
-from .._base.arguments import checked_text
-from .._base.formatting import count_of
-from .._base.times import utc_time
-from .._base.workflow_names import WORKFLOW_KEY, store_name
-from .._coordination.attempts import ANSWER_KEY
-from .._engine import CANCEL_TOPIC, RERUN_KEY, RETRY_TOPIC, RunHistory
-from .._exceptions import InvalidRequest
-from .._runtime.cleanup import run_to_completion
-from .errors import CANCELLED_TYPE
-from .legacy import outcome_of
-from .listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter, summary_of
-from .repairs import cause_of
+from ..._base.arguments import checked_text
+from ..._base.formatting import count_of
+from ..._base.module_names import keep_module_name
+from ..._base.times import utc_time
+from ..._base.workflow_names import WORKFLOW_KEY, store_name
+from ..._coordination.transactions.retry_attempts import ANSWER_KEY
+from ..._engine import CANCEL_TOPIC, RERUN_KEY, RETRY_TOPIC, RunHistory
+from ..._exceptions import InvalidRequest
+from ..._runtime.cleanup import run_to_completion
+from ..errors import CANCELLED_TYPE
+from .failure_groups import cause_of
+from .legacy_runs import outcome_of
 from .reruns import Answers, find_link, finished_run, note_on_cleanup, plan_of, rerun
+from .run_listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter, summary_of
 
 if TYPE_CHECKING:
-    from .._coordination.internals import Internals
-    from .._history.records import CoordinationRecord
-    from .runtime import Workflows
+    from ..._coordination.internals import Internals
+    from ..._observe.history.records import CoordinationRecord
+    from ..worker.service_workflows import Workflows
 
 __all__ = [
     "BulkResult",
@@ -514,3 +515,6 @@ async def was_ended_on_purpose(internals: Internals, run: CoordinationRecord) ->
     # The runs of earlier releases may have no history.
     error = (await outcome_of(internals.describe, run)).get("error", {})
     return run.code == "transaction.aborted.requested" or error.get("type") == CANCELLED_TYPE
+
+
+keep_module_name(__name__)

@@ -9,9 +9,10 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from .._base.times import utc_time
-from .._coordination.internals import Internals
-from .._engine import (
+from ..._base.module_names import keep_module_name
+from ..._base.times import utc_time
+from ..._coordination.internals import Internals
+from ..._engine import (
     COMPACT_TOPIC,
     KEYS_PREFIX,
     QUEUE_WORKFLOW,
@@ -19,14 +20,14 @@ from .._engine import (
     schedule_id,
     schedule_in,
 )
-from .._views.model import Facts, State, Table, View
-from .._views.viewed import Viewed
-from .listing import list_rows, read_runs, run_filter
+from ..._views.model import Facts, State, Table, View
+from ..._views.viewed import Viewed
+from .run_listing import list_rows, read_runs, run_filter
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .._history.reader import HistoryReader
-    from .runtime import Workflows
+    from ..._coordination.service import ServiceCore
+    from ..._observe.history.reader import HistoryReader
+    from ..worker.service_workflows import Workflows
 
 __all__ = [
     "STALL_CHECK_SECONDS",
@@ -329,3 +330,6 @@ async def wake_for_test(workflows: Workflows) -> None:
     rows += [it async for it in list_rows(service, run_filter(None, "queued", None)) if it["due"]]
     for row in rows:
         await workflows.send(row["id"], COMPACT_TOPIC, None, None)
+
+
+keep_module_name(__name__)

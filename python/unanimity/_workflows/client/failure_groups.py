@@ -10,13 +10,13 @@ from hashlib import sha256
 from time import time
 from typing import Any, NamedTuple
 
-from .._coordination.attempts import ANSWER_KEY, attempt_id
-from .._coordination.internals import Internals
-from .._engine import WORKFLOW_KEY, Coordinator
-from .._runtime.portions import taken
-from .errors import CANCELLED_TYPE
-from .listing import WorkflowSummary
+from ..._coordination.internals import Internals
+from ..._coordination.transactions.retry_attempts import ANSWER_KEY, attempt_id
+from ..._engine import WORKFLOW_KEY, Coordinator
+from ..._runtime.portions import taken
+from ..errors import CANCELLED_TYPE
 from .reruns import link_id
+from .run_listing import WorkflowSummary
 
 __all__ = ["Rerun", "cause_of", "count_repaired", "is_failure", "latest_reruns"]
 

@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from .._base.workflow_names import WORKFLOW_KEY
-from .._engine import OPTIONS_KEY, RERUN_KEY, RunHistory, values_from_json, values_to_json
-from .._exceptions import InvalidRequest
+from ..._base.workflow_names import WORKFLOW_KEY
+from ..._engine import OPTIONS_KEY, RERUN_KEY, RunHistory, values_from_json, values_to_json
+from ..._exceptions import InvalidRequest
 
 if TYPE_CHECKING:
-    from .._history.records import CoordinationRecord
+    from ..._observe.history.records import CoordinationRecord
 
 __all__ = ["HEADER", "RecordedRun", "line_of", "read_histories"]
 

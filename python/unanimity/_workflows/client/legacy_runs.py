@@ -16,15 +16,15 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from .._base.workflow_names import RUN_KEY, WORKFLOW_KEY
-from .._coordination.attempts import ANSWER_KEY, attempt_id
-from .._engine import HISTORY_KEY, RETRY_TOPIC, Policy, RunHistory
-from .._types import CoordinationType, TransactionState
-from .definitions import may_have_compensation
-from .errors import CANCELLED_TYPE, StepFailed, WorkflowCancelled
+from ..._base.workflow_names import RUN_KEY, WORKFLOW_KEY
+from ..._coordination.transactions.retry_attempts import ANSWER_KEY, attempt_id
+from ..._engine import HISTORY_KEY, RETRY_TOPIC, Policy, RunHistory
+from ..._types import CoordinationType, TransactionState
+from ..declarations.decorators import may_have_compensation
+from ..errors import CANCELLED_TYPE, StepFailed, WorkflowCancelled
 
 if TYPE_CHECKING:
-    from .._history.records import CoordinationRecord
+    from ..._observe.history.records import CoordinationRecord
 
 __all__ = ["SUPERSEDED", "Describe", "committed_at", "convert", "history_of", "outcome_of"]
 

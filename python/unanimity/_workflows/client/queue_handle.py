@@ -8,16 +8,17 @@ from datetime import timedelta
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from .._base.arguments import NAME_MAX, checked_text
-from .._base.users import user_name
-from .._engine import queue_id, queue_in
-from .._exceptions import ConfigError, InvalidRequest
-from .dispatchers import QueueSummary, list_queues, queue_of
-from .queues import Queue
-from .step_queues import step_queues_of
+from ..._base.arguments import NAME_MAX, checked_text
+from ..._base.module_names import keep_module_name
+from ..._base.users import user_name
+from ..._engine import queue_id, queue_in
+from ..._exceptions import ConfigError, InvalidRequest
+from ..declarations.queues import Queue
+from ..declarations.step_queues import step_queues_of
+from .dispatcher_listing import QueueSummary, list_queues, queue_of
 
 if TYPE_CHECKING:
-    from .runtime import Workflows
+    from ..worker.service_workflows import Workflows
 
 __all__ = ["QueueHandle"]
 
@@ -141,3 +142,6 @@ class QueueHandle:
 
     def __repr__(self) -> str:
         return f"QueueHandle({self.name!r})"
+
+
+keep_module_name(__name__)

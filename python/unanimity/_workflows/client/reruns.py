@@ -14,12 +14,13 @@ from hashlib import sha256
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from .._base.arguments import NAME_MAX, checked_text
-from .._base.log import logger
-from .._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, WORKFLOW_KEY
-from .._coordination.attempts import ANSWER_KEY, Attempts, attempt_id
-from .._coordination.internals import TransactionInternals
-from .._engine import (
+from ..._base.arguments import NAME_MAX, checked_text
+from ..._base.log import logger
+from ..._base.module_names import keep_module_name
+from ..._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, WORKFLOW_KEY
+from ..._coordination.internals import TransactionInternals
+from ..._coordination.transactions.retry_attempts import ANSWER_KEY, Attempts, attempt_id
+from ..._engine import (
     INCARNATION_KEY,
     LABELS_KEY,
     OPTIONS_KEY,
@@ -28,16 +29,16 @@ from .._engine import (
     children_in,
     plan_rerun,
 )
-from .._exceptions import InvalidRequest
-from .._views.model import Facts, Table, View
-from .._views.viewed import Printed
-from .identity import id_of_rerun
-from .inbox import checked_new_id
-from .legacy import Describe, outcome_of
+from ..._exceptions import InvalidRequest
+from ..._views.model import Facts, Table, View
+from ..._views.viewed import Printed
+from ..declarations.transaction_operations import checked_new_id
+from ..replay.run_identity import id_of_rerun
+from .legacy_runs import Describe, outcome_of
 
 if TYPE_CHECKING:
-    from .._history.records import CoordinationRecord
-    from .runtime import Workflows
+    from ..._observe.history.records import CoordinationRecord
+    from ..worker.service_workflows import Workflows
 
 __all__ = [
     "Answers",
@@ -344,3 +345,6 @@ async def rerun(
         # Another caller may still be recording the run.
         await workflows.internals.end_of(link.coordination_id)
     return {"id": answer["id"], "cleanup": answer.get("cleanup", [])}, not tries.is_committed
+
+
+keep_module_name(__name__)

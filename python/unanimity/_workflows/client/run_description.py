@@ -14,13 +14,14 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from .._base.forks import cached_property
-from .._base.formatting import count_of, duration
-from .._base.times import utc_time, utc_time_or_none
-from .._base.workflow_names import NOBODY, is_asleep
-from .._coordination.attempts import ANSWER_KEY
-from .._coordination.internals import Internals
-from .._engine import (
+from ..._base.forks import cached_property
+from ..._base.formatting import count_of, duration
+from ..._base.module_names import keep_module_name
+from ..._base.times import utc_time, utc_time_or_none
+from ..._base.workflow_names import NOBODY, is_asleep
+from ..._coordination.internals import Internals
+from ..._coordination.transactions.retry_attempts import ANSWER_KEY
+from ..._engine import (
     KEYS_PREFIX,
     RERUN_KEY,
     RESUMPTION_TOPIC,
@@ -29,23 +30,23 @@ from .._engine import (
     position_in_queue,
     queue_id,
 )
-from .._history.records import CoordinationRecord
-from .._values.credentials import secrets_in_value
-from .._views.data import as_json
-from .._views.masked import masked
-from .._views.model import Code, Facts, Lane, Lanes, Section, Span, State, Table, View
-from .._views.shortened import shortened
-from .._views.viewed import Drawn
-from .closure_fingerprints import without_fingerprint
-from .legacy import Describe, history_of
-from .listing import Roster, read_roster, summary_of
-from .remote import named_arguments
+from ..._observe.history.records import CoordinationRecord
+from ..._values.masking.credentials import secrets_in_value
+from ..._views.data import as_json
+from ..._views.masked import masked
+from ..._views.model import Code, Facts, Lane, Lanes, Section, Span, State, Table, View
+from ..._views.shortened import shortened
+from ..._views.viewed import Drawn
+from ..declarations.remote_workflows import named_arguments
+from ..replay.inline_step_fingerprints import without_fingerprint
+from .legacy_runs import Describe, history_of
 from .reruns import find_link
+from .run_listing import Roster, read_roster, summary_of
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .._engine import RecordedCall
-    from .._history.reader import HistoryReader
+    from ..._coordination.service import ServiceCore
+    from ..._engine import RecordedCall
+    from ..._observe.history.reader import HistoryReader
 
 __all__ = [
     "WorkflowDescription",
@@ -611,3 +612,6 @@ def _step_of(
     )
     step.__dict__["_recorded"] = call, of_calls
     return step
+
+
+keep_module_name(__name__)

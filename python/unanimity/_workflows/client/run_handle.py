@@ -9,26 +9,27 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast, overload
 
-from .._base.timeouts import with_timeout
-from .._engine import RETRY_TOPIC
-from .._exceptions import InvalidRequest, TransactionFailed, UnanimityError
-from .._types import CoordinationResult, Outcome
-from .._values.hints import ANY
-from .._values.recording import WORKFLOWS
-from .._values.tracebacks import attach_traceback
-from . import streams
-from .causes import PAUSE_SECONDS, is_journal_outage
-from .description import WorkflowDescription, describe_in
-from .errors import WorkflowCancelled
-from .legacy import outcome_of
+from ..._base.module_names import keep_module_name
+from ..._base.timeouts import with_timeout
+from ..._engine import RETRY_TOPIC
+from ..._exceptions import InvalidRequest, TransactionFailed, UnanimityError
+from ..._types import CoordinationResult, Outcome
+from ..._values.recording import WORKFLOWS
+from ..._values.tracebacks import attach_traceback
+from ..._values.type_hints.hints import ANY
+from ..declarations import streams
+from ..declarations.streams import StreamItem
+from ..errors import WorkflowCancelled
+from ..replay.error_policy import PAUSE_SECONDS, is_journal_outage
+from ..replay.recorded_values import error_from_record
+from .legacy_runs import outcome_of
 from .reruns import Answers, RerunPlan, finished_run, plan_of, rerun
-from .streams import StreamItem
-from .values import error_from_record
+from .run_description import WorkflowDescription, describe_in
 
 if TYPE_CHECKING:
-    from .._history.records import CoordinationRecord
-    from .definitions import WorkflowFunction
-    from .runtime import Workflows
+    from ..._observe.history.records import CoordinationRecord
+    from ..declarations.decorators import WorkflowFunction
+    from ..worker.service_workflows import Workflows
 
 __all__ = ["Bursts", "Mistakes", "WorkflowRun"]
 
@@ -335,3 +336,6 @@ class Mistakes:
             return result
         finally:
             ended.cancel()
+
+
+keep_module_name(__name__)

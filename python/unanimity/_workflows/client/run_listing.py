@@ -8,25 +8,26 @@ from datetime import datetime, timedelta
 from time import time
 from typing import TYPE_CHECKING, Any
 
-from .._base.times import utc_time
-from .._base.workflow_names import (
+from ..._base.module_names import keep_module_name
+from ..._base.times import utc_time
+from ..._base.workflow_names import (
     DISPATCHERS,
     activity_of,
     is_asleep,
     is_dispatcher,
     store_name,
 )
-from .._coordination.internals import Internals
-from .._engine import REGISTRY_ID, workflows_by_roster
-from .._exceptions import InvalidRequest
-from .._history.census import OPEN_STATES, OWNED_STATES, RUN_STATES, state_of
-from .._runtime.portions import taken
-from .._views.model import State, Table
-from .run_options import checked_labels
+from ..._coordination.internals import Internals
+from ..._engine import REGISTRY_ID, workflows_by_roster
+from ..._exceptions import InvalidRequest
+from ..._observe.history.census import OPEN_STATES, OWNED_STATES, RUN_STATES, state_of
+from ..._runtime.portions import taken
+from ..._views.model import State, Table
+from ..declarations.run_options import checked_labels
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .._history.reader import HistoryReader
+    from ..._coordination.service import ServiceCore
+    from ..._observe.history.reader import HistoryReader
 
 __all__ = [
     "OPEN_STATES",
@@ -256,3 +257,6 @@ def needs_process(row: Mapping[str, Any]) -> bool:
 def no_process_has(workflow: str) -> str:
     """Return the reason why the runs of a workflow are not making progress."""
     return f"no live process has the workflow '{workflow}'"
+
+
+keep_module_name(__name__)

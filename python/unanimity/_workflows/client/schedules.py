@@ -6,22 +6,23 @@ import json
 from datetime import datetime, timezone, tzinfo
 from typing import TYPE_CHECKING, Any
 
-from .._base.arguments import NAME_MAX, brief, checked_text
-from .._base.log import logger
-from .._engine import schedule_id
-from .._exceptions import InvalidRequest
-from .._values.annotations import signature_of
-from .dispatchers import ScheduleSummary, note_stall, read_schedule
-from .handle import WorkflowRun
-from .inbox import checked_id
-from .legacy_messages import is_older_release_running
-from .queues import micros_of
-from .time_parameter import check_not_an_option
-from .values import REMOTE_TIME
+from ..._base.arguments import NAME_MAX, brief, checked_text
+from ..._base.log import logger
+from ..._base.module_names import keep_module_name
+from ..._engine import schedule_id
+from ..._exceptions import InvalidRequest
+from ..._values.type_hints.annotations import signature_of
+from ..declarations.queues import micros_of
+from ..declarations.transaction_operations import checked_id
+from ..replay.legacy_messages import is_older_release_running
+from ..replay.recorded_values import REMOTE_TIME
+from ..replay.time_parameter import check_not_an_option
+from .dispatcher_listing import ScheduleSummary, note_stall, read_schedule
+from .run_handle import WorkflowRun
 
 if TYPE_CHECKING:
-    from .definitions import WorkflowFunction
-    from .runtime import Workflows
+    from ..declarations.decorators import WorkflowFunction
+    from ..worker.service_workflows import Workflows
 
 __all__ = ["Schedule", "change", "check_unambiguous", "define", "times_of"]
 
@@ -203,3 +204,6 @@ def _bind(
         return first.name if first else None, workflow.shape.bind(args, kwargs, workflow.name)
     except TypeError as problem:
         raise InvalidRequest(f"cannot schedule {workflow.name}(): {problem}; {hint}") from None
+
+
+keep_module_name(__name__)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
 
 if TYPE_CHECKING:
-    from .handle import WorkflowRun
+    from .run_handle import WorkflowRun
 _P = ParamSpec("_P")
 _A = TypeVar("_A")
 _B = TypeVar("_B")

@@ -9,19 +9,19 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from .._base.workflow_names import RUN_KEY, call_in
-from .._coordination.internals import Internals
-from .._engine import RunHistory
-from .._exceptions import InvalidRequest
-from .._history.records import CoordinationRecord
-from .._types import CoordinationResult, TransactionState
-from .causes import PAUSE_SECONDS
-from .closure_fingerprints import without_fingerprint
+from ..._base.workflow_names import RUN_KEY, call_in
+from ..._coordination.internals import Internals
+from ..._engine import RunHistory
+from ..._exceptions import InvalidRequest
+from ..._observe.history.records import CoordinationRecord
+from ..._types import CoordinationResult, TransactionState
+from ..replay.error_policy import PAUSE_SECONDS
+from ..replay.inline_step_fingerprints import without_fingerprint
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .._engine import RecordedCall
-    from .._history.reader import HistoryReader
+    from ..._coordination.service import ServiceCore
+    from ..._engine import RecordedCall
+    from ..._observe.history.reader import HistoryReader
 
 __all__ = ["describe_or_step", "resolve_step", "result_of_step", "step_in", "wait_for_step"]
 

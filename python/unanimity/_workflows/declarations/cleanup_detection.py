@@ -17,9 +17,9 @@ from inspect import getattr_static
 from types import CodeType, CoroutineType, FunctionType, GeneratorType, MethodType
 from typing import Any
 
-from .._values.declarations import definition_of, free_variables, parsed
-from .definitions import Decorated, WorkflowFunction
-from .fingerprint import nested_code
+from ..._values.type_hints.declarations import definition_of, free_variables, parsed
+from ..replay.code_fingerprints import nested_code
+from .decorators import Decorated, WorkflowFunction
 
 __all__ = ["has_cleanup", "task_has_cleanup"]
 
@@ -28,6 +28,7 @@ _INERT = (
     *(abs, bool, dict, enumerate, float, int, isinstance, len, list, print, range, repr, round),
     *(set, str, sum, tuple, zip, list.append, asyncio.sleep, timedelta),
 )
+_MACHINERY = ("unanimity._workflows.", "asyncio.")
 _DURABLE = ("unanimity.durable", "unanimity.sync.durable")
 # These await their leading arguments: all of them, or so many.
 _AWAITING = ((asyncio.gather, None), (asyncio.wait_for, 1))
@@ -58,7 +59,7 @@ def task_has_cleanup(task: asyncio.Task[Any]) -> bool:
             frame, waiting = waiting.cr_frame, waiting.cr_await
         else:
             frame, waiting = waiting.gi_frame, waiting.gi_yieldfrom
-        if frame is None or frame.f_globals.get("__package__") in (__package__, "asyncio"):
+        if frame is None or f"{frame.f_globals.get('__package__')}.".startswith(_MACHINERY):
             continue
         if (tree := parsed(frame.f_code, frame.f_code.co_filename)) is None:
             return True

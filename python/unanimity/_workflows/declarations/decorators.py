@@ -32,27 +32,28 @@ from typing import (
     overload,
 )
 
-from .._base.arguments import brief
-from .._base.forks import cached_property
-from .._base.workflow_names import store_name
-from .._engine import LABELS_KEY, OPTIONS_KEY, Policy
-from .._exceptions import ConfigError, InvalidRequest, InvalidUse
-from .._runtime.bridge import in_step_thread
-from .._stores import is_async
-from .._values import module_of
-from .._values.annotations import signature_of
-from .._values.binder import CallForm
-from . import retries
-from .fingerprint import fingerprint
-from .inbox import checked_id
+from ..._base.arguments import brief
+from ..._base.forks import cached_property
+from ..._base.module_names import keep_module_name
+from ..._base.workflow_names import store_name
+from ..._engine import LABELS_KEY, OPTIONS_KEY, Policy
+from ..._exceptions import ConfigError, InvalidRequest, InvalidUse
+from ..._runtime.bridge import in_step_thread
+from ..._stores import is_async
+from ..._values import module_of
+from ..._values.type_hints.annotations import signature_of
+from ..._values.type_hints.argument_binding import CallForm
+from ..replay.code_fingerprints import fingerprint
+from ..replay.context_variables import IS_DYNAMIC_TOOL, unrecorded
+from ..replay.recorded_values import Shape
+from ..replay.run_state import Run, run_here
+from ..replay.thread_guard import calling_attempt, check_thread, watch_threads
+from . import retry_policy
 from .queues import Queue, check_queue_use, digest_of_key
-from .retries import Backoff
-from .run import Run, run_here
+from .retry_policy import Backoff
 from .run_options import NO_OPTIONS, RunOptions, check_step_queue, checked_labels
 from .step_binding import BINDING_PATCH, bind, bind_step, class_of, is_called_on_object, location_of
-from .threads import calling_attempt, check_thread, watch_threads
-from .values import Shape
-from .variables import IS_DYNAMIC_TOOL, unrecorded
+from .transaction_operations import checked_id
 
 if TYPE_CHECKING:
     from .transactions import TransactionFunction
@@ -179,7 +180,7 @@ def may_have_compensation(name: str, scope: str, workflow: str) -> bool:
 def policy_of(step: Registered, location: str | None = None) -> Policy:
     """Describe a step or a transaction function for the state machine."""
     options, limit = step.options, step.options.max_retries
-    backoff, compensation = options.backoff or retries.DEFAULT_BACKOFF, options.compensation
+    backoff, compensation = options.backoff or retry_policy.DEFAULT_BACKOFF, options.compensation
     return Policy(
         step.name,
         step.module if location is None else f"{step.module}@{location}",
@@ -632,3 +633,6 @@ def _error_classes(given: Any, option: str) -> tuple[type[BaseException], ...]:
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
         raise ConfigError(f"{option} must be a tuple of exception classes, got {given!r}")
     return kinds
+
+
+keep_module_name(__name__)

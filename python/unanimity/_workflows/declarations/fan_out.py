@@ -9,23 +9,24 @@ from inspect import isawaitable
 from itertools import groupby
 from typing import Any, Generic, TypeVar, cast
 
-from .._base.arguments import NAME_MAX, TEXT_MAX
-from .._base.contexts import contextmanager
-from .._engine import values_to_json
-from .._exceptions import InvalidUse, UnanimityError
-from .._values.capture import Arguments
-from .causes import is_journal_outage, is_mistake
-from .closure_fingerprints import digest_of
-from .closures import call_closure
-from .definitions import StepFunction, StepOptions, WorkflowFunction
-from .identity import is_part_of
-from .retries import RetryAfter
-from .run import Collected, current_run
-from .texts import limited_text
+from ..._base.arguments import NAME_MAX, TEXT_MAX
+from ..._base.contexts import contextmanager
+from ..._base.module_names import keep_module_name
+from ..._engine import values_to_json
+from ..._exceptions import InvalidUse, UnanimityError
+from ..._values.capture import Arguments
+from ..replay.context_variables import CURRENT_TASK
+from ..replay.error_policy import is_journal_outage, is_mistake
+from ..replay.inline_step_fingerprints import digest_of
+from ..replay.recorded_values import plain
+from ..replay.run_identity import is_part_of
+from ..replay.run_state import Collected, current_run
+from ..replay.sync_thread import awaited
+from .decorators import StepFunction, StepOptions, WorkflowFunction
+from .inline_steps import call_closure
+from .retry_policy import RetryAfter
+from .string_limits import limited_text
 from .transactions import TransactionFunction
-from .turns import awaited
-from .values import plain
-from .variables import CURRENT_TASK
 
 __all__ = ["ChildRun", "calls_for", "child_call", "map_calls", "start_child"]
 
@@ -243,3 +244,6 @@ async def start_child(call: _Call) -> ChildRun[Any]:
         task.cancel()
         raise
     return child
+
+
+keep_module_name(__name__)

@@ -6,15 +6,15 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from .._base.log import logger
-from .._engine import digest_of_call
-from .._exceptions import InvalidUse
-from .._stores import is_async
-from .closure_fingerprints import LongValues, arguments_with, fingerprint_of
-from .definitions import StepFunction, StepOptions, checked_name, for_call, policy_of
+from ..._base.log import logger
+from ..._engine import digest_of_call
+from ..._exceptions import InvalidUse
+from ..._stores import is_async
+from ..replay.inline_step_fingerprints import LongValues, arguments_with, fingerprint_of
+from ..replay.recorded_values import Shape
+from ..replay.run_state import Run, current_run
+from .decorators import StepFunction, StepOptions, checked_name, for_call, policy_of
 from .queues import check_queue_use
-from .run import Run, current_run
-from .values import Shape
 
 __all__ = ["call_closure", "call_function"]
 

@@ -8,9 +8,10 @@ from datetime import timedelta
 from hashlib import sha256
 from typing import Any
 
-from .._base.arguments import brief
-from .._exceptions import ConfigError, InvalidRequest, UnanimityError
-from .._values.tags import untagged
+from ..._base.arguments import brief
+from ..._base.module_names import keep_module_name
+from ..._exceptions import ConfigError, InvalidRequest, UnanimityError
+from ..._values.tags import untagged
 
 __all__ = ["Queue", "check_queue_use", "digest_of_key", "micros_of"]
 
@@ -132,3 +133,6 @@ def digest_of_key(name: str, key: str, arguments: dict[str, Any]) -> str:
             f"the argument {key} of {name}() cannot be a key ({problem}); use a string or a number"
         ) from None
     return sha256(text.encode()).hexdigest()[:24]
+
+
+keep_module_name(__name__)

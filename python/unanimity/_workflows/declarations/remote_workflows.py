@@ -10,14 +10,14 @@ import json
 from dataclasses import replace
 from typing import Any
 
-from .._base.log import logger
-from .._base.workflow_names import DISPATCHERS
-from .._engine import REMOTE_ARGUMENTS, RunHistory
-from .._exceptions import ConfigError, InvalidRequest, InvalidUse
-from .definitions import WorkflowFunction
+from ..._base.log import logger
+from ..._base.workflow_names import DISPATCHERS
+from ..._engine import REMOTE_ARGUMENTS, RunHistory
+from ..._exceptions import ConfigError, InvalidRequest, InvalidUse
+from ..replay.recorded_values import REMOTE_TIME, Shape, is_same, plain
+from .decorators import WorkflowFunction
 from .queues import Queue
 from .run_options import RunOptions
-from .values import REMOTE_TIME, Shape, is_same, plain
 
 __all__ = [
     "RemoteWorkflow",

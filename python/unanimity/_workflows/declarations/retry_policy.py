@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from datetime import timedelta
 from math import isfinite
 
-from .._base.error_groups import members_of
-from .._exceptions import ConfigError
+from ..._base.error_groups import members_of
+from ..._base.module_names import keep_module_name
+from ..._exceptions import ConfigError
 
 __all__ = ["DEFAULT_BACKOFF", "Backoff", "RetryAfter", "requested_delay"]
 
@@ -85,3 +86,6 @@ class RetryAfter(Exception):
 def requested_delay(error: BaseException) -> float | None:
     """Return the delay of a `RetryAfter`, or the longest one in a group. None if there is none."""
     return max((it.seconds for it in members_of(error) if isinstance(it, RetryAfter)), default=None)
+
+
+keep_module_name(__name__)

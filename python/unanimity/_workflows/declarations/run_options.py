@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from .._base.arguments import checked_text
-from .._engine import KEYS_PREFIX
-from .._exceptions import ConfigError, InvalidRequest, InvalidUse
+from ..._base.arguments import checked_text
+from ..._engine import KEYS_PREFIX
+from ..._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .queues import Queue, check_queue_use, digest_of_key, micros_of
 
 __all__ = ["NO_OPTIONS", "RunOptions", "check_step_queue", "checked_labels"]

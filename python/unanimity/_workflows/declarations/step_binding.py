@@ -15,13 +15,13 @@ from inspect import getattr_static, isfunction, unwrap
 from types import MethodType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._exceptions import InvalidUse
-from .._stores import is_async
-from .._values.annotations import signature_of
-from .._values.declarations import free_variables
+from ..._exceptions import InvalidUse
+from ..._stores import is_async
+from ..._values.type_hints.annotations import signature_of
+from ..._values.type_hints.declarations import free_variables
 
 if TYPE_CHECKING:
-    from .definitions import WorkflowFunction
+    from .decorators import WorkflowFunction
 
 __all__ = [
     "BINDING_PATCH",

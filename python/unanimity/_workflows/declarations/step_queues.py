@@ -10,9 +10,9 @@ from inspect import getattr_static
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
-from .._values.declarations import free_variables
-from .definitions import StepFunction, WorkflowFunction
-from .fingerprint import nested_code
+from ..._values.type_hints.declarations import free_variables
+from ..replay.code_fingerprints import nested_code
+from .decorators import StepFunction, WorkflowFunction
 from .queues import Queue
 
 __all__ = ["step_queues_of"]

@@ -13,17 +13,18 @@ from collections.abc import AsyncIterator, Awaitable, Generator
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
-from .._base.arguments import checked_text
-from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
-from .._values.hints import hint_of
-from .._values.recording import UnknownClass, WrongMessage, read_message
-from .causes import PAUSE_SECONDS, is_journal_outage
-from .run import run_here
-from .values import plain
-from .variables import CURRENT_TASK, IS_UNRECORDED
+from ..._base.arguments import checked_text
+from ..._base.module_names import keep_module_name
+from ..._exceptions import InvalidRequest, InvalidUse, UnanimityError
+from ..._values.recording import UnknownClass, WrongMessage, read_message
+from ..._values.type_hints.hints import hint_of
+from ..replay.context_variables import CURRENT_TASK, IS_UNRECORDED
+from ..replay.error_policy import PAUSE_SECONDS, is_journal_outage
+from ..replay.recorded_values import plain
+from ..replay.run_state import run_here
 
 if TYPE_CHECKING:
-    from .runtime import Workflows
+    from ..worker.service_workflows import Workflows
 
 __all__ = ["StreamItem", "follow", "latest", "publish"]
 
@@ -199,3 +200,6 @@ async def _has_ended(reader: _Reader) -> bool:
     if record is None or record._run is None:
         raise InvalidRequest(f"there is no run '{reader.run_id}'", code="request.not_found")
     return record.completed_at is not None and not record._run["is_recorded"]
+
+
+keep_module_name(__name__)

@@ -5,9 +5,9 @@ Invariant: a run that an earlier release has recorded with a longer string still
 
 from __future__ import annotations
 
-from .._base.arguments import TEXT_MAX, checked_text
-from .._exceptions import InvalidRequest, InvalidUse
-from .run import run_here
+from ..._base.arguments import TEXT_MAX, checked_text
+from ..._exceptions import InvalidRequest, InvalidUse
+from ..replay.run_state import run_here
 
 __all__ = ["limited_text"]
 

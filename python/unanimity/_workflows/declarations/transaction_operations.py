@@ -11,11 +11,12 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 from weakref import proxy
 
-from .._base.arguments import NAME_MAX, checked_text
-from .._base.workflow_names import INBOX_STORE
-from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, check_request
-from .._exceptions import InvalidRequest
-from .._stores import (
+from ..._base.arguments import NAME_MAX, checked_text
+from ..._base.module_names import keep_module_name
+from ..._base.workflow_names import INBOX_STORE
+from ..._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, check_request
+from ..._exceptions import InvalidRequest
+from ..._stores import (
     AbortResult,
     CommitResult,
     IStorageStore,
@@ -24,14 +25,14 @@ from .._stores import (
     PrepareRequest,
     PrepareResult,
 )
-from .._types import CoordinationRequest, CoordinationType
-from .legacy_messages import forward
-from .texts import limited_text
-from .values import is_same, plain
+from ..._types import CoordinationRequest, CoordinationType
+from ..replay.legacy_messages import forward
+from ..replay.recorded_values import is_same, plain
+from .string_limits import limited_text
 
 if TYPE_CHECKING:
-    from .definitions import WorkflowFunction
-    from .runtime import Workflows
+    from ..worker.service_workflows import Workflows
+    from .decorators import WorkflowFunction
 
 __all__ = ["Inbox", "checked_id", "checked_new_id", "operation_to_send", "operation_to_start"]
 
@@ -174,3 +175,6 @@ def operation_to_send(
     fields = {"run": checked_text(run_id, "run_id"), "topic": topic}
     more = {"value": plain(value, "the message"), "message_id": id}
     return Inbox.store_name, "send", {**fields, **more}
+
+
+keep_module_name(__name__)

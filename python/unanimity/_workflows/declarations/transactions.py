@@ -15,22 +15,26 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 from uuid import UUID
 
-from .._base.forks import cached_property
-from .._base.workflow_names import INBOX_STORE
-from .._engine import Policy
-from .._exceptions import InvalidRequest, InvalidUse
-from .._stores import is_async
-from .._stores.names import name_in, offered_by
-from .._stores.operations import add_to
-from .._types import CoordinationRequest, CoordinationType
-from .._values.annotations import signature_of
-from .._values.binder import CallForm
-from .._values.hints import ANY
-from .._values.operation_id import OperationId
-from .._values.recording import WORKFLOWS
-from .._values.tags import untagged
-from .._values.untyped import as_earlier_releases, for_stores
-from .definitions import (
+from ..._base.forks import cached_property
+from ..._base.module_names import keep_module_name
+from ..._base.workflow_names import INBOX_STORE
+from ..._engine import Policy
+from ..._exceptions import InvalidRequest, InvalidUse
+from ..._stores import is_async
+from ..._stores.names import name_in, offered_by
+from ..._stores.operations import add_to
+from ..._types import CoordinationRequest, CoordinationType
+from ..._values.operation_id import OperationId
+from ..._values.recording import WORKFLOWS
+from ..._values.tags import untagged
+from ..._values.type_hints.annotations import signature_of
+from ..._values.type_hints.argument_binding import CallForm
+from ..._values.type_hints.hints import ANY
+from ..._values.untyped import as_earlier_releases, for_stores
+from ..replay.recorded_values import Shape, is_same
+from ..replay.run_state import Run, current_run, run_here
+from ..replay.sync_thread import awaited, is_plain
+from .decorators import (
     Decorated,
     StepOptions,
     check_compensation,
@@ -43,8 +47,6 @@ from .definitions import (
     register,
     scope_of,
 )
-from .inbox import operation_to_send, operation_to_start
-from .run import Run, current_run, run_here
 from .step_binding import (
     BINDING_PATCH,
     as_function,
@@ -53,12 +55,11 @@ from .step_binding import (
     is_adapted,
     is_called_on_object,
 )
-from .turns import awaited, is_plain
-from .values import Shape, is_same
+from .transaction_operations import operation_to_send, operation_to_start
 
 if TYPE_CHECKING:
-    from .._coordination.transaction import Transaction
-    from .definitions import WorkflowFunction
+    from ..._coordination.transactions.block import Transaction
+    from .decorators import WorkflowFunction
 
 __all__ = ["TransactionBlock", "TransactionFunction", "add_all", "taking_transaction"]
 
@@ -339,3 +340,6 @@ def taking_transaction(
         return await function(tx, *args, **kwargs)
 
     return call if is_async(function) else lambda tx: function(tx, *args, **kwargs)
+
+
+keep_module_name(__name__)

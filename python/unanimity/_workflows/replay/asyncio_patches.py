@@ -13,12 +13,12 @@ from traceback import walk_stack
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from .._base.log import logger
-from .._exceptions import InvalidUse
-from .._values.tracebacks import report_of
+from ..._base.log import logger
+from ..._exceptions import InvalidUse
+from ..._values.tracebacks import report_of
 
 if TYPE_CHECKING:
-    from .run import Run
+    from .run_state import Run
 
 __all__ = [
     "CREATES_TASK",

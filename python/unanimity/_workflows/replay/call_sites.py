@@ -15,11 +15,11 @@ from traceback import FrameSummary, extract_tb, walk_stack
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from .._values.declarations import parsed
-from .._values.tracebacks import location_in
+from ..._values.tracebacks import location_in
+from ..._values.type_hints.declarations import parsed
 
 if TYPE_CHECKING:
-    from .run import Run
+    from .run_state import Run
 
 __all__ = ["frames_at", "is_in_loop", "stack_at"]
 

@@ -15,7 +15,7 @@ from inspect import unwrap
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from .._values.declarations import free_variables
+from ..._values.type_hints.declarations import free_variables
 
 __all__ = ["fingerprint", "fingerprint_of_workflow", "is_same_definition", "nested_code"]
 

@@ -11,12 +11,12 @@ from collections.abc import Iterable, Iterator
 from contextvars import ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from .._base.contexts import contextmanager
+from ..._base.contexts import contextmanager
 
 if TYPE_CHECKING:
-    from .._engine import Task
-    from .._runtime.attempt import Attempt
-    from .runtime import Workflows
+    from ..._engine import Task
+    from ..._runtime.attempt import Attempt
+    from ..worker.service_workflows import Workflows
 
 __all__ = [
     "CURRENT_TASK",

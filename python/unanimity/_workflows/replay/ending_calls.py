@@ -10,8 +10,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
-from .._base.error_groups import members_of
-from .run import Call, Collected, Run
+from ..._base.error_groups import members_of
+from .run_state import Call, Collected, Run
 
 __all__ = ["ending_of"]
 

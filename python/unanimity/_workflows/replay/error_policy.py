@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Container
 from traceback import walk_tb
 
-from .._base.error_groups import members_of
-from .._base.outages import is_outage
-from .._coordination.attempts import COMMITTED_BEFORE, is_misuse
-from .._exceptions import ConfigError, InvalidUse, ServiceClosed, UnanimityError
-from .._runtime.attempt import is_loop_ending
+from ..._base.error_groups import members_of
+from ..._base.outages import is_outage
+from ..._coordination.transactions.retry_attempts import COMMITTED_BEFORE, is_misuse
+from ..._exceptions import ConfigError, InvalidUse, ServiceClosed, UnanimityError
+from ..._runtime.attempt import is_loop_ending
 
 __all__ = [
     "ABANDONED",

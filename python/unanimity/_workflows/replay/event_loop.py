@@ -21,8 +21,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 from weakref import WeakSet
 
-from .._base.log import logger
-from .._exceptions import InvalidUse
+from ..._base.log import logger
+from ..._exceptions import InvalidUse
 from .asyncio_patches import (
     CREATES_TASK,
     RunFuture,
@@ -35,7 +35,7 @@ from .asyncio_patches import (
 )
 
 if TYPE_CHECKING:
-    from .run import Run
+    from .run_state import Run
 
 __all__ = ["NeverIdle", "RunLoop", "RunTask", "Timers", "unwind"]
 

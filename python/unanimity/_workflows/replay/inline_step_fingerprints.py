@@ -20,9 +20,9 @@ from types import CodeType, FunctionType
 from typing import Any
 from uuid import UUID
 
-from .._values.declarations import free_variables
-from .._values.objects import attributes_of, fields_of
-from .fingerprint import nested_code
+from ..._values.kinds.objects import attributes_of, fields_of
+from ..._values.type_hints.declarations import free_variables
+from .code_fingerprints import nested_code
 
 __all__ = [
     "LongValues",

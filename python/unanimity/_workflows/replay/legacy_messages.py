@@ -11,13 +11,13 @@ from collections.abc import Mapping
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from .._base.workflow_names import INBOX_STORE, RUN_KEY
-from .._coordination.internals import Internals
-from .._exceptions import InvalidRequest
-from .._types import CoordinationRequest, CoordinationType, Outcome
+from ..._base.workflow_names import INBOX_STORE, RUN_KEY
+from ..._coordination.internals import Internals
+from ..._exceptions import InvalidRequest
+from ..._types import CoordinationRequest, CoordinationType, Outcome
 
 if TYPE_CHECKING:
-    from .runtime import Workflows
+    from ..worker.service_workflows import Workflows
 
 __all__ = ["forward", "is_older_release_running", "send_to_older_release"]
 

@@ -10,8 +10,8 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
-from .._base.workflow_names import waiting_words
-from .errors import ReplayMismatch
+from ..._base.workflow_names import waiting_words
+from ..errors import ReplayMismatch
 
 __all__ = ["RECEIVE_PATCH", "Mailbox", "Message"]
 

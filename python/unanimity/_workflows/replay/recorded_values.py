@@ -13,23 +13,23 @@ from inspect import Parameter
 from types import MethodType, UnionType
 from typing import Annotated, Any, get_origin
 
-from .._base.forks import cached_property
-from .._engine import REMOTE_ARGUMENTS, run_plan
-from .._exceptions import InvalidRequest
-from .._values import errors
-from .._values.annotations import signature_of
-from .._values.binder import Binder, CallForm, accepts_call, unmarked
-from .._values.compare import is_same
-from .._values.declarations import computed_defaults, may_alter_arguments
-from .._values.errors import record_of_error
-from .._values.hints import ANY, Hint, hint_of, hints_of
-from .._values.limits import BYTES_MAX, check_limits
-from .._values.plans import Plan, plan_of
-from .._values.recording import WORKFLOWS, recording, with_stable_sets
-from .._values.sets import has_unstable_sets
-from .._values.tags import SCALARS, untagged
-from .._values.untyped import as_earlier_releases
-from .errors import StepFailed
+from ..._base.forks import cached_property
+from ..._engine import REMOTE_ARGUMENTS, run_plan
+from ..._exceptions import InvalidRequest
+from ..._values import errors
+from ..._values.compare import is_same
+from ..._values.errors import record_of_error
+from ..._values.kinds.sets import has_unstable_sets
+from ..._values.limits import BYTES_MAX, check_limits
+from ..._values.plans import Plan, plan_of
+from ..._values.recording import WORKFLOWS, recording, with_stable_sets
+from ..._values.tags import SCALARS, untagged
+from ..._values.type_hints.annotations import signature_of
+from ..._values.type_hints.argument_binding import Binder, CallForm, accepts_call, unmarked
+from ..._values.type_hints.declarations import computed_defaults, may_alter_arguments
+from ..._values.type_hints.hints import ANY, Hint, hint_of, hints_of
+from ..._values.untyped import as_earlier_releases
+from ..errors import StepFailed
 from .time_parameter import check_not_an_option
 
 __all__ = [

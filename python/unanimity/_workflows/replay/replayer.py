@@ -15,18 +15,18 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .._values.credentials import masked_message
-from .._values.tracebacks import location_in, stack_text
+from ..._values.masking.credentials import masked_message
+from ..._values.tracebacks import location_in, stack_text
+from ..errors import ReplayMismatch
 from .asyncio_patches import OTHER_PIN, PINNED
 from .call_sites import stack_at
-from .causes import is_mistake
-from .errors import ReplayMismatch
+from .error_policy import is_mistake
 from .mailbox import RECEIVE_PATCH, Message
-from .run import Call, Run
-from .values import is_same
+from .recorded_values import is_same
+from .run_state import Call, Run
 
 if TYPE_CHECKING:
-    from .._engine import RecordedCall, RunHistory
+    from ..._engine import RecordedCall, RunHistory
 
 __all__ = ["ReplayAgain", "has_raised", "locate", "replay"]
 

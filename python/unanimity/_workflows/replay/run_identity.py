@@ -11,12 +11,12 @@ import re
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from .._base.workflow_names import RUN_KEY
-from .._engine import INCARNATION_KEY
+from ..._base.workflow_names import RUN_KEY
+from ..._engine import INCARNATION_KEY
 
 if TYPE_CHECKING:
-    from .._engine import Task
-    from .._history.records import CoordinationRecord
+    from ..._engine import Task
+    from ..._observe.history.records import CoordinationRecord
 
 __all__ = ["RunRandom", "id_of_rerun", "is_part_of", "marks_of"]
 

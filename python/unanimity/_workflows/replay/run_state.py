@@ -23,26 +23,26 @@ from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from zlib import crc32
 
-from .._base.forks import cached_property
-from .._base.log import logger
-from .._engine import CANCEL_TOPIC, CLEANUP_PATCH, RESUMPTION_TOPIC, Policy
-from .._exceptions import DeadlockDetected, InvalidUse
-from .._values.hints import hint_of
-from .._values.recording import UnknownClass, WrongMessage, read_message
+from ..._base.forks import cached_property
+from ..._base.log import logger
+from ..._engine import CANCEL_TOPIC, CLEANUP_PATCH, RESUMPTION_TOPIC, Policy
+from ..._exceptions import DeadlockDetected, InvalidUse
+from ..._values.recording import UnknownClass, WrongMessage, read_message
+from ..._values.type_hints.hints import hint_of
+from ..errors import ReplayMismatch, StepFailed, WorkflowCancelled
 from .asyncio_patches import IS_CLOSING, OWN_PIN, PINNED, close_abandoned
-from .closure_fingerprints import LongValues
-from .errors import ReplayMismatch, StepFailed, WorkflowCancelled
-from .identity import RunRandom, id_of_rerun
-from .loop import RunLoop, RunTask, Timers, unwind
+from .context_variables import Variables, current_variables, keep_from_steps
+from .event_loop import RunLoop, RunTask, Timers, unwind
+from .inline_step_fingerprints import LongValues
 from .mailbox import Mailbox, Message
-from .turns import BLOCKS, TURNS, run_in_turns
-from .values import error_from_record, record_of_error, unchecked_message
-from .variables import Variables, current_variables, keep_from_steps
+from .recorded_values import error_from_record, record_of_error, unchecked_message
+from .run_identity import RunRandom, id_of_rerun
+from .sync_thread import BLOCKS, TURNS, run_in_turns
 
 if TYPE_CHECKING:
     from threading import Thread
 
-    from .definitions import StepOptions, WorkflowFunction
+    from ..declarations.decorators import StepOptions, WorkflowFunction
 
 __all__ = ["SHARED_PRIMITIVE", "Call", "CallWork", "Collected", "Run", "current_run", "run_here"]
 

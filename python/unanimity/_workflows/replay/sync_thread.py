@@ -23,11 +23,11 @@ from threading import Event, Lock, Thread
 from traceback import clear_frames
 from typing import TYPE_CHECKING, Any
 
-from .._base.log import logger
-from .._exceptions import InvalidUse
+from ..._base.log import logger
+from ..._exceptions import InvalidUse
 
 if TYPE_CHECKING:
-    from .run import Run
+    from .run_state import Run
 
 __all__ = ["BLOCKS", "TURNS", "Leaving", "awaited", "is_plain", "run_in_turns"]
 

@@ -15,9 +15,9 @@ from threading import Thread, local
 from typing import Any
 from weakref import ref
 
-from .._runtime.attempt import CURRENT, Attempt
-from .run import Run, run_here
-from .variables import keep_from_steps
+from ..._runtime.attempt import CURRENT, Attempt
+from .context_variables import keep_from_steps
+from .run_state import Run, run_here
 
 __all__ = ["calling_attempt", "check_thread", "watch_threads"]
 

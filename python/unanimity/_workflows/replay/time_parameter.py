@@ -7,8 +7,8 @@ from datetime import date
 from functools import cache
 from inspect import Signature
 
-from .._base.log import logger
-from .._exceptions import InvalidRequest
+from ..._base.log import logger
+from ..._exceptions import InvalidRequest
 
 __all__ = ["check_not_an_option"]
 

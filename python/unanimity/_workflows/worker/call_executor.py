@@ -12,22 +12,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .._runtime.attempt import CURRENT
-from .._runtime.django_connections import await_like_request, uses_django
-from .causes import is_interruption
-from .children import work_on_child
-from .definitions import UNNAMED_MODULES, StepFunction, known_step, may_be_unimported
-from .failures import CallFailure
-from .step_binding import bind_step, object_at
-from .steps import attempt_step
+from ..._runtime.attempt import CURRENT
+from ..._runtime.django_connections import await_like_request, uses_django
+from ..declarations.decorators import UNNAMED_MODULES, StepFunction, known_step, may_be_unimported
+from ..declarations.step_binding import bind_step, object_at
+from ..replay.context_variables import CURRENT_TASK, RunningTask, set_variables
+from ..replay.error_policy import is_interruption
+from .child_runs import work_on_child
+from .failure_recording import CallFailure
+from .step_attempt import attempt_step
 from .transaction_attempts import work_on_transaction
-from .variables import CURRENT_TASK, RunningTask, set_variables
 
 if TYPE_CHECKING:
-    from .._engine import Task
-    from .definitions import WorkflowFunction
-    from .driver import Driver
-    from .runtime import Workflows
+    from ..._engine import Task
+    from ..declarations.decorators import WorkflowFunction
+    from .run_driver import Driver
+    from .service_workflows import Workflows
 
 __all__ = ["CallExecutor"]
 

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from .._base.workflow_names import WORKFLOW_KEY
-from .._engine import CALL_KEY, CANCEL_TOPIC, RERUN_KEY
-from .._exceptions import InvalidRequest
-from .._types import Outcome
-from .causes import ABANDONED, id_is_taken
-from .definitions import WorkflowFunction
-from .description import history_in
-from .identity import is_part_of, marks_of
-from .legacy import outcome_of
-from .values import record_of_error
+from ..._base.workflow_names import WORKFLOW_KEY
+from ..._engine import CALL_KEY, CANCEL_TOPIC, RERUN_KEY
+from ..._exceptions import InvalidRequest
+from ..._types import Outcome
+from ..client.legacy_runs import outcome_of
+from ..client.run_description import history_in
+from ..declarations.decorators import WorkflowFunction
+from ..replay.error_policy import ABANDONED, id_is_taken
+from ..replay.recorded_values import record_of_error
+from ..replay.run_identity import is_part_of, marks_of
 
 if TYPE_CHECKING:
-    from .._engine import Task
+    from ..._engine import Task
     from .call_executor import CallExecutor
 
 __all__ = ["work_on_child"]

@@ -9,26 +9,26 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from .._base.workflow_names import waiting_words
-from .._engine import SCHEDULE_WORKFLOW, schedule_arguments
-from .._exceptions import InvalidRequest
-from .._values.tracebacks import report_of
-from .causes import is_mistake
-from .description import describe_with
-from .dispatchers import schedule_of
-from .errors import NEVER_IDLE, ReplayMismatch
-from .history_files import RecordedRun
-from .legacy import history_of
-from .listing import OPEN_STATES, read_runs, run_filter
-from .loop import NeverIdle
-from .remote import options_in_effect
-from .replay import ReplayAgain, locate, replay
-from .run import Run
+from ..._base.workflow_names import waiting_words
+from ..._engine import SCHEDULE_WORKFLOW, schedule_arguments
+from ..._exceptions import InvalidRequest
+from ..._values.tracebacks import report_of
+from ..client.dispatcher_listing import schedule_of
+from ..client.history_files import RecordedRun
+from ..client.legacy_runs import history_of
+from ..client.run_description import describe_with
+from ..client.run_listing import OPEN_STATES, read_runs, run_filter
+from ..declarations.remote_workflows import options_in_effect
+from ..errors import NEVER_IDLE, ReplayMismatch
+from ..replay.error_policy import is_mistake
+from ..replay.event_loop import NeverIdle
+from ..replay.replayer import ReplayAgain, locate, replay
+from ..replay.run_state import Run
 
 if TYPE_CHECKING:
-    from .._engine import RunHistory
-    from .._history.reader import HistoryReader
-    from .definitions import WorkflowFunction
+    from ..._engine import RunHistory
+    from ..._observe.history.reader import HistoryReader
+    from ..declarations.decorators import WorkflowFunction
 
 __all__ = ["check_open_runs", "check_schedules", "missing_workflow", "problem_in_history"]
 

@@ -14,22 +14,22 @@ from time import monotonic
 from traceback import walk_tb
 from typing import TYPE_CHECKING, Any
 
-from .._base.error_groups import members_of
-from .._base.log import logger
-from .._values.credentials import secrets_in_value, secrets_masked_in
-from .._values.frame_secrets import secrets_in_frames
-from .._values.tracebacks import RemoteTraceback, Report, is_own, linked_errors, report_of
-from .call_sites import frames_at
-from .endings import ending_of
-from .errors import WorkflowCancelled
-from .run import Call, Run
-from .values import error_from_record, record_of_error
+from ..._base.error_groups import members_of
+from ..._base.log import logger
+from ..._values.masking.credentials import secrets_in_value, secrets_masked_in
+from ..._values.masking.frame_secrets import secrets_in_frames
+from ..._values.tracebacks import RemoteTraceback, Report, is_own, linked_errors, report_of
+from ..errors import WorkflowCancelled
+from ..replay.call_sites import frames_at
+from ..replay.ending_calls import ending_of
+from ..replay.recorded_values import error_from_record, record_of_error
+from ..replay.run_state import Call, Run
 
 if TYPE_CHECKING:
-    from .._engine import Activation, Task
+    from ..._engine import Activation, Task
+    from ..errors import ReplayMismatch
     from .call_executor import CallExecutor
-    from .driver import Driver
-    from .errors import ReplayMismatch
+    from .run_driver import Driver
 
 __all__ = ["CallFailure", "record_of_failed_run", "report_parked_run"]
 

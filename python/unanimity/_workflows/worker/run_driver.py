@@ -17,27 +17,27 @@ from math import ceil
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from .._engine import CANCEL_TOPIC
-from .._exceptions import DraftOutdated, InvalidUse, TransactionFailed, UnanimityError
-from .._values.annotations import signature_of
-from .._values.tracebacks import report_of
-from .call_sites import is_in_loop
-from .causes import is_mistake, uses_foreign_loop
-from .cleanup_code import task_has_cleanup
-from .errors import NEVER_IDLE, ReplayMismatch, WorkflowCancelled
-from .failures import record_of_failed_run, report_parked_run
-from .loop import NeverIdle
-from .mailbox import Message
-from .remote import options_in_effect
-from .replay import ReplayAgain, has_raised, replay
-from .run import SHARED_PRIMITIVE, Call, CallWork, Run
-from .time_parameter import check_not_an_option
+from ..._engine import CANCEL_TOPIC
+from ..._exceptions import DraftOutdated, InvalidUse, TransactionFailed, UnanimityError
+from ..._values.tracebacks import report_of
+from ..._values.type_hints.annotations import signature_of
+from ..declarations.cleanup_detection import task_has_cleanup
+from ..declarations.remote_workflows import options_in_effect
+from ..errors import NEVER_IDLE, ReplayMismatch, WorkflowCancelled
+from ..replay.call_sites import is_in_loop
+from ..replay.error_policy import is_mistake, uses_foreign_loop
+from ..replay.event_loop import NeverIdle
+from ..replay.mailbox import Message
+from ..replay.replayer import ReplayAgain, has_raised, replay
+from ..replay.run_state import SHARED_PRIMITIVE, Call, CallWork, Run
+from ..replay.time_parameter import check_not_an_option
+from .failure_recording import record_of_failed_run, report_parked_run
 
 if TYPE_CHECKING:
-    from .._engine import Activation
-    from .definitions import WorkflowFunction
-    from .runtime import Workflows
-    from .variables import Variables
+    from ..._engine import Activation
+    from ..declarations.decorators import WorkflowFunction
+    from ..replay.context_variables import Variables
+    from .service_workflows import Workflows
 
 __all__ = ["Driver", "Scheduler"]
 

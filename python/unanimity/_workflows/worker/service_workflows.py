@@ -13,13 +13,13 @@ from functools import lru_cache
 from time import monotonic
 from typing import TYPE_CHECKING, Any, cast
 
-from .._base.arguments import NAME_MAX, checked_text
-from .._base.forks import cached_property
-from .._base.ids import mint
-from .._base.log import logger
-from .._base.workflow_names import WORKFLOW_KEY, store_name, workflows_in
-from .._coordination.internals import Internals
-from .._engine import (
+from ..._base.arguments import NAME_MAX, checked_text
+from ..._base.forks import cached_property
+from ..._base.ids import mint
+from ..._base.log import logger
+from ..._base.workflow_names import WORKFLOW_KEY, store_name, workflows_in
+from ..._coordination.internals import Internals
+from ..._engine import (
     CANCEL_TOPIC,
     LABELS_KEY,
     OPTIONS_KEY,
@@ -32,27 +32,27 @@ from .._engine import (
     request_of_runs,
     values_to_json,
 )
-from .._exceptions import ConfigError, InvalidRequest, UnanimityError
-from .._runtime.attempt import CURRENT, Attempt
-from .._runtime.cleanup import run_to_completion
-from .._stores import PythonStore
-from .._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
-from .causes import is_interruption
-from .definitions import WorkflowFunction
-from .driver import Driver, Scheduler
-from .fingerprint import is_same_definition
-from .handle import Bursts, Mistakes, WorkflowRun
-from .inbox import Inbox, operation_to_send, operation_to_start
-from .legacy_messages import is_older_release_running, send_to_older_release
-from .remote import RemoteWorkflow, is_same_call
-from .step_queues import step_queues_of
-from .values import is_same, plain
-from .worker import WorkflowStore
+from ..._exceptions import ConfigError, InvalidRequest, UnanimityError
+from ..._runtime.attempt import CURRENT, Attempt
+from ..._runtime.cleanup import run_to_completion
+from ..._stores import PythonStore
+from ..._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
+from ..client.run_handle import Bursts, Mistakes, WorkflowRun
+from ..declarations.decorators import WorkflowFunction
+from ..declarations.remote_workflows import RemoteWorkflow, is_same_call
+from ..declarations.step_queues import step_queues_of
+from ..declarations.transaction_operations import Inbox, operation_to_send, operation_to_start
+from ..replay.code_fingerprints import is_same_definition
+from ..replay.error_policy import is_interruption
+from ..replay.legacy_messages import is_older_release_running, send_to_older_release
+from ..replay.recorded_values import is_same, plain
+from .run_driver import Driver, Scheduler
+from .task_dispatcher import WorkflowStore
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .._engine import Coordinator, Runs
-    from .._observe.tracing import Tracing
+    from ..._coordination.service import ServiceCore
+    from ..._engine import Coordinator, Runs
+    from ..._observe.tracing import Tracing
 
 __all__ = ["Workflows", "workflows_by_name"]
 
@@ -166,13 +166,13 @@ class Workflows:
 
     async def count_repaired(self, seconds: float) -> int:
         """Count this process's recent failed runs whose reruns have completed."""
-        from .repairs import count_repaired
+        from ..client.failure_groups import count_repaired
 
         return await count_repaired(self.internals, seconds)
 
     def check_schedules(self) -> None:
         """Note the schedules that wait for the clock, in the background, if a check is due."""
-        from .dispatchers import STALL_CHECK_SECONDS, list_schedules, note_stall
+        from ..client.dispatcher_listing import STALL_CHECK_SECONDS, list_schedules, note_stall
 
         async def check() -> None:
             for schedule in await list_schedules(self.service):

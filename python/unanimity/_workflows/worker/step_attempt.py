@@ -10,19 +10,19 @@ from copy import copy
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any
 
-from .._base.error_groups import members_of
-from .._base.outages import is_outage, may_have_succeeded
-from .._exceptions import InvalidRequest, InvalidUse, Permanent
-from .._runtime.attempt import CURRENT, check_none_dropped, is_loop_ending
-from .._runtime.bridge import in_step_thread
-from .._runtime.exits import is_for_program
-from .causes import is_mistake
-from .definitions import StepFunction
-from .failures import CallFailure
-from .retries import RetryAfter, requested_delay
+from ..._base.error_groups import members_of
+from ..._base.outages import is_outage, may_have_succeeded
+from ..._exceptions import InvalidRequest, InvalidUse, Permanent
+from ..._runtime.attempt import CURRENT, check_none_dropped, is_loop_ending
+from ..._runtime.bridge import in_step_thread
+from ..._runtime.exits import is_for_program
+from ..declarations.decorators import StepFunction
+from ..declarations.retry_policy import RetryAfter, requested_delay
+from ..replay.error_policy import is_mistake
+from .failure_recording import CallFailure
 
 if TYPE_CHECKING:
-    from .._engine import Task
+    from ..._engine import Task
     from .call_executor import CallExecutor
 
 __all__ = ["attempt_step"]

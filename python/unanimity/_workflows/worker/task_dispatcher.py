@@ -12,10 +12,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from weakref import proxy
 
-from .._base.forks import cached_property
-from .._exceptions import InvalidRequest
-from .._runtime.attempt import UserCode
-from .._stores import (
+from ..._base.forks import cached_property
+from ..._exceptions import InvalidRequest
+from ..._runtime.attempt import UserCode
+from ..._stores import (
     AbortResult,
     CommitResult,
     IStorageStore,
@@ -25,18 +25,18 @@ from .._stores import (
     PrepareResult,
     PythonStore,
 )
+from ..client.legacy_runs import SUPERSEDED, convert
+from ..declarations.cleanup_detection import has_cleanup
+from ..declarations.remote_workflows import completed_options
+from ..declarations.step_queues import step_queues_of
+from ..replay.code_fingerprints import fingerprint_of_workflow
 from .call_executor import CallExecutor
-from .cleanup_code import has_cleanup
-from .driver import Driver
-from .fingerprint import fingerprint_of_workflow
-from .legacy import SUPERSEDED, convert
-from .remote import completed_options
-from .step_queues import step_queues_of
+from .run_driver import Driver
 
 if TYPE_CHECKING:
-    from .._engine import Activation
-    from .definitions import WorkflowFunction
-    from .runtime import Workflows
+    from ..._engine import Activation
+    from ..declarations.decorators import WorkflowFunction
+    from .service_workflows import Workflows
 
 __all__ = ["WorkflowStore"]
 

@@ -15,31 +15,39 @@ from itertools import count
 from threading import Event
 from typing import TYPE_CHECKING, Any
 
-from .._coordination.attempts import ANSWER_KEY, Attempts, attempt_id
-from .._coordination.internals import Internals, TransactionInternals
-from .._coordination.pending_rows import flush, flush_async
-from .._coordination.retries import Backoff
-from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
-from .._runtime.attempt import check_none_dropped, join_threads
-from .._runtime.bridge import in_step_thread
-from .._runtime.cleanup import run_to_completion
-from .._stores import is_async
-from .._stores.errors import is_permanent
-from .._stores.operations import add_to
-from .._types import Outcome
-from .causes import ABANDONED, id_is_taken, is_interruption, is_mistake, is_temporary, stops_run
-from .definitions import StepFunction
-from .failures import CallFailure
-from .identity import is_part_of, marks_of
-from .legacy import committed_at
-from .retries import requested_delay
-from .transactions import TransactionFunction, add_all
+from ..._base.module_names import keep_module_name
+from ..._coordination.internals import Internals, TransactionInternals
+from ..._coordination.transactions.pending_rows import flush, flush_async
+from ..._coordination.transactions.retry_attempts import ANSWER_KEY, Attempts, attempt_id
+from ..._coordination.transactions.retry_loop import Backoff
+from ..._exceptions import InvalidRequest, InvalidUse, UnanimityError
+from ..._runtime.attempt import check_none_dropped, join_threads
+from ..._runtime.bridge import in_step_thread
+from ..._runtime.cleanup import run_to_completion
+from ..._stores import is_async
+from ..._stores.errors import is_permanent
+from ..._stores.operations import add_to
+from ..._types import Outcome
+from ..client.legacy_runs import committed_at
+from ..declarations.decorators import StepFunction
+from ..declarations.retry_policy import requested_delay
+from ..declarations.transactions import TransactionFunction, add_all
+from ..replay.error_policy import (
+    ABANDONED,
+    id_is_taken,
+    is_interruption,
+    is_mistake,
+    is_temporary,
+    stops_run,
+)
+from ..replay.run_identity import is_part_of, marks_of
+from .failure_recording import CallFailure
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .._coordination.transaction import Transaction
-    from .._engine import Task
-    from .._history.records import CoordinationRecord
+    from ..._coordination.service import ServiceCore
+    from ..._coordination.transactions.block import Transaction
+    from ..._engine import Task
+    from ..._observe.history.records import CoordinationRecord
     from .call_executor import CallExecutor
 
 __all__ = ["work_on_transaction"]
@@ -249,3 +257,6 @@ async def _attempt_in_thread(
         abort()
 
     await run_to_completion(in_step_thread(in_thread), give_up)
+
+
+keep_module_name(__name__)

@@ -15,13 +15,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from .._base.formatting import plain
-from .._base.paths import is_dir
-from .._engine import make_private_folder
-from .._exceptions import ConfigError
-from .._service import CoordinationService
-from .._types import CoordinationResult
-from ..stores import FileStore, SqliteStore
+from ..._base.formatting import plain
+from ..._base.module_names import keep_module_name
+from ..._base.paths import is_dir
+from ..._engine import make_private_folder
+from ..._exceptions import ConfigError
+from ..._service import CoordinationService
+from ..._types import CoordinationResult
+from ...stores import FileStore, SqliteStore
 from .search_index import SearchIndex
 
 _TABLE = (
@@ -200,3 +201,6 @@ def digest_of(fact: dict[str, str]) -> str:
 
 def _digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
+
+
+keep_module_name(__name__)

@@ -14,9 +14,10 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from .._exceptions import StoreError
-from .._runtime.system import sync_file, sync_folder
-from .._stores import AbortResult, CommitResult, PrepareRequest, PrepareResult
+from ..._base.module_names import keep_module_name
+from ..._exceptions import StoreError
+from ..._runtime.system import sync_file, sync_folder
+from ..._stores import AbortResult, CommitResult, PrepareRequest, PrepareResult
 
 Operations = list[dict[str, Any]]
 
@@ -163,3 +164,6 @@ def _invalid(operation: dict[str, Any]) -> str | None:
     if not isinstance(operation.get("key"), str) or not isinstance(operation.get("entry"), dict):
         return "an index operation requires 'key' (a str) and 'entry' (a dict)"
     return None
+
+
+keep_module_name(__name__)

@@ -31,9 +31,9 @@ from langgraph.errors import GraphBubbleUp, ParentCommand
 from langgraph.runtime import Runtime
 from langgraph.types import Send
 
-from .._base.contexts import contextmanager
-from .._engine import copy_value
-from .._values.capture import copy_with_class
+from ..._base.contexts import contextmanager
+from ..._engine import copy_value
+from ..._values.capture import copy_with_class
 
 # `_langgraph_check` verifies these names, and the others that LangGraph does not document.
 _DURABILITY = "__pregel_durability"

@@ -17,13 +17,13 @@ from weakref import WeakValueDictionary
 
 from langgraph.config import get_config
 
-from .._audit.conversations import BUFFERS, erasure_mark
-from .._base.contexts import asynccontextmanager, contextmanager
-from ._langgraph_attempts import TRACKER, Attempt, Outcome, checkpointer_in, is_stored_by_step
+from ..._base.contexts import asynccontextmanager, contextmanager
+from ..._governance.erasure.conversations import BUFFERS, erasure_mark
+from .attempts import TRACKER, Attempt, Outcome, checkpointer_in, is_stored_by_step
 
 if TYPE_CHECKING:
-    from .._coordination.transaction import Transaction
-    from .._memory.core import MemoryCore
+    from ..._coordination.transactions.block import Transaction
+    from ..._memory.core import MemoryCore
 
 
 @dataclass(frozen=True)

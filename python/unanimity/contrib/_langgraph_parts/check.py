@@ -19,8 +19,8 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 from langsmith import tracing_context
 
-from .._base.extras import unsupported
-from ._langgraph_attempts import (
+from ..._base.extras import unsupported
+from .attempts import (
     STATUS_CHANNELS,
     TRACKER,
     checkpointer_in,

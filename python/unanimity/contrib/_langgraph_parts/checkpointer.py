@@ -27,23 +27,24 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from .._audit.conversations import CHECKPOINT_NOTE, CHECKPOINTERS
-from .._coordination.internals import TransactionInternals
-from .._exceptions import InvalidRequest, TransactionAborted
-from .._tables import Operation
-from .._values.capture import snapshot
-from ._either_memory import EitherMemory
-from ._langgraph_attempts import STATUS_CHANNELS, TRACKER, Attempt
-from ._langgraph_buffer import WriteBuffer
-from ._langgraph_check import check_langgraph, is_transcript
-from ._langgraph_history import INHERITED, ChannelHistories
-from ._langgraph_tables import CheckpointTables
+from ..._base.module_names import keep_module_name
+from ..._coordination.internals import TransactionInternals
+from ..._exceptions import InvalidRequest, TransactionAborted
+from ..._governance.erasure.conversations import CHECKPOINT_NOTE, CHECKPOINTERS
+from ..._tables import Operation
+from ..._values.capture import snapshot
+from .._either_memory import EitherMemory
+from .attempts import STATUS_CHANNELS, TRACKER, Attempt
+from .buffer import WriteBuffer
+from .check import check_langgraph, is_transcript
+from .history import INHERITED, ChannelHistories
+from .tables import CheckpointTables
 
 if TYPE_CHECKING:
     from langchain_core.runnables import RunnableConfig
 
-    from .. import sync
-    from ..memory import Memory
+    from ... import sync
+    from ...memory import Memory
 
 
 # An alias, because the checkpointer's `list` method shadows the builtin.
@@ -533,3 +534,6 @@ def _config(thread: str, namespace: str, checkpoint: str) -> RunnableConfig:
             "checkpoint_id": checkpoint,
         }
     }
+
+
+keep_module_name(__name__)

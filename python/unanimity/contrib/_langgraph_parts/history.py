@@ -12,8 +12,8 @@ from typing import Any
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from .._exceptions import InvalidRequest
-from ._langgraph_tables import CheckpointTables
+from ..._exceptions import InvalidRequest
+from .tables import CheckpointTables
 
 INHERITED = "__unanimity_history__"
 """The channel name of a row that holds a copied history. Its version is the checkpoint id."""

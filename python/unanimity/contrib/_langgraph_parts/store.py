@@ -36,21 +36,22 @@ from langgraph.store.base import (
     tokenize_path,
 )
 
-from .._audit.conversations import erasure_mark
-from .._exceptions import InvalidRequest
-from .._memory.arguments import check_id
-from .._memory.edits import DELETE, NO_EMBEDDING, Edit, check_subject_kept
-from .._memory.matching import ORDERS, is_scalar
-from .._memory.ranking import by_similarity
-from .._memory.unindexed import ITEM_KEY, is_unindexed
-from .._stores.similarity import similarity
-from .._values.capture import snapshot
-from ._either_memory import EitherMemory
-from ._langgraph_buffer import PreparedItem, WriteBuffer, Writer
+from ..._base.module_names import keep_module_name
+from ..._exceptions import InvalidRequest
+from ..._governance.erasure.conversations import erasure_mark
+from ..._memory.search.ranking import by_similarity
+from ..._memory.storage.arguments import check_id
+from ..._memory.storage.edits import DELETE, NO_EMBEDDING, Edit, check_subject_kept
+from ..._memory.storage.metadata_filter import ORDERS, is_scalar
+from ..._memory.storage.unindexed import ITEM_KEY, is_unindexed
+from ..._stores.similarity import similarity
+from ..._values.capture import snapshot
+from .._either_memory import EitherMemory
+from .buffer import PreparedItem, WriteBuffer, Writer
 
 if TYPE_CHECKING:
-    from .. import sync
-    from ..memory import Memory
+    from ... import sync
+    from ...memory import Memory
 
 
 _OWN = ITEM_KEY
@@ -506,3 +507,6 @@ def _number(value: Any) -> float | None:
         return float(value)
     except (TypeError, ValueError, OverflowError):
         return None
+
+
+keep_module_name(__name__)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from .._audit.conversations import CREATE_ERASURES, ERASURES, THREAD_OWNERS
-from .._base.batches import batches
-from .._facts.owners import owner_of
-from .._tables import Operation, Table, marks
-from ..stores import SqlStore
+from ..._base.batches import batches
+from ..._governance.erasure.conversations import CREATE_ERASURES, ERASURES, THREAD_OWNERS
+from ..._governance.facts.owners import owner_of
+from ..._tables import Operation, Table, marks
+from ...stores import SqlStore
 
 _CHECKPOINTS, _VALUES, _WRITES = (
     "memory_checkpoints",

@@ -13,7 +13,7 @@ import threading
 from typing import Any
 
 from unanimity import AbortResult, CommitResult, PrepareRequest, PrepareResult
-from unanimity._demo.search_index import SearchIndex
+from unanimity.cli._demo.search_index import SearchIndex
 
 
 class ArmedIndex(SearchIndex):

@@ -21,7 +21,7 @@ class Nursery(ForkServer):
     """A fork server that has preloaded the imports of the `crash` modules."""
 
     def __init__(self) -> None:
-        ours = ("unanimity._config.reading", "unanimity._demo.search_index")
+        ours = ("unanimity._config.reading", "unanimity.cli._demo.search_index")
         super().__init__("asyncpg", "servers.redis_server", "sqlite3", *ours)
 
     def run_armed(

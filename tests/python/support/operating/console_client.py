@@ -9,8 +9,8 @@ from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import urlencode
 
-from unanimity._console.console import Console
-from unanimity._control.source import Source
+from unanimity._operate.console.router import Console
+from unanimity._operate.control.source import Source
 from unanimity._runtime.http_server import Request, Response
 from unanimity.cli.journal import open_reader
 from unanimity.cli.services import is_in_cluster, services_of

@@ -6,7 +6,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from unanimity._control import local_sockets
+from unanimity._operate.control import local_sockets
 
 TOKEN = "a token of 32 characters, or more"
 

@@ -21,7 +21,7 @@ from unanimity import (
     WaitGraph,
 )
 from unanimity._config import CoordinationConfig
-from unanimity._history.overview import Overview
+from unanimity._observe.history.overview import Overview
 
 # Each sets a mark on the page if it is ever run.
 RUN = "document.documentElement.dataset.ran=1"

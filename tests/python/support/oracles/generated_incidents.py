@@ -13,7 +13,7 @@ from itertools import count
 from random import Random
 
 from unanimity import Permanent, durable
-from unanimity._workflows.variables import CURRENT_TASK
+from unanimity._workflows.replay.context_variables import CURRENT_TASK
 
 CALLS = ("read", "change", "reserve")
 EDITS = ("repair", "repair", "add a read", "add a read", "add a change", "reword", "remove", "swap")

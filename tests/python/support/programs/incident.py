@@ -18,7 +18,7 @@ from pathlib import Path
 from clusters.raft_node import die_with_parent
 from programs.move_worker import service_on
 from unanimity import CoordinationService, SqliteStore, durable
-from unanimity._workflows import bulk
+from unanimity._workflows.client import bulk_actions
 
 DECLARED_LIMIT, OVERRIDDEN_LIMIT = 12, 6
 IN_CHARGE, IN_FUNCTION, IN_SHIP = range(3)
@@ -131,7 +131,7 @@ async def main(role: str, journal: str, count: int) -> None:
     global _is_broken
     _is_broken, is_worker = role == "bad", role in ("bad", "fixed")
     # A small incident has several pages too.
-    bulk._PAGE = min(bulk._PAGE, count // 5)
+    bulk_actions._PAGE = min(bulk_actions._PAGE, count // 5)
     stores = {"ledger": SqliteStore("ledger.db")} if is_worker else {}
     async with service_on(journal, stores, workflows=[order] * is_worker) as service:
         await {"respond": respond, "repeat": repeat}.get(role, work)(service, count)

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from unanimity import CoordinationService, durable
-from unanimity._workflows.runtime import SETTINGS
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.stores import MemoryStore
 
 used: list[int] = []

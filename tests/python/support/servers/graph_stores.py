@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from servers.client_stores import FalkorServer, make_falkor
-from unanimity._client_stores.ladybug import LadybugStore
-from unanimity._facts.links import Links
+from unanimity._governance.facts.links import Links
+from unanimity._stores.clients.ladybug import LadybugStore
 
 ENGINES = ("ladybug", "falkordb")
 TEXTS = "CREATE NODE TABLE IF NOT EXISTS Text (name STRING PRIMARY KEY, value STRING)"

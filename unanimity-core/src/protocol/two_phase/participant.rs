@@ -13,7 +13,7 @@ pub(super) const NEVER_PREPARED: &str = "it says that it never prepared this coo
 
 /// The marker in the message of a store that rejects a change after the decision but retains it.
 /// The record stores only the message, which is written by
-/// `python/unanimity/_stores/staged_duties.py`.
+/// `python/unanimity/_stores/staged/duties.py`.
 const HELD: &str = "The change is held: ";
 
 /// Whether a store that sent this message still has the change, and will apply it if the commit is

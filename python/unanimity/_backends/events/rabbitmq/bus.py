@@ -12,14 +12,15 @@ import weakref
 from collections.abc import Coroutine
 from typing import Any, ClassVar, TypeVar
 
-from ... import _engine
-from ..._base.arguments import checked_count, checked_seconds, checked_text
-from ..._base.ids import mint
-from ..._exceptions import ConfigError, EventBusError, InvalidRequest
-from ..._runtime.affinity import LoopBound
-from ..._runtime.cleanup import run_to_completion
-from ..._runtime.loop_thread import LoopThread
-from ..._runtime.resource import AsyncResource
+from .... import _engine
+from ...._base.arguments import checked_count, checked_seconds, checked_text
+from ...._base.ids import mint
+from ...._base.module_names import keep_module_name
+from ...._exceptions import ConfigError, EventBusError, InvalidRequest
+from ...._runtime.affinity import LoopBound
+from ...._runtime.cleanup import run_to_completion
+from ...._runtime.loop_thread import LoopThread
+from ...._runtime.resource import AsyncResource
 from .. import EventHandler, IEventBus, ParkedEvent, Subscription
 from ..async_handler import (
     DEFAULT_ATTEMPTS,
@@ -267,3 +268,6 @@ def _checked_name(name: str, what: str) -> str:
     if "\0" in name:
         raise refused(f"{what} contains a NUL character, which event buses cannot store")
     return name
+
+
+keep_module_name(__name__)

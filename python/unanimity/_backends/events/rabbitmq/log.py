@@ -12,7 +12,7 @@ import uuid
 from collections.abc import AsyncIterator
 from typing import Any
 
-from ..._base.contexts import asynccontextmanager
+from ...._base.contexts import asynccontextmanager
 from .server import Link, await_response
 
 __all__ = ["Log"]

@@ -17,8 +17,8 @@ import uuid
 from collections.abc import AsyncIterator
 from typing import Any
 
-from ... import _engine
-from ..._base.contexts import asynccontextmanager
+from .... import _engine
+from ...._base.contexts import asynccontextmanager
 from .. import ParkedEvent
 from ..async_handler import stream_of
 from ..relay import Offer

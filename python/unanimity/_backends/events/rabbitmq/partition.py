@@ -14,10 +14,10 @@ import uuid
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from ... import _engine
-from ..._base.log import logger
-from ..._base.timeouts import with_timeout
-from ..._runtime.together import together
+from .... import _engine
+from ...._base.log import logger
+from ...._base.timeouts import with_timeout
+from ...._runtime.together import together
 from ..async_handler import stream_of
 from ..relay import Offer, Relay
 from .log import Log

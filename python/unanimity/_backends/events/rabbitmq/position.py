@@ -13,7 +13,7 @@ import json
 import uuid
 from typing import Any
 
-from ..._base.timeouts import with_timeout
+from ...._base.timeouts import with_timeout
 from .server import REQUEST_TIMEOUT_SECONDS, Disconnected, Link, Message, await_response
 
 __all__ = ["Position"]

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
-from ..._base.contexts import asynccontextmanager
-from ..._base.extras import needed
-from ..._base.timeouts import with_timeout
-from ..._exceptions import ConfigError, EventBusError
+from ...._base.contexts import asynccontextmanager
+from ...._base.extras import needed
+from ...._base.timeouts import with_timeout
+from ...._exceptions import ConfigError, EventBusError
 from .names import Names
 
 __all__ = ["Disconnected", "Link", "Message", "Refusal", "Server", "checked_urls"]

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from ..._base.log import logger
-from ..._base.timeouts import with_timeout
-from ..._exceptions import EventBusError
-from ..._runtime.together import together
+from ...._base.log import logger
+from ...._base.timeouts import with_timeout
+from ...._exceptions import EventBusError
+from ...._runtime.together import together
 from ..calls import Handled, HandlerCalls, SubscriberGone
 from ..relay import Offer, Relay
 from .log import Log

@@ -18,16 +18,16 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from .._base.formatting import is_blank, plain
-from .._control.operating import LIMITS, check_override
-from .._engine import CANCEL_TOPIC, RETRY_TOPIC
-from .._exceptions import InvalidRequest
-from .._history.records import CoordinationRecord
-from .._types import CoordinationType, TransactionState
+from ...._base.formatting import is_blank, plain
+from ...._engine import CANCEL_TOPIC, RETRY_TOPIC
+from ...._exceptions import InvalidRequest
+from ...._observe.history.records import CoordinationRecord
+from ...._types import CoordinationType, TransactionState
+from ...control.workflow_actions import LIMITS, check_override
 from .markup import Markup, tag, visit
 
 if TYPE_CHECKING:
-    from .._workflows.dispatchers import QueueSummary
+    from ...._workflows.client.dispatcher_listing import QueueSummary
 
 WITHOUT_REASON = ("plan-rerun", "count-runs", "stop-job")
 """The actions that change no data, and therefore ask for neither a reason nor a name."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from .._runtime.http_server import Response
-from .._views.diff import DIFF_STYLE
+from ...._runtime.http_server import Response
+from ...._views.diff import DIFF_STYLE
 from .markup import Markup, join, tag, url_of, visit
 from .script import SCRIPT
 

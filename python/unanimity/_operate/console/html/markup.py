@@ -13,10 +13,10 @@ from datetime import datetime, timedelta, timezone
 from html import escape
 from urllib.parse import urlencode
 
-from .._base.formatting import begin_of, duration, moment, plain
-from .._views.data import as_json
-from .._views.html import image
-from .._views.model import State
+from ...._base.formatting import begin_of, duration, moment, plain
+from ...._views.data import as_json
+from ...._views.html import image
+from ...._views.model import State
 
 
 @dataclass(frozen=True)

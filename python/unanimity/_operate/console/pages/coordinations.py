@@ -19,22 +19,21 @@ from datetime import datetime, timezone
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import count_of
-from .._base.times import utc_time_or_none
-from .._base.workflow_names import RUN_KEY
-from .._exceptions import InvalidRequest
-from .._history.export import csv_rows, pages
-from .._history.records import CoordinationRecord, history_filter
-from .._runtime.http_server import Response
-from .._types import CoordinationType, TransactionState
-from .._views.data import as_json
-from .._views.html import boxes_in
-from .._views.masked import masked
-from .._views.model import Code, Diff, Facts, Section, Table
-from .actions import actions, for_record, redrive
-from .failures import BAD
-from .frame import Frame, notice, page, pager, section
-from .markup import (
+from ...._base.formatting import count_of
+from ...._base.times import utc_time_or_none
+from ...._base.workflow_names import RUN_KEY
+from ...._exceptions import InvalidRequest
+from ...._observe.history.export import csv_rows, pages
+from ...._observe.history.records import CoordinationRecord, history_filter
+from ...._runtime.http_server import Response
+from ...._types import CoordinationType, TransactionState
+from ...._views.data import as_json
+from ...._views.html import boxes_in
+from ...._views.masked import masked
+from ...._views.model import Code, Diff, Facts, Section, Table
+from ..html.actions import actions, for_record, redrive
+from ..html.frame import Frame, notice, page, pager, section
+from ..html.markup import (
     Markup,
     drawing,
     facts,
@@ -47,14 +46,15 @@ from .markup import (
     time_ago,
     url_of,
 )
+from ..html.tracebacks import failure_card, traceback_block
+from ..html.wording import in_words
+from .failures import BAD
 from .overview import coordination_table
 from .refused import REFUSED, Rejection
 from .run_page import page_of_call, page_of_run
-from .tracebacks import failure_card, traceback_block
-from .words import in_words
 
 if TYPE_CHECKING:
-    from .console import PageContext
+    from ..router import PageContext
 
 _ROWS = 50
 # How many coordinations a text search reads per batch.
@@ -398,7 +398,7 @@ def _part(part: Section) -> Markup | None:
         )
         title = part.title.capitalize()
         return section(title, table(part.columns, rows, part.empty), more)
-    from .._views.svg import svg_of_picture
+    from ...._views.svg import svg_of_picture
 
     assert not isinstance(part, Diff), "the view of a coordination has no diff"
     if boxes_in(part) > _BOXES_MAX:

@@ -7,22 +7,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW
-from .._workflows.dispatchers import (
+from ...._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW
+from ...._workflows.client.dispatcher_listing import (
     QueueList,
     ScheduleList,
     ScheduleSummary,
     queues_in,
     schedules_in,
 )
-from .._workflows.listing import run_filter
-from .actions import actions, for_queue, for_schedule
-from .frame import pager, section
-from .markup import Markup, link_to_run, table, tag, url_of, visit
+from ...._workflows.client.run_listing import run_filter
+from ..html.actions import actions, for_queue, for_schedule
+from ..html.frame import pager, section
+from ..html.markup import Markup, link_to_run, table, tag, url_of, visit
 from .run_page import link_to_workflow
 
 if TYPE_CHECKING:
-    from .console import PageContext
+    from ..router import PageContext
 
 KINDS = {"queues": QUEUE_WORKFLOW, "schedules": SCHEDULE_WORKFLOW}
 _PREVIEW_ROWS = 10

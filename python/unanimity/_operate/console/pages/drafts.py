@@ -15,19 +15,19 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._base.formatting import count_of
-from .._exceptions import ConfigError, InvalidRequest, InvalidUse, ServiceClosed, UnanimityError
-from .._runtime.http_server import Response
-from .._views.diff import diff_html, name_literal
-from .._views.model import DraftState
-from .actions import action, actions
-from .frame import Frame, notice, page, pager, section
-from .markup import Markup, facts, link_to_run, pill, table, tag, time_ago, url_of
+from ...._base.formatting import count_of
+from ...._exceptions import ConfigError, InvalidRequest, InvalidUse, ServiceClosed, UnanimityError
+from ...._runtime.http_server import Response
+from ...._views.diff import diff_html, name_literal
+from ...._views.model import DraftState
+from ..html.actions import action, actions
+from ..html.frame import Frame, notice, page, pager, section
+from ..html.markup import Markup, facts, link_to_run, pill, table, tag, time_ago, url_of
 from .open_work import link_to
 
 if TYPE_CHECKING:
-    from .._control.source import Service, Source
-    from .console import PageContext
+    from ...control.source import Service, Source
+    from ..router import PageContext
 
 Row = dict[str, Any]
 

@@ -11,15 +11,15 @@ from datetime import datetime, timedelta, timezone
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of
-from .._history.records import CoordinationRecord, history_filter
-from .actions import actions, pause
-from .frame import case, section
-from .markup import Markup, sentence, tag, time_ago, url_of
-from .words import in_words
+from ...._base.formatting import count_of
+from ...._observe.history.records import CoordinationRecord, history_filter
+from ..html.actions import actions, pause
+from ..html.frame import case, section
+from ..html.markup import Markup, sentence, tag, time_ago, url_of
+from ..html.wording import in_words
 
 if TYPE_CHECKING:
-    from .._control.source import Reader
+    from ...control.source import Reader
 
 # The states of unsuccessful coordinations, in the format of the list's filter.
 BAD = "aborted,failed"

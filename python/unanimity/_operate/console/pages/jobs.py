@@ -15,22 +15,22 @@ from threading import Lock
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
-from .._base.formatting import count_of, moment
-from .._base.log import logger
-from .._exceptions import InvalidRequest, UnanimityError
-from .._runtime.http_server import Response
-from .._runtime.threads import Threads
-from .._workflows.bulk import STATES, BulkResult, Selection
-from .._workflows.reruns import Answers, RerunPlan, note_on_cleanup
-from .actions import SELECTED, action, actions
+from ...._base.formatting import count_of, moment
+from ...._base.log import logger
+from ...._exceptions import InvalidRequest, UnanimityError
+from ...._runtime.http_server import Response
+from ...._runtime.threads import Threads
+from ...._workflows.client.bulk_actions import STATES, BulkResult, Selection
+from ...._workflows.client.reruns import Answers, RerunPlan, note_on_cleanup
+from ..html.actions import SELECTED, action, actions
+from ..html.frame import Frame, notice, page, section
+from ..html.markup import Markup, facts, link_to_run, sentence, table, tag, url_of
 from .coordinations import parse_time
-from .frame import Frame, notice, page, section
-from .markup import Markup, facts, link_to_run, sentence, table, tag, url_of
 from .workflows import FILTERS, label_in, states_for
 
 if TYPE_CHECKING:
-    from .._control.source import Source
-    from .console import PageContext
+    from ...control.source import Source
+    from ..router import PageContext
 
 _logger = logger("unanimity.control")
 

@@ -13,21 +13,21 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of, enum_value
-from .._exceptions import UnanimityError
-from .._history.records import CoordinationRecord
-from .._locks.views import WaitGraph
-from .._runtime.http_server import Response
-from .actions import actions, for_record, release
-from .frame import Frame, case, notice, page, section
-from .markup import Markup, age, drawing, join, pill, table, tag, url_of
+from ...._backends.locks.views import WaitGraph
+from ...._base.formatting import count_of, enum_value
+from ...._exceptions import UnanimityError
+from ...._observe.history.records import CoordinationRecord
+from ...._runtime.http_server import Response
+from ..html.actions import actions, for_record, release
+from ..html.frame import Frame, case, notice, page, section
+from ..html.markup import Markup, age, drawing, join, pill, table, tag, url_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from .._control.source import Service, Source
-    from .._locks import LockInfo
-    from .console import PageContext
+    from ...._backends.locks import LockInfo
+    from ...control.source import Service, Source
+    from ..router import PageContext
     from .refused import RecentRejections
 
 _ROWS = 200

@@ -11,12 +11,12 @@ from dataclasses import replace
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
-from .._base.formatting import command, journal_options
-from .._base.times import utc_time
-from .._base.workflow_names import call_in, workflows_in
-from .._control.stuck import AFTER_SECONDS, Cause, OpenWork, Stuck, causes_of, find_open_work
-from .._workflows.dispatchers import queue_of
-from .actions import (
+from ...._base.formatting import command, journal_options
+from ...._base.times import utc_time
+from ...._base.workflow_names import call_in, workflows_in
+from ...._workflows.client.dispatcher_listing import queue_of
+from ...control.stuck import AFTER_SECONDS, Cause, OpenWork, Stuck, causes_of, find_open_work
+from ..html.actions import (
     actions,
     cancel_run,
     for_record,
@@ -26,15 +26,15 @@ from .actions import (
     resume,
     retry_run,
 )
-from .frame import case, section
-from .markup import Markup, link_to_run, sentence, tag, time_ago, url_of
+from ..html.frame import case, section
+from ..html.markup import Markup, link_to_run, sentence, tag, time_ago, url_of
+from ..html.wording import in_words
 from .refused import REFUSED
-from .words import in_words
 
 if TYPE_CHECKING:
-    from .._control.source import Service, Source
-    from .._control.store_states import StoreState
-    from .._history.census import Census
+    from ...._observe.history.census import Census
+    from ...control.source import Service, Source
+    from ...control.store_states import StoreState
     from .refused import RecentRejections
 
 _OPEN_MAX = 1_000

@@ -13,18 +13,18 @@ import json
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
-from .._base.workflow_names import call_in
-from .._control.source import SENT_BY_OPERATOR
-from .._history.operators import Intervention, intervention_of, interventions_in, unsigned
-from .._history.records import CoordinationRecord, history_filter
-from .._runtime.http_server import Response
-from .frame import Frame, page
-from .markup import link_to_run, table, tag, time_ago
+from ...._base.workflow_names import call_in
+from ...._observe.history.operators import Intervention, intervention_of, interventions_in, unsigned
+from ...._observe.history.records import CoordinationRecord, history_filter
+from ...._runtime.http_server import Response
+from ...control.source import SENT_BY_OPERATOR
+from ..html.frame import Frame, page
+from ..html.markup import link_to_run, table, tag, time_ago
 from .open_work import link_to
 
 if TYPE_CHECKING:
-    from .console import PageContext
-    from .markup import Markup
+    from ..html.markup import Markup
+    from ..router import PageContext
 
 _READ = 1_000
 # Actions on a run are in its inbox, which takes a read for each run.

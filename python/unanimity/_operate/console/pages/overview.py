@@ -13,31 +13,31 @@ from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of, duration
-from .._base.times import utc_time
-from .._base.workflow_names import INBOX_STORE, is_run_of_workflow
-from .._config import CoordinationConfig
-from .._history.census import RUN_STATES, Census
-from .._history.latency import Latency
-from .._history.records import CoordinationRecord, history_filter
-from .._observe.alert_rules import AlertRules, Reading
-from .._runtime.http_server import Response
-from .._views.model import State, Table
-from .._workflows.listing import WorkflowSummary, run_filter, summary_of
-from .._workflows.repairs import cause_of, is_failure, latest_reruns
-from .actions import actions, rerun_cause
+from ...._base.formatting import count_of, duration
+from ...._base.times import utc_time
+from ...._base.workflow_names import INBOX_STORE, is_run_of_workflow
+from ...._config import CoordinationConfig
+from ...._observe.alert_rules import AlertRules, Reading
+from ...._observe.history.census import RUN_STATES, Census
+from ...._observe.history.latency import Latency
+from ...._observe.history.records import CoordinationRecord, history_filter
+from ...._runtime.http_server import Response
+from ...._views.model import State, Table
+from ...._workflows.client.failure_groups import cause_of, is_failure, latest_reruns
+from ...._workflows.client.run_listing import WorkflowSummary, run_filter, summary_of
+from ..html.actions import actions, rerun_cause
+from ..html.frame import Frame, case, page, pager, section
+from ..html.markup import Markup, link_to_run, pill, sentence, shown, table, tag, time_ago, url_of
+from ..html.wording import in_words
 from .failures import StoreFailures, failures_section, recent_failures
-from .frame import Frame, case, page, pager, section
 from .locks import blocking_holders, describe_blocking, lock_section
-from .markup import Markup, link_to_run, pill, sentence, shown, table, tag, time_ago, url_of
 from .open_work import link_to, resumed_stores, state_of
 from .refused import REFUSED
 from .run_page import link_to_workflow
-from .words import in_words
 
 if TYPE_CHECKING:
-    from .._control.stuck import Stuck
-    from .console import PageContext
+    from ...control.stuck import Stuck
+    from ..router import PageContext
     from .locks import BlockingHolder
     from .open_work import OpenWorkView
     from .refused import Rejection

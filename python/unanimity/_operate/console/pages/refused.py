@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from .._base.times import utc_time
-from .frame import case, section
-from .markup import Markup, sentence, tag, time_ago, url_of
-from .words import in_words
+from ...._base.times import utc_time
+from ..html.frame import case, section
+from ..html.markup import Markup, sentence, tag, time_ago, url_of
+from ..html.wording import in_words
 
 if TYPE_CHECKING:
-    from .._control.source import Service
+    from ...control.source import Service
 
 REFUSED = "refused"
 """The state that lists show for these requests."""

@@ -8,17 +8,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from .._base.workflow_names import call_in, is_dispatcher
-from .._engine import CANCEL_TOPIC, RunHistory
-from .._history.operators import unsigned
-from .._history.records import CoordinationRecord
-from .._runtime.http_server import Response
-from .._views.data import as_json
-from .._views.masked import masked
-from .._views.svg import svg_of_picture
-from .._workflows.description import WorkflowDescription, format_counts, read_run
-from .._workflows.repairs import latest_reruns
-from .actions import (
+from ...._base.workflow_names import call_in, is_dispatcher
+from ...._engine import CANCEL_TOPIC, RunHistory
+from ...._observe.history.operators import unsigned
+from ...._observe.history.records import CoordinationRecord
+from ...._runtime.http_server import Response
+from ...._views.data import as_json
+from ...._views.masked import masked
+from ...._views.svg import svg_of_picture
+from ...._workflows.client.failure_groups import latest_reruns
+from ...._workflows.client.run_description import WorkflowDescription, format_counts, read_run
+from ..html.actions import (
     abort_run,
     actions,
     cancel_run,
@@ -28,8 +28,8 @@ from .actions import (
     retry_run,
     send_message,
 )
-from .frame import Frame, case, notice, page, section
-from .markup import (
+from ..html.frame import Frame, case, notice, page, section
+from ..html.markup import (
     Markup,
     drawing,
     facts,
@@ -44,12 +44,12 @@ from .markup import (
     time_ago,
     url_of,
 )
+from ..html.tracebacks import failure_card
 from .operators import interventions_in_run
 from .run_steps import state_of, step_details, steps_section
-from .tracebacks import failure_card
 
 if TYPE_CHECKING:
-    from .console import PageContext
+    from ..router import PageContext
 
 _ROWS = 200
 _PARKED_MAX = 20

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .._base.formatting import begin_of, count_of
-from .._views.data import as_json
-from .._views.shortened import shortened
-from .._workflows.description import WorkflowDescription, WorkflowFailure, WorkflowStep
-from .frame import pager, section
-from .markup import Markup, facts, json_block, link_to_run, pill, shown, tag, url_of
-from .tracebacks import traceback_block
+from ...._base.formatting import begin_of, count_of
+from ...._views.data import as_json
+from ...._views.shortened import shortened
+from ...._workflows.client.run_description import WorkflowDescription, WorkflowFailure, WorkflowStep
+from ..html.frame import pager, section
+from ..html.markup import Markup, facts, json_block, link_to_run, pill, shown, tag, url_of
+from ..html.tracebacks import traceback_block
 
 _PREVIEW_CHARACTERS = 120
 _LISTED_CHARACTERS = 1_500

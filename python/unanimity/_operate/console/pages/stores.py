@@ -6,19 +6,19 @@ import asyncio
 import concurrent.futures
 from typing import TYPE_CHECKING, Any
 
-from .._base.workflow_names import INBOX_STORE, workflows_in
-from .._consensus.views import ClusterStatus
-from .._exceptions import UnanimityError
-from .._runtime.http_server import Request, Response
-from .._views.model import Facts, Table
-from .actions import actions, pause, resume
-from .frame import HEADERS, HTML, Frame, asset, document, notice, page, section
-from .markup import Markup, facts, pill, table, tag
+from ...._backends.consensus.views import ClusterStatus
+from ...._base.workflow_names import INBOX_STORE, workflows_in
+from ...._exceptions import UnanimityError
+from ...._runtime.http_server import Request, Response
+from ...._views.model import Facts, Table
+from ..html.actions import actions, pause, resume
+from ..html.frame import HEADERS, HTML, Frame, asset, document, notice, page, section
+from ..html.markup import Markup, facts, pill, table, tag
 
 if TYPE_CHECKING:
-    from .._consensus.raft import RaftConsensusService
-    from .._control.source import Service
-    from .console import PageContext
+    from ...._backends.consensus.raft import RaftConsensusService
+    from ...control.source import Service
+    from ..router import PageContext
 
 _HEADERS = ("store", "kind", "state", "calls", "failed", "mean", "99% within")
 _NO_SERVICE = (

@@ -9,17 +9,18 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import begin_of, duration
-from .._base.workflow_names import DISPATCHERS, is_dispatcher, workflows_in
-from .._engine import REMOTE_ARGUMENTS, RunHistory
-from .._exceptions import InvalidRequest
-from .._runtime.http_server import Response
-from .._values.credentials import secrets_in_value
-from .._views.data import as_json
-from .._views.masked import masked
-from .._views.shortened import shortened
-from .._workflows.bulk import STATES, Selection
-from .._workflows.listing import (
+from ...._base.formatting import begin_of, duration
+from ...._base.workflow_names import DISPATCHERS, is_dispatcher, workflows_in
+from ...._engine import REMOTE_ARGUMENTS, RunHistory
+from ...._exceptions import InvalidRequest
+from ...._runtime.http_server import Response
+from ...._values.masking.credentials import secrets_in_value
+from ...._views.data import as_json
+from ...._views.masked import masked
+from ...._views.shortened import shortened
+from ...._workflows.client.bulk_actions import STATES, Selection
+from ...._workflows.client.failure_groups import Rerun, cause_of, latest_reruns
+from ...._workflows.client.run_listing import (
     OPEN_STATES,
     RUN_STATES,
     WorkflowSummary,
@@ -27,17 +28,27 @@ from .._workflows.listing import (
     run_filter,
     summary_of,
 )
-from .._workflows.remote import named_arguments
-from .._workflows.repairs import Rerun, cause_of, latest_reruns
-from .actions import actions, checkbox, count_runs, for_selected
+from ...._workflows.declarations.remote_workflows import named_arguments
+from ..html.actions import actions, checkbox, count_runs, for_selected
+from ..html.frame import Frame, notice, page, pager
+from ..html.markup import (
+    Markup,
+    age,
+    join,
+    link_to_run,
+    pill,
+    sentence,
+    table,
+    tag,
+    time_ago,
+    url_of,
+)
 from .coordinations import parse_time
 from .dispatchers import KINDS, full_list, preview
-from .frame import Frame, notice, page, pager
-from .markup import Markup, age, join, link_to_run, pill, sentence, table, tag, time_ago, url_of
 from .run_page import labels_of, link_to_workflow, one
 
 if TYPE_CHECKING:
-    from .console import PageContext
+    from ..router import PageContext
 
 _ROWS = 50
 _ARGUMENT_CHARACTERS = 60

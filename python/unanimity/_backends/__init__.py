@@ -1,0 +1,1 @@
+"""The replaceable backends of a service: lock managers, event buses and consensus."""

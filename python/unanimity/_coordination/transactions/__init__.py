@@ -1,0 +1,1 @@
+"""A transaction block, its retries, and the user's connections that take part in it."""

@@ -1,0 +1,1 @@
+"""Checks that stores have the same keys, and repairs the differences."""

@@ -1,0 +1,1 @@
+"""Erases a person's data from the stores and the journal, and reports what remains."""

@@ -1,0 +1,1 @@
+"""Lists the ids in each kind of store, for comparison and erasure."""

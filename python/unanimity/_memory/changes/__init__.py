@@ -1,0 +1,1 @@
+"""Plans, commits and reverts changes to facts."""

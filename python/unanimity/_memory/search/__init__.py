@@ -1,0 +1,1 @@
+"""Finds and ranks facts, by meaning and by keywords."""

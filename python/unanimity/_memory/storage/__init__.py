@@ -1,0 +1,1 @@
+"""Where facts are kept: their rows, versions, embeddings and locks."""

@@ -1,0 +1,1 @@
+"""The building blocks of pages: escaping, layout, forms and charts."""

@@ -1,0 +1,1 @@
+"""The machinery of `StagedStore`, for stores that cannot prepare a transaction."""

@@ -1,0 +1,1 @@
+"""Takes apart and rebuilds each kind of value: models, sets, mappings, errors of libraries."""

@@ -1,0 +1,1 @@
+"""Hides credentials in what is displayed. It never changes what a program reads."""

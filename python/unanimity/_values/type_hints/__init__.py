@@ -1,0 +1,1 @@
+"""Reads annotations and signatures, and checks or converts values by them."""

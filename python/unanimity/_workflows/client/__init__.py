@@ -1,0 +1,1 @@
+"""Inspects and controls runs, queues and schedules from any process."""

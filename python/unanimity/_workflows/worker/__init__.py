@@ -1,0 +1,1 @@
+"""Executes the engine's tasks: activations, and single attempts. The engine decides on retries."""
