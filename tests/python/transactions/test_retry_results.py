@@ -351,24 +351,41 @@ def test_retry_asks_the_server_whether_a_broken_connection_has_committed(postgre
 
 
 @pytest.mark.parametrize("change", ["pending", "flushed", "statement"])
-def test_retry_on_another_connection_keeps_or_reports_earlier_changes(shop, change):
+@pytest.mark.parametrize("again", CHANGES)
+def test_each_attempt_may_change_a_new_session_before_enlisting_it(shop, change, again):
+    reader, service = shop
+    engine = reader.bind
+
+    def place(tx):
+        is_first = "~" not in tx.coordination_id
+        session = opened.enter_context(Session(engine))
+        CHANGES[change if is_first else again](session)
+        tx.enlist(session)
+        tx.on("stock").check("lamp", exists=is_first)
+
+    with ExitStack() as opened:
+        service.retry("order", place)
+    assert reader.query(Order).count() == (again != "nothing")
+
+
+UNSEEN = pytest.mark.xfail(strict=True, reason="a session in an iterator looks like a new one")
+
+
+@pytest.mark.parametrize("is_seen", [True, pytest.param(False, marks=UNSEEN)])
+def test_retry_on_another_connection_reports_earlier_changes(shop, is_seen):
     first, service = shop
 
     def place(tx):
-        session = next(sessions)
-        CHANGES[inside](session)
-        tx.enlist(session)
+        tx.enlist(sessions.pop(0) if is_seen else next(sessions))
         tx.on("stock").check("lamp", exists="~" not in tx.coordination_id)
 
     with Session(first.bind) as second:
-        sessions = itertools.cycle([first, second])
-        inside = "pending"
-        service.retry("inside", place)
-        for inside in CHANGES:
+        for change in ("pending", "flushed", "statement"):
+            sessions = [first, second] if is_seen else iter([first, second])
             CHANGES[change](first)
             with pytest.raises(InvalidUse, match="changes from before retry"):
-                service.retry(inside, place)
-    assert first.query(Order).count() == 1
+                service.retry(change, place)
+    assert first.query(Order).count() == 0
 
 
 @dataclass

@@ -1,7 +1,8 @@
 """Detects that an aborted attempt of `retry` has rolled back changes from before the call.
 
-A function may change its connection before it enlists it. Invariant: such changes count as the
-function's only if the connection was seen without them, or if the next attempt has them too.
+A function may change its connection before it enlists it. Invariant: on a connection that was seen
+before the call or is enlisted again, such changes count as the function's only if the connection
+was seen without them, or if the next attempt has them too.
 """
 
 from __future__ import annotations
@@ -63,6 +64,10 @@ class EarlierChanges:
         if (first := self.first) is None:
             return False
         given = first._connection._connection
+        is_reused = later is not None and later._connection._connection is given
+        if not is_reused and id(given) not in self._seen:
+            # Nothing shows that the connection existed before the first attempt.
+            return False
         _, was_pending, may_have_written = self._seen.get(id(given), (None, True, True))
         if first.had_written and (was_pending or may_have_written):
             return True
