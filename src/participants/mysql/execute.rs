@@ -279,7 +279,8 @@ fn bind(
             _ => binding::bind(value, kind),
         }
         .map_err(|reason| format!("has an invalid parameter {}, which {reason}", index + 1))?;
-        bound.cast = zones.get(index).and_then(|cast| moment(value).and(*cast)).or(bound.cast);
+        let cast = zones.get(index).copied().flatten();
+        bound.cast = cast.and_then(|it| moment(value).map(|at| it.holding(at.0))).or(bound.cast);
         Ok(bound)
     });
     bound.collect()

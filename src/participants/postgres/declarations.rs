@@ -145,6 +145,7 @@ fn uses_in_expressions(text: &str) -> Vec<Placeholder> {
 fn needs(uses: &[Placeholder], inferred: &Description, row: &[Value]) -> Vec<Need> {
     let is_any = |value: &Value| {
         matches!(value, Value::Null | Value::Int(_))
+            || own_type(value) == Some(Type::DATE)
             || value.as_text().is_some_and(|it| it.parse::<i32>().is_ok())
     };
     let need = |value| if is_any(value) { Need::Any } else { Need::Inferred };

@@ -163,6 +163,33 @@ async def test_mysql_updates_with_an_instant_next_to_a_subquery(request):
             tx.on("rows").execute(statement, [MOMENTS[0]] * 3, expect_rows=1)
 
 
+async def test_mysql_matches_and_sorts_an_instant_that_nullif_returns(request):
+    database, at = Database("mysql", request), MOMENTS[0]
+    database.sql("SET time_zone = '+00:00'")
+    matched = "WHERE TIMESTAMPDIFF(HOUR, ?, CASE NULLIF(?, a) WHEN b THEN b END) <= 1"
+    ordered = "ORDER BY COALESCE(a, NULLIF(GREATEST(?, b), DATE_SUB(?, INTERVAL 0 DAY))), id"
+    cases = [
+        (matched, [at, at], [1]),
+        (matched, [at, at.replace(microsecond=1)], []),
+        (ordered, [at, MOMENTS[1]], [1, 2]),
+        (f"{ordered} DESC", [at, MOMENTS[1]], [2, 1]),
+    ]
+    async with database.served() as served:
+        for kind, digits in itertools.product(("datetime", "timestamp"), (0, 3, 6)):
+            table, column = f"{kind}_{digits}", f"{kind}({digits}) NULL"
+            database.sql(f"CREATE TABLE {table} (id int, a {column}, b {column})")
+            database.sql(f"INSERT INTO {table} VALUES (1, NULL, ?), (2, ?, ?)", [at] * 3)
+            for clause, values, expected in cases:
+                found = await served.fetch(f"SELECT id FROM {table} {clause}", values)
+                assert [it["id"] for it in found] == expected, (table, clause)
+
+
+async def test_postgres_keeps_the_time_of_an_instant_next_to_a_date(request):
+    query = "SELECT 1 FROM (SELECT DATE '2000-01-01' AS at UNION ALL SELECT ?) c WHERE at > ?"
+    async with Database("postgres", request).served() as served:
+        assert await served.fetch(query, [MOMENTS[3], MOMENTS[3].date()])
+
+
 async def test_sqlite_rejects_a_decimal_that_is_read_back_from_json(request):
     forms = ("(SELECT value FROM json_each({}))", "json_extract({}, '$[0]')", "({} ->> 0)")
     async with Database("sqlite", request).served() as served:

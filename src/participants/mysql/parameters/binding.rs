@@ -53,9 +53,27 @@ pub(crate) enum Cast {
     Zone,
     /// Keeps an expression from comparing times as strings, whose fractions differ in length.
     Datetime,
+    /// Like `Zone` or `Datetime`, with the fractional digits of the columns that the value meets.
+    /// MySQL's `NULLIF` returns a time as text, in which trailing zeros matter.
+    Fraction {
+        digits: u8,
+        is_local: bool,
+    },
 }
 
 impl Cast {
+    /// Widens a cast that would round this time.
+    pub(crate) fn holding(self, micros: i64) -> Self {
+        match self {
+            Self::Fraction { digits, is_local }
+                if micros % 10_i64.pow(6 - u32::from(digits)) != 0 =>
+            {
+                Self::Fraction { digits: 6, is_local }
+            }
+            _ => self,
+        }
+    }
+
     /// Returns the cast that keeps a string whole where no column gives the parameter its type.
     fn of_string(length: usize, is_text: bool, is_mariadb: bool) -> Option<Self> {
         if length <= SHORT_BYTES_MAX {
@@ -172,6 +190,14 @@ pub(crate) fn with_casts<'t>(
             Cast::Double => text.push_str(" CAST(? AS DOUBLE)"),
             Cast::Datetime => text.push_str(" CAST(? AS DATETIME(6))"),
             Cast::Zone => text.extend([" CONVERT_TZ(?, '+00:00', ", zone, ")"]),
+            Cast::Fraction { digits, is_local } => {
+                let time = format!(" CAST(? AS DATETIME({digits}))");
+                if is_local {
+                    text.extend([" CONVERT_TZ(", time.as_str(), ", '+00:00', ", zone, ")"]);
+                } else {
+                    text.push_str(&time);
+                }
+            }
             Cast::Literal => text.push_str(" UNHEX(HEX(CAST(? AS BINARY)))"),
             Cast::Binary => text.push_str(" CONCAT(CAST(? AS BINARY))"),
             Cast::Text => text.push_str(" CONCAT(?, '')"),

@@ -108,6 +108,8 @@ pub(crate) struct Target {
     pub(crate) kind: Kind,
     pub(crate) has_date: bool,
     pub(crate) is_timestamp: bool,
+    /// The number of fractional digits in the seconds of a date and time column.
+    pub(crate) digits: u8,
     /// In MariaDB, a view does not distinguish JSON from text with a binary collation.
     pub(crate) may_be_json: bool,
 }
@@ -183,9 +185,10 @@ async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Target)>, 
         };
         let is_timestamp = column.column_type() == ColumnType::MYSQL_TYPE_TIMESTAMP;
         let may_be_json = matches!(kind, Kind::Json | Kind::JsonText) || is_exact_text(column);
+        let digits = if has_date(column) { column.decimals().min(6) } else { 0 };
         (
             name.to_lowercase(),
-            Target { kind, has_date: has_date(column), is_timestamp, may_be_json },
+            Target { kind, has_date: has_date(column), is_timestamp, digits, may_be_json },
         )
     });
     Ok(columns.collect())

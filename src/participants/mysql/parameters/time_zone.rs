@@ -42,6 +42,8 @@ const BY_CLOCK: u16 = 4;
 const BY_ALTERNATIVE: u16 = 6;
 /// The parameter is compared with a time, and not with text.
 const COMPARED: u16 = 1 << 8;
+/// It meets a column without fractional digits. The next six bits are for one to six digits.
+const DIGITS: u16 = 1 << 9;
 
 /// Returns the cast for the aware datetimes of each placeholder.
 pub(crate) async fn conversions(
@@ -55,6 +57,8 @@ pub(crate) async fn conversions(
     let zones = zones(reading, aware.iter().map(|it| it.0));
     let (mut moments, stored) = (BTreeMap::new(), count_stored(statement));
     let mut casts = vec![None; zones.keys().last().map_or(0, |it| it + 1)];
+    let has_times_as_text =
+        !session.is_mariadb && tokens(statement, Syntax::Mysql).any(|it| it.is(&["nullif"]));
     for (index, Timestamp(micros)) in aware {
         let zone = if reading.is_partial { UNCLEAR } else { strongest(zones[&index]) };
         if session.zone == Zone::Utc || zone & LOCAL == 0 {
@@ -69,6 +73,12 @@ pub(crate) async fn conversions(
         } else {
             casts[index] = Some(Cast::Zone);
             *moments.entry(micros.div_euclid(1_000_000)).or_default() |= index >= stored;
+        }
+        if has_times_as_text
+            && let Some(digits) = (0..7_u8).rfind(|it| zones[&index] & (DIGITS << *it) != 0)
+        {
+            casts[index] =
+                casts[index].map(|it| Cast::Fraction { digits, is_local: it == Cast::Zone });
         }
     }
     if session.zone == Zone::Named {
@@ -88,8 +98,8 @@ fn zones(reading: &Reading<Target>, aware: impl Iterator<Item = usize>) -> BTree
     while zones != before {
         before.clone_from(&zones);
         let of_source = |source: &Source<Target>| match source {
-            Source::Column(it) if it.is_timestamp => LOCAL | COMPARED,
-            Source::Column(it) if it.has_date => UTC | COMPARED,
+            Source::Column(it) if it.is_timestamp => LOCAL | COMPARED | (DIGITS << it.digits),
+            Source::Column(it) if it.has_date => UTC | COMPARED | (DIGITS << it.digits),
             Source::Result(name) if is_among(name, "+ - date_add date_sub") => COMPARED,
             Source::Result(name) if is_among(name, CLOCKS) => LOCAL << BY_CLOCK,
             Source::Result(name) if name.starts_with("utc_") => UTC << BY_CLOCK,
