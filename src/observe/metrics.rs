@@ -1,6 +1,6 @@
 //! The registry of all metrics. The reference page and every HELP line are generated from it.
 //!
-//! `tally` and `engine/gauges` hold the values, and Python writes the text exposition format.
+//! `tally` and `gauges.rs` hold the values, and Python writes the text exposition format.
 //! Invariants: a name is defined once and never changes. The number of label values is bounded.
 
 use crate::base::histogram::{COUNTS, DURATIONS, LONG_DURATIONS, Reading};

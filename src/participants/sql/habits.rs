@@ -23,7 +23,7 @@ pub(crate) fn refusal(
         Syntax::Sqlite => {
             misnumbered(statement).or_else(|| collection_in_list(statement, values, many, syntax))
         }
-        // `mysql::containers` checks every position.
+        // `containers.rs` checks every position.
         _ => None,
     })
 }

@@ -1,6 +1,6 @@
 """The staging area of a `StagedStore`: tables for the state that the store itself cannot keep.
 
-The SQL here works in both SQLite (`staging_sqlite`) and PostgreSQL (`staging_postgres`). Those
+The SQL here works in both SQLite (`sqlite_area`) and PostgreSQL (`postgres_area`). Those
 modules add connections and locks. Each method is one short transaction, which is durable when the
 method returns. Several processes may share the area. Invariants: a key has at most one holder; only
 one thread across all processes works on a transaction at a time; a transaction's row is kept for a

@@ -35,7 +35,7 @@ from ..._base.contexts import contextmanager
 from ..._engine import copy_value
 from ..._values.capture import copy_with_class
 
-# `_langgraph_check` verifies these names, and the others that LangGraph does not document.
+# `check.py` verifies these names, and the others that LangGraph does not document.
 _DURABILITY = "__pregel_durability"
 STATUS_CHANNELS = ("__error__", "__error_source_node__", "__interrupt__", "__resume__")
 """A task that has written only to these channels has not finished, and will run again."""
