@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from .._exceptions import ConfigError, InvalidRequest
 
-__all__ = ["NAME_MAX", "TEXT_MAX", "brief", "checked_count", "checked_seconds", "checked_text"]
-
 TEXT_MAX = 65_536
 """The longest string that is not a value, such as a reason or a title, in characters."""
 NAME_MAX = 4096

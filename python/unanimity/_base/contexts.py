@@ -13,8 +13,6 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Generic, ParamSpec, TypeVar, cast
 
-__all__ = ["asynccontextmanager", "contextmanager"]
-
 _Arguments = ParamSpec("_Arguments")
 _Value = TypeVar("_Value")
 _Function = TypeVar("_Function", bound=Callable[..., Any])

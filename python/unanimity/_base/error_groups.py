@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["is_group", "members_of"]
-
 
 def is_group(error: BaseException) -> bool:
     """Whether an error is an exception group, either built in or from the backport."""

@@ -15,8 +15,6 @@ from enum import Enum
 from typing import Any
 from weakref import WeakKeyDictionary
 
-__all__ = ["Stage", "at_exit", "install"]
-
 
 class Stage(Enum):
     """The stages that precede the engine's, in order. A value is the time limit in seconds."""

@@ -11,8 +11,6 @@ from typing import Any
 
 from .._exceptions import ConfigError
 
-__all__ = ["SUPPORTED", "needed", "unsupported"]
-
 SUPPORTED = {
     "chroma": "chromadb>=1.0,<2",
     "langgraph": "langgraph>=1.3.5,<2",

@@ -11,8 +11,6 @@ import re
 
 from .._exceptions import ConfigError
 
-__all__ = ["checked_journal", "is_postgres_journal", "refuse_address", "shown_journal"]
-
 
 def checked_journal(journal: object) -> str:
     """Validate a path, "memory:", or a PostgreSQL URL."""

@@ -11,8 +11,6 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-__all__ = ["keep_module_name", "resolve_old_names"]
-
 # Maps each old module name to the current one.
 _MOVES = {
     "_alerting": "_observe.alerting",

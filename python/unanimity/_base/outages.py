@@ -15,8 +15,6 @@ from typing import Any
 from .._exceptions import UnanimityError
 from .error_groups import is_group, members_of
 
-__all__ = ["is_outage", "is_unanswered", "may_have_succeeded"]
-
 _CAUSES_MAX = 8
 # Anthropic reports an overload with 529.
 _BUSY_STATUSES = (429, 502, 503, 504, 529)

@@ -14,8 +14,6 @@ from typing import Any, TypeVar
 
 from .log import logger
 
-__all__ = ["awaited", "with_timeout"]
-
 _LOG = logger("unanimity")
 _Result = TypeVar("_Result")
 

@@ -30,8 +30,6 @@ if TYPE_CHECKING:
 
     _Arguments = TypeVarTuple("_Arguments")
 
-__all__ = ["Keys", "Named", "Reading", "ServiceReads", "read_whole"]
-
 _Answer = TypeVar("_Answer")
 
 Keys: TypeAlias = Mapping[Any, Collection[str] | None]

@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from .service import ServiceCore
     from .transactions.block import Transaction
 
-__all__ = ["Internals", "TransactionInternals"]
-
 _Result = TypeVar("_Result")
 
 

@@ -19,8 +19,6 @@ from .transactions.retry_attempts import attempt_id, is_later_attempt
 if TYPE_CHECKING:
     from .service import ServiceCore
 
-__all__ = ["add_recorded_cause", "end_for_caller", "note_free_id", "status_for_caller"]
-
 _POLL_SECONDS = (0.02, 1.0)
 _OF_FAILED_STEPS = frozenset(
     ("transaction.aborted.step", "transaction.aborting", "saga.parked", "eventual.parked")

@@ -17,8 +17,6 @@ from .._types import TransactionState
 if TYPE_CHECKING:
     from .service import ServiceCore
 
-__all__ = ["deliver_again"]
-
 _RESPONSE_TIMEOUT_SECONDS = 30
 
 

@@ -31,8 +31,6 @@ from . import saga_check
 if TYPE_CHECKING:
     from .service import ServiceCore
 
-__all__ = ["Saga", "SagaStep"]
-
 _Offered = TypeVar("_Offered")
 # These keys are set through arguments, and are not allowed in `fields`.
 _RESERVED_KEYS = frozenset(("store", "type", "operation_id", "depends_on", "compensation", "pivot"))

@@ -31,8 +31,6 @@ from .lock_holders import Hold, holds_in, note_hold, showing_wait
 if TYPE_CHECKING:
     from .service import ServiceCore
 
-__all__ = ["KeyLocks", "ServiceLock"]
-
 _INTENTS = (LockType.INTENT_EXCLUSIVE, LockType.INTENT_SHARED)
 # A finished transaction may still hold its guard. Finding that out must cause no timeout.
 _GUARD_SECONDS_MIN = 2.0

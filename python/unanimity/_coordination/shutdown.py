@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from .._engine import Coordinator
     from .service import ServiceCore
 
-__all__ = ["ServiceState", "Shutdown"]
-
 _LOG = logger("unanimity")
 # How long `close` waits for cancelled attempts after the deadline.
 _CLEANUP_SECONDS = 1.0

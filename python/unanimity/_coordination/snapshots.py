@@ -20,8 +20,6 @@ from .._stores.sql.row_reads import RowSnapshot
 if TYPE_CHECKING:
     from .service import ServiceCore
 
-__all__ = ["Snapshots"]
-
 
 class Snapshots:
     """A consistent snapshot of several stores. Created by `CoordinationService.snapshots`."""

@@ -35,8 +35,6 @@ if TYPE_CHECKING:
     from .metrics_server import MetricsServer
     from .run_gauges import RunGauges
 
-__all__ = ["PrometheusMetrics"]
-
 _logger = logger("unanimity.metrics")
 
 _NAMES_MAX = 1_000

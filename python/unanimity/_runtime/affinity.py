@@ -18,8 +18,6 @@ from .._exceptions import ServiceElsewhere
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-__all__ = ["LoopBound"]
-
 
 def _never() -> bool:
     """The fast check for an object that has no event loop yet."""

@@ -28,19 +28,6 @@ from .cleanup import run_to_completion
 from .loop_thread import waiting_thread
 from .thread_hooks import watch_threads
 
-__all__ = [
-    "CALL_SPAN",
-    "CURRENT",
-    "AbandonedStep",
-    "Attempt",
-    "AttemptGroup",
-    "Interrupted",
-    "UserCode",
-    "check_none_dropped",
-    "is_loop_ending",
-    "join_threads",
-]
-
 _LOG = logger("unanimity")
 # A call with a timeout this long, such as a workflow's step, needs no timer.
 _NEVER_SECONDS = 100 * 365 * 86_400

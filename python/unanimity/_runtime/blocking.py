@@ -35,19 +35,6 @@ from .loop_thread import LoopThread, is_loop_running_here, wait_for
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-__all__ = [
-    "Attribute",
-    "Blocking",
-    "BlockingContext",
-    "LoopSource",
-    "ServiceLoop",
-    "async_of",
-    "blocking",
-    "iterating",
-    "derived_init",
-    "plain",
-]
-
 _Parameters = ParamSpec("_Parameters")
 _Answer = TypeVar("_Answer")
 _Function = TypeVar("_Function", bound=Callable[..., Any])

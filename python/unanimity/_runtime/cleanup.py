@@ -17,8 +17,6 @@ from typing import Any, TypeVar
 
 from .._base.log import logger
 
-__all__ = ["run_later", "run_to_completion"]
-
 _LOG = logger("unanimity")
 _Answer = TypeVar("_Answer")
 

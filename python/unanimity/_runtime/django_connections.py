@@ -12,8 +12,6 @@ from typing import Any
 
 from .cleanup import run_to_completion
 
-__all__ = ["await_like_request", "call_like_request", "is_in_tests", "uses_django"]
-
 
 def uses_django() -> bool:
     """Whether the application may have database connections of Django."""

@@ -13,8 +13,6 @@ import threading
 from types import CodeType
 from typing import Any
 
-__all__ = ["is_for_program"]
-
 
 def is_for_program(error: BaseException) -> bool:
     """Whether a `KeyboardInterrupt` or `SystemExit` was raised by a signal."""

@@ -26,8 +26,6 @@ from .._exceptions import ServiceClosed
 from .native_threads import Mailbox, mailbox, native, start_thread
 from .threads import waiting_in_thread
 
-__all__ = ["LoopThread", "is_loop_running_here", "wait_for", "waiting_thread"]
-
 _Answer = TypeVar("_Answer")
 _Work = Coroutine[Any, Any, _Answer]
 

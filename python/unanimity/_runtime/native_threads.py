@@ -14,8 +14,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
-__all__ = ["Mailbox", "is_replaced", "mailbox", "native", "start_thread"]
-
 
 def _gevent() -> Any:
     """Return `gevent.monkey` if it has patched threading, or None."""

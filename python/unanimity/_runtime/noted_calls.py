@@ -11,8 +11,6 @@ from functools import update_wrapper
 from types import MethodType
 from typing import Any, TypeVar, cast
 
-__all__ = ["noted_by"]
-
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 # `inspect` uses these attributes to recognize function-like objects, such as Cython functions.
 _FUNCTION_ATTRIBUTES = ("__code__", "__defaults__", "__kwdefaults__")

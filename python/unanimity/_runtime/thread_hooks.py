@@ -19,8 +19,6 @@ from typing import Any
 from .._base.log import logger
 from .._exceptions import ConfigError
 
-__all__ = ["watch_threads"]
-
 _ANYIO = "anyio._backends._asyncio"
 # Receives the function's future, and one that is cancelled if its caller stops waiting.
 _Note = Callable[[Future[Any], asyncio.Future[Any]], None]

@@ -22,8 +22,6 @@ from .._base.contexts import contextmanager
 from .._base.exit_sequence import Stage, at_exit
 from .native_threads import native, start_thread
 
-__all__ = ["NoThread", "Threads", "waiting_in_thread"]
-
 _Call = tuple["Future[Any]", Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 
 

@@ -8,8 +8,6 @@ from typing import Any
 
 from .cleanup import run_to_completion
 
-__all__ = ["together"]
-
 
 async def together(*works: Coroutine[Any, Any, None]) -> None:
     """Wait for all coroutines. If one raises, cancel the others and re-raise."""

@@ -9,8 +9,6 @@ from .._governance.drafts.draft import ServiceDraft as _ServiceDraft
 from .._governance.drafts.proposal import Proposal as _Proposal
 from .._runtime.blocking import Attribute, Blocking, blocking, plain
 
-__all__ = ["Proposal", "ServiceDraft"]
-
 
 class Proposal(Blocking, async_class=_Proposal):
     """A stored draft. Synchronous version of `unanimity.durable.Proposal`."""

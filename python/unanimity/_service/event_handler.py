@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
 from .._base.log import logger as logger_of
 
-__all__ = ["CoordinationEventHandler"]
-
 logger = logger_of("unanimity.events")
 
 

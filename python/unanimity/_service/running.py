@@ -13,8 +13,6 @@ from .._coordination.internals import Internals
 from .._exceptions import JournalError, StoreError
 from . import CoordinationService
 
-__all__ = ["running", "start_patiently"]
-
 _LOG = logger("unanimity")
 # The delay between attempts to start.
 _PAUSE_SECONDS = 1.0

@@ -17,8 +17,6 @@ from .._exceptions import Permanent
 from .._runtime.attempt import CALL_SPAN, AbandonedStep
 from .._values.tracebacks import held_by_package, report_of
 
-__all__ = ["is_permanent", "report_store_error"]
-
 _LOG = logger("unanimity.stores")
 _LOG_INTERVAL_SECONDS = 60.0
 _KINDS_MAX = 1_000

@@ -34,8 +34,6 @@ from .http_protocol import (
     to_wire,
 )
 
-__all__ = ["StoreApp", "store_app"]
-
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]

@@ -13,8 +13,6 @@ from urllib.parse import quote, unquote
 
 from .._exceptions import InvalidRequest
 
-__all__ = ["KeyPattern"]
-
 # `quote` always escapes this character, so it never appears in an encoded id.
 _MARK = "="
 _ENCODED_PREFIX = f"{_MARK}/"

@@ -13,8 +13,6 @@ from typing import Any
 
 from .._exceptions import ConfigError
 
-__all__ = ["Client", "checked_text"]
-
 
 def checked_text(value: object, what: str) -> str:
     """Validate a non-empty str. `what` names it in the error."""

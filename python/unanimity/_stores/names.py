@@ -15,8 +15,6 @@ from .._exceptions import InvalidRequest
 from .._runtime.blocking import async_of
 from .leases import live_services
 
-__all__ = ["StoreName", "name_in", "offered_by"]
-
 
 class StoreName(str):
     """The name of a store that was passed as an object. `name_in` resolves it for a service."""

@@ -28,8 +28,6 @@ from . import (
 if TYPE_CHECKING:
     from .step_functions import StepFunction
 
-__all__ = ["Participant", "ParticipantOperation"]
-
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
 Handler = Callable[[OperationRequest], Any]

@@ -9,8 +9,6 @@ from typing import Any
 from .._exceptions import Permanent
 from .._runtime.bridge import in_thread
 
-__all__ = ["with_position_check"]
-
 Apply = Callable[[Any], Awaitable[Any]]
 
 

@@ -15,8 +15,6 @@ from .._base.error_groups import is_group, members_of
 from .._base.outages import is_outage, is_unanswered
 from .._exceptions import Permanent
 
-__all__ = ["denial_of", "pause_after", "refusal_of", "refusal_of_client", "status_of"]
-
 # HTTP statuses for missing credentials or permissions, an unpaid bill, or a missing collection.
 _DENIED = frozenset({401, 402, 403, 404})
 _TOO_MANY = 429

@@ -8,8 +8,6 @@ from typing import Any
 
 from .._runtime.attempt import CURRENT, AbandonedStep, Attempt
 
-__all__ = ["RunningSteps"]
-
 # The engine's retries, and the bounds of its delays between them.
 _DEFAULT_RETRIES = 3
 _FIRST_DELAY_SECONDS, _DELAY_SECONDS_MAX = 0.05, 30.0

@@ -26,8 +26,6 @@ from .operations import COMMON_FIELDS
 if TYPE_CHECKING:
     from .participant import Participant
 
-__all__ = ["StepCall", "StepFunction", "current_request"]
-
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
 _Undo = TypeVar("_Undo", bound=Callable[..., Any])

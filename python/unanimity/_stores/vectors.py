@@ -16,8 +16,6 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
-__all__ = ["Match", "check_numbers", "is_same_point", "json_bytes", "plain_json", "plain_point"]
-
 # Vector stores use 32-bit floats, so a larger number would overflow to infinity.
 _FLOAT32_MAX = 3.4028235677973362e38
 

@@ -9,8 +9,6 @@ from weakref import WeakValueDictionary
 
 from .._base.forks import live_members
 
-__all__ = ["ClassCache", "by_class", "clear_class_caches"]
-
 _Result = TypeVar("_Result")
 
 

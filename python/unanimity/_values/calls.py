@@ -10,14 +10,6 @@ from .recording import SAGAS, Codec
 from .type_hints.conversions import Conversions
 from .type_hints.hints import ANY, Hint, hints_of
 
-__all__ = [
-    "read_arguments",
-    "read_result",
-    "record_argument",
-    "record_result",
-    "record_step_result",
-]
-
 # A compensation may annotate the result of its step as a dict.
 _RESULTS = Codec(Conversions(collections=True, objects=True), is_public=True)
 

@@ -25,8 +25,6 @@ from .kinds.objects import attributes_of, fields_of, is_model, model_state, set_
 from .kinds.standard_library import base_of
 from .tags import Tagged, tagged
 
-__all__ = ["Arguments", "copy_object", "copy_with_class", "snapshot"]
-
 _Value = TypeVar("_Value")
 _Copy = Callable[[Any], Any]
 _CONTAINERS = (dict, list, tuple, set, frozenset, deque, bytearray)

@@ -7,8 +7,6 @@ from typing import Any
 from . import encode, is_registered
 from .tags import Tagged
 
-__all__ = ["difference", "is_same"]
-
 
 def is_same(one: Any, other: Any) -> bool:
     """Whether two records are equal, even if they contain arrays or NaN.

@@ -28,8 +28,6 @@ from .tracebacks import RemoteTraceback
 from .type_hints.hints import ANY
 from .writer import Writer
 
-__all__ = ["error_from_record", "rebuilt_error", "record_of_error"]
-
 FORMAT = 2
 """Records of earlier releases have no "format"."""
 TEXT_MAX = 10_000

@@ -17,8 +17,6 @@ from .kinds.objects import attributes_of, fields_of, is_model, model_state, stat
 from .problems import Problem
 from .tags import SCALARS, Tagged
 
-__all__ = ["BYTES_MAX", "DEPTH_MAX", "check_limits", "parts_of", "stored_parts"]
-
 DEPTH_MAX = 400
 BYTES_MAX = 400 << 20
 # The limit on lists, dicts and objects that are created by expanding shared references.

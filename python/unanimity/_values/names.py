@@ -13,16 +13,6 @@ from weakref import WeakValueDictionary
 from . import is_main_file, module_of
 from .caching import by_class, clear_class_caches
 
-__all__ = [
-    "loaded_class",
-    "name_of",
-    "names_of",
-    "recorded_class",
-    "short_name",
-    "shown",
-    "subclasses_named",
-]
-
 # Modules whose base classes carry no information about a value.
 _IGNORED_BASE_MODULES = frozenset(("builtins", "abc", "typing", "typing_extensions", "enum"))
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["OperationId"]
-
 _CURSOR_ATTRIBUTES = ("fetchall", "fetchmany", "fetchone", "lastrowid", "rowcount")
 
 

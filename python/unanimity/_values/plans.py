@@ -25,8 +25,6 @@ from .tags import Tag, Tagged, tagged, untagged
 from .type_hints.hints import ANY, Hint
 from .writer import Writer
 
-__all__ = ["Mode", "Plan", "new_object", "plan_of"]
-
 Mode = Literal["read", "write", "write public"]
 new_object = object.__new__
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-__all__ = ["ADVICE", "MissingClass", "NotRebuilt", "Problem"]
-
 ADVICE = "convert it to a supported type, or call unanimity.register_type() for its class"
 _Self = TypeVar("_Self", bound="Problem")
 # The path of a deeply nested value is shortened in the middle.

@@ -25,8 +25,6 @@ from .tags import SCALARS, Tag, Tagged, untagged
 from .type_hints import pydantic_types
 from .type_hints.hints import ANY, Hint
 
-__all__ = ["Reader", "WrongClass"]
-
 
 class WrongClass(Problem):
     """The annotation does not allow the recorded class."""

@@ -25,19 +25,6 @@ from .type_hints.conversions import Conversions, ConvertingReader
 from .type_hints.hints import ANY, Hint
 from .writer import Writer
 
-__all__ = [
-    "EVENTS",
-    "SAGAS",
-    "WORKFLOWS",
-    "Codec",
-    "UnknownClass",
-    "WrongMessage",
-    "exact",
-    "read_message",
-    "recording",
-    "with_stable_sets",
-]
-
 _MESSAGES = Conversions(collections=True, numbers=True, objects=True, is_checked=True)
 _PYDANTIC_PATCH = "unanimity.pydantic input"
 _SETS_PATCH = "unanimity.built sets"

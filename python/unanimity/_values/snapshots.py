@@ -16,8 +16,6 @@ from .recording import WORKFLOWS, exact, recording
 from .tags import SCALARS, Tagged
 from .type_hints.hints import ANY
 
-__all__ = ["read_attributes", "record_attributes"]
-
 
 def record_attributes(attributes: dict[str, Any], what: str) -> Any:
     """Return the record of an object's attributes, or raise `InvalidRequest`."""

@@ -12,17 +12,6 @@ import json
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-__all__ = [
-    "SCALARS",
-    "TAG_NAME",
-    "Tag",
-    "Tagged",
-    "from_engine",
-    "tagged",
-    "to_engine",
-    "untagged",
-]
-
 TAG_NAME = "py1"
 """The engine's name for these values. The digit is the version of the format."""
 

@@ -21,18 +21,6 @@ from .limits import check_limits
 from .masking.credentials import MASK, UNKNOWN, masked_message, masked_source, secrets_in_value
 from .masking.frame_secrets import secrets_in_frames, secrets_of_process
 
-__all__ = [
-    "RemoteTraceback",
-    "Report",
-    "attach_traceback",
-    "held_by_package",
-    "is_own",
-    "linked_errors",
-    "location_in",
-    "report_of",
-    "stack_text",
-]
-
 TEXT_MAX = 16_000
 HEADER = "Traceback (most recent call last):"
 _CAUSE = "The above exception was the direct cause of the following exception:"

@@ -13,8 +13,6 @@ from .problems import Problem
 from .recording import recording
 from .tags import SCALARS, Tagged
 
-__all__ = ["as_earlier_releases", "for_stores"]
-
 _SETS = (set, frozenset, StableSet, StableFrozenSet)
 
 

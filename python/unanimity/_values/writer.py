@@ -33,8 +33,6 @@ from .tags import SCALARS, Tag, Tagged, tagged, untagged
 from .type_hints import pydantic_types
 from .type_hints.hints import ANY, hint_of
 
-__all__ = ["Writer"]
-
 _NUMBERS = SCALARS - {str}
 _UNCHANGED = {date, timedelta, Decimal, Fraction, UUID}
 _SETS = {set: set, StableSet: set, frozenset: frozenset, StableFrozenSet: frozenset}

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from .._exceptions import UnanimityError
 
-__all__ = ["CANCELLED_TYPE", "NEVER_IDLE", "ReplayMismatch", "StepFailed", "WorkflowCancelled"]
-
 
 class StepFailed(UnanimityError):
     """A step or a workflow raised an error whose class is not loaded in this process.

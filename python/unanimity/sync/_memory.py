@@ -18,8 +18,6 @@ from ..memory import Memory as _Memory
 if TYPE_CHECKING:
     from . import CoordinationService, SqlStore, Transaction
 
-__all__ = ["Memory"]
-
 
 class Memory(BlockingContext, async_class=_Memory):
     """The blocking version of `unanimity.memory.Memory`: facts updated atomically across stores.

@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from .._engine import RunHistory
     from .._workflows.declarations.decorators import WorkflowFunction
 
-__all__ = ["HistoryMismatch", "replay_histories"]
-
 _LISTED_MAX = 20
 
 

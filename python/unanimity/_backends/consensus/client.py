@@ -19,8 +19,6 @@ from ..._runtime.bridge import call_engine
 from .raft import checked_secret, checked_tls
 from .views import ClusterStatus
 
-__all__ = ["RaftClient"]
-
 _Parameters = ParamSpec("_Parameters")
 _Answer = TypeVar("_Answer")
 _UNREACHABLE = "consensus.unreachable"

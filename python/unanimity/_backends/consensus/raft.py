@@ -28,8 +28,6 @@ from ..._stores.leases import close_after_services
 from . import IConsensusService
 from .views import ClusterStatus
 
-__all__ = ["LogEntry", "RaftConsensusService"]
-
 _Parameters = ParamSpec("_Parameters")
 _Answer = TypeVar("_Answer")
 _TLS_FILES = ("certificate", "key", "authority")

@@ -14,8 +14,6 @@ from ..._runtime.cleanup import run_later
 from ..._stores import is_async
 from . import EventHandler
 
-__all__ = ["DEFAULT_ATTEMPTS", "after_handlers", "async_handler", "selected_type", "stream_of"]
-
 
 class _Default(int):
     """A limit that the caller has not set, so that an outage does not use it up."""

@@ -20,8 +20,6 @@ from ..._runtime.exits import is_for_program
 from ..._stores.errors import is_permanent, report_store_error
 from .crossing import Crossing
 
-__all__ = ["Handled", "HandlerCalls", "SubscriberGone"]
-
 Handled = tuple[str, str]
 """The result of an attempt ("done", "outage", "rejected" or "failed"), and its error."""
 

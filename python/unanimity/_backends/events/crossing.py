@@ -11,8 +11,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-__all__ = ["Crossing"]
-
 
 class Crossing:
     """A queue of calls to one event loop."""

@@ -16,8 +16,6 @@ from ... import _engine
 from ..._runtime.bridge import bridge_for_running_loop
 from .calls import Handled, SubscriberGone
 
-__all__ = ["Offer", "Relay"]
-
 
 @dataclass
 class Offer:

@@ -26,8 +26,6 @@ from ..._runtime.cleanup import run_later
 from ..._types import CoordinationRequest, CoordinationType, LockType
 from . import ActiveLock
 
-__all__ = ["LentLock", "annotated", "cover", "covering", "is_any_lent", "lent_to"]
-
 _LOG = logger("unanimity.locks")
 _GUARDED = (CoordinationType.TWO_PHASE_COMMIT, CoordinationType.SAGA_ORCHESTRATION)
 _lent: ContextVar[tuple[LentLock, ...]] = ContextVar("unanimity_lent_locks", default=())

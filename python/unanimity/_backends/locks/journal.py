@@ -16,8 +16,6 @@ from .managers import LocalLockManager, PostgresLockManager
 if TYPE_CHECKING:
     from .native import NativeLockManager
 
-__all__ = ["JournalLockManager", "locks_of_journal", "usable", "warn_of_custom"]
-
 _LOG = logger("unanimity.locks")
 
 

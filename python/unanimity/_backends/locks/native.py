@@ -41,8 +41,6 @@ from .block_locks import LentLock
 if TYPE_CHECKING:
     from .views import LockTable, WaitGraph
 
-__all__ = ["Holding", "NativeLockManager", "positive"]
-
 _LOG = logger("unanimity.locks")
 _Answer = TypeVar("_Answer")
 # How long an unresponsive server may delay a cancellation.

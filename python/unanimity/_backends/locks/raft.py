@@ -13,8 +13,6 @@ from ..._exceptions import ConfigError
 from ..consensus.raft import RaftConsensusService
 from .native import NativeLockManager
 
-__all__ = ["RaftLockManager"]
-
 
 class RaftLockManager(NativeLockManager):
     """Locks replicated across the nodes of a cluster, with no need for another server.

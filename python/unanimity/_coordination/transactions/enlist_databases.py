@@ -18,8 +18,6 @@ from ..._runtime.cleanup import run_to_completion
 from ..._stores.drivers.connections import OpenConnection, check_not_in_autocommit, sqlstate_of
 from ...stores import PostgresStore, SqliteStore
 
-__all__ = ["Database", "database_of"]
-
 _ENDED = (
     "the enlisted transaction has already been committed or rolled back; remove the commit(), "
     "rollback() or `with connection:` from your code, because the service ends the transaction; "

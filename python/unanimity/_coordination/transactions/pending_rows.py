@@ -14,8 +14,6 @@ from ..._values.kinds.lazy_objects import is_mapped
 if TYPE_CHECKING:
     from .block import Transaction
 
-__all__ = ["flush", "flush_async"]
-
 _DEPTH_MAX = 3
 
 

@@ -37,17 +37,6 @@ if TYPE_CHECKING:
     from ..service_locks import ServiceLock
     from .block import Transaction
 
-__all__ = [
-    "ANSWER_KEY",
-    "COMMITTED_BEFORE",
-    "Attempts",
-    "IdLock",
-    "Retry",
-    "attempt_id",
-    "is_misuse",
-    "is_later_attempt",
-]
-
 ANSWER_KEY = RESULT_KEY
 # A store remembers a commit that a restored journal lacks. A new id would repeat the work.
 COMMITTED_BEFORE = "transaction.aborted.committed_before"

@@ -10,8 +10,6 @@ from typing import TypeVar
 
 from ..._exceptions import UnanimityError
 
-__all__ = ["REJECTIONS", "Backoff", "Conflicts", "Recover", "retry"]
-
 _Result = TypeVar("_Result")
 Recover = Callable[[Exception], Awaitable[None]]
 """Waits until the next attempt may start, or raises the error that ends the attempts."""

@@ -27,15 +27,6 @@ from .steps import StepRecord
 from .timeline import Timeline, timeline_of
 from .views import history_view, record_view, report_view
 
-__all__ = [
-    "CoordinationRecord",
-    "History",
-    "RecoveryReport",
-    "StoreRecord",
-    "frame_of",
-    "history_filter",
-]
-
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _ID = Column("coordination_id", "text", lambda row: row[0].coordination_id)
 

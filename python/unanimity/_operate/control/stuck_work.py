@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from ..._governance.service import AuditedService
     from .stuck import Stuck
 
-__all__ = ["StuckWork", "find_stuck"]
-
 _HEADERS = ("kind", "coordination", "store", "since", "why", "next step")
 
 

@@ -37,8 +37,6 @@ from ..vectors import (
 )
 from .points import PointStore
 
-__all__ = ["ChromaStore"]
-
 _Found = TypeVar("_Found")
 
 # Chroma Cloud allows at most 300 records per request or response.

@@ -25,8 +25,6 @@ from ..staged.area import Change, CheckFailed, Refused
 from ..staged.duties import StagedDuties, in_thread, staging_at
 from ..vectors import plain_json
 
-__all__ = ["FalkorStore"]
-
 _MARK = "mark"
 _DONE = "UnanimityDone"
 

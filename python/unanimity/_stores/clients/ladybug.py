@@ -23,8 +23,6 @@ from ..staged.duties import StagedDuties, in_thread, staging_at
 from .ladybug_database import shared_database
 from .ladybug_statements import checked_parameters
 
-__all__ = ["LadybugStore"]
-
 _MARK = "mark"
 _CREATE_MARKERS = "CREATE NODE TABLE IF NOT EXISTS UnanimityDone (id STRING PRIMARY KEY)"
 _MARKER = "(marker:UnanimityDone {id: $id})"

@@ -22,8 +22,6 @@ from ..._base.contexts import contextmanager
 from ..._base.log import logger
 from ..._exceptions import StoreError
 
-__all__ = ["Run", "SharedDatabase", "shared_database"]
-
 _LOG = logger("unanimity.stores")
 _INCOMPLETE_LOG = re.compile(
     r"wal file is corrupted|corrupted wal|past the end of the file .*\.wal ", re.IGNORECASE

@@ -8,8 +8,6 @@ from typing import Any
 
 from ..vectors import plain_json
 
-__all__ = ["checked_parameters"]
-
 _TEXT_OR_COMMENT = re.compile(
     r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`|/\*.*?\*/|//[^\r\n]*""", re.DOTALL
 )

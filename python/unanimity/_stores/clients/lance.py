@@ -32,8 +32,6 @@ from .lance_layout import Columns, Layout
 from .lance_table import LanceTable
 from .points import PointStore
 
-__all__ = ["LanceStore"]
-
 _DISTANCES = ("l2", "cosine", "dot")
 _KEYS_PER_QUERY = 5000
 _WRITE_BYTES = 16 << 20

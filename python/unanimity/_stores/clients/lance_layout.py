@@ -13,8 +13,6 @@ from typing import Any, NamedTuple
 from ..._base.extras import needed
 from ..vectors import plain_json
 
-__all__ = ["Columns", "Layout"]
-
 # An optional JSON column for the payload fields that an existing table has no place for.
 _OVERFLOW = "unanimity_payload"
 # Lance sorts the rows of a write in limited memory, in batches of up to 25 MiB.

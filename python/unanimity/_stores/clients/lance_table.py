@@ -24,8 +24,6 @@ from ..._runtime.system import holding_lock, sync_folder
 from ..lazy_client import Client
 from ..staged.area import RefusedForNow
 
-__all__ = ["LanceTable"]
-
 _Result = TypeVar("_Result")
 _LOG = logger("unanimity.stores")
 # Lance does not fsync by default. It ignores this option on a connection, so each table gets it.

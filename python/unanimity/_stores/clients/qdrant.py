@@ -33,8 +33,6 @@ from ..vectors import Match, json_bytes, plain_json, plain_point
 from .points import PointStore
 from .qdrant_collection import PointRules
 
-__all__ = ["QdrantStore"]
-
 _KEY = "unanimity_key"
 _POINTS_PER_REQUEST = 256
 # The server accepts requests of up to 32 MiB, unless `max_request_size_mb` is changed.

@@ -11,8 +11,6 @@ from typing import Any
 
 from ..vectors import check_numbers
 
-__all__ = ["PointRules"]
-
 _INDEX_MAX = (1 << 32) - 1
 
 

@@ -29,8 +29,6 @@ from ..staged.area import Change, Refused, StagedDataLost
 from ..staged.duties import note_nothing
 from .s3_copies import Copy, is_copy, is_minio, part_size
 
-__all__ = ["S3Store"]
-
 _MARK = "unanimity"
 _DELETES_PER_REQUEST = 1000
 _MISSING = ("404", "NoSuchKey", "NotFound")

@@ -16,8 +16,6 @@ from typing import Any, BinaryIO
 from ..._base.log import logger
 from ..refusals import status_of
 
-__all__ = ["Copy", "is_copy", "is_minio", "part_size"]
-
 _LOG = logger("unanimity.stores")
 _FOLDER = ".unanimity-staged/"
 _COPY = re.compile(rf"{re.escape(_FOLDER)}[0-9a-f]{{32}}\Z")

@@ -20,8 +20,6 @@ from ..drivers.connections import (
 )
 from .outbox_check import check_for_outbox
 
-__all__ = ["delete_intent", "has_outbox", "read_intents", "refusal_of", "write_intent"]
-
 _COLUMNS = (
     "INSERT INTO unanimity_outbox (id, coordination_type, participating_stores, operations, "
     "timeout_seconds, consistency_level, metadata) VALUES "

@@ -19,8 +19,6 @@ from ..names import StoreName, offered_by
 from ..operations import OffersOperations, add_to, operations_of
 from .outbox_check import check_for_outbox
 
-__all__ = ["OutboxBlock"]
-
 _Offered = TypeVar("_Offered")
 _Write = Callable[[CoordinationRequest], Coroutine[Any, Any, None]]
 _TIMEOUT_SECONDS = 300

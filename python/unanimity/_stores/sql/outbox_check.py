@@ -19,8 +19,6 @@ from ..leases import live_services
 from ..operations import types_of
 from ..step_functions import mistake_in_arguments
 
-__all__ = ["check_for_outbox"]
-
 
 def check_for_outbox(request: CoordinationRequest, known: Mapping[str, Any] | None = None) -> None:
     """Raise InvalidRequest for a request that no service could run.

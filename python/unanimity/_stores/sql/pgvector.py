@@ -13,8 +13,6 @@ from typing import Any, Literal
 from ..._exceptions import ConfigError
 from ..vectors import Match
 
-__all__ = ["Distance", "nearest_rows"]
-
 Distance = Literal["cosine", "l2", "l1", "inner_product"]
 _OPERATORS = {"cosine": "<=>", "l2": "<->", "l1": "<+>", "inner_product": "<#>"}
 

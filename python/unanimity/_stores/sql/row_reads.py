@@ -10,8 +10,6 @@ from ... import _engine
 from ..._runtime.bridge import call_engine
 from .values import typed_rows
 
-__all__ = ["ReadsRows", "RowSnapshot"]
-
 
 class ReadsRows:
     """The methods that read rows."""

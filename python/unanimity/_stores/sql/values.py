@@ -16,8 +16,6 @@ from ipaddress import ip_interface, ip_network
 from typing import Any
 from uuid import UUID
 
-__all__ = ["typed_rows"]
-
 _CLOCK = re.compile(r"(\d\d:\d\d(?::\d\d)?)(?:\.(\d{1,6}))?(?:([+-]\d\d)(:\d\d(?::\d\d)?)?)?$")
 _INTERVAL = re.compile(
     r"(?:(-?\d+) years? ?)?(?:([+-]?\d+) mons? ?)?(?:([+-]?\d+) days? ?)?"

@@ -49,8 +49,6 @@ from .area import (
 from .postgres_area import PostgresStaging
 from .sqlite_area import FileStaging
 
-__all__ = ["StagedDuties", "in_thread", "note_nothing", "staging_at"]
-
 _Answer = TypeVar("_Answer")
 _LOG = logger("unanimity.stores")
 # The states in which an abort removes whatever the prepare has written to the store.

@@ -20,8 +20,6 @@ from ..._base.extras import needed
 from ..._exceptions import ConfigError
 from .area import TABLES, Refused, Staging
 
-__all__ = ["PostgresStaging"]
-
 _PREFIX = "unanimity_staging_"
 _NAME_BYTES_MAX = 63
 _CONNECTIONS_MAX = 12

@@ -16,8 +16,6 @@ from typing import Any
 
 from ..masking.credentials import MASK, is_sensitive, may_be_sensitive, secrets_in
 
-__all__ = ["is_http_error", "restore_parts", "secrets_of", "take_parts"]
-
 BODY_MAX = 64 << 10
 # urllib raises before it has read the body.
 _READ_SECONDS = 1.0

@@ -13,16 +13,6 @@ from typing import Any
 
 from ..problems import Problem
 
-__all__ = [
-    "PASS_THE_KEY",
-    "advice_for",
-    "is_lazy_text",
-    "is_mapped",
-    "load_columns",
-    "mapped_names",
-    "without_relationships",
-]
-
 PASS_THE_KEY = "pass the primary key instead, and load the object where it is needed"
 _CONVERSIONS = {
     ("django", "Model"): PASS_THE_KEY,

@@ -13,8 +13,6 @@ from typing import Any
 from ..names import name_of
 from ..problems import MissingClass
 
-__all__ = ["is_row", "row_of"]
-
 
 def is_row(kind: type) -> bool:
     """Whether this is the class of the rows that `result.mappings()` returns."""

@@ -19,24 +19,6 @@ from ..caching import by_class
 from ..problems import Problem
 from .lazy_objects import PASS_THE_KEY, is_mapped, load_columns, without_relationships
 
-__all__ = [
-    "INTERNAL",
-    "Field",
-    "attributes_of",
-    "caches_hash",
-    "constructed",
-    "fields_of",
-    "has_aliases",
-    "is_model",
-    "left_missing",
-    "model_state",
-    "restored",
-    "set_attributes",
-    "slots_of",
-    "state_of",
-    "validated",
-]
-
 # Internal attributes of `typing`, attrs, pydantic and `StableSet`.
 INTERNAL = frozenset(
     (

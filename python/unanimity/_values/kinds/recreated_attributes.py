@@ -22,8 +22,6 @@ from ..tags import SCALARS, Tagged
 from ..type_hints.hints import hint_of
 from .objects import attributes_of, constructed, is_model, model_state
 
-__all__ = ["check_not_advanced", "check_not_emptied", "check_recreated"]
-
 # The class name of each unrecorded attribute, by its kind ("attributes" or "private") and name.
 _Omitted = Mapping[str, Mapping[str, str]]
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))

@@ -23,15 +23,6 @@ from .. import encode, is_registered
 from ..tags import SCALARS, Tagged
 from .objects import attributes_of, fields_of, set_attributes
 
-__all__ = [
-    "StableFrozenSet",
-    "StableSet",
-    "has_unstable_sets",
-    "in_stable_order",
-    "stabilized",
-    "stable",
-]
-
 
 def in_stable_order(items: Iterable[Any]) -> list[Any]:
     """Sort values of any types, independently of their hashes and addresses."""

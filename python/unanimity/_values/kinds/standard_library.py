@@ -17,8 +17,6 @@ from ..caching import by_class
 from ..problems import Problem
 from .sets import in_stable_order
 
-__all__ = ["BASES", "FACTORIES", "LEAVES", "Form", "base_of", "is_struct_sequence"]
-
 
 class Form(NamedTuple):
     """The conversion of one class."""

@@ -13,8 +13,6 @@ from typing import Any
 
 from .lazy_objects import is_lazy_text
 
-__all__ = ["django_message", "is_django_error", "is_validation_error", "parts_of", "rebuilt"]
-
 _ERRORS_MAX = 1000
 
 

@@ -18,8 +18,6 @@ from urllib.parse import unquote
 from ..._base.secrets import store_addresses
 from .credentials import is_secret_field, secrets_in_value
 
-__all__ = ["attributes_of", "secrets_in_frames", "secrets_of_process"]
-
 _OUTER_FRAMES = _INNER_FRAMES = 8
 # A variable named `token` or `authorization` may as well hold an ordinary word.
 _WORD_MAX = 11

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 
-__all__ = ["NAME_MAX", "SENTENCE", "STEM", "is_descriptive", "is_secret_name"]
-
 NAME_MAX = 100
 STEM = re.compile(r"pass|pwd|secret|token|authorization|credential|cookie|jwt|key", re.IGNORECASE)
 """Occurs in every name of a credential."""

@@ -13,8 +13,6 @@ from typing import NamedTuple
 
 from .secret_names import NAME_MAX, SENTENCE, STEM, is_descriptive, is_secret_name
 
-__all__ = ["MASK", "masked_in_message", "masked_in_source"]
-
 MASK = "***"
 
 # Each time a text is embedded in a string, its quotes get more backslashes.

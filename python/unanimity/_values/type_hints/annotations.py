@@ -16,15 +16,6 @@ from typing import Any
 
 from .declarations import free_variables, inserted_parameters
 
-__all__ = [
-    "Unresolved",
-    "annotations_of",
-    "evaluated",
-    "namespace_of",
-    "outer_signature_of",
-    "signature_of",
-]
-
 
 class _UnresolvedType(type):
     def __getattr__(cls, name: str) -> Any:

@@ -18,8 +18,6 @@ from ..tags import Tag, Tagged, tagged
 from ..writer import Writer
 from .annotations import outer_signature_of
 
-__all__ = ["Binder", "CallForm", "Recorder", "accepts_call", "unmarked"]
-
 Recorder = Callable[[str, Any], Any]
 """Takes the name of a parameter and a value, and returns the record of the value."""
 

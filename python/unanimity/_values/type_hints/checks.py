@@ -12,8 +12,6 @@ from ..problems import Problem
 from .hints import ANY, Choice, Hint
 from .pydantic_types import is_marker
 
-__all__ = ["check_fields", "check_value"]
-
 
 def check_value(value: Any, hint: Hint) -> None:
     """Raise `Problem` unless the annotation allows the value."""

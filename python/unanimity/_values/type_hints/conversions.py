@@ -23,8 +23,6 @@ from .checks import check_fields, check_value
 from .hints import ANY, Choice, Hint
 from .pydantic_types import is_pydantic_type, loaded
 
-__all__ = ["Conversions", "ConvertingReader"]
-
 _SEQUENCES = (list, tuple, set, frozenset)
 _FROM_TEXT: dict[type, Callable[[str], Any]] = {
     datetime: lambda text: datetime.fromisoformat(text.replace("Z", "+00:00")),

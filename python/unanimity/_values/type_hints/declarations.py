@@ -17,15 +17,6 @@ from functools import lru_cache, partial
 from types import CodeType
 from typing import Any
 
-__all__ = [
-    "computed_defaults",
-    "definition_of",
-    "free_variables",
-    "inserted_parameters",
-    "may_alter_arguments",
-    "parsed",
-]
-
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef
 
 

@@ -17,8 +17,6 @@ from typing import Any, ForwardRef, NamedTuple, TypeVar, get_args, get_origin
 from ..caching import by_class
 from .annotations import Unresolved, annotations_of, evaluated, namespace_of
 
-__all__ = ["ANY", "Choice", "Hint", "hint_of", "hints_of", "is_subclass"]
-
 # These wrap a type, which is their first argument.
 _QUALIFIERS = frozenset(("Annotated", "ClassVar", "Final", "NotRequired", "ReadOnly", "Required"))
 # Stops the expansion of an alias that refers only to itself.

@@ -8,8 +8,6 @@ from typing import Any
 from ..caching import by_class
 from ..problems import Problem
 
-__all__ = ["dumped", "is_marker", "is_pydantic_type", "loaded"]
-
 
 def is_pydantic_type(kind: type) -> bool:
     """Whether the class defines its own pydantic schema."""

@@ -37,18 +37,6 @@ if TYPE_CHECKING:
     from ..._observe.history.records import CoordinationRecord
     from ..worker.service_workflows import Workflows
 
-__all__ = [
-    "BulkResult",
-    "Progress",
-    "STATES",
-    "Selection",
-    "cancel_all",
-    "has_cancellation",
-    "rerun_all",
-    "retry_all",
-    "wait_for_queued",
-]
-
 STATES = {
     "cancel": OPEN_STATES,
     "retry": ("parked",),

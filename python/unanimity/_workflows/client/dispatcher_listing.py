@@ -29,25 +29,6 @@ if TYPE_CHECKING:
     from ..._observe.history.reader import HistoryReader
     from ..worker.service_workflows import Workflows
 
-__all__ = [
-    "STALL_CHECK_SECONDS",
-    "note_stall",
-    "QueueChange",
-    "QueueList",
-    "QueueSummary",
-    "ScheduleList",
-    "ScheduleSummary",
-    "find_queues",
-    "find_schedules",
-    "list_queues",
-    "list_schedules",
-    "queue_of",
-    "queues_in",
-    "read_schedule",
-    "schedule_of",
-    "schedules_in",
-]
-
 STALL_CHECK_SECONDS = 600.0
 
 

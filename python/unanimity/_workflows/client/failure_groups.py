@@ -18,8 +18,6 @@ from ..errors import CANCELLED_TYPE
 from .reruns import link_id
 from .run_listing import WorkflowSummary
 
-__all__ = ["Rerun", "cause_of", "count_repaired", "is_failure", "latest_reruns"]
-
 _COUNTED_MAX = 1_000
 # Quoted values, addresses, and words with digits.
 _DETAILS = re.compile(r"""(?<!\w)'[^']*'|"[^"]*"|(?<![\w.-])[\w.-]*[\d@][\w.@-]*""")

@@ -20,8 +20,6 @@ from ..._exceptions import InvalidRequest
 if TYPE_CHECKING:
     from ..._observe.history.records import CoordinationRecord
 
-__all__ = ["HEADER", "RecordedRun", "line_of", "read_histories"]
-
 _NAME, _VERSION = "unanimity-histories", 1
 HEADER = json.dumps({"format": _NAME, "version": _VERSION})
 

@@ -26,8 +26,6 @@ from ..errors import CANCELLED_TYPE, StepFailed, WorkflowCancelled
 if TYPE_CHECKING:
     from ..._observe.history.records import CoordinationRecord
 
-__all__ = ["SUPERSEDED", "Describe", "committed_at", "convert", "history_of", "outcome_of"]
-
 Describe: TypeAlias = "Callable[[str], Awaitable[CoordinationRecord | None]]"
 """Reads the record of a coordination."""
 

@@ -20,8 +20,6 @@ from .dispatcher_listing import QueueSummary, list_queues, queue_of
 if TYPE_CHECKING:
     from ..worker.service_workflows import Workflows
 
-__all__ = ["QueueHandle"]
-
 # How long a change that is recorded may take to appear in lists, and how often that is checked.
 _LISTED_SECONDS, _POLL_SECONDS = 3.0, 0.02
 

@@ -40,17 +40,6 @@ if TYPE_CHECKING:
     from ..._observe.history.records import CoordinationRecord
     from ..worker.service_workflows import Workflows
 
-__all__ = [
-    "Answers",
-    "PlannedStep",
-    "RerunPlan",
-    "find_link",
-    "finished_run",
-    "note_on_cleanup",
-    "plan_of",
-    "rerun",
-]
-
 _logger = logger("unanimity.workflows")
 
 _ATTEMPTS = 5

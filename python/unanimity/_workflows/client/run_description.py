@@ -48,19 +48,6 @@ if TYPE_CHECKING:
     from ..._engine import RecordedCall
     from ..._observe.history.reader import HistoryReader
 
-__all__ = [
-    "WorkflowDescription",
-    "WorkflowFailure",
-    "WorkflowMessage",
-    "WorkflowStep",
-    "describe_in",
-    "describe_with",
-    "display_as_run",
-    "format_counts",
-    "history_in",
-    "read_run",
-]
-
 _COLUMNS = ("step", "state", "attempts", "started", "duration", "error", "id")
 _LANES_MAX = 40
 _COUNTS_MAX = 50

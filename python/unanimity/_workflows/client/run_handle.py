@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from ..declarations.decorators import WorkflowFunction
     from ..worker.service_workflows import Workflows
 
-__all__ = ["Bursts", "Mistakes", "WorkflowRun"]
-
 _Value = TypeVar("_Value")
 _Result = TypeVar("_Result")
 

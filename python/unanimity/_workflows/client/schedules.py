@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from ..declarations.decorators import WorkflowFunction
     from ..worker.service_workflows import Workflows
 
-__all__ = ["Schedule", "change", "check_unambiguous", "define", "times_of"]
-
 _logger = logger("unanimity.workflows")
 
 # The id of a run appends a time to that of its schedule.

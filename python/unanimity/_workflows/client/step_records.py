@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from ..._engine import RecordedCall
     from ..._observe.history.reader import HistoryReader
 
-__all__ = ["describe_or_step", "resolve_step", "result_of_step", "step_in", "wait_for_step"]
-
 # The coordination state and the step state for each state of a call. A step that has failed was
 # still recorded completely.
 _STATES = {

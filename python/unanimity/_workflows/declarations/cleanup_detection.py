@@ -21,8 +21,6 @@ from ..._values.type_hints.declarations import definition_of, free_variables, pa
 from ..replay.code_fingerprints import nested_code
 from .decorators import Decorated, WorkflowFunction
 
-__all__ = ["has_cleanup", "task_has_cleanup"]
-
 # These call none of their arguments, and neither does `durable`, except for `map`.
 _INERT = (
     *(abs, bool, dict, enumerate, float, int, isinstance, len, list, print, range, repr, round),

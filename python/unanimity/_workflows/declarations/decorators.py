@@ -58,26 +58,6 @@ from .transaction_operations import checked_id
 if TYPE_CHECKING:
     from .transactions import TransactionFunction
 
-__all__ = [
-    "UNNAMED_MODULES",
-    "CallKind",
-    "Decorated",
-    "StepFunction",
-    "StepOptions",
-    "WorkflowFunction",
-    "check_unshadowed",
-    "checked_name",
-    "compensation_arguments",
-    "for_call",
-    "known_step",
-    "look_like",
-    "may_be_unimported",
-    "may_have_compensation",
-    "policy_of",
-    "register",
-    "scope_of",
-]
-
 _Parameters = ParamSpec("_Parameters")
 _Rest = ParamSpec("_Rest")
 _Result = TypeVar("_Result")

@@ -28,8 +28,6 @@ from .retry_policy import RetryAfter
 from .string_limits import limited_text
 from .transactions import TransactionFunction
 
-__all__ = ["ChildRun", "calls_for", "child_call", "map_calls", "start_child"]
-
 _Result = TypeVar("_Result")
 
 _START_POLLS = 8

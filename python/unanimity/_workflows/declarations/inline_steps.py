@@ -16,8 +16,6 @@ from ..replay.run_state import Run, current_run
 from .decorators import StepFunction, StepOptions, checked_name, for_call, policy_of
 from .queues import check_queue_use
 
-__all__ = ["call_closure", "call_function"]
-
 _logger = logger("unanimity.workflows")
 
 _DEFAULTS = StepOptions()

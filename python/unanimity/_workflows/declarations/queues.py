@@ -13,8 +13,6 @@ from ..._base.module_names import keep_module_name
 from ..._exceptions import ConfigError, InvalidRequest, UnanimityError
 from ..._values.tags import untagged
 
-__all__ = ["Queue", "check_queue_use", "digest_of_key", "micros_of"]
-
 _NAME_MAX = 64
 _COUNT_MAX = 10**9
 _SECONDS_MAX = 100 * 365 * 86_400

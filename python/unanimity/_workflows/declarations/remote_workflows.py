@@ -19,15 +19,6 @@ from .decorators import WorkflowFunction
 from .queues import Queue
 from .run_options import RunOptions
 
-__all__ = [
-    "RemoteWorkflow",
-    "completed_options",
-    "is_same_call",
-    "named_arguments",
-    "options_in_effect",
-    "remote_workflow",
-]
-
 _logger = logger("unanimity.workflows")
 
 

@@ -10,8 +10,6 @@ from ..._base.error_groups import members_of
 from ..._base.module_names import keep_module_name
 from ..._exceptions import ConfigError
 
-__all__ = ["DEFAULT_BACKOFF", "Backoff", "RetryAfter", "requested_delay"]
-
 
 def _is_number(value: object) -> bool:
     return isinstance(value, (int, float)) and not isinstance(value, bool) and isfinite(value)

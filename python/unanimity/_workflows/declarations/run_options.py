@@ -13,8 +13,6 @@ from ..._engine import KEYS_PREFIX
 from ..._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .queues import Queue, check_queue_use, digest_of_key, micros_of
 
-__all__ = ["NO_OPTIONS", "RunOptions", "check_step_queue", "checked_labels"]
-
 _YEAR_MAX = 9998
 _PRIORITY_MAX = 2**31 - 1
 

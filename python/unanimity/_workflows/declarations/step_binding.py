@@ -23,18 +23,6 @@ from ..._values.type_hints.declarations import free_variables
 if TYPE_CHECKING:
     from .decorators import WorkflowFunction
 
-__all__ = [
-    "BINDING_PATCH",
-    "as_function",
-    "bind",
-    "bind_step",
-    "class_of",
-    "is_adapted",
-    "is_called_on_object",
-    "location_of",
-    "object_at",
-]
-
 _Wrapper = TypeVar("_Wrapper")
 
 BINDING_PATCH = "unanimity.binds methods"

@@ -15,8 +15,6 @@ from ..replay.code_fingerprints import nested_code
 from .decorators import StepFunction, WorkflowFunction
 from .queues import Queue
 
-__all__ = ["step_queues_of"]
-
 _VISITS_MAX = 500
 
 

@@ -26,8 +26,6 @@ from ..replay.run_state import run_here
 if TYPE_CHECKING:
     from ..worker.service_workflows import Workflows
 
-__all__ = ["StreamItem", "follow", "latest", "publish"]
-
 _Value = TypeVar("_Value")
 
 _NAME_MAX = 100

@@ -9,8 +9,6 @@ from ..._base.arguments import TEXT_MAX, checked_text
 from ..._exceptions import InvalidRequest, InvalidUse
 from ..replay.run_state import run_here
 
-__all__ = ["limited_text"]
-
 
 def limited_text(value: object, name: str, length_max: int = TEXT_MAX) -> str:
     """Like `checked_text`. In a workflow function, a string that is too long parks the run."""

@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     from ..worker.service_workflows import Workflows
     from .decorators import WorkflowFunction
 
-__all__ = ["Inbox", "checked_id", "checked_new_id", "operation_to_send", "operation_to_start"]
-
 _ID_MAX = 100
 # A rerun follows its original by a microsecond, and must still precede the next start.
 _RIVAL_MICROS = 16

@@ -61,8 +61,6 @@ if TYPE_CHECKING:
     from ..._coordination.transactions.block import Transaction
     from .decorators import WorkflowFunction
 
-__all__ = ["TransactionBlock", "TransactionFunction", "add_all", "taking_transaction"]
-
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
 

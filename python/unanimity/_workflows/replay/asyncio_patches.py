@@ -20,22 +20,6 @@ from ..._values.tracebacks import report_of
 if TYPE_CHECKING:
     from .run_state import Run
 
-__all__ = [
-    "CREATES_TASK",
-    "IS_CLOSING",
-    "OTHER_PIN",
-    "OWN_PIN",
-    "PINNED",
-    "RunFuture",
-    "VirtualTask",
-    "calling_group",
-    "calling_wait_for",
-    "close_abandoned",
-    "given_to_as_completed",
-    "number_gathers",
-    "prefer_cancellation",
-]
-
 _logger = logger("unanimity.workflows")
 
 # ---- TaskGroup -----------------------------------------------------------------------------------

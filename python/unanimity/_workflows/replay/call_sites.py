@@ -21,8 +21,6 @@ from ..._values.type_hints.declarations import parsed
 if TYPE_CHECKING:
     from .run_state import Run
 
-__all__ = ["frames_at", "is_in_loop", "stack_at"]
-
 _ROOT_TASK = "1"
 _LOOPS = (ast.For, ast.AsyncFor, ast.While, ast.ListComp, ast.SetComp, ast.DictComp)
 

@@ -17,8 +17,6 @@ from typing import Any
 
 from ..._values.type_hints.declarations import free_variables
 
-__all__ = ["fingerprint", "fingerprint_of_workflow", "is_same_definition", "nested_code"]
-
 _FUNCTIONS_MAX = 200
 _ITEMS_MAX = 1_000
 _SIMPLE = (str, bytes, int, float, type(None))

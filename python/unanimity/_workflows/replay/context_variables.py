@@ -18,19 +18,6 @@ if TYPE_CHECKING:
     from ..._runtime.attempt import Attempt
     from ..worker.service_workflows import Workflows
 
-__all__ = [
-    "CURRENT_TASK",
-    "IS_DYNAMIC_TOOL",
-    "IS_UNRECORDED",
-    "Variables",
-    "current_variables",
-    "keep_from_steps",
-    "RunningTask",
-    "set_variables",
-    "unrecorded",
-    "withholding",
-]
-
 Variables: TypeAlias = "list[tuple[ContextVar[Any], Any]]"
 
 _WITHHELD: ContextVar[frozenset[ContextVar[Any]]] = ContextVar(

@@ -13,8 +13,6 @@ from typing import Any
 from ..._base.error_groups import members_of
 from .run_state import Call, Collected, Run
 
-__all__ = ["ending_of"]
-
 _CallOf = Callable[[BaseException], Call | None]
 
 

@@ -15,19 +15,6 @@ from ..._coordination.transactions.retry_attempts import COMMITTED_BEFORE, is_mi
 from ..._exceptions import ConfigError, InvalidUse, ServiceClosed, UnanimityError
 from ..._runtime.attempt import is_loop_ending
 
-__all__ = [
-    "ABANDONED",
-    "MISTAKES",
-    "PAUSE_SECONDS",
-    "id_is_taken",
-    "is_interruption",
-    "is_journal_outage",
-    "is_mistake",
-    "is_temporary",
-    "stops_run",
-    "uses_foreign_loop",
-]
-
 ABANDONED = "the workflow is no longer waiting for it"
 # The interval for polling a step or an unavailable journal.
 PAUSE_SECONDS = 0.1

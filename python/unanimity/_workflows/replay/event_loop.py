@@ -37,8 +37,6 @@ from .asyncio_patches import (
 if TYPE_CHECKING:
     from .run_state import Run
 
-__all__ = ["NeverIdle", "RunLoop", "RunTask", "Timers", "unwind"]
-
 _logger = logger("unanimity.workflows")
 
 

@@ -24,15 +24,6 @@ from ..._values.kinds.objects import attributes_of, fields_of
 from ..._values.type_hints.declarations import free_variables
 from .code_fingerprints import nested_code
 
-__all__ = [
-    "LongValues",
-    "arguments_with",
-    "digest_of",
-    "fingerprint_of",
-    "scalars_in",
-    "without_fingerprint",
-]
-
 _KEY = "fingerprint"
 _DEPTH_MAX = 20
 _ID_FIELD = re.compile("(^id|_id|Id)$")

@@ -19,8 +19,6 @@ from ..._types import CoordinationRequest, CoordinationType, Outcome
 if TYPE_CHECKING:
     from ..worker.service_workflows import Workflows
 
-__all__ = ["forward", "is_older_release_running", "send_to_older_release"]
-
 _FOR_EVER = 10**10
 
 

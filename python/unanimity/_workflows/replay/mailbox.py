@@ -13,8 +13,6 @@ from typing import Any
 from ..._base.workflow_names import waiting_words
 from ..errors import ReplayMismatch
 
-__all__ = ["RECEIVE_PATCH", "Mailbox", "Message"]
-
 RECEIVE_PATCH = "unanimity.receive "
 """Begins the record of a call of `receive`. It is a patch, because earlier releases skip those."""
 

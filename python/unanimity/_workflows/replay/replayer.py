@@ -28,8 +28,6 @@ from .run_state import Call, Run
 if TYPE_CHECKING:
     from ..._engine import RecordedCall, RunHistory
 
-__all__ = ["ReplayAgain", "has_raised", "locate", "replay"]
-
 
 class ReplayAgain(Exception):
     """The history may come from another version of Python (see `asyncio_patches`)."""

@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from ..._engine import Task
     from ..._observe.history.records import CoordinationRecord
 
-__all__ = ["RunRandom", "id_of_rerun", "is_part_of", "marks_of"]
-
 # How far the clocks of two processes may differ.
 _CLOCK_SKEW_SECONDS = 60
 # With its suffix, the id of a rerun has at most 100 characters.

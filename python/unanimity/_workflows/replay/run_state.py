@@ -44,8 +44,6 @@ if TYPE_CHECKING:
 
     from ..declarations.decorators import StepOptions, WorkflowFunction
 
-__all__ = ["SHARED_PRIMITIVE", "Call", "CallWork", "Collected", "Run", "current_run", "run_here"]
-
 _logger = logger("unanimity.workflows")
 
 SHARED_PRIMITIVE = (

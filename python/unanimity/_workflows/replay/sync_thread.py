@@ -29,8 +29,6 @@ from ..._exceptions import InvalidUse
 if TYPE_CHECKING:
     from .run_state import Run
 
-__all__ = ["BLOCKS", "TURNS", "Leaving", "awaited", "is_plain", "run_in_turns"]
-
 _logger = logger("unanimity.workflows")
 
 # The `durable.saga()` blocks around a call, outermost first.

@@ -19,8 +19,6 @@ from ..._runtime.attempt import CURRENT, Attempt
 from .context_variables import keep_from_steps
 from .run_state import Run, run_here
 
-__all__ = ["calling_attempt", "check_thread", "watch_threads"]
-
 _PATCH = "unanimity.no steps in threads"
 # The run or the attempt for which this thread is working.
 _ORIGIN: ContextVar[Run | ref[Attempt] | None] = ContextVar("unanimity_thread_origin", default=None)

@@ -10,8 +10,6 @@ from inspect import Signature
 from ..._base.log import logger
 from ..._exceptions import InvalidRequest
 
-__all__ = ["check_not_an_option"]
-
 _DATETIME = re.compile(r"datetime(?![.\w])", re.IGNORECASE)
 _logger = logger("unanimity.workflows")
 

@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from .run_driver import Driver
     from .service_workflows import Workflows
 
-__all__ = ["CallExecutor"]
-
 _HANDLERS = {"step": attempt_step, "transaction": work_on_transaction, "child": work_on_child}
 # How long a suspect keeps the others waiting: normally, and on its last attempt.
 _ISOLATION_SECONDS, _LAST_ISOLATION_SECONDS = 5.0, 600.0

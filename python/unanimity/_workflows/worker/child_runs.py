@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from ..._engine import Task
     from .call_executor import CallExecutor
 
-__all__ = ["work_on_child"]
-
 
 async def work_on_child(executor: CallExecutor, task: Task) -> None:
     """Start, cancel or abort the child of a task, and respond."""

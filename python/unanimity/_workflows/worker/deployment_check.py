@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from ..._observe.history.reader import HistoryReader
     from ..declarations.decorators import WorkflowFunction
 
-__all__ = ["check_open_runs", "check_schedules", "missing_workflow", "problem_in_history"]
-
 
 async def check_open_runs(
     reader: HistoryReader,

@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from .call_executor import CallExecutor
     from .run_driver import Driver
 
-__all__ = ["CallFailure", "record_of_failed_run", "report_parked_run"]
-
 _logger = logger("unanimity.workflows")
 
 _OUTAGE_LOG_SECONDS = 60.0

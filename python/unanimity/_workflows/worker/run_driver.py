@@ -39,8 +39,6 @@ if TYPE_CHECKING:
     from ..replay.context_variables import Variables
     from .service_workflows import Workflows
 
-__all__ = ["Driver", "Scheduler"]
-
 # How long a turn may block the event loop.
 _TURN_SECONDS = 0.01
 # Later timers never fire. This is in the year 9999.

@@ -54,8 +54,6 @@ if TYPE_CHECKING:
     from ..._engine import Coordinator, Runs
     from ..._observe.tracing import Tracing
 
-__all__ = ["Workflows", "workflows_by_name"]
-
 _logger = logger("unanimity.workflows")
 
 # How often a process that starts a workflow checks that some process executes it, and how long the

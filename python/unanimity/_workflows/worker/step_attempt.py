@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from ..._engine import Task
     from .call_executor import CallExecutor
 
-__all__ = ["attempt_step"]
-
 # An event loop with a coarse clock can fire a timer this much too early.
 _TIMER_RESOLUTION_SECONDS = 0.02
 # For a queue whose limits do not bound the number of steps that are working.

@@ -38,8 +38,6 @@ if TYPE_CHECKING:
     from ..declarations.decorators import WorkflowFunction
     from .service_workflows import Workflows
 
-__all__ = ["WorkflowStore"]
-
 
 class WorkflowStore(IStorageStore):
     """The participant for one workflow. Only a process that has it can take over a run."""

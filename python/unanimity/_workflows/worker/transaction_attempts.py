@@ -50,8 +50,6 @@ if TYPE_CHECKING:
     from ..._observe.history.records import CoordinationRecord
     from .call_executor import CallExecutor
 
-__all__ = ["work_on_transaction"]
-
 # The attempts of one task. A redrive starts a new count.
 _ATTEMPTS = 8
 # The first and the longest delay between further attempts during an outage. They are not left to

@@ -35,8 +35,6 @@ from .parked import ParkedEvents
 from .server import THREAD_NAME, Message, Server, checked_urls, refused
 from .subscription import OWN_GROUP, Member, Selection
 
-__all__ = ["RabbitMqEventBus"]
-
 _Answer = TypeVar("_Answer")
 
 _CHARACTERS_MAX = 512

@@ -15,8 +15,6 @@ from typing import Any
 from ...._base.contexts import asynccontextmanager
 from .server import Link, await_response
 
-__all__ = ["Log"]
-
 _PREFETCH = 100
 _BATCH_SECONDS = 0.002
 

@@ -11,8 +11,6 @@ from dataclasses import dataclass
 from hashlib import sha256
 from urllib.parse import quote
 
-__all__ = ["Names", "short"]
-
 _SHORT_BYTES_MAX = 200
 _PART_CHARACTERS_MAX = 80
 

@@ -34,8 +34,6 @@ from .server import (
     await_response,
 )
 
-__all__ = ["ParkedEvents"]
-
 _PAUSE_SECONDS = 0.02
 _COUNT_SECONDS = 5.0
 

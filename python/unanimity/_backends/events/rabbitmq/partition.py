@@ -23,8 +23,6 @@ from ..relay import Offer, Relay
 from .log import Log
 from .server import REQUEST_TIMEOUT_SECONDS, Link, Message
 
-__all__ = ["Partition", "decoded"]
-
 _LOG = logger("unanimity.events")
 
 BUFFERED_EVENTS_MAX = 1_000

@@ -16,8 +16,6 @@ from typing import Any
 from ...._base.timeouts import with_timeout
 from .server import REQUEST_TIMEOUT_SECONDS, Disconnected, Link, Message, await_response
 
-__all__ = ["Position"]
-
 
 class Position:
     """A consumer of the position queue, which owns the position once it becomes active."""

@@ -23,8 +23,6 @@ from ...._base.timeouts import with_timeout
 from ...._exceptions import ConfigError, EventBusError
 from .names import Names
 
-__all__ = ["Disconnected", "Link", "Message", "Refusal", "Server", "checked_urls"]
-
 _Answer = TypeVar("_Answer")
 
 THREAD_NAME = "unanimity-rabbitmq"

@@ -28,8 +28,6 @@ from .partition import Partition
 from .position import Position
 from .server import NEW_QUEUE_SECONDS, QUORUM, Disconnected, Link, Refusal, Server, await_response
 
-__all__ = ["OWN_GROUP", "Member", "Selection"]
-
 _LOG = logger("unanimity.events")
 
 # The name prefix of a group that is private to one subscription.
