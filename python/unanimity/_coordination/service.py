@@ -375,9 +375,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             consensus=consensus,
             lock_manager=locks,
             event_bus=self.event_bus,
-            durable_bus=bus._native()
-            if isinstance(bus := self.event_bus, NativeEventBus)
-            else None,
+            durable_bus=(
+                self.event_bus._native() if isinstance(self.event_bus, NativeEventBus) else None
+            ),
             metrics=self.metrics if is_measured and not reads_engine(self.metrics) else None,
             alerting=self.alerting,
             is_measured=is_measured,

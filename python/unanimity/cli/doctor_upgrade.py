@@ -137,7 +137,8 @@ def _database_findings(database: Database) -> Iterator[Finding]:
     rights = database.ask(_PRIVILEGES)[0]
     if not rights["may_create"]:
         what = f"'{rights['own']}' is not allowed to create tables in the schema {rights['schema']}"
-        sql = f"{command('migrate')} --print-sql" + " --tables stores" * (database.part == "store")
+        tables = " --tables stores" if database.part == "store" else ""
+        sql = f"{command('migrate')} --print-sql{tables}"
         yield warning(name, what, f"have the schema's owner run `{sql} | psql ...`")
     yield from _connection_findings(name, database.ask(_CONNECTIONS)[0])
     for row in database.ask(_LONG_TRANSACTIONS.format(names=names, long=_LONG_SECONDS)):

@@ -155,10 +155,10 @@ def _add_number(
     kind: Callable[[str], float],
     default: float,
     about: str,
-) -> argparse.Action:
+) -> None:
     """Add a count or a duration, and state its default."""
     unit, about = "N" if kind is count else "SECONDS", f"{about} (default: {default:g})"
-    return verb.add_argument(name, type=kind, default=default, metavar=unit, help=about)
+    verb.add_argument(name, type=kind, default=default, metavar=unit, help=about)
 
 
 def _add_limit(verb: argparse.ArgumentParser, default: int, what: str = "rows") -> None:
@@ -867,7 +867,8 @@ def _add_utilities(verbs: Verbs) -> None:
         help="a folder on the disk to measure (default: the system's temporary folder)",
     )
     _add_number(bench, "--seconds", interval, 2.0, "duration of the measurement")
-    _add_number(bench, "--callers", count, 16, "number of concurrent callers").metavar = None
+    about = "number of concurrent callers (default: %(default)s)"
+    bench.add_argument("--callers", type=count, default=16, help=about)
     bench.add_argument(
         "--stores",
         choices=("memory", "files", "sqlite"),

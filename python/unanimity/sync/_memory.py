@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._memory.changes.documents import Chunk, DocumentChanges
 from .._memory.storage.embedder import Embed
-from .._runtime.blocking import Attribute, BlockingContext, blocking, forwarded, same_signature
+from .._runtime.blocking import Attribute, BlockingContext, blocking, forwarded
 from .._runtime.bridge import in_thread
 from .._stores import is_async
 from ..memory import Fact, MemoryChange
@@ -82,9 +82,21 @@ class Memory(BlockingContext, async_class=_Memory):
     ) -> None:
         """Store a new fact. Raises `TransactionAborted` if the id already exists."""
 
-    @same_signature(remember)
     @forwarded
-    def put(self) -> None:
+    def put(
+        self,
+        id: str,
+        text: str,
+        embedding: Any = None,
+        metadata: Mapping[str, Any] | None = None,
+        *,
+        subject: str | None = None,
+        since: datetime | None = None,
+        entities: Iterable[str] | None = None,
+        relations: Iterable[tuple[str, str, str]] | None = None,
+        derived_from: Iterable[str] | None = None,
+        tx: Transaction | None = None,
+    ) -> None:
         """Store a fact, replacing any existing one with this id."""
 
     def put_document(

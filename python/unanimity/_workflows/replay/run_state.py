@@ -1,9 +1,9 @@
 """The state of one workflow run: the calls that its function made, and the events that it received.
 
 A run is resumed by calling the function again and delivering the same events in the same order.
-This module uses no journal and no wall clock; `run_driver` connects it to them. Invariants: a call has
-the same path in every replay; events are delivered one at a time, and only while the function is
-idle.
+This module uses no journal and no wall clock; `run_driver` connects it to them. Invariants: a call
+has the same path in every replay; events are delivered one at a time, and only while the function
+is idle.
 """
 
 from __future__ import annotations

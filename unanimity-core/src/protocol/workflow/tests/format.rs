@@ -13,7 +13,7 @@ use crate::model::value::{Typed, Value};
 use crate::model::workflow::history::{Completion, Entry, HISTORY_VERSION_RERUN};
 use crate::model::workflow::queue::{Holder, Stage};
 use crate::model::workflow::rerun::{Fate, Inheritance};
-use crate::model::workflow::run::{MessageBody, RunLog};
+use crate::model::workflow::run::{MessageBody, RunLog, RunStatus};
 
 /// The second has the records of a run, a joined run, a queue and a schedule, in this order.
 /// The third has a remote start, and a message to the registry of workers. The fourth has a
@@ -150,4 +150,13 @@ fn version_5_keeps_its_meaning() {
     let inheritance: Inheritance = serde_json::from_str(text).unwrap();
     assert_eq!(serde_json::to_string(&inheritance).unwrap(), text);
     assert!(inheritance.keep.contains("charge") && inheritance.calls[0].is_required);
+}
+
+#[test]
+fn buffered_topics_keep_their_meaning() {
+    let entry = Entry::Handled { messages: 2, buffered: vec![("reply".into(), 1)] };
+    let text = r#"{"handled":{"messages":2,"buffered":[["reply",1]]}}"#;
+    assert_eq!(serde_json::to_string(&entry).unwrap(), text);
+    let status: RunStatus = serde_json::from_str(r#"{"more_buffered":20}"#).unwrap();
+    assert_eq!(status.more_buffered, 20);
 }
