@@ -52,7 +52,7 @@ impl Pending {
 }
 
 /// A query, or any other work that is not an append. Each journal defines its own kinds.
-pub(super) trait Request {
+pub(crate) trait Request {
     /// Fails the request with `error`.
     fn fail(self, error: JournalError);
 }
