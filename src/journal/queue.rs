@@ -14,7 +14,7 @@ use crate::db::segments::PreparedSegment;
 
 /// A record that is being written, possibly over several attempts.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
-pub(super) struct Pending {
+pub(crate) struct Pending {
     pub(super) append: Append,
     /// Whether the caller has received the response.
     pub(super) has_response: bool,
@@ -82,7 +82,7 @@ impl<R: Request> Work<R> {
 }
 
 /// The contents of a queue.
-pub(super) struct QueuedWork<R> {
+pub(crate) struct QueuedWork<R> {
     pub(super) appends: VecDeque<Pending>,
     /// The number of queued appends that trigger a commit.
     pub(super) urgent: usize,
