@@ -17,7 +17,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import scoped_session, sessionmaker
 
-from oracles.any_values import EXAMPLES, is_same
+from any_values import EXAMPLES, is_same
 from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, OperationRequest, Participant, Permanent, Saga
 from unanimity.barrier import AlreadyCompensated, Work, barrier

@@ -23,7 +23,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import scoped_session, sessionmaker
 
-from oracles.any_values import EXAMPLES, is_same
+from any_values import EXAMPLES, is_same
 from servers.outbox_databases import NAMES, OutboxDatabase, make_database
 from unanimity import (
     ConfigError,

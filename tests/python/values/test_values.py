@@ -25,8 +25,8 @@ import numpy
 import pytest
 from hypothesis import given, settings
 
+from any_values import BERLIN, EXAMPLES, VALUES, Colour, draw_values, is_same
 from ledger import Ledger, request
-from oracles.any_values import BERLIN, EXAMPLES, VALUES, Colour, draw_values, is_same
 from servers.event_bus_backends import KINDS, Inbox, bus_source, make_bus
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
@@ -268,7 +268,7 @@ def test_an_enum_that_cannot_be_imported_is_stored_as_its_value() -> None:
     local = enum.Enum("Local", {"A": "a"})
     assert values_from_json(values_to_json([local.A], "it")) == ["a"]
     text = values_to_json(Colour.RED, "it").replace("Colour", "Color")
-    with pytest.raises(LookupError, match=r"Color was not found; import the module oracles\.any_"):
+    with pytest.raises(LookupError, match=r"Color was not found; import the module any_values"):
         values_from_json(text)
 
 

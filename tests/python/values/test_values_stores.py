@@ -19,8 +19,8 @@ import pytest
 import uvicorn
 from psycopg.types.range import Range
 
+from any_values import BERLIN, EXAMPLES, Colour, draw_values, is_same
 from ledger import Ledger
-from oracles.any_values import BERLIN, EXAMPLES, Colour, draw_values, is_same
 from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
 from servers.redis_server import RedisServer
