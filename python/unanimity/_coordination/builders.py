@@ -10,7 +10,6 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from .._backends.locks.managers import LocalLockManager, PostgresLockManager, ZooKeeperLockManager
 from .._base.journal_address import is_postgres_journal
 from .._base.log import logger
 from .._config import CoordinationConfig
@@ -69,9 +68,13 @@ def journal_of(config: CoordinationConfig, node: object = None) -> str | None:
     if cluster_keeps_journal(config, node):
         return None
     database: str | None = config.database.connection_string
-    if database is None or is_postgres_journal(database):
+    return _address(database) if database is not None else None
+
+
+def _address(database: str) -> str:
+    """Validate a database address, so that it cannot be mistaken for the path of a journal."""
+    if is_postgres_journal(database):
         return database
-    # It would be mistaken for the path of a journal.
     raise ConfigError(
         "database.connection_string is not a PostgreSQL address",
         hint="use the form postgresql://user:password@host:5432/database",
@@ -91,30 +94,7 @@ def lock_manager_of(
         return _raft_locks(consensus, bounds)
     if backend == "local" and detection.enabled:
         return None
-    manager: NativeLockManager
-    if backend == "postgres":
-        manager = PostgresLockManager(
-            locks.postgres.connection_string or config.database.connection_string,
-            session_timeout_ms=locks.postgres.session_timeout_ms,
-            detection_interval_seconds=detection.detection_interval_seconds,
-            connections=locks.postgres.connections,
-            **bounds,
-        )
-    elif backend == "zookeeper":
-        user, password = locks.zookeeper.user, locks.zookeeper.password
-        manager = ZooKeeperLockManager(
-            locks.zookeeper.connection_string,
-            locks.zookeeper.lock_root_path,
-            locks.zookeeper.session_timeout_ms,
-            credentials=None if user is None else (user, password),
-            tls_ca=locks.zookeeper.tls_ca,
-            tls_cert=locks.zookeeper.tls_cert,
-            tls_key=locks.zookeeper.tls_key,
-            detection_interval_seconds=detection.detection_interval_seconds,
-            **bounds,
-        )
-    else:
-        manager = LocalLockManager(**bounds)
+    manager = _NATIVE[backend](config, bounds)
     manager.detects_deadlocks = detection.enabled
     return manager
 
@@ -130,6 +110,46 @@ def _backend(config: CoordinationConfig) -> str:
 def is_shared(config: CoordinationConfig) -> bool:
     """Whether the locks are on a server, where any process can read them."""
     return _backend(config) in ("postgres", "zookeeper")
+
+
+def _local_locks(config: CoordinationConfig, bounds: dict[str, Any]) -> NativeLockManager:
+    from .._backends.locks.managers import LocalLockManager
+
+    return LocalLockManager(**bounds)
+
+
+def _postgres_locks(config: CoordinationConfig, bounds: dict[str, Any]) -> NativeLockManager:
+    from .._backends.locks.managers import PostgresLockManager
+
+    locks = config.lock_manager
+    return PostgresLockManager(
+        locks.postgres.connection_string or config.database.connection_string,
+        session_timeout_ms=locks.postgres.session_timeout_ms,
+        detection_interval_seconds=locks.deadlock_detection.detection_interval_seconds,
+        connections=locks.postgres.connections,
+        **bounds,
+    )
+
+
+def _zookeeper_locks(config: CoordinationConfig, bounds: dict[str, Any]) -> NativeLockManager:
+    from .._backends.locks.managers import ZooKeeperLockManager
+
+    locks = config.lock_manager
+    user, password = locks.zookeeper.user, locks.zookeeper.password
+    return ZooKeeperLockManager(
+        locks.zookeeper.connection_string,
+        locks.zookeeper.lock_root_path,
+        locks.zookeeper.session_timeout_ms,
+        credentials=None if user is None else (user, password),
+        tls_ca=locks.zookeeper.tls_ca,
+        tls_cert=locks.zookeeper.tls_cert,
+        tls_key=locks.zookeeper.tls_key,
+        detection_interval_seconds=locks.deadlock_detection.detection_interval_seconds,
+        **bounds,
+    )
+
+
+_NATIVE = {"local": _local_locks, "postgres": _postgres_locks, "zookeeper": _zookeeper_locks}
 
 
 def _raft_locks(consensus: object, bounds: dict[str, Any]) -> IDistributedLockManager:
