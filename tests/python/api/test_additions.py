@@ -58,7 +58,7 @@ def kinds_in(file: str) -> list[str]:
 def test_each_kind_of_store_in_the_engine_has_a_public_class() -> None:
     public = [getattr(stores, name) for name in stores.__all__]
     native = [kind for kind in public if issubclass(kind, stores.NativeStore)]
-    assert sorted(kind._kind.name for kind in native) == kinds_in("store_kinds.rs")
+    assert sorted(kind._kind.name for kind in native) == kinds_in("stores/store_kinds.rs")
     assert {kind.__name__ for kind in native} <= set(unanimity.__all__) & set(sync.__all__)
 
 

@@ -169,19 +169,19 @@ async def test_the_rerun_of_an_older_start_does_not_replace_a_newer_one(how):
 
 
 async def test_a_remote_start_has_the_time_of_its_transactions_decision(monkeypatch):
-    apply, may_apply = Inbox._apply, asyncio.Event()
+    apply, may_apply = Inbox.commit_transaction, asyncio.Event()
 
     async def late(self, id):
         await note("decided")
         await may_apply.wait()
-        await apply(self, id)
+        return await apply(self, id)
 
     async def start_first():
         async with service.transaction() as tx:
             tx.on("cache").put("doc", 1)
             tx.start_workflow(durable.remote("store"), "doc", 1, id="1")
 
-    monkeypatch.setattr(Inbox, "_apply", late)
+    monkeypatch.setattr(Inbox, "commit_transaction", late)
     async with memory_service(["cache"], workflows=[store]) as service:
         first = asyncio.create_task(start_first())
         await until(lambda: log)

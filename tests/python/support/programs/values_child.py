@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from oracles import any_values  # noqa: F401 - the enums are found by their names
+import any_values  # noqa: F401 - the enums are found by their names
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
