@@ -5,8 +5,8 @@
 //! the entire archive into memory.
 //!
 //! Invariant: the new cluster's log resumes far beyond the end of the backup's log. Its entries
-//! therefore win over those of an old node that comes back, and its fencing tokens, which are
-//! derived from the log, are higher than any issued before.
+//! therefore win over those of an old node that comes back, and the replica can tell that it must
+//! advance its event positions and fencing tokens.
 
 mod file;
 mod stream;
@@ -32,10 +32,9 @@ use super::types::{Member, Membership, Number, StoredMembership, Vote, number};
 use crate::cluster::ClusterError;
 use crate::db::private;
 use crate::model::ids::InstanceId;
-use crate::protocol::replica::{Archive, Replica};
+use crate::protocol::replica::{Archive, RESTORE_GAP, Replica};
 
-/// More entries and elections than the old cluster could have had since the backup.
-const INDEX_GAP: u64 = 1 << 32;
+/// More elections than the old cluster could have had since the backup.
 const TERM_GAP: u64 = 1 << 20;
 
 /// A point-in-time copy of a cluster's state.
@@ -115,7 +114,7 @@ impl ClusterBackup {
         let (term, index) = self.metadata.last.map_or((0, 0), |id| (id.leader_id.term, id.index));
         // This must be identical on every node.
         let leader = CommittedLeaderId::new(term + TERM_GAP, 0);
-        let last = LogId::new(leader, index + INDEX_GAP);
+        let last = LogId::new(leader, index + RESTORE_GAP);
         self.metadata.last = Some(last);
         self.metadata.membership =
             StoredMembership::new(Some(last), Membership::new(vec![voters], nodes));

@@ -24,6 +24,7 @@ use crate::db::postgres::migration::{
     create_run_tables, migrate_journal,
 };
 use crate::db::private;
+use crate::journal::rules::restored_position;
 use crate::journal::{BackupSummary, JournalError};
 use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
 use crate::model::request::TIMEOUT_MAX;
@@ -40,9 +41,6 @@ const TABLES: [&str; 4] = [
 /// Omitted if there are no events, so that version 0.1.0 can restore the backup.
 const EVENT_TABLES: [&str; 3] =
     ["coordination_events", "coordination_event_snapshots", "coordination_projections"];
-/// Exceeds the number of events that can have been appended since the backup. Projections skip
-/// positions that they have already seen, so a position must never be reused.
-const POSITIONS_GAP: i64 = 1_000_000_000_000;
 /// Exceeds the number of fencing tokens that can have been issued since the backup. Stores reject
 /// tokens lower than one they have seen.
 const TOKENS_GAP: i64 = 1 << 40;
@@ -230,9 +228,12 @@ async fn read(connection: &Connection, file: &Path, keeps_events: bool) -> Resul
                  FROM lock_fencing_token_seq";
     connection.query(token, &[&(tokens.saturating_add(TOKENS_GAP))]).await?;
     if keeps_events {
-        let position = "UPDATE coordination_event_counter SET last_position = $1 + \
-                        coalesce((SELECT max(global_position) FROM coordination_events), 0)";
-        connection.query(position, &[&POSITIONS_GAP]).await?;
+        let last = "SELECT coalesce(max(global_position), 0) FROM coordination_events";
+        let last: i64 = first(&connection.query(last, &[]).await?)?;
+        let position = restored_position(last.cast_unsigned(), clock::now()).cast_signed();
+        connection
+            .query("UPDATE coordination_event_counter SET last_position = $1", &[&position])
+            .await?;
     }
     // The runs of an earlier release's backup are indexed when the version is raised again.
     let version = format!(

@@ -10,16 +10,13 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::base::{clock, system};
 use crate::db::{private, sqlite as database};
+use crate::journal::rules::restored_position;
 use crate::journal::sqlite::error::{Result, StorageError};
 use crate::journal::sqlite::log;
 use crate::journal::sqlite::tables::event_table;
 use crate::journal::{BackupSummary, JournalError};
 use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
 use crate::model::record::Record;
-
-/// Exceeds the number of events that can have been appended since the backup. Projections skip
-/// positions that they have already seen, so a position must never be reused.
-const POSITIONS_GAP: u64 = 1_000_000_000_000;
 
 /// Writes the backup to `file`, which must be missing or empty.
 pub(crate) fn write(connection: &Connection, file: &Path) -> Result<BackupSummary> {
@@ -52,7 +49,7 @@ fn clear_backup_state(file: &Path) -> Result<()> {
         entry.remove(&transaction)?;
     }
     let last = event_table::last_position(&transaction)?.max(log::event_floor(&transaction)?);
-    log::set_event_floor(&transaction, last + POSITIONS_GAP)?;
+    log::set_event_floor(&transaction, restored_position(last, clock::now()))?;
     let restore = clock::now().0;
     // A suspended run has only its row. The mark is always the first key.
     let mark = format!(

@@ -30,7 +30,7 @@ pub struct Entry {
     /// [`super::STEP_MAX`]. A leader that was suspended therefore cannot expire all sessions at the
     /// same time, and wall clocks have no influence.
     pub elapsed: Duration,
-    /// The leader's wall clock, for display. It also provides the starting point of cluster time.
+    /// The leader's wall clock. Cluster time starts at it, as do the counters of a restored state.
     pub at: Timestamp,
     /// The proposals, in order of arrival at the leader.
     pub proposals: Vec<Proposal>,

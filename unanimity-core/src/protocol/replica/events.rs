@@ -3,7 +3,7 @@
 //! Invariants:
 //!
 //! - The events in a begin record are atomically assigned the next positions and versions.
-//!   Positions have gaps only in a journal that was restored before being moved here.
+//!   Positions have gaps only in a journal that was restored.
 //! - A request's first event for a stream is appended only if the stream has the expected version.
 //! - A projection's progress is changed only by its owner under the current generation, or by a
 //!   restart. Another process can become the owner once the owner's session is over.
@@ -270,6 +270,10 @@ impl Events {
         } else if !has_data(event) {
             self.empty(index, event.position);
         }
+    }
+
+    pub(super) fn raise_floor(&mut self, position: u64) {
+        self.floor = self.floor.max(position);
     }
 
     /// Continues from the point where a moved journal stopped.

@@ -115,6 +115,10 @@ enum Progress {
 }
 
 impl Locks {
+    pub(super) fn raise_tokens(&mut self, least: u64) {
+        self.table.raise_tokens(least);
+    }
+
     /// Prepares the table for the log entry at this index.
     pub(super) fn begin(&mut self, index: u64, rules: Rules, mut step: Step<'_>) {
         self.table.groups_repeats = rules >= Rules::REPEATED_WAITS;

@@ -32,6 +32,8 @@ impl Rules {
     pub const RETIREMENT: Self = Self(7);
     /// A tombstone rejects the begin of an erased request.
     pub const TOMBSTONES: Self = Self(8);
+    /// Event positions and fencing tokens skip ahead after a restore.
+    pub const RESTORES: Self = Self(8);
     /// The latest version that this release supports.
     pub const LATEST: Self = Self::TOMBSTONES;
 
