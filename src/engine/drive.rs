@@ -298,7 +298,7 @@ impl EngineState {
             self.marker_cleanup.ended(self.sequence, markers);
         }
         if is_end {
-            self.note_end(core, &id);
+            self.note_end(core, key);
         }
         self.outgoing.push(Append { token: key.token(), id, epoch, at, record, durability });
         waits

@@ -11,13 +11,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use crate::journal::{JournalError, WatchedRead};
-use crate::model::ids::CoordinationId;
 use crate::protocol::whole_reads::{Conflict, OwnDelivery, ReadSet};
 
 use crate::engine::Coordinator;
+use crate::engine::admission::key_queues::{Change, change_of};
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::table::SlotKey;
 
 /// The number of finished coordinations to remember. A reader waits slightly longer for an older
 /// one.
@@ -36,8 +37,8 @@ pub(crate) struct ReadMarks {
 /// The most recent coordinations to finish in this process, with their sequence numbers.
 #[derive(Default)]
 pub(crate) struct EndedHere {
-    numbers: HashMap<CoordinationId, u64>,
-    order: VecDeque<CoordinationId>,
+    numbers: HashMap<Change, u64>,
+    order: VecDeque<Change>,
 }
 
 /// A read in progress. Dropping it ends the read.
@@ -79,14 +80,15 @@ impl WholeRead {
 
 impl EngineState {
     /// Records the end of a coordination whose stores have all acknowledged.
-    pub(crate) fn note_end(&mut self, core: &Core, id: &CoordinationId) {
+    pub(crate) fn note_end(&mut self, core: &Core, key: SlotKey) {
         if !core.read_marks.has_readers.load(Ordering::Relaxed) {
             return;
         }
+        let Some(change) = self.table.get(key).map(change_of) else { return };
         let number = core.read_marks.ended.fetch_add(1, Ordering::SeqCst) + 1;
         let EndedHere { numbers, order } = &mut self.ended_here;
-        if numbers.insert(id.clone(), number).is_none() {
-            order.push_back(id.clone());
+        if numbers.insert(change.clone(), number).is_none() {
+            order.push_back(change);
         }
         if order.len() > ENDED_MAX
             && let Some(oldest) = order.pop_front()
@@ -104,7 +106,10 @@ impl EngineState {
             if entry.is_some_and(|entry| entry.is_foreign) {
                 continue;
             }
-            let own = conflict.id.as_ref().map_or(OwnDelivery::Unknown, |id| self.delivery_of(id));
+            let own = conflict
+                .id
+                .clone()
+                .map_or(OwnDelivery::Unknown, |id| self.delivery_of(&(conflict.began_at, id)));
             if own.is_atomic(mark) {
                 continue;
             }
@@ -116,12 +121,11 @@ impl EngineState {
         over
     }
 
-    fn delivery_of(&self, id: &CoordinationId) -> OwnDelivery {
-        let entry = self.table.recorded(id).and_then(|key| self.table.get(key));
-        match (self.ended_here.numbers.get(id), entry) {
-            (Some(number), None) => OwnDelivery::Ended(*number),
+    fn delivery_of(&self, change: &Change) -> OwnDelivery {
+        let entry = self.table.recorded(&change.1).and_then(|key| self.table.get(key));
+        match (self.ended_here.numbers.get(change), entry.filter(|it| change_of(it) == *change)) {
+            (Some(number), _) => OwnDelivery::Ended(*number),
             (None, Some(entry)) if entry.is_commit_unsent => OwnDelivery::CommitNotSent,
-            // If both exist, the id was removed and reused, and the conflict may be with either.
             _ => OwnDelivery::Unknown,
         }
     }

@@ -56,6 +56,11 @@ static SINCE: LazyLock<String> = LazyLock::new(|| {
 /// scan. It is created on the first read, because a journal without readers does not need it.
 const INDEX: &str = "idx_coordination_transactions_position";
 
+/// An interrupted build leaves an invalid index. A running build also holds a lock on the table.
+const IS_ABANDONED: &str = "SELECT NOT indisvalid AND NOT EXISTS (SELECT FROM pg_locks \
+         WHERE relation = indrelid AND mode = 'ShareUpdateExclusiveLock') \
+     FROM pg_index WHERE indexrelid = to_regclass($1)";
+
 /// Indexing a large table is slow, and no caller waits for it.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(86_400);
 
@@ -120,7 +125,7 @@ async fn conflicts(
             && let Some(store) = read.overlap_with(&changed(&stored.request))
         {
             let id = Some(stored.request.id.clone());
-            found.push(Conflict { id, store: store.clone(), is_over });
+            found.push(Conflict { id, began_at: stored.created_at, store: store.clone(), is_over });
         }
     }
     Ok(found)
@@ -134,9 +139,14 @@ fn create_index(inner: Arc<Inner>) {
     spawn_boxed(async move {
         let made = async {
             let connection = inner.connect().await?;
-            let is_there = format!("SELECT to_regclass('{INDEX}') IS NOT NULL");
-            if first(&connection.query(&is_there, &[]).await?)? {
-                return Ok(());
+            let found = connection.query(IS_ABANDONED, &[&INDEX]).await?;
+            if !found.is_empty() {
+                let is_abandoned: bool = first(&found)?;
+                if !is_abandoned {
+                    return Ok(());
+                }
+                let sql = format!("DROP INDEX CONCURRENTLY IF EXISTS {INDEX}");
+                connection.query_within(INDEX_TIMEOUT, &sql, &[]).await?;
             }
             let sql = format!(
                 "CREATE INDEX CONCURRENTLY IF NOT EXISTS {INDEX} \

@@ -74,5 +74,6 @@ fn conflict(coordination: &Coordination, read: &ReadSet) -> Option<Conflict> {
     });
     let is_over = records.any(|record| matches!(record, Record::End { .. }));
     let store = read.overlap_with(&changed(request)).filter(|_| is_listed(request, decision))?;
-    Some(Conflict { id: Some(request.id.clone()), store: store.clone(), is_over })
+    let began_at = coordination.records.first()?.0;
+    Some(Conflict { id: Some(request.id.clone()), began_at, store: store.clone(), is_over })
 }

@@ -54,7 +54,7 @@ impl Deliveries {
     /// Tracks a record of an in-memory journal.
     pub(crate) fn note(&self, append: &Append) {
         if !self.has_log {
-            lock(&self.followed).list.record(&append.id, &append.record);
+            lock(&self.followed).list.record(&append.id, append.at, &append.record);
         }
     }
 
@@ -86,7 +86,7 @@ impl Deliveries {
         followed.list.restart();
         for (_, cached) in view.open() {
             let stored = cached.summary.get();
-            followed.list.add(&stored.request, stored.decision);
+            followed.list.add(&stored.request, stored.created_at, stored.decision);
         }
         followed.log = log.map(SegmentLog::follower).transpose()?;
         followed.at = Instant::now();
@@ -124,12 +124,12 @@ impl TailState {
         let Some(log) = log else { return Ok(()) };
         log.catch_up(|position, payload| {
             match log::read_outline(position, payload)? {
-                (id, Outline::Begin { names, has_last_resource }) => {
-                    list.begun(id, names, has_last_resource);
+                (id, at, Outline::Begin { names, has_last_resource }) => {
+                    list.begun(id, at, names, has_last_resource);
                 }
-                (id, Outline::Decision(decision)) => list.decided(&id, decision),
-                (id, Outline::End) => list.ended(&id),
-                (_, Outline::Other) => {}
+                (id, _, Outline::Decision(decision)) => list.decided(&id, decision),
+                (id, _, Outline::End) => list.ended(&id),
+                (_, _, Outline::Other) => {}
             }
             Ok(())
         })

@@ -81,11 +81,14 @@ fn moved_error_in(body: &[u8]) -> Option<StorageError> {
 
 /// Decodes only the parts of a payload that delivery tracking needs, which is faster than a full
 /// decode.
-pub(crate) fn read_outline(position: i64, payload: &[u8]) -> Result<(CoordinationId, Outline)> {
+pub(crate) fn read_outline(
+    position: i64,
+    payload: &[u8],
+) -> Result<(CoordinationId, Timestamp, Outline)> {
     let read = || {
-        let (_, _, id, body) = split(payload)?;
+        let (_, at, id, body) = split(payload)?;
         let found = outline(&detached::unpack(body)?).map_err(|error| error.to_string())?;
-        Ok((id, found))
+        Ok((id, at, found))
     };
     read().map_err(|found: String| StorageError::Corrupt(format!("record {position}: {found}")))
 }
@@ -230,7 +233,9 @@ pub(crate) fn set_has_segments(connection: &Connection, has: bool) -> Result<()>
 /// A lower bound for event positions: the next event gets a higher one. Set when a backup is
 /// restored.
 pub(crate) fn event_floor(connection: &Connection) -> Result<u64> {
-    Ok(Meta("event_floor").get(connection)?.and_then(|value| value.parse().ok()).unwrap_or(0))
+    let Some(text) = Meta("event_floor").get(connection)? else { return Ok(0) };
+    text.parse()
+        .map_err(|error| StorageError::Corrupt(format!("invalid event floor {text:?}: {error}")))
 }
 
 /// Sets the [`event_floor`].
@@ -313,7 +318,7 @@ mod tests {
         let entry = decode(9, &bytes).unwrap();
         assert_eq!((entry.position, entry.epoch, entry.at), (9, 3, Timestamp(-5)));
         assert_eq!((entry.id, entry.record), (append.id, append.record));
-        let (_, outline) = read_outline(9, &bytes).unwrap();
+        let (_, _, outline) = read_outline(9, &bytes).unwrap();
         assert!(matches!(outline, Outline::Decision(Decision::Commit)), "{outline:?}");
         for length in 0..bytes.len() {
             assert!(decode(9, &bytes[..length]).is_err(), "{length}");

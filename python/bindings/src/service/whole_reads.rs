@@ -78,7 +78,7 @@ impl WholeRead {
             }
         }
         let make = |py: Python<'_>, found: Option<Conflict>| {
-            let Some(Conflict { id, store, is_over }) = found else {
+            let Some(Conflict { id, store, is_over, .. }) = found else {
                 return Ok(false.into_pyobject(py)?.to_owned().into_any().unbind());
             };
             let id = id.map(|id| id.to_string());

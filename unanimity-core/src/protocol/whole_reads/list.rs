@@ -11,6 +11,7 @@ use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, CoordinationType};
+use crate::model::time::Timestamp;
 
 /// The maximum number of transactions to remember after they have left the list.
 const LEFT_MAX: usize = 100_000;
@@ -18,6 +19,7 @@ const LEFT_MAX: usize = 100_000;
 /// A transaction that has started but not finished.
 #[derive(Clone)]
 struct Open {
+    began_at: Timestamp,
     names: Names,
     is_listed: bool,
 }
@@ -26,7 +28,7 @@ struct Open {
 #[derive(Clone)]
 struct Left {
     id: CoordinationId,
-    names: Names,
+    open: Open,
 }
 
 /// The list of transactions that are being delivered.
@@ -43,21 +45,37 @@ pub struct DeliveryList {
 
 impl DeliveryList {
     /// Adds a transaction for which only the current state is known.
-    pub fn add(&mut self, request: &CoordinationRequest, decision: Option<Decision>) {
+    pub fn add(
+        &mut self,
+        request: &CoordinationRequest,
+        began_at: Timestamp,
+        decision: Option<Decision>,
+    ) {
         if request.kind == CoordinationType::TwoPhaseCommit {
-            self.begun(request.id.clone(), changed(request), is_listed(request, decision));
+            self.begun(
+                request.id.clone(),
+                began_at,
+                changed(request),
+                is_listed(request, decision),
+            );
         }
     }
 
     /// Handles the start of a two-phase commit. One with a last resource is listed immediately.
-    pub fn begun(&mut self, id: CoordinationId, names: Names, is_listed: bool) {
-        self.open.insert(id, Open { names, is_listed });
+    pub fn begun(
+        &mut self,
+        id: CoordinationId,
+        began_at: Timestamp,
+        names: Names,
+        is_listed: bool,
+    ) {
+        self.open.insert(id, Open { began_at, names, is_listed });
     }
 
     /// Handles the journal's next record.
-    pub fn record(&mut self, id: &CoordinationId, record: &Record) {
+    pub fn record(&mut self, id: &CoordinationId, at: Timestamp, record: &Record) {
         match record {
-            Record::Begin { request, .. } => self.add(request, None),
+            Record::Begin { request, .. } => self.add(request, at, None),
             Record::Decision { decision, .. } => self.decided(id, *decision),
             Record::End { .. } => self.ended(id),
             _ => {}
@@ -78,7 +96,7 @@ impl DeliveryList {
         if self.reads.is_empty() {
             return;
         }
-        self.left.push_back(Left { id: id.clone(), names: open.names });
+        self.left.push_back(Left { id: id.clone(), open });
         if self.left.len() > LEFT_MAX {
             self.left.pop_front();
         }
@@ -118,22 +136,23 @@ impl DeliveryList {
 
     /// The transactions that a read started at `mark` may have seen in only some of their stores.
     pub fn conflicts(&self, mark: u64, read: &ReadSet) -> Vec<Conflict> {
-        let conflict = |id: &CoordinationId, names: &Names, is_over| {
-            let store = read.overlap_with(names)?.clone();
-            Some(Conflict { id: Some(id.clone()), store, is_over })
+        let conflict = |id: &CoordinationId, open: &Open, is_over| {
+            let store = read.overlap_with(&open.names)?.clone();
+            Some(Conflict { id: Some(id.clone()), began_at: open.began_at, store, is_over })
         };
         let listed = self.open.iter().filter(|(_, open)| open.is_listed);
         let mut found: Vec<Conflict> =
-            listed.filter_map(|(id, open)| conflict(id, &open.names, false)).collect();
+            listed.filter_map(|(id, open)| conflict(id, open, false)).collect();
         let since = self.count - mark;
         let known = self.left.len() as u64;
         if since > known
             && let Some(store) = read.stores().next()
         {
-            found.push(Conflict { id: None, store: store.clone(), is_over: true });
+            let (began_at, store) = (Timestamp::PAST, store.clone());
+            found.push(Conflict { id: None, began_at, store, is_over: true });
         }
         let later = self.left.iter().rev().take(usize::try_from(since).unwrap_or(usize::MAX));
-        found.extend(later.filter_map(|left| conflict(&left.id, &left.names, true)));
+        found.extend(later.filter_map(|left| conflict(&left.id, &left.open, true)));
         found
     }
 }

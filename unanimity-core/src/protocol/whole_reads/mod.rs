@@ -36,12 +36,15 @@ pub use names::{ChangedName, Names, ReadSet, changed, names_of};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::Decision;
 use crate::model::request::{CoordinationRequest, CoordinationType};
+use crate::model::time::Timestamp;
 
 /// A transaction that a read may have seen in only some of its stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
     /// The transaction, or `None` if it is unknown.
     pub id: Option<CoordinationId>,
+    /// The time of its begin record, which distinguishes transactions that reuse an id.
+    pub began_at: Timestamp,
     /// A store that both the read and the transaction touch.
     pub store: StoreName,
     /// Whether the transaction has since been delivered, so that the read can be retried

@@ -11,6 +11,7 @@ use super::{DeliveryList, OwnDelivery, ReadSet};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::Decision;
 use crate::model::request::{CoordinationRequest, RequestParts};
+use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
 const STORES: [&str; 2] = ["a", "b"];
@@ -123,7 +124,11 @@ impl Model {
     fn new(is_same_key: bool, fault: Fault) -> Self {
         let (mut begun, mut read) = (DeliveryList::default(), ReadSet::default());
         for index in 0..2 {
-            begun.add(&request(index, if is_same_key { "x" } else { ["x", "y"][index] }), None);
+            begun.add(
+                &request(index, if is_same_key { "x" } else { ["x", "y"][index] }),
+                Timestamp(0),
+                None,
+            );
         }
         for store in STORES {
             read.add_keys(&StoreName::new(store).unwrap(), ["x", "y"]);
