@@ -139,9 +139,12 @@ impl InProcessEventBus {
         let name =
             request.group.clone().unwrap_or_else(|| format!("{PRIVATE_GROUP_PREFIX}{}", id.0));
         let group = state.groups.entry(name.clone()).or_insert_with(|| self.new_group(&name, id));
-        let consumer = group.relay.join(Consumer::of(request));
+        let relay = group.relay.clone();
+        let consumer = relay.add(Consumer::of(request));
         group.consumers.push((consumer, request.kind.clone()));
         state.subscriptions.insert(id, (name, consumer));
+        drop(state);
+        relay.dispatch();
         Ok(id)
     }
 

@@ -124,7 +124,15 @@ impl Member {
             stopped: watch::Sender::new(false),
             tasks: Mutex::default(),
         });
-        member.spawn(run_settlements(Arc::clone(&member), settlements));
+        let settling = run_settlements(Arc::clone(&member), settlements);
+        let heartbeats = send_heartbeats(Arc::clone(&member));
+        // Handlers still run after `stop`, so the heartbeats last until every event is settled.
+        member.spawn(async move {
+            tokio::select! {
+                () = settling => {}
+                () = heartbeats => {}
+            }
+        });
         member
     }
 
@@ -136,7 +144,6 @@ impl Member {
         for pull in sources {
             self.spawn(consumer::run(Arc::clone(self), pull));
         }
-        self.spawn(send_heartbeats(Arc::clone(self), self.inner.options.redelivery));
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -295,10 +302,9 @@ async fn save_progress_task(member: Arc<Member>) {
 }
 
 /// Reports held events as in progress, three times per redelivery timeout.
-async fn send_heartbeats(member: Arc<Member>, redelivery: Duration) {
-    let mut stopped = member.stopped.subscribe();
-    let interval = redelivery / 3;
-    while tokio::time::timeout(interval, stopped.wait_for(|stopped| *stopped)).await.is_err() {
+async fn send_heartbeats(member: Arc<Member>) {
+    loop {
+        tokio::time::sleep(member.inner.options.redelivery / 3).await;
         let held: Vec<_> =
             lock(&member.held).values().map(|held| Arc::clone(&held.acker)).collect();
         for acker in held {

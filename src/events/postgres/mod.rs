@@ -110,6 +110,7 @@ impl PostgresEventBus {
         });
         // Tasks that are still running at the deadline finish in the background.
         let _ = tasks_ended.recv_timeout(left());
+        inner.backlog().is_finished = true;
         inner.fail(true, &EventBusError::Closed);
     }
 }

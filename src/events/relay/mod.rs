@@ -137,9 +137,14 @@ impl<T: Send + 'static> Relay<T> {
 
     /// Adds a consumer. Each event goes to one of the consumers that accept its type.
     pub fn join(&self, consumer: Consumer) -> ConsumerId {
-        let id = self.shared.state().streams.consumers.join(consumer);
+        let id = self.add(consumer);
         self.shared.dispatch();
         id
+    }
+
+    /// Like [`Relay::join`], for callers that hold a lock. See [`Relay::put`].
+    pub fn add(&self, consumer: Consumer) -> ConsumerId {
+        self.shared.state().streams.consumers.join(consumer)
     }
 
     /// Removes a consumer, along with any events that no other consumer accepts. `callback` is
