@@ -5,10 +5,11 @@
 //! Do not run work here that scales with the number of locks or waiters. The thread exits when
 //! [`Heartbeats`] is dropped.
 
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
 /// A timer that fires this late indicates a process pause, not just a busy thread.
@@ -50,13 +51,16 @@ impl Heartbeats {
     }
 
     fn try_start() -> std::io::Result<Self> {
+        let (alive, gone) = oneshot::channel::<()>();
+        let (sender, built) = mpsc::channel::<Runtime>();
+        thread::Builder::new().name("unanimity-heartbeats".to_owned()).spawn(move || {
+            // Nothing is ever sent to `gone`. Its error only signals that the sender was dropped.
+            let _ = built.recv().map(|runtime| runtime.block_on(gone));
+        })?;
+        // Dropping a runtime in a task panics, so it is built only once its thread exists.
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        let (alive, gone) = oneshot::channel::<()>();
-        thread::Builder::new().name("unanimity-heartbeats".to_owned()).spawn(move || {
-            // Nothing is ever sent. The error only signals that the sender was dropped.
-            let _ = runtime.block_on(gone);
-        })?;
+        sender.send(runtime).expect("the thread waits for its runtime");
         Ok(Self { handle, _alive: Some(alive) })
     }
 }

@@ -59,6 +59,7 @@ struct PendingOperation {
     answer: Responder,
     /// When the response is due, or `None` if the operation may wait indefinitely.
     due: Option<Instant>,
+    is_cancelled: bool,
 }
 
 /// A lock granted by another process.
@@ -175,7 +176,8 @@ impl SharedClient {
                     let _ = connection.out.send(ClientMessage::Operation { number, operation });
                 }
                 let due = due(&operation);
-                state.pending.insert(number, PendingOperation { operation, answer, due });
+                let pending = PendingOperation { operation, answer, due, is_cancelled: false };
+                state.pending.insert(number, pending);
             }
             Role::New | Role::Closed => {
                 drop(state);
@@ -222,7 +224,7 @@ impl SharedClient {
             Role::Client(Some(connection)) => {
                 let _ = connection.out.send(ClientMessage::Cancel { number });
                 if let Some(pending) = state.pending.get_mut(&number) {
-                    pending.due = Some(Instant::now());
+                    (pending.due, pending.is_cancelled) = (Some(Instant::now()), true);
                 }
             }
             Role::Client(None) => {
@@ -632,14 +634,14 @@ impl SharedClient {
     }
 
     /// Gives up the locks whose release was sent. The server may have passed them on, so the next
-    /// one must not restore them.
+    /// one must not restore them. It must not receive the cancelled requests either.
     fn disconnected(&self) {
         let mut state = self.lock();
         let Role::Client(connection) = &mut state.role else { return };
         if connection.take().is_none() {
             return;
         }
-        let mut released = Vec::new();
+        let mut answers = Vec::new();
         for (number, pending) in std::mem::take(&mut state.pending) {
             let (operation, count) = (&pending.operation, state.held.len());
             if matches!(operation, Operation::Release { .. } | Operation::ReleaseAll { .. }) {
@@ -647,14 +649,16 @@ impl SharedClient {
             }
             // A release of all locks is repeated, because it includes the orphaned ones.
             if matches!(operation, Operation::Release { .. }) && state.held.len() < count {
-                released.push(pending.answer);
+                answers.push((pending.answer, Ok(Output::Boolean(true))));
+            } else if pending.is_cancelled {
+                answers.push((pending.answer, Err(LockError::Cancelled)));
             } else {
                 state.pending.insert(number, pending);
             }
         }
         drop(state);
-        for answer in released {
-            answer(Ok(Output::Boolean(true)));
+        for (respond, answer) in answers {
+            respond(answer);
         }
     }
 }

@@ -19,6 +19,7 @@ use crate::model::lock::{LockMode, ResourceId};
 use super::node_data::Details;
 use super::options::Server;
 use super::session::{ErrorKind, QueueReader, Session};
+use super::shared::InFlight;
 
 /// How many times to create a container that other clients keep deleting concurrently.
 const CONTAINER_TRIES: usize = 5;
@@ -52,6 +53,8 @@ pub(super) struct LockNode {
     may_exist: bool,
     /// The path of the persistent companion node, which outlives the session.
     pub(super) persistent: Option<String>,
+    /// Set once the companion may exist.
+    in_flight: Option<InFlight>,
     /// The most recently read queue.
     pub(super) queue: Arc<Queue>,
     /// Shares queue reads with other requests in this process.
@@ -73,6 +76,7 @@ impl LockNode {
             node: None,
             may_exist: false,
             persistent: None,
+            in_flight: None,
             queue: Arc::default(),
             reader: None,
             is_blocked: watch::Sender::new(false),
@@ -339,6 +343,7 @@ impl LockNode {
     pub(super) async fn create_persistent(
         &mut self,
         session: &Session,
+        in_flight: InFlight,
     ) -> Result<(), AttemptError> {
         let name = self.node.as_ref().and_then(|node| ChildName::parse(&node.child));
         let Some(ChildName { before, sequence, .. }) = name else {
@@ -349,17 +354,24 @@ impl LockNode {
         let name = ChildName::prefix(self.mode, &self.requester_hash, &tag, place);
         let prefix = format!("{}/{name}", self.container);
         let options = CreateMode::PersistentSequential.with_acls(self.server.acls());
+        self.in_flight = Some(in_flight);
         while self.persistent.is_none() {
             match session.client.create(&prefix, &self.data, &options).await {
                 Ok((_, sequence)) => self.persistent = Some(format!("{prefix}{sequence}")),
                 Err(error) => {
                     unless_transient(error)?;
-                    self.read_queue(session).await?;
-                    let found = self.queue.tagged(&tag).map(|entry| self.child_path(&entry.child));
-                    self.persistent = found;
+                    self.find_persistent(session).await?;
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Looks for a companion whose create request got no response.
+    async fn find_persistent(&mut self, session: &Session) -> Result<(), AttemptError> {
+        self.read_queue(session).await?;
+        let found = self.queue.tagged(&persistent_tag(&self.tag));
+        self.persistent = found.map(|entry| self.child_path(&entry.child));
         Ok(())
     }
 
@@ -389,6 +401,10 @@ impl LockNode {
     /// Deletes the node after a failed attempt. Returns once the server has confirmed the deletion
     /// or the node's session has ended.
     pub(super) async fn delete(mut self, session: &Session) {
+        let is_in_doubt = self.in_flight.is_some() && self.persistent.is_none();
+        if is_in_doubt && self.find_persistent(session).await.is_err() {
+            tracing::warn!(path = self.container, "could not look for a persistent lock node");
+        }
         if let Some(path) = self.persistent.take()
             && let Err(error) = session.delete(&path).await
         {

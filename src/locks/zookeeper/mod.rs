@@ -27,7 +27,6 @@ mod snapshot;
 mod tunnel;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
@@ -59,8 +58,7 @@ use super::{LockListener, LockManager, LockReply, LockRequest, WaitForGraph, Wai
 /// The timeout for lock queries.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long closing waits for in-flight releases, and how often it polls.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often closing checks for persistent nodes in flight.
 const RELEASE_PAUSE: Duration = Duration::from_millis(2);
 /// Each node costs the servers two writes, so the parallel attempt is often skipped under
 /// contention.
@@ -99,19 +97,16 @@ impl ZooKeeperLockManager {
             state.client.close();
         });
         self.shared.wait_began.notify_one();
-        if self.shared.releasing.load(Ordering::Acquire) == 0 {
+        if !self.shared.has_nodes_in_flight() {
             return self.shared.close_session(guard);
         }
         let shared = self.shared.clone();
         self.shared.handle.spawn_boxed(async move {
             // Closing the session deletes only the ephemeral nodes, so wait for the persistent
-            // ones.
-            let releasing = async {
-                while shared.releasing.load(Ordering::Acquire) > 0 {
-                    sleep(RELEASE_PAUSE).await;
-                }
-            };
-            drop(timeout(RELEASE_TIMEOUT, releasing).await);
+            // ones. Their requests end with the session at the latest.
+            while shared.has_nodes_in_flight() {
+                sleep(RELEASE_PAUSE).await;
+            }
             shared.close_session(guard);
         });
     }

@@ -10,7 +10,7 @@
 //! may have a node.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
@@ -47,20 +47,14 @@ pub(super) struct SharedManager {
     tags: AtomicU64,
     /// The orphaned persistent nodes that this manager has seen, by requester.
     left: Mutex<HashMap<RequesterId, HashSet<String>>>,
-    /// The number of persistent node deletions that the server has not acknowledged yet.
-    pub(super) releasing: AtomicUsize,
+    pub(super) in_flight: InFlight,
     has_detector: AtomicBool,
     has_timer: AtomicBool,
 }
 
-/// Tracks the release of a persistent node, which closing the session would not delete.
-struct Release(Arc<SharedManager>);
-
-impl Drop for Release {
-    fn drop(&mut self) {
-        self.0.releasing.fetch_sub(1, Ordering::AcqRel);
-    }
-}
+/// Cloned while a persistent node is being created or deleted. Closing the session would leave
+/// that node behind.
+pub(super) type InFlight = Arc<()>;
 
 impl SharedManager {
     pub(super) fn new(server: Arc<Server>, handle: Handle) -> Result<Arc<Self>, LockError> {
@@ -77,10 +71,14 @@ impl SharedManager {
             instance: format!("{instance:016x}"),
             tags: AtomicU64::new(0),
             left: Mutex::default(),
-            releasing: AtomicUsize::new(0),
+            in_flight: InFlight::default(),
             has_detector: AtomicBool::new(false),
             has_timer: AtomicBool::new(false),
         }))
+    }
+
+    pub(super) fn has_nodes_in_flight(&self) -> bool {
+        Arc::strong_count(&self.in_flight) > 1
     }
 
     pub(super) fn next_tag(&self) -> String {
@@ -133,13 +131,10 @@ impl SharedManager {
         self: &Arc<Self>,
         held: HeldLock,
     ) -> impl Future<Output = Result<bool, LockError>> + use<> {
-        let release = held.persistent.is_some().then(|| {
-            self.releasing.fetch_add(1, Ordering::AcqRel);
-            Release(self.clone())
-        });
+        let in_flight = held.persistent.is_some().then(|| self.in_flight.clone());
         let shared = self.clone();
         async move {
-            let _release = release;
+            let _in_flight = in_flight;
             shared.delete_node(&held).await
         }
     }
@@ -158,13 +153,14 @@ impl SharedManager {
     /// Deletes a requester's orphaned persistent nodes.
     pub(super) fn release_orphaned(&self, requester: &RequesterId) {
         let Some(paths) = lock(&self.left).remove(requester) else { return };
-        let sessions = Arc::clone(&self.sessions);
+        let (sessions, in_flight) = (Arc::clone(&self.sessions), self.in_flight.clone());
         let until = Instant::now() + sessions.server.options.session_timeout;
         self.handle.spawn_boxed(async move {
+            let _in_flight = in_flight;
             // Anything that fails here is found again by the next audit in a waiting process.
             let Ok(session) = sessions.session(until).await else { return };
             for path in paths {
-                if let Err(error) = session.delete(&path).await {
+                if let Some(Err(error)) = session.until_ended(session.delete(&path)).await {
                     tracing::warn!(%error, path, "could not release an orphaned lock");
                 }
             }
