@@ -126,25 +126,29 @@ fn redact_values(shown: &mut String, key: &str) {
             continue;
         }
         let begin = value + 1 + shown[value + 1..].len() - shown[value + 1..].trim_start().len();
-        let end = begin + password_length(&shown[begin..]);
+        let word = shown[..after].rsplit(char::is_whitespace).next().unwrap_or_default();
+        let end = begin + password_length(&shown[begin..], word.contains('?'));
         shown.replace_range(begin..end, MASK);
         from = begin + MASK.len();
     }
 }
 
-fn password_length(text: &str) -> usize {
-    if let Some(inner) = text.strip_prefix('\'') {
-        let mut is_escaped = false;
-        for (at, character) in inner.char_indices() {
-            match character {
-                '\'' if !is_escaped => return at + 2,
-                '\\' => is_escaped = !is_escaped,
-                _ => is_escaped = false,
-            }
+/// An `&` ends the value only in a URL's query, and only if another parameter follows it.
+fn password_length(text: &str, is_query: bool) -> usize {
+    let (is_quoted, mut is_escaped) = (text.starts_with('\''), false);
+    let is_parameter =
+        |rest: &str| rest.split(['&', ' ']).next().is_some_and(|it| it.contains('='));
+    for (at, character) in text.char_indices().skip(usize::from(is_quoted)) {
+        match character {
+            _ if is_escaped => is_escaped = false,
+            '\\' => is_escaped = true,
+            '\'' if is_quoted => return at + 1,
+            '&' if !is_quoted && is_query && is_parameter(&text[at + 1..]) => return at,
+            _ if !is_quoted && character.is_whitespace() => return at,
+            _ => {}
         }
-        return text.len();
     }
-    text.find(|c: char| c.is_whitespace() || c == '&').unwrap_or(text.len())
+    text.len()
 }
 
 #[cfg(test)]
@@ -179,6 +183,8 @@ mod tests {
             ("postgresql://host/db?password=pw&x=1", "postgresql://host/db?password=***&x=1"),
             ("host=a password=pw user=b", "host=a password=*** user=b"),
             ("host=a PASSWORD = 'p w\\' x' user=b", "host=a PASSWORD = *** user=b"),
+            ("host=a password=p&w=x\\ y user=b", "host=a password=*** user=b"),
+            ("postgresql://host/db?password=p&w&x=1", "postgresql://host/db?password=***&x=1"),
             ("password='unclosed", "password=***"),
             ("nats://user:pw@a:1,nats://user:pw2@b:2", "nats://user:***@b:2"),
             ("nats://token@a:1", "nats://***@a:1"),
