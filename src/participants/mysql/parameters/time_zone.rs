@@ -57,8 +57,6 @@ pub(crate) async fn conversions(
     let zones = zones(reading, aware.iter().map(|it| it.0));
     let (mut moments, stored) = (BTreeMap::new(), count_stored(statement));
     let mut casts = vec![None; zones.keys().last().map_or(0, |it| it + 1)];
-    let has_times_as_text =
-        !session.is_mariadb && tokens(statement, Syntax::Mysql).any(|it| it.is(&["nullif"]));
     for (index, Timestamp(micros)) in aware {
         let zone = if reading.is_partial { UNCLEAR } else { strongest(zones[&index]) };
         if session.zone == Zone::Utc || zone & LOCAL == 0 {
@@ -74,7 +72,7 @@ pub(crate) async fn conversions(
             casts[index] = Some(Cast::Zone);
             *moments.entry(micros.div_euclid(1_000_000)).or_default() |= index >= stored;
         }
-        if has_times_as_text
+        if !session.is_mariadb
             && let Some(digits) = (0..7_u8).rfind(|it| zones[&index] & (DIGITS << *it) != 0)
         {
             casts[index] =
