@@ -1,8 +1,6 @@
 //! Node options and their validation.
 
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
@@ -43,8 +41,6 @@ pub struct RaftOptions {
     /// How long the session of an unresponsive process lasts. `None` means three election timeouts,
     /// but at least 5 seconds.
     pub lease: Option<Duration>,
-    /// The number of frames that the transport dropped, reported in the status.
-    pub frames_dropped: Arc<AtomicU64>,
 }
 
 impl RaftOptions {
@@ -60,7 +56,6 @@ impl RaftOptions {
             log_compaction_threshold: 10_000,
             log_bytes_max: 16 << 20,
             lease: None,
-            frames_dropped: Arc::default(),
         }
     }
 

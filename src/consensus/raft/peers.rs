@@ -40,7 +40,7 @@ const PARTS_READ_AHEAD: usize = 1_000;
 /// The other nodes. Clones share their state.
 #[derive(Clone)]
 pub(super) struct Peers {
-    transport: Arc<dyn Transport>,
+    pub(super) transport: Arc<dyn Transport>,
     incarnation: Option<Incarnation>,
     configured: Arc<BTreeMap<Number, PeerAddress>>,
     /// The reason for the last failure, by node id.

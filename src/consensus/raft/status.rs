@@ -4,7 +4,6 @@
 //! Decisions that came from a snapshot can be looked up by id, but are not listed.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use openraft::{LogIdOptionExt, LogIndexOptionExt, ServerState};
 use serde::{Deserialize, Serialize};
@@ -44,7 +43,7 @@ pub struct RaftStatus {
     pub decisions: Vec<(CoordinationId, Arc<StandingDecision>)>,
     /// Why the node cannot reach a majority or has stopped, if that is the case.
     pub trouble: Option<String>,
-    /// The number of malformed frames that the transport dropped.
+    /// The number of frames that the transport dropped.
     #[serde(skip)]
     pub frames_dropped: u64,
 }
@@ -129,7 +128,7 @@ fn status_now(inner: &Inner) -> RaftStatus {
         members: members(inner, &metrics),
         decisions: inner.applied.recent(),
         trouble: state.error().map(|error| error.to_string()),
-        frames_dropped: inner.options.frames_dropped.load(Ordering::Relaxed),
+        frames_dropped: inner.peers.transport.frames_dropped(),
     }
 }
 

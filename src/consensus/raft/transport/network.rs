@@ -179,6 +179,12 @@ impl Transport for Network {
         let peer = self.peer(to);
         Box::pin(async move { peer?.call(request, timeout).await })
     }
+
+    fn frames_dropped(&self) -> u64 {
+        // The first such frame ends its connection.
+        let counts = self.counts();
+        counts.garbage + counts.refused
+    }
 }
 
 impl Drop for Network {

@@ -118,6 +118,11 @@ pub trait Transport: Send + Sync + 'static {
         request: Vec<u8>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>>;
+
+    /// The number of inbound frames that were damaged, or did not come from the cluster.
+    fn frames_dropped(&self) -> u64 {
+        0
+    }
 }
 
 /// Handles requests from other nodes and from clients.
