@@ -85,7 +85,7 @@ impl Core {
         };
         let stores: Vec<StorePart> = request.stores.iter().enumerate().map(part).collect();
         let (plan, why) = self.plan_of(request, &stores, choice.why);
-        let locks = self.locks_of(request);
+        let locks = self.planned_locks(request);
         let locks = locks.iter().map(|lock| format!("{} {}", lock.mode, lock.resource)).collect();
         Ok(Explanation { plan, why, stores, locks })
     }

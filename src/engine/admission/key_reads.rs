@@ -72,7 +72,7 @@ impl KeyReads {
         let (seen, count) = (self.seen.clone(), self.unplaced.len());
         let begun = self.unplaced.iter().map(|(_, id)| id.clone()).collect();
         let reply = core.reply(move |core, found: Result<NewChanges, JournalError>| {
-            let Ok(NewChanges { changes, seen }) = found else {
+            let Ok(NewChanges { changes, seen }) = found.inspect_err(warn_of_failure) else {
                 return core.after(POLLS.cap, |core| {
                     core.post_work(|state, core| state.key_order.reads.read(core));
                 });
@@ -99,6 +99,12 @@ impl KeyReads {
                 core.post_work(move |state, core| state.poll_changes(core, at));
             });
         }
+    }
+}
+
+fn warn_of_failure(error: &JournalError) {
+    if !matches!(error, JournalError::Closed) {
+        tracing::warn!(%error, "could not read the order of eventual changes; retrying");
     }
 }
 
@@ -187,6 +193,7 @@ impl EngineState {
         let ids = asked.iter().map(|(_, id)| id.clone()).collect();
         let reply =
             core.reply(move |core, found: Result<Vec<StoredCoordination>, JournalError>| {
+                let found = found.inspect_err(warn_of_failure);
                 let found: Option<BTreeMap<_, _>> =
                     found.ok().map(|all| all.iter().map(|it| core.progress_of(it, &[])).collect());
                 core.post_work(move |state, core| {

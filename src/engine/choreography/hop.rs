@@ -170,19 +170,17 @@ impl Core {
             Err(message) => return hop.reply.send(failed(message)),
         };
         let Some(bus) = self.ports.event_bus.clone() else { return };
-        let first = emitted.unwrap_or_else(|| following.clone());
         let reply = hop.reply;
+        let published = Reply::new(move |answer: Result<(), EventBusError>| {
+            reply.send(answer.map_or_else(failed, |()| Handled::Done));
+        });
+        let Some(first) = emitted else { return bus.publish(following, published) };
         let then = Arc::clone(&bus);
         bus.publish(
             first,
             Reply::new(move |answer: Result<(), EventBusError>| match answer {
-                Ok(()) => then.publish(
-                    following,
-                    Reply::new(move |answer: Result<(), EventBusError>| {
-                        reply.send(answer.map_or_else(failed, |()| Handled::Done));
-                    }),
-                ),
-                Err(error) => reply.send(failed(error)),
+                Ok(()) => then.publish(following, published),
+                Err(error) => published.send(Err(error)),
             }),
         );
     }

@@ -263,7 +263,9 @@ fn shorten_step_answer(answer: StepAnswer, result_max: usize, is_needed: bool) -
         }
         StepAnswer::Unknown { message } => StepAnswer::Unknown { message: shortened(message) },
         StepAnswer::Unusable { message } => StepAnswer::Unusable { message: shortened(message) },
-        other @ StepAnswer::Transient { .. } => other,
+        StepAnswer::Transient { message, cause } => {
+            StepAnswer::Transient { message: shortened(message), cause }
+        }
         StepAnswer::Raised(raised) => {
             let (answer, traceback) = *raised;
             let answer = shorten_step_answer(answer, result_max, is_needed);
