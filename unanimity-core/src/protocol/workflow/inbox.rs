@@ -170,6 +170,9 @@ impl Workflow {
 
     /// Records how the counts of buffered messages differ from those in the history.
     pub(crate) fn note_buffered(&mut self) {
+        if self.buffered.iter().map(|it| (&it.0, &it.1)).eq(&self.history.buffered) {
+            return;
+        }
         let mut recorded = self.history.buffered.clone();
         let mut buffered = self.buffered.clone();
         buffered.retain(|(topic, count)| recorded.remove(topic) != Some(*count));

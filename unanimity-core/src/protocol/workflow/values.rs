@@ -4,7 +4,7 @@
 //! one is stored as that reference plus the remainder, so a growing conversation takes linear
 //! space. Invariant: a value is rebuilt exactly, including the order of its keys.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
@@ -20,7 +20,13 @@ const RECENT_TEXTS: usize = 16;
 /// otherwise miss a name that begins in the base and ends in the remainder.
 const TEXT_OVERLAP: usize = 256;
 
-type Digest = [u8; 32];
+/// Terminators in the input of a digest. UTF-8 contains neither.
+const END_OF_TEXT: u8 = 0xff;
+const END_OF_ITEMS: u8 = 0xfe;
+
+pub(super) type Digest = [u8; 32];
+/// The state of a hash after this many items of a collection, or bytes of a string.
+type Prefix = (Sha256, usize);
 
 /// The shared values of a run, by number.
 #[derive(Clone, Debug, Default)]
@@ -135,13 +141,17 @@ fn earlier(reference: ValueNumber, own: ValueNumber) -> Option<ValueNumber> {
 }
 
 /// Finds the values that a run has already stored.
+///
+/// Its digests are never stored. They cover a shared part by its number, so each byte of a value is
+/// hashed once, however deeply it is nested.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ValueIndex {
     numbers: BTreeMap<Digest, ValueNumber>,
-    /// The digest of each value, by number.
-    digests: Vec<Digest>,
+    next: ValueNumber,
     /// The lengths of the latest strings.
     text_lengths: VecDeque<usize>,
+    /// The lengths of all collections.
+    item_counts: BTreeSet<usize>,
 }
 
 impl ValueIndex {
@@ -150,17 +160,25 @@ impl ValueIndex {
         let mut index = Self::default();
         // The latest string, which the next one usually extends.
         let mut latest: Option<(ValueNumber, Value)> = None;
+        let mut collections: BTreeMap<ValueNumber, Prefix> = BTreeMap::new();
         for (number, definition) in (0..).zip(&values.definitions) {
             let digest = match definition.as_deref() {
                 Some(Definition::Collection { base, rest, shared }) => {
-                    index.digest_of_collection(*base, rest, shared)
+                    let start = match base {
+                        Some(base) => collections.get(base).cloned(),
+                        None => Some(empty_prefix(rest)),
+                    };
+                    start.map(|mut all| {
+                        hash_items(&mut all, rest, shared, |_| ());
+                        index.item_counts.insert(all.1);
+                        collections.insert(number, all.clone());
+                        finished(all.0)
+                    })
                 }
-                Some(Definition::Typed { tag, value }) => {
-                    index.digests.get(*value as usize).map(|value| typed_digest(tag, value))
-                }
+                Some(Definition::Typed { tag, value }) => Some(typed_digest(tag, *value)),
                 Some(Definition::Whole(value)) => {
                     index.note_text(value);
-                    Some(digest(value))
+                    Some(whole_digest(value))
                 }
                 Some(definition @ Definition::Text { base, .. }) => {
                     let text = match latest.take() {
@@ -173,7 +191,7 @@ impl ValueIndex {
                     if let Some((_, text)) = &latest {
                         index.note_text(text);
                     }
-                    latest.as_ref().map(|(_, text)| digest(text))
+                    latest.as_ref().map(|(_, text)| whole_digest(text))
                 }
                 None => None,
             };
@@ -182,27 +200,9 @@ impl ValueIndex {
         index
     }
 
-    fn digest_of_collection(
-        &self,
-        base: Option<ValueNumber>,
-        rest: &Value,
-        shared: &[(usize, ValueNumber)],
-    ) -> Option<Digest> {
-        let known = |number: ValueNumber| self.digests.get(number as usize).copied();
-        let mut running = base.map_or_else(|| Some(empty_digest(rest)), known)?;
-        let mut shared = shared.iter().peekable();
-        for (index, (key, item)) in items(rest).enumerate() {
-            running = match shared.next_if(|(at, _)| *at == index) {
-                Some((_, number)) => with_digest(&running, key, &known(*number)?),
-                None => with_item(&running, key, item),
-            };
-        }
-        Some(running)
-    }
-
     fn add(&mut self, digest: Digest) -> ValueNumber {
-        let number = ValueNumber::try_from(self.digests.len()).unwrap_or(ValueNumber::MAX);
-        self.digests.push(digest);
+        let number = self.next;
+        self.next = number.saturating_add(1);
         self.numbers.insert(digest, number);
         number
     }
@@ -224,46 +224,58 @@ impl ValueIndex {
     }
 
     fn share(&mut self, value: &Value, entries: &mut Vec<Entry>) -> ValueNumber {
-        let (digest, base) = self.digest_and_base(value);
+        let first_new = self.next;
+        let shared = self.share_parts(value, entries);
+        let (digest, prefixes) = self.digest_and_prefixes(value, &shared);
         if let Some(number) = self.numbers.get(&digest) {
             return *number;
         }
-        let definition = match (value, base) {
-            (Value::List(_) | Value::Map(_), base) => self.collection(value, base, entries),
-            (Value::Typed(typed), _) if is_large(&typed.value) && typed.name() != "ndarray" => {
-                Definition::Typed {
-                    tag: typed.tag.clone(),
-                    value: self.share(&typed.value, entries),
-                }
-            }
-            (Value::Text(text), Some((base, length))) => {
-                let most = length.saturating_sub(TEXT_OVERLAP);
-                let keep = (0..=most).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
-                Definition::Text { base, keep, rest: text[keep..].into() }
-            }
-            _ => Definition::Whole(value.clone()),
-        };
+        let base = prefixes.into_iter().rev().find_map(|(hasher, length)| {
+            Some((earlier(*self.numbers.get(&finished(hasher))?, first_new)?, length))
+        });
         self.note_text(value);
-        entries.push(Entry::Value(definition));
+        self.item_counts.insert(items(value).count());
+        entries.push(Entry::Value(definition_of(value, base, &shared)));
         self.add(digest)
     }
 
-    /// The digest of a value, and the longest stored value that it starts with, with its length.
-    fn digest_and_base(&self, value: &Value) -> (Digest, Option<(ValueNumber, usize)>) {
-        let mut base = None;
-        let mut note = |digest: &Digest, length| {
-            base = self.numbers.get(digest).map(|number| (*number, length)).or(base);
+    /// Shares the large parts of a value, and returns their positions and numbers.
+    fn share_parts(
+        &mut self,
+        value: &Value,
+        entries: &mut Vec<Entry>,
+    ) -> Vec<(usize, ValueNumber)> {
+        let inner = match value {
+            Value::Typed(typed) if typed.name() != "ndarray" => Some(&typed.value),
+            _ => None,
         };
-        let whole = match value {
-            Value::List(_) | Value::Map(_) => {
-                let mut running = empty_digest(value);
-                for (index, (key, item)) in items(value).enumerate() {
-                    note(&running, index);
-                    running = with_item(&running, key, item);
-                }
-                running
+        let mut shared = Vec::new();
+        for (index, part) in items(value).map(|(_, item)| item).chain(inner).enumerate() {
+            if is_large(part) {
+                shared.push((index, self.share(part, entries)));
             }
-            Value::Text(text) => {
+        }
+        shared
+    }
+
+    /// The digest of a value, and its prefixes that are as long as a stored value, shortest first.
+    fn digest_and_prefixes(
+        &self,
+        value: &Value,
+        shared: &[(usize, ValueNumber)],
+    ) -> (Digest, Vec<Prefix>) {
+        let mut prefixes = Vec::new();
+        let digest = match (value, shared) {
+            (Value::List(_) | Value::Map(_), _) => {
+                let mut all = empty_prefix(value);
+                hash_items(&mut all, value, shared, |prefix| {
+                    if prefix.1 > 0 && self.item_counts.contains(&prefix.1) {
+                        prefixes.push(prefix.clone());
+                    }
+                });
+                finished(all.0)
+            }
+            (Value::Text(text), _) => {
                 let mut lengths: Vec<usize> = self.text_lengths.iter().copied().collect();
                 lengths.retain(|length| *length < text.len());
                 lengths.sort_unstable();
@@ -271,40 +283,51 @@ impl ValueIndex {
                 for length in lengths {
                     hasher.update(&text.as_bytes()[hashed..length]);
                     hashed = length;
-                    note(&hasher.clone().finalize().into(), length);
+                    prefixes.push((hasher.clone().chain_update([END_OF_TEXT]), length));
                 }
-                hasher.chain_update(&text.as_bytes()[hashed..]).finalize().into()
+                finished(
+                    hasher.chain_update(&text.as_bytes()[hashed..]).chain_update([END_OF_TEXT]),
+                )
             }
-            other => digest(other),
+            (Value::Typed(typed), [(_, inner)]) => typed_digest(&typed.tag, *inner),
+            _ => whole_digest(value),
         };
-        (whole, base)
+        (digest, prefixes)
     }
+}
 
-    fn collection(
-        &mut self,
-        value: &Value,
-        base: Option<(ValueNumber, usize)>,
-        entries: &mut Vec<Entry>,
-    ) -> Definition {
-        let mut shared = Vec::new();
-        let rest = items(value).skip(base.map_or(0, |(_, length)| length)).enumerate();
-        let rest = rest.map(|(index, (key, item))| match self.store(item, entries) {
-            Stored::Inline(item) => (key, item),
-            Stored::Shared(number) => {
-                shared.push((index, number));
-                (key, Value::Null)
-            }
-        });
-        let rest = match value {
-            Value::Map(_) => Value::Map(rest.map(|(key, item)| (Text::from(key), item)).collect()),
-            _ => Value::List(rest.map(|(_, item)| item).collect()),
-        };
-        Definition::Collection { base: base.map(|(number, _)| number), rest, shared }
+/// Defines a value, given the stored value that it starts with, and its shared parts.
+fn definition_of(
+    value: &Value,
+    base: Option<(ValueNumber, usize)>,
+    shared: &[(usize, ValueNumber)],
+) -> Definition {
+    match (value, base, shared) {
+        (Value::List(_) | Value::Map(_), ..) => {
+            let skipped = base.map_or(0, |(_, length)| length);
+            let rest = items(value).skip(skipped);
+            let own = |item: &Value| if is_large(item) { Value::Null } else { item.clone() };
+            let rest = match value {
+                Value::Map(_) => Value::Map(rest.map(|(key, it)| (key.into(), own(it))).collect()),
+                _ => Value::List(rest.map(|(_, item)| own(item)).collect()),
+            };
+            let shared = shared.iter().filter_map(|(at, it)| Some((at.checked_sub(skipped)?, *it)));
+            Definition::Collection { base: base.map(|it| it.0), rest, shared: shared.collect() }
+        }
+        (Value::Typed(typed), _, [(_, inner)]) => {
+            Definition::Typed { tag: typed.tag.clone(), value: *inner }
+        }
+        (Value::Text(text), Some((base, length)), _) => {
+            let most = length.saturating_sub(TEXT_OVERLAP);
+            let keep = (0..=most).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
+            Definition::Text { base, keep, rest: text[keep..].into() }
+        }
+        _ => Definition::Whole(value.clone()),
     }
 }
 
 /// The items of a list or a map. Those of a list have an empty key.
-fn items(value: &Value) -> impl Iterator<Item = (&str, &Value)> {
+pub(super) fn items(value: &Value) -> impl Iterator<Item = (&str, &Value)> {
     let (list, map): (&[Value], &[(Text, Value)]) = match value {
         Value::List(list) => (list, &[]),
         Value::Map(map) => (&[], map),
@@ -351,20 +374,7 @@ pub(crate) fn weight(value: &Value) -> usize {
     usize::MAX - left
 }
 
-pub(crate) fn digest(value: &Value) -> Digest {
-    match value {
-        Value::List(_) | Value::Map(_) => items(value)
-            .fold(empty_digest(value), |running, (key, item)| with_item(&running, key, item)),
-        Value::Typed(typed) => typed_digest(&typed.tag, &digest(&typed.value)),
-        Value::Text(text) => Sha256::new_with_prefix([b's']).chain_update(text).finalize().into(),
-        Value::Bytes(bytes) => {
-            Sha256::new_with_prefix([b'b']).chain_update(bytes).finalize().into()
-        }
-        scalar => Sha256::digest(scalar_bytes(scalar).unwrap_or_default()).into(),
-    }
-}
-
-fn scalar_bytes(value: &Value) -> Option<[u8; 9]> {
+pub(super) fn scalar_bytes(value: &Value) -> Option<[u8; 9]> {
     let (kind, bits) = match value {
         Value::Null => (b'n', [0; 8]),
         Value::Bool(flag) => (b'f', [u8::from(*flag); 8]),
@@ -377,23 +387,76 @@ fn scalar_bytes(value: &Value) -> Option<[u8; 9]> {
     Some(bytes)
 }
 
-fn typed_digest(tag: &str, value: &Digest) -> Digest {
-    Sha256::new_with_prefix([b't']).chain_update(value).chain_update(tag).finalize().into()
+fn finished(hasher: Sha256) -> Digest {
+    hasher.finalize().into()
 }
 
-fn empty_digest(collection: &Value) -> Digest {
-    [if matches!(collection, Value::Map(_)) { b'm' } else { b'l' }; 32]
+fn whole_digest(value: &Value) -> Digest {
+    let mut hasher = Sha256::new();
+    hash_value(&mut hasher, value);
+    finished(hasher)
 }
 
-/// The digest of a collection with one more item. Each prefix of a collection therefore has the
-/// digest that it would have as a complete value.
-fn with_item(before: &Digest, key: &str, item: &Value) -> Digest {
-    let Some(scalar) = scalar_bytes(item) else { return with_digest(before, key, &digest(item)) };
-    let hasher = Sha256::new_with_prefix([b'c']).chain_update(before).chain_update(scalar);
-    hasher.chain_update(key).finalize().into()
+fn typed_digest(tag: &str, value: ValueNumber) -> Digest {
+    finished(Sha256::new_with_prefix([b'T']).chain_update(value.to_le_bytes()).chain_update(tag))
 }
 
-fn with_digest(before: &Digest, key: &str, item: &Digest) -> Digest {
-    let hasher = Sha256::new_with_prefix([b'C']).chain_update(before).chain_update(item);
-    hasher.chain_update(key).finalize().into()
+fn empty_prefix(collection: &Value) -> Prefix {
+    (Sha256::new_with_prefix(if matches!(collection, Value::Map(_)) { b"M" } else { b"L" }), 0)
+}
+
+/// Appends the items of a collection to a prefix, and calls `visit` before each.
+fn hash_items(
+    prefix: &mut Prefix,
+    collection: &Value,
+    shared: &[(usize, ValueNumber)],
+    mut visit: impl FnMut(&Prefix),
+) {
+    let mut shared = shared.iter().peekable();
+    for (index, (key, item)) in items(collection).enumerate() {
+        visit(prefix);
+        let (hasher, length) = &mut *prefix;
+        *length += 1;
+        hash_text(hasher, key);
+        if let Some((_, number)) = shared.next_if(|(at, _)| *at == index) {
+            hasher.update(b"#");
+            hasher.update(number.to_le_bytes());
+        } else {
+            hash_value(hasher, item);
+        }
+    }
+}
+
+/// Hashes an encoding that is not a prefix of any other value's.
+fn hash_value(hasher: &mut Sha256, value: &Value) {
+    match value {
+        Value::Text(text) => {
+            hasher.update(b"s");
+            hash_text(hasher, text);
+        }
+        Value::Bytes(bytes) => {
+            hasher.update(b"b");
+            hasher.update(bytes.len().to_le_bytes());
+            hasher.update(bytes);
+        }
+        Value::Typed(typed) => {
+            hasher.update(b"t");
+            hash_text(hasher, &typed.tag);
+            hash_value(hasher, &typed.value);
+        }
+        Value::List(_) | Value::Map(_) => {
+            hasher.update(if matches!(value, Value::Map(_)) { b"m" } else { b"l" });
+            for (key, item) in items(value) {
+                hash_text(hasher, key);
+                hash_value(hasher, item);
+            }
+            hasher.update([END_OF_ITEMS]);
+        }
+        scalar => hasher.update(scalar_bytes(scalar).unwrap_or_default()),
+    }
+}
+
+fn hash_text(hasher: &mut Sha256, text: &str) {
+    hasher.update(text);
+    hasher.update([END_OF_TEXT]);
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use super::super::boundary::NewCall;
 use super::super::function::PendingJob;
-use super::super::values::digest;
 use super::super::{Effects, Workflow};
+use super::digest::digest;
 use super::facts::{lineage, task_of};
 use crate::model::ids::hex;
 use crate::model::time::Timestamp;

@@ -11,6 +11,7 @@
 //! Invariants: a reused call is an ordinary entry of the rerun's history, so a replay does not
 //! depend on the inheritance. It is never compensated. A call of the original is used at most once.
 
+mod digest;
 mod facts;
 mod matching;
 mod plan;

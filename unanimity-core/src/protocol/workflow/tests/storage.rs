@@ -1,5 +1,6 @@
 //! Tests that values are stored once per run, and come back exactly.
 
+use super::super::rerun::digest_of;
 use super::super::values::{ValueIndex, Values};
 use crate::model::value::{Typed, Value};
 use crate::model::workflow::history::{Entry, Stored};
