@@ -63,7 +63,16 @@ class _Box(Tagged):
         return repr(self._value)
 
 
-class _Dict(Tagged, dict[str, Any]): ...  # type: ignore[misc]
+class _Dict(Tagged, dict[str, Any]):  # type: ignore[misc]
+    # The record of each object would otherwise need a second dict.
+    __slots__ = ("state", "tag")
+
+    # A pickle has the same form as without slots.
+    def __getstate__(self) -> dict[str, Any]:
+        return {"tag": self.tag, "state": self.state}
+
+    def __setstate__(self, saved: dict[str, Any]) -> None:
+        self.tag, self.state = saved["tag"], saved["state"]
 
 
 class _List(Tagged, list[Any]): ...  # type: ignore[misc]

@@ -10,7 +10,8 @@ use pyo3::prelude::*;
 use pyo3::types::{
     PyBool, PyByteArray, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple,
 };
-use unanimity::model::value::{Text, Typed, Value};
+use unanimity::model::ids::hex;
+use unanimity::model::value::{Entry, Text, Typed, Value};
 
 use crate::errors;
 use crate::once::{OnceCell, intern};
@@ -130,9 +131,7 @@ fn value_at(
     if object.is_none() {
         return Ok(Value::Null);
     }
-    if depth >= DEPTH_MAX {
-        return Err(BadValue::new(format!("is nested deeper than {DEPTH_MAX} levels")));
-    }
+    check_depth(depth)?;
     if let Ok(dict) = object.cast_exact::<PyDict>() {
         return map_of(dict, depth, budget);
     }
@@ -147,6 +146,13 @@ fn value_at(
         return Ok(Typed::new("tuple", Value::List(items)).into());
     }
     other_at(object, depth, budget)
+}
+
+fn check_depth(depth: usize) -> Result<(), BadValue> {
+    if depth >= DEPTH_MAX {
+        return Err(BadValue::new(format!("is nested deeper than {DEPTH_MAX} levels")));
+    }
+    Ok(())
 }
 
 fn text_of(text: &Bound<'_, PyString>, budget: &mut Budget) -> Result<Value, BadValue> {
@@ -223,11 +229,19 @@ fn other_at(
     budget: &mut Budget,
 ) -> Result<Value, BadValue> {
     static ENCODE: Class = Class::new("unanimity._values", "encode");
+    if let Some((tag, state)) = tagged::tag_and_state(object)? {
+        let (fields, depth) = (object.cast::<PyDict>().map_err(PyErr::from)?, depth + TYPED_DEPTH);
+        let value = if state.is_none() {
+            check_depth(depth)?;
+            map_of(fields, depth, budget)?
+        } else {
+            let both = PyList::new(object.py(), [fields.copy()?.into_any(), state])?;
+            value_at(both.as_any(), depth, budget)?
+        };
+        return Ok(Typed { tag, value }.into());
+    }
     if let Some(value) = common_of(object, budget)? {
         return Ok(value);
-    }
-    if let Some((tag, stored)) = tagged::to_engine(object)? {
-        return Ok(Typed::new(&tag, value_at(&stored, depth + TYPED_DEPTH, budget)?).into());
     }
     if budget.bytes_left().is_none() {
         // Encoding copies an array, so a large one must be left to the thread that measures first.
@@ -279,7 +293,7 @@ fn common_of(object: &Bound<'_, PyAny>, budget: &mut Budget) -> Result<Option<Va
 const UUID_LENGTH: usize = 36;
 
 fn uuid_text(number: u128) -> Text {
-    let digits = format!("{number:032x}");
+    let digits = hex(&number.to_be_bytes());
     let parts = [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]];
     parts.join("-").into()
 }
@@ -381,15 +395,20 @@ pub(crate) fn object_of(
             }
             list.into_any().unbind()
         }
-        Value::Map(entries) => {
-            let dict = PyDict::new(py);
-            for (key, value) in entries {
-                dict.set_item(key_of(py, key), object_of(py, value, on_missing)?)?;
-            }
-            dict.into_any().unbind()
-        }
+        Value::Map(entries) => fill_dict(PyDict::new(py), entries, on_missing)?,
         Value::Typed(typed) => typed_object(py, typed, on_missing)?,
     })
+}
+
+pub(crate) fn fill_dict(
+    dict: Bound<'_, PyDict>,
+    entries: &[Entry],
+    on_missing: OnMissingClass,
+) -> PyResult<Py<PyAny>> {
+    for (key, value) in entries {
+        dict.set_item(key_of(dict.py(), key), object_of(dict.py(), value, on_missing)?)?;
+    }
+    Ok(dict.into_any().unbind())
 }
 
 /// The number of cached dict keys, and the maximum length of a cached key in bytes.
@@ -414,9 +433,6 @@ fn key_of<'py>(py: Python<'py>, key: &Text) -> Bound<'py, PyString> {
 fn decode<'py>(tag: &Text, plain: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     static COMMON: Class = Class::new("unanimity._values", "common_decoders");
     static DECODE: Class = Class::new("unanimity._values", "decode");
-    if let Some(record) = tagged::from_engine(tag, plain)? {
-        return Ok(record);
-    }
     let py = plain.py();
     let tag = key_of(py, tag);
     match COMMON.get(py)?.cast::<PyDict>()?.get_item(&tag)? {
@@ -426,6 +442,9 @@ fn decode<'py>(tag: &Text, plain: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyA
 }
 
 fn typed_object(py: Python<'_>, typed: &Typed, on_missing: OnMissingClass) -> PyResult<Py<PyAny>> {
+    if let Some(record) = tagged::from_engine(py, typed, on_missing)? {
+        return Ok(record);
+    }
     let plain = object_of(py, &typed.value, on_missing)?;
     match decode(&typed.tag, plain.bind(py)) {
         Ok(made) if made.is(py.NotImplemented()) => {

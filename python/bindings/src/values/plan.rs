@@ -70,7 +70,7 @@ fn rule_of<'py>(plan: &Object<'py>, key: &Object<'py>) -> PyResult<Option<(u8, R
         None => plan.get_item(key)?,
     };
     let Ok(rule) = found.cast_into::<PyTuple>() else { return Ok(None) };
-    let action: u8 = rule.get_item(0)?.extract()?;
+    let action: u8 = rule.get_borrowed_item(0)?.extract()?;
     Ok(Some((action, rule)))
 }
 

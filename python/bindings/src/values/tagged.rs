@@ -1,10 +1,12 @@
 //! Creates and takes apart the record of an object, as `unanimity._values.tags` does.
 
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyList};
+use pyo3::types::{PyDict, PyString};
+use unanimity::model::value::{Text, Typed, Value};
 
+use crate::errors;
 use crate::once::intern;
-use crate::values::convert::Class;
+use crate::values::convert::{Class, OnMissingClass, fill_dict, object_of};
 
 const MODULE: &str = "unanimity._values.tags";
 /// How the engine's tag of an object begins.
@@ -24,40 +26,41 @@ pub(crate) fn new_dict<'py>(
     Ok(dict.cast_into::<PyDict>()?)
 }
 
-/// Returns the engine's tag and the value to store under it, if this is a tagged dict.
-pub(crate) fn to_engine<'py>(
+/// Returns the engine's tag and the state, if this is a tagged dict.
+pub(crate) fn tag_and_state<'py>(
     object: &Bound<'py, PyAny>,
-) -> PyResult<Option<(String, Bound<'py, PyAny>)>> {
+) -> PyResult<Option<(Text, Bound<'py, PyAny>)>> {
     static TEXT_OF: Class = Class::new(MODULE, "_text_of");
     let py = object.py();
-    if !object.get_type().is(DICT.get(py)?) {
+    if !object.is_exact_instance(DICT.get(py)?) {
         return Ok(None);
     }
     let (tag, state) = (object.getattr(intern!(py, "tag"))?, object.getattr(intern!(py, "state"))?);
-    let text: String = TEXT_OF.get(py)?.call1((tag, !state.is_none()))?.extract()?;
-    let plain = object.cast::<PyDict>()?.copy()?.into_any();
-    let stored = if state.is_none() { plain } else { PyList::new(py, [plain, state])?.into_any() };
-    Ok(Some((text, stored)))
+    let text = TEXT_OF.get(py)?.call1((tag, !state.is_none()))?.cast_into::<PyString>()?;
+    Ok(Some((text.to_str()?.into(), state)))
 }
 
-/// The inverse of [`to_engine`], if the tag is that of an object.
-pub(crate) fn from_engine<'py>(
-    tag: &str,
-    stored: &Bound<'py, PyAny>,
-) -> PyResult<Option<Bound<'py, PyAny>>> {
+/// Returns the tagged dict for a value, if it is the record of an object.
+pub(crate) fn from_engine(
+    py: Python<'_>,
+    typed: &Typed,
+    on_missing: OnMissingClass,
+) -> PyResult<Option<Py<PyAny>>> {
     static PARSED: Class = Class::new(MODULE, "_parsed");
-    let py = stored.py();
-    let Some((_, text)) = tag.split_once(':').filter(|_| tag.starts_with(OBJECT_TAG)) else {
+    if !typed.tag.starts_with(OBJECT_TAG) {
         return Ok(None);
+    }
+    let (tag, has_state): (Bound<'_, PyAny>, bool) = match PARSED.get(py)?.call1((typed.detail(),))
+    {
+        Ok(parsed) => parsed.extract()?,
+        Err(error) if errors::is_exit(py, &error) => return Err(error),
+        // `decode` reports a malformed tag.
+        Err(_) => return Ok(None),
     };
-    let (tag, has_state): (Bound<'py, PyAny>, bool) = PARSED.get(py)?.call1((text,))?.extract()?;
-    let (plain, state) = if has_state {
-        (stored.get_item(0)?, stored.get_item(1)?)
-    } else {
-        (stored.clone(), py.None().into_bound(py))
+    let (fields, state) = match (has_state, &typed.value, typed.value.as_list()) {
+        (false, Value::Map(fields), _) => (fields, py.None()),
+        (true, _, Some([Value::Map(fields), state])) => (fields, object_of(py, state, on_missing)?),
+        _ => return Ok(None),
     };
-    let Ok(plain) = plain.cast_exact::<PyDict>() else { return Ok(None) };
-    let dict = new_dict(&tag, &state)?;
-    dict.update(plain.as_mapping())?;
-    Ok(Some(dict.into_any()))
+    fill_dict(new_dict(&tag, state.bind(py))?, fields, on_missing).map(Some)
 }
