@@ -111,3 +111,34 @@ fn similar_values_are_not_confused() {
     store.reopen();
     assert_eq!(values.each_ref().map(|value| store.put(value)), stored);
 }
+
+/// The parts, and all lists of one or two of them.
+fn with_lists(parts: &[Value]) -> Vec<Value> {
+    let mut all = parts.to_vec();
+    for one in parts {
+        all.push(Value::List(vec![one.clone()]));
+        all.extend(parts.iter().map(|other| Value::List(vec![one.clone(), other.clone()])));
+    }
+    all
+}
+
+#[test]
+fn a_rebuilt_index_stores_the_same_definitions() {
+    let (mut kept, mut rebuilt) = (Store::default(), Store::default());
+    let leaves = [Value::List(Vec::new()), "".into(), text(0, 600)];
+    for (number, value) in with_lists(&with_lists(&leaves)).into_iter().enumerate() {
+        let value = Value::List(vec![text(1, 600), value]);
+        assert_eq!(kept.put(&value), rebuilt.put(&value));
+        assert_eq!(kept.bytes, rebuilt.bytes);
+        if number % 10 == 0 {
+            rebuilt.reopen();
+        }
+    }
+}
+
+#[test]
+fn the_digest_of_arguments_is_stable() {
+    let typed = Value::from(Typed::new("y", Value::Int(1)));
+    let list = Value::List(vec![1.into(), "x".into(), Value::Bytes(vec![2]), typed]);
+    assert_eq!(digest_of(&map(vec![("a", list)])).as_str(), "159dc4be82236844bf1d5ec08257c787");
+}
