@@ -18,7 +18,7 @@ import re
 import sys
 from collections.abc import Callable
 from dataclasses import fields, is_dataclass
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
@@ -26,7 +26,7 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path, PurePath, PurePosixPath, PureWindowsPath
 from typing import Any, TypeAlias, TypeVar
-from uuid import UUID
+from uuid import UUID, SafeUUID
 from zoneinfo import ZoneInfo
 
 from .._exceptions import ConfigError
@@ -97,6 +97,9 @@ common_types: dict[type, str] = {
 """The classes that the engine encodes natively, exactly as `encode` would, with their tags."""
 common_decoders = {tag: getattr(kind, "fromisoformat", kind) for kind, tag in common_types.items()}
 """The functions that the engine calls for those tags, instead of `decode`."""
+# The engine also uses these for those classes.
+uuid_parts = partial(object.__new__, UUID), object.__setattr__, SafeUUID.unknown
+UTC = timezone.utc
 
 _registered: dict[type, Callable[[Any], _Encoded]] = {}
 _registered_decoders: dict[str, Callable[[Any], Any]] = {}

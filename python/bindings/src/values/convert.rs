@@ -3,6 +3,7 @@
 //! JSON types and bytes are converted here, and `unanimity._values` encodes and decodes all others.
 //! Invariant: the error for an unsupported value includes the path to that value.
 
+use std::fmt::Write as _;
 use std::sync::Mutex;
 
 use pyo3::exceptions::PyNotImplementedError;
@@ -283,6 +284,12 @@ fn common_of(object: &Bound<'_, PyAny>, budget: &mut Budget) -> Result<Option<Va
         "decimal" => (name, object.str()?.into_any()),
         _ => {
             let Some(tag) = tag_of_time(object, name)? else { return Ok(None) };
+            if tag == "datetime"
+                && let Some(text) = datetime_text(object)?
+            {
+                budget.spend(py, text.len())?;
+                return Ok(Some(Typed { tag, value: text.into() }.into()));
+            }
             (tag, object.call_method0(intern!(py, "isoformat"))?)
         }
     };
@@ -296,6 +303,42 @@ fn uuid_text(number: u128) -> Text {
     let digits = hex(&number.to_be_bytes());
     let parts = [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]];
     parts.join("-").into()
+}
+
+/// The inverse of [`uuid_text`]. It creates the object as unpickling does, without Python code.
+fn uuid_of(py: Python<'_>, text: &str) -> PyResult<Option<Py<PyAny>>> {
+    static PARTS: Class = Class::new("unanimity._values", "uuid_parts");
+    let number = u128::from_str_radix(&text.replace('-', ""), 16).ok();
+    let Some(number) = number.filter(|_| text.len() == UUID_LENGTH) else { return Ok(None) };
+    let (new, set, safety): (Bound<'_, PyAny>, Bound<'_, PyAny>, Bound<'_, PyAny>) =
+        PARTS.get(py)?.extract()?;
+    let made = new.call0()?;
+    set.call1((&made, intern!(py, "int"), number))?;
+    set.call1((&made, intern!(py, "is_safe"), safety))?;
+    Ok(Some(made.unbind()))
+}
+
+/// Formats a datetime that is naive or in UTC like `isoformat`, which calls `sprintf` per field.
+fn datetime_text(object: &Bound<'_, PyAny>) -> PyResult<Option<Text>> {
+    static UTC: Class = Class::new("unanimity._values", "UTC");
+    let py = object.py();
+    let zone = object.getattr(intern!(py, "tzinfo"))?;
+    if !zone.is_none() && !zone.is(UTC.get(py)?) {
+        return Ok(None);
+    }
+    let field = |name: &Bound<'_, PyString>| object.getattr(name)?.extract::<u32>();
+    let (year, month) = (field(intern!(py, "year"))?, field(intern!(py, "month"))?);
+    let (day, hour) = (field(intern!(py, "day"))?, field(intern!(py, "hour"))?);
+    let (minute, second) = (field(intern!(py, "minute"))?, field(intern!(py, "second"))?);
+    let micros = field(intern!(py, "microsecond"))?;
+    let mut text = String::with_capacity(32);
+    // Writing to a string cannot fail.
+    let _ = write!(text, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
+    if micros > 0 {
+        let _ = write!(text, ".{micros:06}");
+    }
+    text.push_str(if zone.is_none() { "" } else { "+00:00" });
+    Ok(Some(text.into()))
 }
 
 /// The tag for a date, or for a datetime that is naive or has a fixed offset or a named zone.
@@ -442,8 +485,12 @@ fn decode<'py>(tag: &Text, plain: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyA
 }
 
 fn typed_object(py: Python<'_>, typed: &Typed, on_missing: OnMissingClass) -> PyResult<Py<PyAny>> {
-    if let Some(record) = tagged::from_engine(py, typed, on_missing)? {
-        return Ok(record);
+    let native = match (typed.tag.as_str(), &typed.value) {
+        ("uuid", Value::Text(text)) => uuid_of(py, text)?,
+        _ => tagged::from_engine(py, typed, on_missing)?,
+    };
+    if let Some(made) = native {
+        return Ok(made);
     }
     let plain = object_of(py, &typed.value, on_missing)?;
     match decode(&typed.tag, plain.bind(py)) {
