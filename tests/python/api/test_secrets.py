@@ -182,3 +182,9 @@ def test_a_text_keeps_all_but_its_secrets() -> None:
         "redis://ann:***@h:1/0 and password=*** y"
     )
     assert without_secrets("/data/shop=1/journal.db") == "/data/shop=1/journal.db"
+
+
+@pytest.mark.parametrize("password", ["ab&cd", "&cd", r"ab\ cd"])
+def test_a_password_is_redacted_to_its_end(password: str) -> None:
+    for shape in ("host=h password={} user=u", "postgresql://h/db?password={}&user=u"):
+        assert without_secrets(shape.format(password)) == shape.format("***")

@@ -251,6 +251,23 @@ def test_a_group_resumes_at_its_position_after_nats_loses_its_consumers(
     asyncio.run(scenario())
 
 
+async def test_nats_keeps_an_event_with_a_handler_that_outlasts_its_subscription(server) -> None:
+    began, inbox, redelivery = asyncio.Event(), Inbox(), 2.0
+
+    async def slow(_: object) -> None:
+        began.set()
+        await asyncio.sleep(1.5 * redelivery)
+
+    async with NatsEventBus(server.url, partitions=1, redelivery_seconds=redelivery) as bus:
+        subscription = await bus.subscribe("*", slow, group="workers")
+        await bus.publish_event(event("first", "one"))
+        await began.wait()
+        await bus.subscribe("*", inbox, group="workers")
+        await subscription.unsubscribe()
+        await bus.publish_event(event("second", "one"))
+        assert await inbox.until(1) == ["second"]
+
+
 def test_a_duplicate_event_id_is_delivered_once(kind: str, request: pytest.FixtureRequest) -> None:
     async def scenario() -> None:
         async with make_bus(bus_source(kind, request)) as bus:

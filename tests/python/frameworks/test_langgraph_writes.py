@@ -469,6 +469,15 @@ def test_erase_deletes_or_names_conversations(tmp_path: Path, has_subject: bool)
     assert not [file for file in files if b"asthma" in file.read_bytes()]
 
 
+@pytest.mark.parametrize("person", ["ann", "zoë@example"])
+def test_erase_lists_an_item_without_a_subject_that_the_journal_has_forgotten(person: str) -> None:
+    with sync.Memory(SqliteStore("rows.db"), journal="memory:") as memory:
+        LangGraphStore(memory).put(("users", person), "drink", {"text": "tea"})
+    with sync.Memory(SqliteStore("rows.db"), journal="memory:") as memory:
+        [left] = memory.erase(person).left
+        assert "without a subject" in left and "drink" in left
+
+
 def test_erase_names_a_running_conversation_and_keeps_those_of_others(memory: sync.Memory) -> None:
     receipts = []
 

@@ -312,20 +312,63 @@ def test_a_saga_that_went_on_after_the_backup_goes_forward(
     assert reserved == charged == {"order"}
 
 
-@pytest.mark.parametrize("kind", ["file", "postgresql"])
-def test_events_after_a_restore_are_new_to_every_projection(
-    kind: str, postgres: PostgresCluster, tmp_path: Path
-) -> None:
+async def across_restores(kind: str, postgres: PostgresCluster, folder: Path, stores, work) -> None:
+    """Do `work` six times: around a backup, and after each of two restores of two backups."""
+    consensus = {"cluster_nodes": [f"a=127.0.0.1:{free_port()}"], "election_timeout_ms": 2000}
+    node = {"node_id": "a", "data_dir": str(folder / "node"), "consensus": consensus}
+    (folder / "node.yaml").write_text(json.dumps({"coordination_service": node}))
+
+    async def command(*words: str) -> None:
+        done = await asyncio.to_thread(run, *words)
+        assert done.returncode == 0, done.stderr
+
+    for restored, saved in (None, "a"), ("a", None), ("a", "b"), ("b", None), ("b", None):
+        journal = str(folder / "journal.db")
+        if kind == "postgresql":
+            journal = postgres.dsn(postgres.create_database())
+        flags, options = ["--journal", journal], {"journal": journal}
+        if kind == "cluster":
+            flags, options = ["--config", str(folder / "node.yaml")], {"config": node}
+        if restored:
+            await command("restore", str(folder / restored), *flags)
+        async with CoordinationService(stores(), **options) as service:
+            await work(service)
+            if saved:
+                await command("backup", str(folder / saved), *flags)
+            if not restored:
+                await work(service)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "cluster",
+        pytest.param(
+            "postgresql",
+            marks=pytest.mark.xfail(
+                strict=True,
+                reason="tokens encode the server's timeline, so they cannot follow the clock",
+            ),
+        ),
+    ],
+)
+async def test_fencing_tokens_increase_across_restores(kind, postgres, tmp_path) -> None:
+    async def lock(service: CoordinationService) -> None:
+        async with service.lock("job") as held:
+            tokens.append(held.fencing_token)
+
+    tokens: list[int] = []
+    await across_restores(kind, postgres, tmp_path, dict, lock)
+    assert tokens == sorted(set(tokens))
+
+
+@pytest.mark.parametrize(
+    "kind", ["file", "postgresql", pytest.param("cluster", marks=pytest.mark.long)]
+)
+async def test_events_after_a_restore_are_new_to_every_projection(kind, postgres, tmp_path) -> None:
     """Projections skip an event whose position they have seen."""
-    backup = str(tmp_path / "backup")
-
-    def place() -> str:
-        """Return a target for a restore: the same file, or a new database."""
-        if kind == "file":
-            return str(tmp_path / "journal.db")
-        return postgres.dsn(postgres.create_database())
-
-    journal = place()
+    names = iter("abcdef")
     seen, applied = 0, list[str]()
 
     class View(IStorageStore):
@@ -337,24 +380,14 @@ def test_events_after_a_restore_are_new_to_every_projection(
                 seen = event.global_position
                 applied.append(event.event_type)
 
-    async def append(*kinds: str) -> None:
-        async with CoordinationService({"view": View()}, journal=journal) as service:
-            for kind in kinds:
-                async with service.transaction(
-                    coordination_type=CoordinationType.EVENT_SOURCING, consistency_level="session"
-                ) as tx:
-                    tx.add("view", kind, stream="ada")
+    async def append(service: CoordinationService) -> None:
+        async with service.transaction(
+            coordination_type=CoordinationType.EVENT_SOURCING, consistency_level="session"
+        ) as tx:
+            tx.add("view", next(names), stream="ada")
 
-    asyncio.run(append("one"))
-    assert run("backup", backup, "--journal", journal).returncode == 0
-    asyncio.run(append("two", "three"))
-    for event_type in ("four", "five"):
-        journal = place()
-        assert run("restore", backup, "--journal", journal).returncode == 0
-        asyncio.run(append(event_type))
-        Path(backup).unlink()
-        assert run("backup", backup, "--journal", journal).returncode == 0
-    assert applied == ["one", "two", "three", "four", "five"]
+    await across_restores(kind, postgres, tmp_path, lambda: {"view": View()}, append)
+    assert applied == list("abcdef")
 
 
 @pytest.mark.sampled(every=3)

@@ -124,11 +124,8 @@ async def test_a_deadlock_of_two_tasks_has_one_victim_however_they_lock(kind, re
         ) as service,
     ):
         assert await asyncio.gather(*(cross(*it) for it in ways)) == [["deadlock", "done"]] * 5
-
-        async def has_released():
-            return not await locks.check_lock_status("bank")
-
-        await until(has_released, "the release of the transactions' locks")
+    async with make_manager(kind, request) as locks:
+        assert not await locks.check_lock_status("bank")
 
 
 def test_a_deadlock_of_two_threads_has_one_victim():

@@ -1,12 +1,14 @@
-"""The locks of a file journal, when their server dies while a holder is frozen."""
+"""The locks of a file journal, when their server dies while others hold or await locks."""
 
 import asyncio
+import os
 import signal
 
 import pytest
 
 from boundary.programs import line_of, start
 from unanimity import CoordinationService, LockError
+from waiting import until
 
 HOLDER = """
 from pathlib import Path
@@ -45,3 +47,27 @@ async def test_a_frozen_process_keeps_its_lock_when_the_server_is_killed(tmp_pat
                 async with service.lock("server", timeout_seconds=30):
                     (tmp_path / "frozen" / "end").touch()
                 assert await asyncio.to_thread(line_of, frozen, "result") == "result: kept"
+
+
+async def test_a_cancelled_request_does_not_reach_the_next_server(tmp_path):
+    with start(HOLDER, tmp_path / "server") as server:
+        line_of(server, "held")
+        async with (
+            CoordinationService({}, journal=tmp_path / "journal.db") as service,
+            service.lock("job"),
+        ):
+            locks = service._manager()
+
+            async def is_queued():
+                return len(await locks.check_lock_status("job")) == 2
+
+            waiting = asyncio.create_task(locks.acquire_lock("job", "exclusive", "other", 300))
+            await until(is_queued)
+            server.send_signal(signal.SIGSTOP)
+            os.waitpid(server.pid, os.WUNTRACED)
+            waiting.cancel()
+            await asyncio.wait([waiting])
+            server.kill()
+            server.wait()
+            async with service.lock("server"):
+                assert not await is_queued()

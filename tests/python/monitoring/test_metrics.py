@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import urllib.request
 from collections.abc import Callable
 from typing import Any
@@ -524,13 +525,18 @@ def test_a_cluster_node_reports_its_state() -> None:
                     "frames_dropped_total",
                 )
             }
-            return await reading_when(service.metrics, lambda it: it.value(leads) == 1)
+            dropped = "coordination_raft_frames_dropped_total"
+            assert Reading(alone.render()).value(dropped) == 0
+            with socket.create_connection(("127.0.0.1", port)) as stranger:
+                stranger.sendall(b"GET / HTTP/1.0\r\n\r\n")
+                return await reading_when(
+                    service.metrics, lambda it: it.value(leads) == it.value(dropped) == 1
+                )
 
     reading = asyncio.run(scenario())
     assert list(Reading(alone.render()).types) == ["coordination_raft_frames_dropped_total"]
     assert (reading.value("coordination_raft_term") or 0) >= 1
     assert (reading.value("coordination_raft_applied_index") or 0) >= 1
     assert reading.value("coordination_raft_has_quorum") == 1
-    assert reading.value("coordination_raft_frames_dropped_total") == 0
     assert reading.value("coordination_raft_lag_entries") is not None
     assert (reading.value("coordination_journal_records_total") or 0) >= 1

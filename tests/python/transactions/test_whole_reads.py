@@ -41,6 +41,7 @@ from unanimity.stores import (
     SqlStore,
 )
 from unanimity.testing import faults
+from waiting import until
 
 SECONDS = float(os.environ.get("UNANIMITY_FAULT_SECONDS") or 6)
 
@@ -71,11 +72,9 @@ class HeldStore(MemoryStore):
 class World:
     """Two stores, one of which delays its commit, and a transaction that writes both."""
 
-    def __init__(self) -> None:
+    def __init__(self, journal: str = "memory:") -> None:
         self.free, self.held = MemoryStore("free"), HeldStore()
-        self.service = CoordinationService(
-            {"free": self.free, "held": self.held}, journal="memory:"
-        )
+        self.service = CoordinationService({"free": self.free, "held": self.held}, journal=journal)
 
     async def write(self) -> None:
         async with self.service.transaction("the-change") as tx:
@@ -137,6 +136,36 @@ async def test_a_read_waits_for_a_transaction_that_reuses_an_id() -> None:
             await service.read(world.look, timeout_seconds=0.05)
         world.held.may_commit.set()
         await writing
+
+
+@pytest.mark.parametrize("kind", ["file", "postgres"])
+async def test_a_read_waits_if_another_service_reuses_an_id(kind, tmp_path, postgres) -> None:
+    journal = str(tmp_path / "j.db") if kind == "file" else postgres.dsn(postgres.create_database())
+    world, stores = World(journal), {name: MemoryStore(name) for name in ("free", "held")}
+    async with CoordinationService(stores, journal=journal) as reader:
+        await reader.read(world.look)
+        async with reader.transaction("the-change") as tx:
+            tx.add("free", "put", key="other", value="old")
+        call = Internals(reader).call_engine
+        await until(lambda: call(lambda it, done: it.remove(["the-change"], done)))
+        async with world.service:
+            writing = await world.half_written()
+            with pytest.raises(LockTimeout):
+                await reader.read(world.look, timeout_seconds=0.05)
+            world.held.may_commit.set()
+            await writing
+
+
+async def test_a_read_rebuilds_an_invalid_index(postgres) -> None:
+    database, index = postgres.create_database(), "idx_coordination_transactions_position"
+    world, own = World(postgres.dsn(database)), f"WHERE indexrelid = to_regclass('{index}')"
+    async with world.service as service:
+        postgres.query(database, f"CREATE INDEX {index} ON coordination_transactions(position)")
+        postgres.query(database, f"UPDATE pg_index SET indisvalid = false {own}")
+        await service.read(world.look)
+        await until(
+            lambda: postgres.query(database, f"SELECT 1 FROM pg_index {own} AND indisvalid")
+        )
 
 
 @on_a_loop
