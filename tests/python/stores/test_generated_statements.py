@@ -184,6 +184,19 @@ async def test_mysql_matches_and_sorts_an_instant_that_nullif_returns(request):
                 assert [it["id"] for it in found] == expected, (table, clause)
 
 
+@pytest.mark.parametrize(("digits", "at"), [(3, MOMENTS[0]), (0, MOMENTS[0].replace(tzinfo=None))])
+async def test_mysql_matches_a_time_from_nullif_with_another_precision(digits, at, request):
+    database = Database("mysql", request)
+    if "MariaDB" not in database.driver.get_server_info():
+        reason = "MySQL's NULLIF returns a time as text, in which trailing zeros matter"
+        request.applymarker(pytest.mark.xfail(strict=True, reason=reason))
+    database.sql(f"CREATE TABLE t (a datetime({digits}), b datetime)")
+    database.sql("INSERT INTO t VALUES (NULL, ?)", [at])
+    query = "SELECT 1 FROM t WHERE TIMESTAMPDIFF(HOUR, ?, CASE NULLIF(?, a) WHEN b THEN b END) <= 1"
+    async with database.served() as served:
+        assert await served.fetch(query, [at, at])
+
+
 async def test_postgres_keeps_the_time_of_an_instant_next_to_a_date(request):
     query = "SELECT 1 FROM (SELECT DATE '2000-01-01' AS at UNION ALL SELECT ?) c WHERE at > ?"
     async with Database("postgres", request).served() as served:
