@@ -47,6 +47,13 @@ impl Writer {
         done
     }
 
+    /// Like [`Self::catch_up`], but also follows the removals of other processes.
+    pub(crate) fn catch_up_to_read(&mut self) -> Result<()> {
+        self.catch_up()?;
+        let tables = self.tables.reading().filter(|_| self.log.is_some());
+        tables.map_or(Ok(()), |tables| self.view.evict_applied(tables))
+    }
+
     /// Adds the records written by other processes to the view.
     pub(crate) fn catch_up(&mut self) -> Result<()> {
         let (Some(log), Some(tables)) = (&mut self.log, self.tables.reading()) else {

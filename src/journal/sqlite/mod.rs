@@ -217,7 +217,7 @@ impl SqliteJournal {
         reply: JournalReply<T>,
         serve: impl FnOnce(&mut Writer, JournalReply<T>) + Send + 'static,
     ) {
-        self.submit(reply, move |writer, reply| match writer.catch_up() {
+        self.submit(reply, move |writer, reply| match writer.catch_up_to_read() {
             Ok(()) => serve(writer, reply),
             Err(error) => reply.send(Err(error.at(&writer.path))),
         });
@@ -231,7 +231,7 @@ impl SqliteJournal {
     ) {
         self.submit(reply, move |writer, reply| {
             let checked = writer.tables.reading().map_or(Ok(()), tables::table_writer::check_file);
-            if let Err(error) = checked.and_then(|()| writer.catch_up()) {
+            if let Err(error) = checked.and_then(|()| writer.catch_up_to_read()) {
                 return reply.send(Err(error.at(&writer.path)));
             }
             let ahead = writer.view.ahead();

@@ -11,7 +11,7 @@ use rusqlite::Connection;
 use super::error::{Result, StorageError};
 use super::streams::{self, VersionAssignment};
 use super::tables::table;
-use super::view::View;
+use super::view::{CachedCoordination, View};
 use crate::journal::queue::Pending;
 use crate::journal::{Answer, JournalError, StoredCoordination, rules, runs};
 use crate::model::ids::{CoordinationId, InstanceId};
@@ -45,6 +45,9 @@ pub(crate) fn validate(
     context: &Context<'_>,
 ) -> Result<Verdict> {
     let id = &pending.append.id;
+    if !pending.is_retry && view.get(id).is_some_and(CachedCoordination::is_ended) {
+        view.evict_applied(connection)?;
+    }
     if let Record::Begin { request, .. } = &pending.append.record {
         // A retried begin may already be in the log.
         if let Some(error) = context.overload.filter(|_| !pending.is_retry) {

@@ -173,6 +173,8 @@ pub(crate) struct View {
     unprojected_bytes: usize,
     tail: i64,
     watermark: i64,
+    /// The position up to which [`View::evict_applied`] has looked.
+    evicted_through: i64,
     /// Whether this process wrote the current watermark.
     is_own_watermark: bool,
     /// How many times another process has written to the tables between two of this process's
@@ -440,7 +442,11 @@ impl View {
             self.unprojected.push_back(UnprojectedRecord { position, id: id.clone(), bytes });
             self.unprojected_bytes += bytes;
         }
-        if let Some(cached) = self.coordinations.get_mut(id) {
+        // A begin after the end means that another process has removed the id, and reused it.
+        let is_begin = matches!(record, Record::Begin { .. });
+        if let Some(cached) = self.coordinations.get_mut(id)
+            && !(is_begin && cached.is_ended() && cached.last_position() > 0)
+        {
             if let (Record::End { .. }, Some(begin)) = (record, cached.positions.first()) {
                 self.changes.remove(begin);
             }
@@ -456,9 +462,30 @@ impl View {
         }
     }
 
+    /// Evicts the finished coordinations and the events that any process has applied to the tables.
+    /// Call this before answering from them, because a removal changes only the tables.
+    pub(crate) fn evict_applied(&mut self, connection: &Connection) -> Result<()> {
+        let first = self.unprojected.partition_point(|it| it.position <= self.evicted_through);
+        if first == self.unprojected.len() {
+            return Ok(());
+        }
+        let through = log::watermark(connection)?.min(self.tail);
+        let applied = self.unprojected.range(first..).take_while(|it| it.position <= through);
+        for UnprojectedRecord { position, id, .. } in applied {
+            if self.get(id).is_some_and(|it| it.is_ended() && it.last_position() == *position) {
+                self.coordinations.remove(id);
+                self.newest = self.newest.take().max(Some(id.clone()));
+            }
+        }
+        self.events.remove_projected(through);
+        self.evicted_through = through;
+        Ok(())
+    }
+
     /// Records the result of writing a batch, and evicts the entries that are now in the tables.
     pub(crate) fn projected(&mut self, portion: &Projected) {
-        let watermark = portion.watermark;
+        // Records that have yet to be read must pass through `unprojected`, to be evicted.
+        let watermark = portion.watermark.min(self.tail);
         self.is_own_watermark = !portion.rows.is_empty();
         self.foreign_writes += u64::from(portion.rows.is_empty());
         for (id, position) in &portion.rows {

@@ -230,7 +230,9 @@ impl ProjectedCoordination {
     }
 
     fn write(&self, transaction: &Transaction<'_>, before: i64, layout: Layout) -> Result<()> {
-        if self.has_row && self.open_records.is_empty() {
+        // Another process has written the final row, and may have removed it since.
+        let is_applied = self.positions.last().is_some_and(|last| *last <= before);
+        if is_applied || (self.has_row && self.open_records.is_empty()) {
             return Ok(());
         }
         let stored = &*self.summary.get();
