@@ -29,7 +29,6 @@ class Message:
 @dataclass
 class _Topic:
     calls: int = 0
-    messages: deque[Any] = field(default_factory=deque)
     receivers: deque[asyncio.Future[Any]] = field(default_factory=deque)
 
 
@@ -41,6 +40,8 @@ class Mailbox:
         self.awaited: set[str] = set()
         """The topics that a task is waiting for."""
         self._topics: dict[str, _Topic] = {}
+        # Only topics that have messages, because they are counted whenever the function waits.
+        self._buffered: dict[str, deque[Any]] = {}
         self.unmatched: set[str] = set()
         """In a replay: the recorded calls of `receive` that the function has not made yet."""
 
@@ -74,17 +75,19 @@ class Mailbox:
             receiver = topic.receivers.popleft()
             if not receiver.done():
                 return receiver.set_result(message.value)
-        topic.messages.append(message.value)
+        self._buffered.setdefault(message.topic, deque()).append(message.value)
 
     def unread(self) -> dict[str, int]:
         """Count the messages that no task has received, by topic."""
-        return {name: len(it.messages) for name, it in self._topics.items() if it.messages}
+        return {topic: len(messages) for topic, messages in self._buffered.items()}
 
     async def take(self, topic: str, timeout_seconds: float | None) -> Any:
         """Return the value of the next message of a topic."""
+        if messages := self._buffered.get(topic):
+            if len(messages) == 1:
+                del self._buffered[topic]
+            return messages.popleft()
         found = self._topics.setdefault(topic, _Topic())
-        if found.messages:
-            return found.messages.popleft()
         future = asyncio.get_running_loop().create_future()
         found.receivers.append(future)
         self.awaited.add(topic)
