@@ -10,7 +10,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
 
 from .._backends.consensus import IConsensusService
 from .._backends.locks import IDistributedLockManager
@@ -477,8 +477,9 @@ class CoordinationService(AuditedService, ICoordinationService):
             return step.decision == "ABORT"
         return not (await self.resolve(coordination_id, "abort", reason)).success
 
-    def _runs(self) -> Workflows:
-        return cast("Workflows", super()._runs())
+    if TYPE_CHECKING:
+
+        def _runs(self) -> Workflows: ...
 
     def _blocking_transaction(self, tx: Transaction) -> AbstractContextManager[Any]:
         from .blocking import Transaction as BlockingTransaction

@@ -216,6 +216,13 @@ class Shape:
 
         A run passes `patched` for the arguments of its own function, whose sets are sorted.
         """
+        if tuple(recorded) == self._simple and not (self._is_wrapped or self._computed):
+            args, is_run = [], patched is not None
+            for name, record in recorded.items():
+                if (value := run_plan(record, self._reading[name])) is NotImplemented:
+                    value = WORKFLOWS.read(record, self._hints[name], name, stable_sets=is_run)
+                args.append(value)
+            return args, {}
         if not self._is_wrapped or REMOTE_ARGUMENTS[0] in recorded:
             return self._rebuilt(recorded, patched)
         omitted, form = self._binder.defaulted(recorded, self._record), self._form
@@ -264,11 +271,6 @@ class Shape:
             return value
 
         args: list[Any] = []
-        if tuple(recorded) == self._simple and not self._computed:
-            for name, record in recorded.items():
-                value = run_plan(record, self._reading[name])
-                args.append(read(record, name) if value is NotImplemented else value)
-            return args, {}
         if is_remote:
             recorded = self._named_remotely(recorded)
         kwargs: dict[str, Any] = {}

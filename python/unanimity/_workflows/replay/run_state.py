@@ -16,7 +16,7 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
-from itertools import islice
+from itertools import filterfalse, islice
 from math import inf
 from queue import SimpleQueue
 from types import CoroutineType
@@ -499,7 +499,7 @@ class Run:
 
     def pending_tasks(self) -> list[asyncio.Task[Any]]:
         """Return the tasks of the function that have not finished."""
-        return [task for task in self._tasks if not task.done()]
+        return list(filterfalse(RunTask.done, self._tasks))
 
     def finalize(self, finalizer: Callable[[Any], object] | None, generator: Any) -> None:
         """Close an abandoned async generator, in a context where no step can run.

@@ -10,7 +10,7 @@ from inside a task. Invariant: every activation gets one response.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
 from contextvars import Context
 from math import ceil
@@ -28,7 +28,7 @@ from ..replay.call_sites import is_in_loop
 from ..replay.error_policy import is_mistake, uses_foreign_loop
 from ..replay.event_loop import NeverIdle
 from ..replay.mailbox import Message
-from ..replay.replayer import ReplayAgain, has_raised, replay
+from ..replay.replayer import ReplayAgain, replay
 from ..replay.run_state import SHARED_PRIMITIVE, Call, CallWork, Run
 from ..replay.time_parameter import check_not_an_option
 from .failure_recording import record_of_failed_run, report_parked_run
@@ -53,21 +53,22 @@ class Scheduler:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start with no drivers."""
         self._loop = loop
-        self._ready: deque[Driver] = deque()
+        # By the id of the driver, so that each waits for at most one turn.
+        self._ready: OrderedDict[int, Driver] = OrderedDict()
         self._is_scheduled = False
         self._context = Context()
         self._alone: int | None = None
-        self._held: list[Driver] = []
+        self._held: dict[int, Driver] = {}
 
     def isolate(self, token: int | None) -> None:
         """Give turns only to the run with this token, or with None, to all runs again."""
-        self._alone, held, self._held = token, self._held, []
-        for driver in held:
+        self._alone, held, self._held = token, self._held, {}
+        for driver in held.values():
             self.add(driver)
 
     def add(self, driver: Driver) -> None:
         """Schedule a turn for a driver."""
-        self._ready.append(driver)
+        self._ready[id(driver)] = driver
         if not self._is_scheduled:
             self._is_scheduled = True
             self._loop.call_soon(self._give_turns, context=self._context)
@@ -77,11 +78,11 @@ class Scheduler:
         try:
             # Drivers that become ready during this pass wait for the next iteration of the loop.
             for _ in range(len(ready)):
-                driver = ready.popleft()
+                key, driver = ready.popitem(last=False)
                 if self._alone is None or self._alone == driver._token:
                     driver.turn()
                 else:
-                    self._held.append(driver)
+                    self._held[key] = driver
         finally:
             self._is_scheduled = bool(ready)
             if ready:
@@ -92,7 +93,7 @@ class Driver:
     """One run, for as long as the engine drives it in this process."""
 
     __slots__ = (
-        *("_activation", "_commands", "_is_new", "_is_scheduled", "_jobs", "_now"),
+        *("_activation", "_commands", "_is_new", "_jobs", "_now"),
         *("_has_cleanup", "_replaying", "_token", "workflows"),
         *("parent_id", "reported", "returned", "run", "run_id", "targets", "variables", "workflow"),
     )
@@ -122,7 +123,7 @@ class Driver:
         self._jobs: deque[tuple[Any, ...]] = deque()
         self._commands: list[tuple[Any, ...]] = []
         self._replaying: Iterator[None] | None = None
-        self._is_scheduled = self._is_new = False
+        self._is_new = False
         self._now = 0
 
     def note_reported(self, failure: str) -> None:
@@ -133,7 +134,7 @@ class Driver:
         """Schedule the delivery of the jobs."""
         self._activation, self._now = activation, activation.now
         self._jobs.extend(jobs)
-        self._schedule()
+        self.workflows.scheduler.add(self)
 
     def evict(self) -> None:
         """Drop the function. No step runs as a result, and a later activation replays it."""
@@ -155,17 +156,11 @@ class Driver:
 
     # ---- turns ---------------------------------------------------------------------------------
 
-    def _schedule(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self.workflows.scheduler.add(self)
-
     def _schedule_from_thread(self) -> None:
-        self.workflows.loop.call_soon_threadsafe(self._schedule)
+        self.workflows.loop.call_soon_threadsafe(self.workflows.scheduler.add, self)
 
     def turn(self) -> None:
         """Deliver jobs until the function is idle, or until the turn has lasted too long."""
-        self._is_scheduled = False
         activation, run = self._activation, self.run
         if activation is None:
             if run is not None and (run.loop.ready or run.trouble):
@@ -196,7 +191,7 @@ class Driver:
     def _replay_again(self, again: ReplayAgain) -> None:
         self._drop_run()
         self._jobs.appendleft(("replay", again.history, again))
-        self._schedule()
+        self.workflows.scheduler.add(self)
 
     def _begin(self, activation: Activation, job: tuple[Any, ...]) -> Run:
         arguments, began_at = activation.input()
@@ -252,7 +247,7 @@ class Driver:
         if run.trouble is not None:
             raise ReplayMismatch(run.trouble)
         if not run.threads_working:
-            self._schedule()
+            self.workflows.scheduler.add(self)
 
     def _resume_calls(self, run: Run) -> None:
         for path, call in run.calls.items():
@@ -350,7 +345,7 @@ class Driver:
         self, activation: Activation, run: Run, task: asyncio.Task[Any], error: BaseException | None
     ) -> None:
         forgotten, name = run.forgotten(), self.workflow.name
-        if not has_raised(task):
+        if error is None:
             _check_awaited(forgotten)
         if error is not None:
             outcome: dict[str, Any] = {"error": record_of_failed_run(self, activation, run, error)}
