@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import json
+import pickle
 import random
 import tracemalloc
 from collections import UserDict
@@ -23,7 +25,7 @@ from oracles.generated_values import Generator, fingerprint
 from suite import budgeted, seed, sized
 from unanimity import CoordinationService, InvalidRequest, MemoryStore, register_type
 from unanimity._engine import run_plan, values_from_json, values_to_json
-from unanimity._values import recording
+from unanimity._values import decode, encode, recording, tags
 from unanimity._values.limits import check_limits, stored_parts
 from unanimity._values.plans import plan_of
 from unanimity._values.recording import EVENTS, SAGAS, WORKFLOWS
@@ -162,6 +164,41 @@ def test_ordinary_values_are_covered(value, mode):
     for hint in ANY, hint_of(type(value)):
         read = run_plan(run_plan(value, plan_of(hint, mode)), plan_of(hint, "read"))
         assert (read, fingerprint(read)) == (value, fingerprint(value))
+
+
+def test_the_bindings_convert_times_and_uuids_as_python_does():
+    rng = random.Random(seed())
+    for _ in range(sized(gate=200, long=50_000)):
+        at = datetime.min + timedelta(seconds=rng.getrandbits(rng.randrange(39)))
+        micros = rng.randrange(10 ** rng.randrange(7))
+        at = at.replace(microsecond=micros, tzinfo=rng.choice(ZONES), fold=rng.randrange(2))
+        for value in at, UUID(int=rng.getrandbits(rng.choice([0, 8, 64, 128]))):
+            (tag, plain), stored = encode(value), values_to_json(value, "value")
+            assert json.loads(stored) == {"$bytes": {tag: plain}}
+            assert pickle.dumps(values_from_json(stored)) == pickle.dumps(decode(tag, plain))
+
+
+def test_the_bindings_convert_records_as_python_does(monkeypatch):
+    class Unknown(tags.Tagged, dict):
+        """The bindings leave this class to `encode`."""
+
+    for value, hint, _ in cases(seed()):
+        with monkeypatch.context() as patch:
+            patch.setattr(recording, "run_plan", lambda *_: NotImplemented)
+            patch.setitem(tags._CARRIERS, dict, Unknown)
+            try:
+                stored = values_to_json(WORKFLOWS.record(value, hint, "it", "value"), "value")
+            except InvalidRequest:
+                continue
+        for record in WORKFLOWS.record(value, hint, "it", "value"), values_from_json(stored):
+            assert values_to_json(record, "value") == stored
+
+
+def test_a_pickled_record_keeps_its_form():
+    record = WORKFLOWS.record(Model(price=1), ANY, "it", "value")
+    assert record.__reduce_ex__(2)[2] == {"tag": record.tag, "state": {"unset": ["s"]}}
+    for protocol in range(pickle.HIGHEST_PROTOCOL + 1):
+        assert pickle.loads(pickle.dumps(record, protocol)) == record
 
 
 def test_a_plan_copies_and_respects_the_size_limit():
