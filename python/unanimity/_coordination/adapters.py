@@ -107,12 +107,17 @@ def consensus_for_engine(service: object) -> object | None:
     if service is None:
         return None
     _check_methods(service, "consensus service", _CONSENSUS_METHODS)
+    return native_node(service) or service
+
+
+def native_node(service: object) -> object | None:
+    """Return the native object if the consensus service is a built-in node without overrides."""
     if isinstance(service, IConsensusService) and hasattr(service, "for_service"):
         from .._backends.consensus.raft import RaftConsensusService
 
         if _is_unchanged(service, RaftConsensusService, _CONSENSUS_METHODS):
             return service.for_service()  # type: ignore[no-any-return]
-    return service
+    return None
 
 
 async def start_nodes(consensus: object, manager: object) -> None:

@@ -71,6 +71,7 @@ from .adapters import (
     consensus_for_engine,
     converted_request,
     lock_manager_for_engine,
+    native_node,
     start_nodes,
     store_for_engine,
 )
@@ -184,7 +185,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._coordinator: Coordinator | None = None
         self._tracing: Tracing | None = None
         self._endpoint: ControlEndpoint | None = None
-        self._is_journal_in_cluster = False
         self._started: asyncio.Future[None] | None = None
         self._shutdown: Shutdown | None = None
         watched = Watched(
@@ -357,8 +357,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         if self._workflows is not None:
             native |= self._workflows.for_engine()
         consensus = consensus_for_engine(self.consensus)
-        is_node = isinstance(consensus, _engine.RaftNode)
-        self._is_journal_in_cluster = is_node and not self._is_journal_given
         locks = lock_manager_for_engine(self._manager())
         if locks is self._manager() and (self._is_journal_in_cluster or self._journal != "memory:"):
             warn_of_custom(locks)
@@ -405,6 +403,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     def _blocking_transaction(self, tx: Transaction) -> AbstractContextManager[Any]:
         """Wrap a transaction for a synchronous function that runs in another thread."""
         raise NotImplementedError
+
+    @property
+    def _is_journal_in_cluster(self) -> bool:
+        return not self._is_journal_given and native_node(self.consensus) is not None
 
     def _journal_location(self) -> str | None:
         """Return the `--journal` value that lets the command line find this service, or None.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import runpy
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import pytest
 
 from operating.cli_process import run, run_json
 from operating.console_client import Outline, console
+from servers.server_places import free_port
 from suite import SUPPORT
 from unanimity import CoordinationService, SqliteStore
 from unanimity._engine import schedule_id
@@ -76,6 +78,22 @@ def test_queued_and_joined_runs_are_listed_and_checked(on) -> None:
     }
     checked = run("check-workflows", "workflow_features:new_service", *on, cwd=SUPPORT)
     assert f"{len(OPEN_RUNS)} open runs, of which 0" in checked.stdout, checked
+
+
+async def test_runs_are_checked_in_the_cluster_of_a_service(tmp_path: Path) -> None:
+    node = f"'a', ['a=127.0.0.1:{free_port()}'], 300, 60, data_dir={str(tmp_path / 'a')!r}"
+    (tmp_path / "shop.py").write_text(
+        "from unanimity import CoordinationService, RaftConsensusService, durable\n"
+        "@durable.workflow\n"
+        "async def order(): await durable.receive('paid')\n"
+        f"node = RaftConsensusService({node})\n"
+        "service = CoordinationService({}, node, workflows=[order])\n"
+    )
+    shop = runpy.run_path(str(tmp_path / "shop.py"), run_name="shop")
+    async with shop["node"], shop["service"] as service:
+        await service.start_workflow(shop["order"])
+        checked = await asyncio.to_thread(run, "check-workflows", "shop:service", cwd=tmp_path)
+    assert "1 open run, of which 0" in checked.stdout, checked
 
 
 def test_show_prints_the_generation_the_streams_the_queue_and_the_joined_run(on) -> None:
