@@ -147,7 +147,7 @@ long-newest: $(VENV)/ready
 	$(NEWEST_VENV)/bin/pytest $(PYTEST_OPTIONS) --part=clients -k chroma tests/python/stores
 
 long-upgrade: released
-	$(BIN)/pytest --part=upgrade
+	$(BIN)/pytest $(PYTEST_OPTIONS) --part=upgrade tests/python/journals/test_upgrade*.py
 
 long-servers:
 	$(BIN)/python tests/python/support/server_matrix.py --jobs=$(JOBS) $(TARGET)/servers
@@ -182,11 +182,13 @@ fix: python
 	$(BIN)/ruff check --fix $(PYTHON_SOURCES)
 	$(BIN)/ruff format $(PYTHON_SOURCES)
 
-# make released         installs earlier releases, which takes minutes the first time
+# make released         installs the last release and today's older one, or ALL=1; each takes minutes the first time
 # Their wheels are built from the history, and cached outside of this folder for other clones.
-RELEASES := 1187f09f 3d7cb57c 216b51ef
+RELEASES = $(or $(shell ROTATION=$(ROTATION) UNANIMITY_TEST_ALL=$(ALL) $(PYTHON) tests/python/support/released.py),\
+	$(error cannot list the releases))
 RELEASED_WHEELS ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/unanimity
-released: $(RELEASES:%=target/released/%/ready)
+released:
+	$(MAKE) $(RELEASES:%=target/released/%/ready)
 
 target/released/%/ready: | $(VENV)/ready
 	@git cat-file -e $* || { echo "the history lacks release $*; run git fetch --unshallow"; exit 1; }

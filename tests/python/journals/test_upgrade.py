@@ -11,158 +11,31 @@ import contextlib
 import itertools
 import json
 import subprocess
-import sys
-import threading
-import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from released import FIRST, LAST, WITH_SAGA_RUNS, released_python
+from released import FIRST, LAST, TESTED, WITH_QUEUES, WITH_SAGA_RUNS, needs, released_python
 from servers.postgres_cluster import PostgresCluster
-from servers.server_places import free_ports
-from suite import SUPPORT
+from suite import EXHAUSTIVE, SUPPORT, rotated
 from unanimity import CoordinationRequest, CoordinationService, CoordinationType
 from unanimity._engine import JournalReader, postgres_ddl
-from unanimity._observe.history.records import history_filter
 from unanimity.stores import PostgresStore
+from upgrade_shop import NEW, PATIENCE_SECONDS, Shop, make_shop, three_nodes
 from upgrade_workflows import PARTS, ended, fails, sleeps
 
 pytestmark = pytest.mark.long("upgrade")
 
-PROGRAM = SUPPORT / "upgrade_worker.py"
-NEW = Path(sys.executable)
-PATIENCE_SECONDS = 120.0
-ROUNDS = 4
-STARTS_OF_0_1_0 = 5
-TABLE = "CREATE TABLE work (id text PRIMARY KEY)"
+ROUNDS = 4 if EXHAUSTIVE else 2
 
 
-@pytest.fixture(params=[FIRST, WITH_SAGA_RUNS, LAST])
+@pytest.fixture(params=TESTED)
 def old(request: pytest.FixtureRequest) -> Path:
     """The interpreter of an earlier release."""
     return released_python(request.param)
-
-
-@dataclass
-class Shop:
-    """Two databases with a table for the work, and a journal."""
-
-    server: PostgresCluster
-    folder: Path
-    journal: str
-    a: str
-    b: str
-
-    @contextlib.contextmanager
-    def spawn(self, python: Path, **more: Any) -> Iterator[subprocess.Popen[str]]:
-        """Start the program under a version."""
-        places = {name: self.server.dsn(getattr(self, name)) for name in ("a", "b")}
-        settings = {"journal": self.journal, "kinds": ["transaction"], **places, **more}
-        with (self.folder / "log").open("a") as log:
-            process = subprocess.Popen(
-                [python, PROGRAM, json.dumps(settings)],
-                cwd=self.folder,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-            )
-        with process:
-            try:
-                yield process
-            finally:
-                process.kill()
-
-    @contextlib.contextmanager
-    def start(self, python: Path, **more: Any) -> Iterator[subprocess.Popen[str]]:
-        """Start the program under a version, and wait until it serves."""
-        # Version 0.1.0 gives up if others keep a file journal busy for seconds. Restart it then, as
-        # a supervisor would. Every later version must start at its first attempt.
-        for _ in range(STARTS_OF_0_1_0 if FIRST in python.parts else 1):
-            with self.spawn(python, **more) as process:
-                if self.prints(process, "serves"):
-                    yield process
-                    return
-        raise AssertionError(self.log())
-
-    def prints(self, process: subprocess.Popen[str], wanted: str) -> bool:
-        """Whether the process prints this line before it exits. Fails if it does neither."""
-        assert process.stdout is not None
-        deadline = time.monotonic() + PATIENCE_SECONDS
-        watchdog = threading.Timer(PATIENCE_SECONDS, process.kill)
-        watchdog.start()
-        try:
-            has_printed = wanted in (line.strip() for line in process.stdout)
-        finally:
-            watchdog.cancel()
-        assert time.monotonic() < deadline, f"never printed: {wanted}\n{self.log()}"
-        return has_printed
-
-    def line(self, process: subprocess.Popen[str], wanted: str) -> None:
-        assert self.prints(process, wanted), self.log()
-
-    def log(self) -> str:
-        return (self.folder / "log").read_text(encoding="utf-8")
-
-    def rows(self, database: str) -> set[str]:
-        return {row[0] for row in self.server.query(database, "SELECT id FROM work")}
-
-    def until(self, done: Callable[[], bool], what: str) -> None:
-        deadline = time.monotonic() + PATIENCE_SECONDS
-        while not done():
-            assert time.monotonic() < deadline, f"never: {what}\n{self.log()}"
-            time.sleep(0.05)
-
-    def has_rows(self, count: int) -> bool:
-        return len(self.rows(self.a)) >= count
-
-    def work_and_kill(self, python: Path, prefix: str, **more: Any) -> None:
-        """Let a process work until it has written some rows, and kill it in the middle."""
-        enough = len(self.rows(self.a)) + 20
-        with self.start(python, prefix=prefix, **more) as process:
-            self.until(partial(self.has_rows, enough), "it works")
-            process.kill()
-
-    def finish(self, python: Path) -> None:
-        """Run a process until it has finished the work that others left open."""
-        with self.start(python, is_last=True) as process:
-            self.line(process, "finished")
-
-    def lines(self, file: str) -> list[str]:
-        """Return the lines that the processes have written to a file."""
-        noted = self.folder / file
-        return noted.read_text(encoding="utf-8").splitlines() if noted.exists() else []
-
-    def handled(self) -> int:
-        """The number of events that were handled."""
-        seen = self.folder / "seen"
-        return seen.read_text(encoding="utf-8").count("\n") if seen.exists() else 0
-
-    def has_handled(self, count: int) -> bool:
-        return self.handled() >= count
-
-    def states(self) -> dict[str, str]:
-        """The state of each coordination."""
-        reader = JournalReader(self.journal, False)
-        try:
-            rows = reader.history(history_filter(None, None, None, None, 100_000, outline=True))
-        finally:
-            reader.close()
-        return {row["coordination_id"]: row["state"] for row in rows}
-
-    def check(self) -> None:
-        """Check that each piece of work is in both databases or in none, as the journal says."""
-        rows, states = self.rows(self.a), self.states()
-        assert rows == self.rows(self.b), "a row is in one database only"
-        assert {id for id, state in states.items() if state == "committed"} <= rows
-        # The last record may come a moment after the last row.
-        assert {states[id] for id in rows} <= {"committed", "committing"}
-        assert self.server.prepared() == []
 
 
 @pytest.fixture(scope="module")
@@ -181,18 +54,11 @@ def _nothing_stays_prepared(server: PostgresCluster) -> Iterator[None]:
         server.query(database, f"ROLLBACK PREPARED '{gid}'")
 
 
-@pytest.fixture(params=["file", "postgres"])
+@pytest.fixture(params=rotated(["file", "postgres"], every=2))
 def shop(request: pytest.FixtureRequest, server: PostgresCluster, tmp_path: Path) -> Shop:
     is_file = request.param == "file"
     place = str(tmp_path / "journal.db") if is_file else server.dsn(server.create_database())
     return make_shop(server, tmp_path, place)
-
-
-def make_shop(server: PostgresCluster, folder: Path, journal: str) -> Shop:
-    a, b = server.create_database(), server.create_database()
-    for database in (a, b):
-        server.query(database, TABLE)
-    return Shop(server, folder, journal, a, b)
 
 
 @pytest.mark.parametrize("kind", ["transaction", "saga"])
@@ -249,6 +115,7 @@ def test_streams_that_both_versions_append_to_lose_no_event_and_have_no_gap(
     assert len(applied) >= len(appended()) >= 20 * ROUNDS
 
 
+@needs(FIRST)
 def test_events_are_kept_in_a_database_that_the_older_version_goes_on_using(
     server: PostgresCluster, tmp_path: Path
 ) -> None:
@@ -301,20 +168,6 @@ def test_a_lock_that_one_version_holds_excludes_the_other_one(
             cut_short += not ended
         last, ended = int(token), what == "ends"
     assert cut_short <= ROUNDS
-
-
-def three_nodes(folder: Path) -> dict[str, dict[str, Any]]:
-    """Return the options of the nodes of a new cluster."""
-    ports = dict(zip("xyz", free_ports(3), strict=True))
-    return {
-        node: {
-            "node_id": node,
-            "cluster_nodes": [f"{id}=127.0.0.1:{port}" for id, port in ports.items()],
-            "data_dir": str(folder / node),
-            "secret": "the secret of a cluster in a test",
-        }
-        for node in ports
-    }
 
 
 def test_a_cluster_is_upgraded_node_after_node_while_it_works(
@@ -439,6 +292,7 @@ def check_runs(shop: Shop) -> None:
     assert "anual intervention" not in shop.log(), shop.log()
 
 
+@needs(WITH_SAGA_RUNS)
 def test_workflows_are_upgraded_under_load_and_kills(shop: Shop) -> None:
     old = released_python(WITH_SAGA_RUNS)
     with contextlib.ExitStack() as running:
@@ -475,8 +329,9 @@ def test_workflows_are_upgraded_under_load_and_kills(shop: Shop) -> None:
     assert shop.lines("refused") == []
 
 
-def test_a_queue_keeps_its_limit_while_the_last_release_comes_and_goes(shop: Shop) -> None:
-    program, old = SUPPORT / "upgrade_queue.py", released_python(LAST)
+@pytest.mark.parametrize("old", [it for it in TESTED if it in (WITH_QUEUES, LAST)], indirect=True)
+def test_a_queue_keeps_its_limit_while_a_release_comes_and_goes(old: Path, shop: Shop) -> None:
+    program = SUPPORT / "upgrade_queue.py"
 
     @contextlib.contextmanager
     def working(python: Path, prefix: str) -> Iterator[None]:
@@ -488,7 +343,7 @@ def test_a_queue_keeps_its_limit_while_the_last_release_comes_and_goes(shop: Sho
             finally:
                 process.kill()
 
-    for number, (one, other) in enumerate([(old, NEW), (NEW, old), (NEW, NEW)] * 2):
+    for number, (one, other) in enumerate([(old, NEW), (NEW, old), (NEW, NEW)] * (ROUNDS // 2)):
         if number and shop.journal.startswith("postgres"):
             # The row of a killed older process would rule out tails for another minute.
             database = shop.journal.rpartition("/")[2]
@@ -505,6 +360,7 @@ async def send_parts(journal: str, run_id: str) -> None:
             assert await service.send(run_id, "part", part, id=part)
 
 
+@needs(WITH_SAGA_RUNS)
 def test_workflows_are_upgraded_node_after_node(server: PostgresCluster, tmp_path: Path) -> None:
     shop, nodes = make_shop(server, tmp_path, ""), three_nodes(tmp_path)
     with contextlib.ExitStack() as running:

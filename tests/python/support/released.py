@@ -1,17 +1,35 @@
-"""Finds the interpreters of earlier releases, which `make released` installs."""
+"""Chooses the earlier releases of a test run. `make released` installs those that this prints."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-from suite import ROOT
+from suite import ROOT, rotated
 
-# By commit, as in the Makefile. The first one is version 0.1.0.
-FIRST, WITH_SAGA_RUNS, LAST = "1187f09f", "3d7cb57c", "216b51ef"
+# By commit. The first one is version 0.1.0.
+FIRST, WITH_SAGA_RUNS, WITH_QUEUES, LAST = "1187f09f", "3d7cb57c", "216b51ef", "f47f5a84"
+_OLDER = (FIRST, WITH_SAGA_RUNS, WITH_QUEUES)
+TESTED = (*rotated(_OLDER, every=len(_OLDER)), LAST)
 
 
 def released_python(commit: str) -> Path:
     """The interpreter that has this release."""
     found = ROOT / "target" / "released" / commit / "venv" / "bin" / "python"
-    assert found.exists(), f"release {commit} is not installed; run `make released`"
+    assert found.exists(), f"release {commit} is not installed; run `make released ALL=1`"
     return found
+
+
+def needs(commit: str) -> Callable[[Any], Any]:
+    """Let pytest collect a test only in the runs that include this release."""
+
+    def mark(test: Any) -> Any:
+        test.__test__ = commit in TESTED
+        return test
+
+    return mark
+
+
+if __name__ == "__main__":
+    print(*TESTED)

@@ -1,0 +1,53 @@
+"""Judges a fleet of `upgrade_fleet.py` by its notes and its stores, without asking the journal."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Iterator
+
+from upgrade_shop import Shop
+
+STEPS = ["charge", "wrap", "check", "ship"]
+RESULT = "charged,paid,wrapped,signed,shipped"
+
+
+def delivered(shop: Shop) -> list[str]:
+    """The outbox requests that have arrived, in their order."""
+    return [row[0] for row in shop.server.query(shop.b, "SELECT id FROM delivered ORDER BY n")]
+
+
+def violations(shop: Shop) -> list[str]:
+    """List the broken guarantees of a fleet that has finished its work."""
+    return sorted([*_of_runs(shop), *_of_changes(shop), *_of_outboxes(shop)])
+
+
+def _of_runs(shop: Shop) -> Iterator[str]:
+    effects: dict[str, list[tuple[str, str]]] = {}
+    for id, step, key, _ in map(str.split, shop.lines("effects")):
+        effects.setdefault(id, []).append((step, key))
+    for id in shop.lines("orders"):
+        # A step may be repeated, but only with its key, and only until the next step begins.
+        if [step for (step, _), _ in itertools.groupby(effects.get(id, []))] != STEPS:
+            yield f"{id}: lost or repeated steps"
+    expected = {f"{id} {RESULT}" for id in shop.lines("orders")}
+    expected |= {f"{id} {id}" for id in shop.lines("jobs")}
+    yield from (f"{it}: missing or wrong result" for it in expected ^ set(shop.lines("results")))
+    yield from (f"{id}: exceeded the queue's limit" for id in shop.lines("overlaps"))
+
+
+def _of_changes(shop: Shop) -> Iterator[str]:
+    a, b = shop.rows(shop.a), shop.rows(shop.b)
+    yield from (f"{id}: in one database only" for id in a ^ b)
+    outcomes = dict(map(str.split, shop.lines("changes")))
+    for id, outcome in (outcomes | dict.fromkeys(shop.lines("orders"), "committed")).items():
+        if outcome != "unknown" and (id in a) != (outcome == "committed"):
+            yield f"{id}: wrongly reported as {outcome}"
+    yield from (f"{gid}: still prepared" for gid in shop.server.prepared())
+
+
+def _of_outboxes(shop: Shop) -> Iterator[str]:
+    counts = Counter(delivered(shop))
+    for id in {*counts, *shop.lines("posted")}:
+        if counts[id] != 1:
+            yield f"{id}: delivered {counts[id]} times"
