@@ -1,9 +1,8 @@
 """A real PostgreSQL server for tests, in a temporary folder on a free loopback port.
 
-It uses only the standard library. The server cannot run as root, so root starts it as an
-unprivileged user. A small shell supervises it: when the test process exits for any reason, the
-shell's stdin closes, and it stops the server and removes the folder. Invariant: no server or folder
-remains after `close()` or process exit.
+The server cannot run as root, so root starts it as an unprivileged user. A small shell supervises
+it: when the test process exits for any reason, the shell's stdin closes, and it stops the server
+and removes the folder. Invariant: no server or folder remains after `close()` or process exit.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from servers.server_places import free_port, make_data, server_folder
+from servers.server_places import free_port, is_in_memory, make_data, server_folder
 
 _PROGRAMS = "UNANIMITY_TEST_POSTGRES"
 """Names a folder of server programs to use instead of the newest installed version."""
@@ -151,7 +150,10 @@ class PostgresCluster:
     def create_database(self, name: str | None = None) -> str:
         """Create a database, with a generated name by default, and return its name."""
         chosen = name if name is not None else next(self._names)
-        self.query("postgres", f'CREATE DATABASE "{chosen}"')
+        # Copying files needs checkpoints, but in memory it takes less than half as long.
+        version = int((self.folder / "data" / "PG_VERSION").read_text())
+        strategy = "STRATEGY file_copy" if version >= 15 and is_in_memory(self.folder) else ""
+        self.query("postgres", f'CREATE DATABASE "{chosen}" {strategy}')
         return chosen
 
     def database_with(self, statement: str) -> str:
@@ -164,9 +166,22 @@ class PostgresCluster:
         """Run statements, and return all rows with their columns as strings; NULL is an empty
         string.
         """
-        options = ["-X", "-q", "-A", "-t", "-F", "\x1f", "-v", "ON_ERROR_STOP=1"]
-        out = self._run("psql", *options, "-d", self.dsn(database), "-c", text)
-        return [line.split("\x1f") for line in out.splitlines()]
+        # Tests without a server also run where the driver is not installed.
+        import psycopg
+
+        rows = []
+        try:
+            with psycopg.connect(self.dsn(database), autocommit=True, client_encoding="utf8") as db:
+                cursor = db.execute(text.encode())
+                while result := cursor.pgresult:
+                    for row in range(result.ntuples):
+                        values = (result.get_value(row, it) for it in range(result.nfields))
+                        rows.append([(it or b"").decode() for it in values])
+                    if not cursor.nextset():
+                        break
+        except psycopg.Error as error:
+            raise RuntimeError(f"the query failed:\n{error}") from None
+        return rows
 
     def prepared(self) -> list[str]:
         """Return the global ids of the prepared transactions in all databases."""
@@ -222,7 +237,7 @@ class PostgresCluster:
         if path is None:
             raise FileNotFoundError(f"PostgreSQL's {program} is not installed")
         command = [str(path), *arguments]
-        if self._user is None or program == "psql":
+        if self._user is None:
             return command
         user = [f"--reuid={self._user.pw_uid}", f"--regid={self._user.pw_gid}", "--clear-groups"]
         return ["setpriv", *user, *command]

@@ -5,8 +5,8 @@ of a server that is temporarily down. Each process claims a separate range.
 
 **Folders** are in memory if the tests request it and there is room. A server's data survives a kill
 there too, and no test cuts the power. On a disk, creating and dropping hundreds of databases stalls
-other writers, sometimes for ten seconds. This does not apply to our own journals and stores, which
-are tested on disk, or to benchmarks.
+other writers, sometimes for ten seconds. The long suite keeps our own journals and stores on disk,
+and benchmarks keep everything there.
 
 **Data** for new servers is initialized once per program, cached under `target/`, and copied.
 """
@@ -25,7 +25,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from suite import ROOT
+from suite import LONG, ROOT
 
 _FIRST, _LAST, _PER_PROCESS = 10_000, 32_000, 500
 
@@ -60,6 +60,13 @@ def keep_folders_in_memory() -> None:
     """Use in-memory folders in this process and its children."""
     if _MEMORY.is_dir() and shutil.disk_usage(_MEMORY).free >= _ROOM:
         os.environ.setdefault(_IN_MEMORY, str(_MEMORY))
+        if not LONG:
+            os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", os.environ[_IN_MEMORY])
+
+
+def is_in_memory(folder: Path) -> bool:
+    """Whether syncing files in a folder costs nothing."""
+    return folder.is_relative_to(_MEMORY)
 
 
 def server_folder(name: str) -> Path:
