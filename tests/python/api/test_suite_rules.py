@@ -70,12 +70,25 @@ def test_the_argument_of_a_mark_is_never_ignored(tmp_path, mark, part, output):
     assert output in done.stdout + done.stderr, done.stdout
 
 
-@pytest.mark.parametrize(
-    ("imports", "output"), [("", "1 passed, 1 deselected"), ("import deadlines", "2 passed")]
-)
-def test_the_long_suite_repeats_only_tests_that_it_changes(tmp_path, imports, output):
-    source = f"{imports}\ndef test_gate(): pass\n@pytest.mark.long\ndef test_long(): pass"
-    assert output in run_pytest(tmp_path, source, "--part=python", "--without-gate").stdout
+SIZED_TESTS = """
+import suite
+from boundary.programs import PATIENCE as IMPORTED
+SIZE = suite.sized(gate=1, long=2)
+@pytest.fixture
+def size(): return SIZE
+def test_gate(): assert not suite.ROOT
+def test_constant(): assert SIZE
+def test_fixture(size): assert size
+def test_import(): assert IMPORTED
+def test_seed(): assert suite.seed() >= 0
+@pytest.mark.long
+def test_long(): pass
+"""
+
+
+def test_the_long_suite_repeats_only_tests_that_it_changes(tmp_path):
+    done = run_pytest(tmp_path, SIZED_TESTS, "--part=python", "--without-gate")
+    assert "5 passed, 1 deselected" in done.stdout, done.stdout
 
 
 @pytest.mark.parametrize("count", [1, 3, 15])

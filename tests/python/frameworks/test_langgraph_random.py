@@ -34,7 +34,8 @@ def test_random_graphs_match_the_reference(
 
 @pytest.mark.long
 def test_random_graphs_match_the_reference_after_kills(tmp_path: Path) -> None:
-    arguments = ["kill", str(seed() * 1000), str(sized(gate=1, long=60)), str(tmp_path)]
+    count = sized(gate=1, long=10, release=60)
+    arguments = ["kill", str(seed() * 1000), str(count), str(tmp_path)]
     ended = subprocess.run(
         [sys.executable, random_graphs.__file__, *arguments], capture_output=True, text=True
     )

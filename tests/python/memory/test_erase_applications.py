@@ -11,7 +11,7 @@ from suite import sized
 from unanimity import CoordinationService, PostgresStore, SqliteStore, durable
 from unanimity.memory import Memory
 
-FACTS = sized(gate=4, long=10_000)
+FACTS = sized(gate=4, long=400, release=10_000)
 PER_CALL = min(FACTS // 2, 100)
 PEOPLE = "ann", "bob"
 current = {}

@@ -118,7 +118,7 @@ async def assert_advice_completes(world: World, receipts: dict[int, object], peo
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("batch", rotated(range(HISTORIES // ERASED), every=17))
+@pytest.mark.parametrize("batch", rotated(range(HISTORIES // ERASED), every=25))
 async def test_every_marker_is_gone_or_listed(place, batch: int) -> None:
     # A tenth of the histories uses the agent frameworks, which are slow.
     has_agents = batch % 10 == 1
@@ -146,7 +146,7 @@ async def test_every_marker_is_gone_or_listed(place, batch: int) -> None:
         assert markers_of(others, after) == markers_of(others, before)
 
 
-@pytest.mark.parametrize("batch", range(TWINS // TWINS_PER_BATCH))
+@pytest.mark.parametrize("batch", rotated(range(TWINS // TWINS_PER_BATCH), every=12))
 async def test_maintenance_changes_no_erasure_and_others_are_unharmed(place, batch: int) -> None:
     seeds = [f"{seed()} {batch} {it}" for it in range(TWINS_PER_BATCH)]
     print("seeds", seeds)

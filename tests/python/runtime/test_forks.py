@@ -303,5 +303,5 @@ finally:
 
 def test_a_child_starts_threads_whenever_those_of_its_parent_started(tmp_path: Path) -> None:
     """Without the allocator's lock, about one child in 700 hangs."""
-    done = run(THREADS, str(tmp_path), sized(gate="3", long="200"), timeout=300)
+    done = run(THREADS, str(tmp_path), sized(gate="3", long="40", release="200"), timeout=300)
     assert done.returncode == 0, done.stderr

@@ -33,8 +33,10 @@ def seed() -> int:
     return chosen
 
 
-def sized(*, gate: _Size, long: _Size) -> _Size:
+def sized(*, gate: _Size, long: _Size, release: _Size | None = None) -> _Size:
     """Choose a count, a duration or a list of cases for the suite that is running."""
+    if EXHAUSTIVE and release is not None:
+        return release
     return long if LONG else gate
 
 
@@ -43,7 +45,7 @@ def rotated(cases: Sequence[_Size], *, every: int) -> Sequence[_Size]:
     return cases if EXHAUSTIVE else cases[ROTATION % min(every, len(cases) or 1) :: every]
 
 
-def budgeted(rounds: Iterable[_Size], seconds: float = 30) -> Iterator[_Size]:
+def budgeted(rounds: Iterable[_Size], seconds: float = 20) -> Iterator[_Size]:
     """Yield the rounds of a random test. In the long suite, none starts after `seconds`."""
     deadline = time.monotonic() + seconds
     for count, round in enumerate(rounds, 1):

@@ -8,17 +8,16 @@ the gate runs every fifth case, and the part `python` runs all.
 
 from __future__ import annotations
 
-import re
 import signal
 from collections import Counter
 from collections.abc import Generator
-from functools import cache
-from pathlib import Path
 from time import monotonic
 from typing import Any, TypeVar
 
 import pytest
 from pytest_timeout import Settings
+
+from long_dependence import dependent_names
 
 PARTS = ("python", "faults", "torture", "browsers", "clients", "upgrade")
 
@@ -92,8 +91,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             part = "python" if cases[test] % _argument(sampled, "every") else None
             cases[test] += 1
         is_selected = not {part or "python", "all"}.isdisjoint(parts) if parts else part is None
-        if part is None and config.getoption("--without-gate"):
-            is_selected &= _differs_when_long(item.path)
+        if is_selected and part is None and config.getoption("--without-gate"):
+            is_selected = _differs_when_long(item)
         if getattr(config.option, "loadgroup", False) and _shares_with_its_file(item):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
         (selected if is_selected else deselected).append(item)
@@ -107,22 +106,10 @@ def _shares_with_its_file(item: pytest.Item) -> bool:
     return any(it[-1].scope == "module" for it in fixtures)
 
 
-@cache
-def _differs_when_long(path: Path) -> bool:
-    """Whether a file, or support code that it imports, takes sizes or seeds from the suite."""
-    files = [path]
-    for file in files:
-        source = file.read_text(encoding="utf-8")
-        if re.search(r"\b(?:sized|seed|kill_sample|LONG|hypothesis)\b", source):
-            return True
-        names = set(re.findall(r"^ *(?:from|import) ([\w.]+)", source, re.MULTILINE))
-        modules = re.findall(r"^ *from (\w+) import ([\w, ]+)", source, re.MULTILINE)
-        names |= {f"{folder}.{it}" for folder, line in modules for it in line.split(", ")}
-        names -= {"suite", __name__}
-        folders = (file.parent, Path(__file__).parent)
-        found = {it / f"{name.replace('.', '/')}.py" for it in folders for name in names}
-        files += [it for it in found if it.exists() and it not in files]
-    return False
+def _differs_when_long(item: pytest.Item) -> bool:
+    """Whether the test, its class or one of its fixtures takes sizes or seeds from the suite."""
+    name = item.nodeid.partition("[")[0].split("::")[1]
+    return not dependent_names(item.path).isdisjoint([name, "pytestmark", *item.fixturenames])
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int) -> None:

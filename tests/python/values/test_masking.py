@@ -35,7 +35,7 @@ PHRASES = (
 def cases() -> Iterator[tuple[str, str]]:
     """Yield names and secrets. Each secret has 'Zq7' at both ends, which no escape changes."""
     chance = random.Random(suite.seed())
-    for _ in range(suite.sized(gate=12, long=500)):
+    for _ in suite.budgeted(range(suite.sized(gate=12, long=500)), 5):
         letters = chance.choices(string.ascii_letters + string.punctuation + " é", k=12)
         yield chance.choice(NAMES), f"Zq7{''.join(letters[: chance.randrange(13)])}Zq7"
 

@@ -66,7 +66,7 @@ NESTINGS: tuple[Callable[[str], str], ...] = (
 
 def names() -> Callable[[], list[str]]:
     chance = random.Random(suite.seed())
-    return lambda: chance.sample(NAMES, suite.sized(gate=1, long=40))
+    return lambda: chance.sample(NAMES, suite.sized(gate=1, long=5, release=40))
 
 
 def filled(syntax: str, name: str, value: str) -> str:

@@ -168,7 +168,7 @@ def test_ordinary_values_are_covered(value, mode):
 
 def test_the_bindings_convert_times_and_uuids_as_python_does():
     rng = random.Random(seed())
-    for _ in range(sized(gate=200, long=50_000)):
+    for _ in budgeted(range(sized(gate=200, long=50_000))):
         at = datetime.min + timedelta(seconds=rng.getrandbits(rng.randrange(39)))
         micros = rng.randrange(10 ** rng.randrange(7))
         at = at.replace(microsecond=micros, tzinfo=rng.choice(ZONES), fold=rng.randrange(2))

@@ -62,7 +62,9 @@ async def test_the_journal_stays_bounded(tmp_path):
             await durable.continue_as_new(count, left - 1)
 
     async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[count]) as service:
-        await (await service.start_workflow(count, suite.sized(gate=100, long=10_000))).result()
+        await (
+            await service.start_workflow(count, suite.sized(gate=100, long=2_000, release=10_000))
+        ).result()
     with closing(sqlite3.connect(tmp_path / "j.db")) as tables:
         assert tables.execute("SELECT count(*) FROM workflow_records").fetchone()[0] < 10
 

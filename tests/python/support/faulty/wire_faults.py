@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
-from itertools import count
+from itertools import chain, count
 
+import suite
 from servers.postgres_cluster import PostgresCluster
 
 # Sync and Query end a request, and ReadyForQuery ends its response.
@@ -50,8 +51,12 @@ class WireFaults:
         return f"postgresql://postgres@127.0.0.1:{port}/{database}?sslmode=disable"
 
     async def sweep(self) -> AsyncIterator[tuple[str, Callable[[], contextlib.ExitStack]]]:
-        """Yield a new id and a context manager for each position, until a block has no failure."""
-        for position in count():
+        """Yield a new id and a context manager for each position, until a block has no failure.
+
+        After the first position, the long suite rotates through the others.
+        """
+        every = suite.sized(gate=1, long=7, release=1)
+        for position in chain([0], count(1 + suite.ROTATION % every, every)):
             before = self.failures
 
             def failing(position: int = position) -> contextlib.ExitStack:
