@@ -178,6 +178,22 @@ def test_the_bindings_convert_times_and_uuids_as_python_does():
             assert pickle.dumps(values_from_json(stored)) == pickle.dumps(decode(tag, plain))
 
 
+def test_the_bindings_reject_the_uuids_that_python_rejects():
+    rng = random.Random(seed())
+    for _ in range(sized(gate=300, long=50_000)):
+        text = str(UUID(int=rng.getrandbits(rng.choice([8, 128]))))
+        at = rng.randrange(len(text))
+        text = text[:at] + rng.choice(["", *"0F-+_ g{"]) + text[at + rng.randrange(2) :]
+        stored = json.dumps({"$bytes": {"uuid": text}})
+        try:
+            expected = UUID(text)
+        except ValueError:
+            with pytest.raises(ValueError, match=r"badly formed|invalid literal"):
+                values_from_json(stored)
+        else:
+            assert values_from_json(stored) == expected
+
+
 def test_the_bindings_convert_records_as_python_does(monkeypatch):
     class Unknown(tags.Tagged, dict):
         """The bindings leave this class to `encode`."""

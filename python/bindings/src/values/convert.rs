@@ -308,8 +308,10 @@ fn uuid_text(number: u128) -> Text {
 /// The inverse of [`uuid_text`]. It creates the object as unpickling does, without Python code.
 fn uuid_of(py: Python<'_>, text: &str) -> PyResult<Option<Py<PyAny>>> {
     static PARTS: Class = Class::new("unanimity._values", "uuid_parts");
-    let number = u128::from_str_radix(&text.replace('-', ""), 16).ok();
-    let Some(number) = number.filter(|_| text.len() == UUID_LENGTH) else { return Ok(None) };
+    let digits = text.replace('-', "");
+    let (32, Ok(number)) = (digits.len(), u128::from_str_radix(&digits, 16)) else {
+        return Ok(None);
+    };
     let (new, set, safety): (Bound<'_, PyAny>, Bound<'_, PyAny>, Bound<'_, PyAny>) =
         PARTS.get(py)?.extract()?;
     let made = new.call0()?;
