@@ -3,9 +3,11 @@
 import os
 import signal
 import subprocess
+import sys
 
 import pytest
 
+import forked
 from unanimity.testing import _fork_server
 from unanimity.testing._fork_server import ForkServer
 
@@ -70,3 +72,31 @@ def test_programs_run_on_a_python_without_pidfd_open(monkeypatch, tmp_path):
     with ForkServer() as server:
         for arguments in ([str(tmp_path / "program.py")], ["-m", "program"]):
             assert server.run(arguments, timeout=60).returncode == 7
+
+
+SHOWS = """
+import atexit, os, sys, warnings, __main__, beside
+class Last:
+    def __del__(self, write=os.write):
+        write(1, b"finalized")
+last = Last()
+atexit.register(print, "exit handler", flush=True)
+print(sys.argv, sys.path[0], input(), __main__.last is last, os.getsid(0) == os.getpid())
+try:
+    warnings.warn("an error")
+except UserWarning:
+    sys.exit(3)
+"""
+
+
+@pytest.mark.parametrize("words", [["-c", SHOWS], ["-m", "shows"], ["shows.py"]], ids=range(3))
+def test_the_suite_forks_programs_with_the_results_of_subprocess(tmp_path, words):
+    (tmp_path / "shows.py").write_text(SHOWS)
+    (tmp_path / "path").mkdir()
+    (tmp_path / "path" / "beside.py").touch()
+    options = {"cwd": tmp_path, "env": {**os.environ, "PYTHONPATH": str(tmp_path / "path")}}
+    options.update(input="asked", text=True, capture_output=True, start_new_session=True)
+    command = [sys.executable, "-W", "error", *words, "one"]
+    expected = subprocess.run(command, **options)
+    assert expected.returncode == 3
+    assert vars(forked.run(command, **options)) == vars(expected)
