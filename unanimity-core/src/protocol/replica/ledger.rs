@@ -585,8 +585,10 @@ impl Replica {
         later.filter_map(|(_, id)| self.ledger.coordinations.get(id))
     }
 
-    /// Prepares the open sagas and runs of a state that was restored from a backup.
+    /// Prepares the rules, open sagas and runs of a state that was restored from a backup.
     pub fn mark_restored(&mut self, restore: i64) {
+        // The first entry needs them, and an upgrade would wait until every node has started.
+        self.rules = self.rules.max(super::Rules::RESTORES);
         self.ledger.coordinations.values_mut().for_each(|it| it.mark_restored(restore));
     }
 

@@ -120,15 +120,17 @@ impl Replica {
             self.now = entry.at;
         }
         self.now = self.now + entry.elapsed.min(STEP_MAX);
-        let restores = self.restores();
+        if self.rules >= Rules::RESTORES && position.index >= self.applied.index + RESTORE_GAP {
+            // The time in microseconds exceeds all that stores have seen, even since a restore.
+            let least = entry.at.0.max(0).cast_unsigned();
+            self.events.raise_floor(least);
+            self.locks.raise_tokens(least);
+        }
         self.applied = position;
-        self.skip_lost_numbers(restores, entry.at);
         self.locks.begin(position.index, self.rules, Step::new(self.now, effects));
         let last_event = self.events.last();
         let proposals = entry.proposals.iter();
         let answered = proposals.map(|proposal| self.apply_proposal(proposal, effects)).collect();
-        // A proposal may have upgraded the rules of an earlier release's backup.
-        self.skip_lost_numbers(restores, entry.at);
         if self.events.last() > last_event {
             effects.push(Effect::EventsAppended { through: self.events.last() });
         }
@@ -137,21 +139,6 @@ impl Replica {
             self.end_session(instance, Some(reason), effects);
         }
         answered
-    }
-
-    /// How often the cluster was restored, as far as its rules take notice.
-    fn restores(&self) -> u64 {
-        if self.rules >= Rules::RESTORES { self.applied.index / RESTORE_GAP } else { 0 }
-    }
-
-    /// After a restore, continues event positions and fencing tokens at the leader's time in
-    /// microseconds. That exceeds all that stores have seen, even from an earlier restore.
-    fn skip_lost_numbers(&mut self, known_restores: u64, at: Timestamp) {
-        if self.restores() > known_restores {
-            let least = at.0.max(0).cast_unsigned();
-            self.events.raise_floor(least);
-            self.locks.raise_tokens(least);
-        }
     }
 
     fn apply_proposal(&mut self, proposal: &Proposal, effects: &mut Vec<Effect>) -> Answered {
