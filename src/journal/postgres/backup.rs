@@ -42,8 +42,8 @@ const TABLES: [&str; 4] = [
 const EVENT_TABLES: [&str; 3] =
     ["coordination_events", "coordination_event_snapshots", "coordination_projections"];
 /// Exceeds the number of fencing tokens that can have been issued since the backup. Stores reject
-/// tokens lower than one they have seen.
-const TOKENS_GAP: i64 = 1 << 40;
+/// tokens lower than one they have seen. Each failover skips 2^40 tokens.
+const TOKENS_GAP: i64 = 16 << 40;
 const COLUMNS: &str = "SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum) \
      FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped";
 

@@ -8,17 +8,21 @@ use super::shared::Inner;
 use crate::db::postgres::{self, ConnectionOptions, ServerError, SynchronousCommit};
 
 /// A promoted standby may be missing the old primary's last grants, and would reissue their fencing
-/// tokens. To prevent that, each server timeline uses higher tokens than the previous one. The
-/// sequence does not exist before the first migration.
+/// tokens. To prevent that, each server timeline uses a higher range of 2^40 tokens. A restore can
+/// put the sequence ahead of the timeline, so it advances to the next range whose number matches
+/// the timeline modulo 16. The sequence does not exist before the first migration.
 const RAISE_TOKENS: &str = "DO $$ \
-     DECLARE lowest bigint := \
-         (('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint - 1) << 40; \
+     DECLARE own bigint := \
+         ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint - 1; \
+         used bigint; wanted bigint; \
      BEGIN \
-         IF lowest = 0 OR to_regclass('lock_fencing_token_seq') IS NULL THEN RETURN; END IF; \
-         IF (SELECT last_value FROM lock_fencing_token_seq) < lowest THEN \
+         IF to_regclass('lock_fencing_token_seq') IS NULL THEN RETURN; END IF; \
+         used := coalesce(pg_sequence_last_value('lock_fencing_token_seq'), 0) >> 40; \
+         wanted := greatest(own, used + ((own - used) & 15)); \
+         IF used < wanted THEN \
              PERFORM pg_advisory_xact_lock(hashtextextended('lock_fencing_token_seq', 0)); \
-             IF (SELECT last_value FROM lock_fencing_token_seq) < lowest THEN \
-                 PERFORM setval('lock_fencing_token_seq', lowest); \
+             IF (SELECT last_value >> 40 FROM lock_fencing_token_seq) < wanted THEN \
+                 PERFORM setval('lock_fencing_token_seq', wanted << 40); \
              END IF; \
          END IF; \
      END $$";
@@ -78,7 +82,7 @@ async fn raise_tokens(connection: &Connection) {
         tracing::warn!(
             why,
             "could not advance the fencing token sequence, so tokens may repeat after a \
-             failover without synchronous replication; grant UPDATE on the sequence \
+             failover without synchronous replication; grant SELECT and UPDATE on the sequence \
              lock_fencing_token_seq"
         );
     }
