@@ -90,13 +90,12 @@ impl Tables {
             }
             Task::Remove { cutoff, removable, portion } => {
                 Some(TableResult::Removed(self.attempt(|tables| {
-                    // A deferred transaction would fail immediately if another process wrote
-                    // between its first read and its first write.
-                    let behavior = TransactionBehavior::Immediate;
-                    let transaction = tables.connection.transaction_with_behavior(behavior)?;
-                    let removed = query::remove_ended(&transaction, cutoff, &removable, portion)?;
-                    transaction.commit()?;
-                    Ok(removed)
+                    // The ids can be reused as soon as the removal is visible, and the log cannot
+                    // repeat it. It must therefore be durable by then.
+                    tables.connection.execute_batch("PRAGMA synchronous=FULL")?;
+                    let removed = tables.remove(cutoff, &removable, portion);
+                    let reset = tables.connection.execute_batch("PRAGMA synchronous=NORMAL");
+                    removed.and_then(|count| reset.map(|()| count).map_err(StorageError::from))
                 })))
             }
             Task::Erase { through } => {
@@ -112,6 +111,16 @@ impl Tables {
                 None
             }
         }
+    }
+
+    fn remove(&mut self, cutoff: Timestamp, removable: &Removable, limit: usize) -> Result<usize> {
+        // A deferred transaction would fail immediately if another process wrote between its first
+        // read and its first write.
+        let behavior = TransactionBehavior::Immediate;
+        let transaction = self.connection.transaction_with_behavior(behavior)?;
+        let removed = query::remove_ended(&transaction, cutoff, removable, limit)?;
+        transaction.commit()?;
+        Ok(removed)
     }
 
     /// Enlarges the page cache while batches are large, so that a batch writes each page once.
