@@ -31,6 +31,7 @@ const REST_PER_CHANGE: Duration = Duration::from_micros(100);
 const POLLED_MAX: usize = 8;
 /// How many changes of other processes may accumulate before the finished ones are removed.
 const UNPOLLED_MAX: usize = 256;
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A change's epoch and unsettled keys.
 type Progress = (u32, Vec<OrderingKey>);
@@ -47,6 +48,7 @@ pub(crate) struct KeyReads {
     is_polling: bool,
     poll_at: Option<Timestamp>,
     rests_until: Timestamp,
+    quiet_until: Timestamp,
     fruitless_polls: u32,
     /// The number of other processes' changes after all were last polled.
     foreign_kept: usize,
@@ -72,7 +74,8 @@ impl KeyReads {
         let (seen, count) = (self.seen.clone(), self.unplaced.len());
         let begun = self.unplaced.iter().map(|(_, id)| id.clone()).collect();
         let reply = core.reply(move |core, found: Result<NewChanges, JournalError>| {
-            let Ok(NewChanges { changes, seen }) = found.inspect_err(warn_of_failure) else {
+            let found = found.map_err(|error| warn_of_failure(core, error));
+            let Ok(NewChanges { changes, seen }) = found else {
                 return core.after(POLLS.cap, |core| {
                     core.post_work(|state, core| state.key_order.reads.read(core));
                 });
@@ -102,10 +105,14 @@ impl KeyReads {
     }
 }
 
-fn warn_of_failure(error: &JournalError) {
-    if !matches!(error, JournalError::Closed) {
-        tracing::warn!(%error, "could not read the order of eventual changes; retrying");
-    }
+fn warn_of_failure(core: &Core, error: JournalError) {
+    core.post_work(move |state, core| {
+        let (reads, now) = (&mut state.key_order.reads, core.clock.now());
+        if now >= reads.quiet_until && !matches!(error, JournalError::Closed) {
+            reads.quiet_until = now + WARNING_INTERVAL;
+            tracing::warn!(%error, "could not read the order of eventual changes; retrying");
+        }
+    });
 }
 
 impl Core {
@@ -193,7 +200,7 @@ impl EngineState {
         let ids = asked.iter().map(|(_, id)| id.clone()).collect();
         let reply =
             core.reply(move |core, found: Result<Vec<StoredCoordination>, JournalError>| {
-                let found = found.inspect_err(warn_of_failure);
+                let found = found.map_err(|error| warn_of_failure(core, error));
                 let found: Option<BTreeMap<_, _>> =
                     found.ok().map(|all| all.iter().map(|it| core.progress_of(it, &[])).collect());
                 core.post_work(move |state, core| {
