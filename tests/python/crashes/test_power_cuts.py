@@ -5,7 +5,7 @@ import random
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -100,6 +100,41 @@ async def test_a_restart_after_a_failed_sync_builds_on_nothing_unwritten(machine
         machine.fails = lambda *_: False
         assert machine.work("cd") == 0
         await machine.check(*machine.moment())
+
+
+REMOVE = """
+import asyncio, sys
+from unanimity import CoordinationService
+from unanimity._coordination.internals import Internals
+
+async def main():
+    async with CoordinationService({}, journal=sys.argv[1]) as service:
+        for id in "ab":
+            assert await Internals(service).call_engine(lambda it, done: it.remove([id], done))
+
+asyncio.run(main())
+"""
+
+
+def test_an_id_is_free_only_when_its_removal_is_durable(machine):
+    def has_row():
+        with closing(sqlite3.connect(f"file:{journal}?mode=ro", uri=True, timeout=0)) as tables:
+            query = "SELECT 1 FROM coordination_transactions WHERE coordination_id = 'b'"
+            return bool(tables.execute(query).fetchall())
+
+    def observe(call, path):
+        if (call, path.name) == ("sync", "journal.db-wal"):
+            # Opening and closing lock the file.
+            with suppress(sqlite3.OperationalError):
+                moments.append((has_row(), machine.image()))
+
+    journal, moments = machine.root / "journal.db", []
+    assert machine.work("abc") == 0
+    machine.fails = observe
+    assert machine.python("-c", REMOVE, journal) == 0
+    since_written = itertools.dropwhile(lambda it: not it[0], moments)
+    machine.boot(next(image for is_visible, image in since_written if not is_visible))
+    assert not has_row()
 
 
 def test_a_store_does_not_ignore_a_full_disk_while_it_switches_to_wal(machine):

@@ -12,6 +12,7 @@ import re
 import shutil
 import sqlite3
 import subprocess
+import zlib
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -312,6 +313,18 @@ def test_a_saga_that_went_on_after_the_backup_goes_forward(
     assert reserved == charged == {"order"}
 
 
+def set_rules(backup: Path, rules: int) -> None:
+    """Give a cluster's backup the rules of an earlier release."""
+    line, rest = backup.read_bytes().split(b"\n", 1)
+    head = json.loads(line)
+    state, count = re.subn(rb'"rules":\d+', b'"rules":%d' % rules, rest[: head["bytes"]])
+    assert count == 1
+    rest = rest[head["bytes"] :]
+    head.update(bytes=len(state), checksum=zlib.crc32(state))
+    line = json.dumps(head, separators=(",", ":")).encode()
+    backup.write_bytes(line + b"\n" + state + rest)
+
+
 async def across_restores(kind: str, postgres: PostgresCluster, folder: Path, stores, work) -> None:
     """Do `work` six times: around a backup, and after each of two restores of two backups."""
     consensus = {"cluster_nodes": [f"a=127.0.0.1:{free_port()}"], "election_timeout_ms": 2000}
@@ -335,6 +348,8 @@ async def across_restores(kind: str, postgres: PostgresCluster, folder: Path, st
             await work(service)
             if saved:
                 await command("backup", str(folder / saved), *flags)
+            if (kind, saved) == ("cluster", "a"):
+                set_rules(folder / saved, 7)
             if not restored:
                 await work(service)
 

@@ -7,6 +7,8 @@ import contextlib
 import time
 from collections.abc import Iterator
 
+import pytest
+
 from ledger import Ledger
 from servers.postgres_cluster import PostgresCluster
 from unanimity import (
@@ -139,8 +141,14 @@ def test_work_continues_after_a_failover_and_replicated_data_survives() -> None:
         assert servers.standby.prepared() == []
 
 
-def test_an_unreplicated_transaction_is_reported_as_failed() -> None:
+@pytest.mark.parametrize("restored_token", [None, pytest.param(1 << 40, marks=pytest.mark.long)])
+def test_an_unreplicated_transaction_is_reported_as_failed(restored_token: int | None) -> None:
     async def scenario(servers: Pair) -> None:
+        if restored_token:
+            async with PostgresLockManager(servers.dsn) as locks:
+                await take(locks)
+            restore = f"SELECT setval('lock_fencing_token_seq', {restored_token})"
+            servers.primary.query(servers.database, restore)
         ledger = Ledger("ledger")
         stores = {"rows": PostgresStore(servers.dsn), "ledger": ledger}
         async with (
