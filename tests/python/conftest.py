@@ -45,6 +45,8 @@ def pytest_configure() -> None:
     keep_folders_in_memory()
     # A program in a folder of the support code imports from the other folders.
     os.environ["PYTHONPATH"] = python_path()
+    # Otherwise idle threads spin in each process that imports numpy.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # A deadline would assert speed.
     settings.register_profile(
         "suite",
