@@ -327,6 +327,10 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
         if self.class_name and is_called_on_object(self, args) and run.patched(BINDING_PATCH):
             return bind_step(self, args[0])(*args[1:], **kwargs)  # type: ignore[no-any-return]
         arguments = self.shape.bind(args, kwargs, self.name)
+        is_registered = _STEPS[self.name][self.module] is self
+        if is_registered and self.options.queue is None and not self.shape.has_forms:
+            # Nothing depends on the call, so it needs no copy of the step.
+            return run.later(self.name, arguments, self.options, self)
         return self.call_with(run, arguments, self.shape.form(args, kwargs))
 
     def call_with(

@@ -99,9 +99,14 @@ class Shape:
         defaults = self._binder.defaults
         return computed_defaults(self._function).intersection(defaults) if defaults else frozenset()
 
+    @cached_property
+    def has_forms(self) -> bool:
+        """Whether it makes a difference how a call passes its arguments."""
+        return self._is_wrapped or bool(self._computed)
+
     def form(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallForm | None:
         """Return how a call passes its arguments, or None if that makes no difference."""
-        return self._binder.form(args, kwargs) if self._is_wrapped or self._computed else None
+        return self._binder.form(args, kwargs) if self.has_forms else None
 
     def with_form(self, form: CallForm) -> Shape:
         """Return the shape for one call."""
@@ -216,7 +221,7 @@ class Shape:
 
         A run passes `patched` for the arguments of its own function, whose sets are sorted.
         """
-        if tuple(recorded) == self._simple and not (self._is_wrapped or self._computed):
+        if tuple(recorded) == self._simple and not self.has_forms:
             args, is_run = [], patched is not None
             for name, record in recorded.items():
                 if (value := run_plan(record, self._reading[name])) is NotImplemented:

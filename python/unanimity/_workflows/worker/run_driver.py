@@ -345,8 +345,6 @@ class Driver:
         self, activation: Activation, run: Run, task: asyncio.Task[Any], error: BaseException | None
     ) -> None:
         forgotten, name = run.forgotten(), self.workflow.name
-        if error is None:
-            _check_awaited(forgotten)
         if error is not None:
             outcome: dict[str, Any] = {"error": record_of_failed_run(self, activation, run, error)}
             is_cancelled = run.cancelled_because is not None and isinstance(
@@ -355,6 +353,7 @@ class Driver:
             if is_cancelled or isinstance(error, DraftOutdated):
                 outcome["expected"] = True
         else:
+            _check_awaited(forgotten)
             try:
                 outcome = {"value": self.workflow.shape.record_result(task.result(), name)}
             except UnanimityError as problem:

@@ -183,6 +183,7 @@ class Workflows:
     def attach(self, coordinator: Coordinator) -> None:
         """Use the service's coordinator, which is about to start."""
         self.runs, self.tracing = coordinator.runs(), self.internals.tracing
+        self._is_in_memory = self.internals.journal_location() is None
 
     @cached_property
     def limits(self) -> tuple[int, int]:
@@ -406,7 +407,7 @@ class Workflows:
         driver = self.drivers.get(run_id)
         later = self._awaited.setdefault(run_id, []) if driver is None else []
         try:
-            if self.internals.journal_location() is None:
+            if self._is_in_memory:
                 ended = await self.mistakes.unless_found(run_id, service.wait_for(run_id, timeout))
             elif timeout is None and driver is not None:
                 ended = await self.call(coordinator.wait_for, run_id)
