@@ -34,6 +34,7 @@ _ELSEWHERE = {
         "self._coordinate(self._enlisted)",
         "enlisted.release(checks=True)",
         "self._locks.release()",
+        "self._roll_back()",
     },
 }
 # Awaits that may be interrupted: the coordination continues without its caller, and writes in a
@@ -46,6 +47,7 @@ _MAY_END = {
         "self._check_before_end()",
         "self._service.coordinate_transaction(self._request)",
     },
+    "_governance/drafts/recording.py": {"self._check_before_end()"},
     "_workflows/declarations/transactions.py": {"self._begin()"},
     # The withdrawal continues in the engine, and the requester's next request waits for it.
     "_backends/locks/native.py": {"asyncio.wait([done], timeout=_WITHDRAWAL_SECONDS)"},

@@ -15,6 +15,7 @@ from types import CoroutineType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ..._base.arguments import checked_text
+from ..._base.forks import cached_property
 from ..._base.module_names import keep_module_name
 from ..._engine import READ_LOCKS_KEY
 from ..._exceptions import InvalidUse, LockError, LockTimeout, TransactionError, UnanimityError
@@ -66,8 +67,6 @@ class Transaction:
         self._calls: list[CoroutineType[Any, Any, None]] = []
         # The task that is coordinating with an enlisted connection, until it has the result.
         self._coordinating_task: asyncio.Task[object] | None = None
-        # State that a participating `Memory` keeps until the block exits.
-        self._parts: dict[object, Any] = {}
         # The type includes Any because applications read it only after the block, once it is set.
         self.result: CoordinationResult | Any = None
 
@@ -75,6 +74,11 @@ class Transaction:
     def coordination_id(self) -> str:
         """The id of the transaction."""
         return self._request.coordination_id
+
+    @cached_property
+    def _parts(self) -> dict[object, Any]:
+        """State that a participating `Memory` keeps until the block exits."""
+        return {}
 
     def _note_call(self, call: CoroutineType[Any, Any, None], *_: object, **__: object) -> None:
         """Track a call that must be awaited, so that a missing `await` is detected on exit."""
@@ -264,37 +268,33 @@ class Transaction:
         trace: TracebackType | None,
     ) -> None:
         self._has_ended = True
-        if not self._calls:
-            return await self._end(kind)
         try:
-            if kind is None:
+            if kind is not None:
+                return await self._roll_back()
+            if self._calls:
                 try:
                     await self._check_before_end()
-                except BaseException as error:
-                    await self._end(type(error))
+                except BaseException:
+                    await self._roll_back()
                     raise
-            await self._end(kind)
+            if self._enlisted is not None:
+                await self._coordinate(self._enlisted)
+            elif self._request.operations or self._request.participating_stores:
+                self.result = await self._service.coordinate_transaction(self._request)
+                if not self.result.success:
+                    self.result.raise_for_state()
+            else:
+                # An empty transaction, such as a loop over no rows, succeeds without a record.
+                self.result = CoordinationResult(
+                    self.coordination_id, True, TransactionState.COMMITTED, None, 0, [], 0, 0
+                )
         finally:
             if self._locks is not None:
                 await self._locks.release()
 
-    async def _end(self, kind: type[BaseException] | None) -> None:
+    async def _roll_back(self) -> None:
         if self._enlisted is not None:
-            if kind is not None:
-                return await self._enlisted.leave()
-            return await self._coordinate(self._enlisted)
-        if kind is not None:
-            return
-        if not self._request.operations and not self._request.participating_stores:
-            # An empty transaction, such as a loop over no rows, succeeds without being journaled.
-            committed = TransactionState.COMMITTED
-            self.result = CoordinationResult(
-                self.coordination_id, True, committed, None, 0, [], 0, 0
-            )
-            return
-        self.result = await self._service.coordinate_transaction(self._request)
-        if not self.result.success:
-            self.result.raise_for_state()
+            await self._enlisted.leave()
 
     async def _coordinate(self, enlisted: EnlistedTransaction) -> None:
         """Run the transaction. Returns only once the connection is released, even if cancelled."""

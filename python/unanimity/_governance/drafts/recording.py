@@ -121,8 +121,11 @@ class DraftTransaction(Transaction):
                 self._keys[store, key] = {"point": value} if is_point else value_digest(value)
         return self._values.get((store, key))
 
-    async def _end(self, kind: type[BaseException] | None) -> None:
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         """Send nothing."""
+        self._has_ended = True
+        if kind is None:
+            await self._check_before_end()
 
     async def call(self, function: Callable[[Any], Any]) -> Any:
         """Call the function in the transaction's block."""
