@@ -9,7 +9,6 @@ import os
 import re
 from collections.abc import Iterable
 from contextlib import suppress
-from functools import lru_cache
 from itertools import islice
 from types import FrameType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
@@ -25,13 +24,12 @@ _WORD_MAX = 11
 _ATTRIBUTE_DEPTH = 2
 _OBJECTS_MAX = 50
 _PASSWORD = re.compile(r"://[^:/]*:([^/]*)@|password ?= ?(?:'([^']*)'|([^\s&]*))")
-_is_secret_variable = lru_cache(1_000)(is_secret_field)
 
 
 def secrets_of_process() -> set[str]:
     """Return the passwords of the stores, and the environment variables with secret names."""
     found = ["".join(it) for one in store_addresses.copy() for it in _PASSWORD.findall(one)]
-    variables = (os.environ.get(name, "") for name in os.environ if _is_secret_variable(name))
+    variables = (os.environ.get(name, "") for name in os.environ if is_secret_field(name))
     # `PWD` and `GOOGLE_APPLICATION_CREDENTIALS` are paths.
     found += [*map(unquote, found), *(it for it in variables if not os.path.lexists(it))]
     return _without_words(secrets_in_value({"secrets": dict(enumerate(found))}))
@@ -41,15 +39,19 @@ def secrets_in_frames(frames: Iterable[FrameType]) -> set[str]:
     """Return the strings in variables, fields and attributes whose names suggest a credential."""
     # The variables of a module are its globals, of which there may be many.
     found, stack = set(), [it for it in frames if it.f_code.co_name != "<module>"]
+    # Frames share most of their objects. Holding each one keeps its id unique.
+    searched: dict[int, tuple[object, dict[str, Any]]] = {}
     for frame in {*stack[:_OUTER_FRAMES], *stack[-_INNER_FRAMES:]}:
-        used = filter(_is_secret_variable, frame.f_code.co_names)
+        used = filter(is_secret_field, frame.f_code.co_names)
         variables = {**{it: frame.f_globals.get(it) for it in used}, **frame.f_locals}
         found |= secrets_in_value(variables, is_brief=True)
         level = [variables]
         for _ in range(_ATTRIBUTE_DEPTH):
             objects = (it for names in level for it in names.values() if _has_attributes(it))
-            level = [attributes_of(it) for it in islice(objects, _OBJECTS_MAX)]
-            found.update(*(secrets_in_value(it, is_brief=True) for it in level))
+            first = list(islice(objects, _OBJECTS_MAX))
+            searched |= {id(it): (it, attributes_of(it)) for it in first if id(it) not in searched}
+            level = [searched[id(it)][1] for it in first]
+    found.update(*(secrets_in_value(it, is_brief=True) for _, it in searched.values()))
     return _without_words(found)
 
 
