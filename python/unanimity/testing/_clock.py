@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from .._workflows.worker.service_workflows import Workflows
     from ..sync import CoordinationService as BlockingService
 
-# Steps run in real time while the clock is advanced. This is the interval for polling them.
-_POLL_SECONDS = 0.002
+# Steps run in real time while the clock is advanced. Each poll visits all runs, so polls slow down.
+_POLL_SECONDS, _POLL_SECONDS_MAX = 0.002, 0.02
 
 
 @overload
@@ -71,8 +71,10 @@ async def _skip_time(service: CoordinationService, seconds: float) -> None:
 
 async def _next_due(workflows: Workflows) -> int | None:
     """Wait until every run is waiting, and return when the first is due."""
+    pause = _POLL_SECONDS
     while True:
         is_idle, due = await workflows.call(workflows.runs.at_rest)
         if is_idle and (due is None or due > workflows.runs.time()):
             return cast("int | None", due)
-        await asyncio.sleep(_POLL_SECONDS)
+        await asyncio.sleep(pause)
+        pause = min(pause * 1.2, _POLL_SECONDS_MAX)

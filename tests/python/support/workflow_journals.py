@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -18,6 +17,9 @@ from unanimity._workflows.worker.service_workflows import SETTINGS
 from waiting import until
 
 NewService = Callable[..., CoordinationService]
+
+on_one_journal = pytest.mark.parametrize("on_journal", ["file"], indirect=True)
+"""For a rule above the journal, whose kinds of records another test stores in every journal."""
 
 
 @pytest.fixture(params=["file", "postgres", pytest.param("cluster", marks=pytest.mark.long)])
@@ -67,8 +69,12 @@ async def until_suspended(service: CoordinationService, *ids: str) -> None:
 async def next_due(service: CoordinationService) -> float | None:
     """Return when the next timer or attempt is due, once every run of the service is waiting."""
     await service._ready()
-    while True:
+    due = None
+
+    async def is_at_rest() -> bool:
+        nonlocal due
         is_idle, due = await service._workflows.call(service._workflows.runs.at_rest)
-        if is_idle:
-            return None if due is None else due / 1e6
-        await asyncio.sleep(0.002)
+        return is_idle
+
+    await until(is_at_rest, "all runs wait")
+    return None if due is None else due / 1e6
