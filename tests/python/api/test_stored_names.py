@@ -30,8 +30,15 @@ FILES = ("journal", "rows")
 CALLS = []
 
 LOOKUP = """
-import json, pickle, sys
-for module, names in json.load(sys.stdin):
+import gc, json, os, pickle, sys
+gc.disable()
+# Both orders share these slow imports, and each imports the package itself.
+import langchain_core.tracers.context, langgraph.func, langgraph.graph
+modules = json.load(sys.stdin)
+if os.fork():
+    assert os.wait()[1] == 0
+    modules.reverse()
+for module, names in modules:
     for name in names.split():
         found = pickle.loads(f"c{module}\\n{name}\\n.".encode())
         assert found.__module__ == module, (found, module)
@@ -39,6 +46,7 @@ for module, names in json.load(sys.stdin):
 files = [it.__file__ for it in {*sys.modules.values()} if "unanimity" in it.__name__
          and getattr(it, "__file__", None)]
 assert len(files) == len({*files}), "a module was loaded twice"
+os._exit(0)
 """
 
 
@@ -78,9 +86,8 @@ async def service(tmp_path):
         yield service
 
 
-@pytest.mark.parametrize("order", [1, -1])
-def test_every_released_class_keeps_its_module(order):
-    names = [*json.loads((SAMPLES / "private-names.json").read_text()).items()][::order]
+def test_every_released_class_keeps_its_module_in_both_orders_of_imports():
+    names = [*json.loads((SAMPLES / "private-names.json").read_text()).items()]
     subprocess.run([sys.executable, "-c", LOOKUP], input=json.dumps(names), text=True, check=True)
 
 

@@ -104,6 +104,8 @@ def test_consecutive_rotations_cover_every_case(monkeypatch, count):
 _HOST = r"(?:\b(?:\d{1,3}\.){3}\d{1,3}|\blocalhost(?=:)|\[[\da-f:]+\])"
 _FIXED_PORT = re.compile(rf"""{_HOST}(?::| port=|"(?:\.to_owned\(\))?, (?:port=)?"?)[1-9]""")
 _OTHER_NETWORK = re.compile(r"(?<![\d.])(?!127\.|0\.0\.0\.0)(?:\d{1,3}\.){3}\d{1,3}:\{")
+# Much faster than the two above, and matches wherever they do.
+_ANY_HOST = re.compile(r'\.\d+\.\d+\.\d|localhost:|\[[\da-f:]+\](?::\d| port=|")')
 # These files only parse or print their addresses, or replace them in a page before it runs.
 _NEVER_CONNECTED = {
     *("test_config.py", "test_config_cli.py", "test_config_sources.py", "test_metrics_server.py"),
@@ -118,7 +120,7 @@ def test_no_test_names_a_fixed_port_or_another_network():
     found = [
         f"{file.relative_to(ROOT)}: {match[0]}"
         for file in files
-        if file.name not in _NEVER_CONNECTED
+        if file.name not in _NEVER_CONNECTED and _ANY_HOST.search(file.read_text())
         for pattern in (_FIXED_PORT, _OTHER_NETWORK)
         for match in pattern.finditer(file.read_text())
     ]

@@ -44,7 +44,7 @@ def told(**changes: Any) -> CoordinationRecord:
 def test_text_has_nothing_that_moves_or_turns_a_terminal(kind: str) -> None:
     for name, view in shown_of(TEXTS[kind]).items():
         text = view.to_text()
-        bad = {c for c in text if c != "\n" and plain(c) != c}
+        bad = {c for c in set(text) if c != "\n" and plain(c) != c}
         assert bad == set(), name
         assert all(len(line) < 60_000 for line in text.splitlines()), name
 

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import forked
 from suite import ROOT
 from unanimity import CoordinationConfig
 from unanimity._config.keys import TABLE, Key
@@ -24,7 +25,7 @@ FIRST, WRONG = re.findall(r"```yaml\n(.*?)```", TEXT, re.S)
 def run(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     # Ignore settings from the environment.
     environment = {k: v for k, v in os.environ.items() if not k.startswith("UNANIMITY_")}
-    return subprocess.run(
+    return forked.run(
         [sys.executable, "-W", "error", *arguments],
         capture_output=True,
         text=True,

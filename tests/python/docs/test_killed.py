@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 
+import forked
 from suite import ROOT
 
 PICTURE = ROOT / "docs" / "learn" / "killed.svg"
 
 
 def run(*command: str) -> str:
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, *command], capture_output=True, text=True, cwd=ROOT, timeout=120
     )
     assert (done.returncode, done.stderr) == (0, "")

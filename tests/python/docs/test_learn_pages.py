@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-import subprocess
 import sys
 from pathlib import Path
 
+import forked
 from operating.page_programs import programs_of, run_program
 from suite import ROOT
 from unanimity import CoordinationType
@@ -24,7 +24,7 @@ def test_every_program_of_the_first_transaction_prints_what_is_shown(tmp_path: P
         assert (done.returncode, done.stderr, done.stdout) == (0, "", shown)
     for command in re.findall(r"^unanimity (.*)$", FIRST, re.MULTILINE):
         run = [sys.executable, "-m", "unanimity", *command.split()]
-        told = subprocess.run(run, capture_output=True, text=True, cwd=tmp_path, timeout=120)
+        told = forked.run(run, capture_output=True, text=True, cwd=tmp_path, timeout=120)
         assert (told.returncode, told.stderr) == (0, "")
         assert "order-1" in told.stdout
 

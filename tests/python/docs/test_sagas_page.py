@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 from xml.etree import ElementTree
 
+import forked
 from suite import ROOT
 from unanimity import Saga
 
@@ -22,7 +22,7 @@ def test_every_method_of_a_saga_is_on_it() -> None:
 
 def test_the_trip_booking_example_keeps_all_of_a_trip_or_nothing_of_it(tmp_path: Path) -> None:
     for letters in ("['bob: seat 1, room 101']", "[]"):
-        done = subprocess.run(
+        done = forked.run(
             [
                 *(sys.executable, "-W", "error"),
                 str(ROOT / "examples" / "trip_booking.py"),

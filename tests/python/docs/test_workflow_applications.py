@@ -7,7 +7,6 @@ import asyncio
 import json
 import os
 import sqlite3
-import subprocess
 import sys
 from collections import Counter
 from contextlib import closing
@@ -15,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 from unanimity import CoordinationService
 from waiting import eventually, until
 
@@ -68,7 +68,7 @@ class Program:
         self.path = path
         search = os.pathsep.join(filter(None, [str(EXAMPLES), os.environ.get("PYTHONPATH")]))
         with path.open("w") as output:
-            self.process = subprocess.Popen(
+            self.process = forked.Popen(
                 [sys.executable, *arguments],
                 cwd=path.parent,
                 env={**os.environ, "PYTHONPATH": search},

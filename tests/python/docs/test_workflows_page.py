@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import inspect
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+import forked
 from operating.page_programs import programs_of, run_program
 from suite import ROOT
 from unanimity import durable
@@ -53,7 +53,7 @@ def test_every_function_and_every_option_of_a_step_is_on_it() -> None:
 
 def test_the_agent_resumes_after_a_kill(tmp_path: Path) -> None:
     example = ROOT / "examples" / "agent_workflow.py"
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-W", "error", str(example), str(tmp_path)],
         capture_output=True,
         text=True,

@@ -13,6 +13,7 @@ from random import Random
 
 import pytest
 
+import forked
 from oracles import canary
 from oracles.canary import (
     MARKER,
@@ -190,18 +191,10 @@ async def survives(arguments, person: Person, point: str) -> bool:
         "UNANIMITY_CRASH_AT": point,
         "PYTHONPATH": python_path(Path(canary.__file__).parent),
     }
-    process = await asyncio.create_subprocess_exec(
-        *(
-            sys.executable,
-            canary.__file__,
-            folder,
-            journal,
-            person.subject,
-            "y" * person.has_memory,
-        ),
-        env=os.environ | environment,
-    )
-    assert await process.wait() in (0, -signal.SIGKILL)
+    command = [sys.executable, canary.__file__, folder, journal, person.subject]
+    command.append("y" * person.has_memory)
+    process = await asyncio.to_thread(forked.run, command, env=os.environ | environment)
+    assert process.returncode in (0, -signal.SIGKILL)
     return process.returncode == 0
 
 

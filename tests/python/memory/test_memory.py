@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import json
 import sqlite3
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
@@ -17,6 +16,7 @@ from uuid import UUID
 
 import pytest
 
+import forked
 import suite
 from operating.page_programs import programs_of, run_program
 from oracles.memory_filters import check_filters
@@ -264,8 +264,8 @@ def test_revisions_of_one_fact_are_serialized(tmp_path: Path) -> None:
             await memory.revise("1", metadata=lambda old: {"count": old["count"] + 1})
             await storing
             command = (sys.executable, "-c", REVISER, str(tmp_path))
-            children = [await asyncio.create_subprocess_exec(*command) for _ in range(2)]
-            assert [await child.wait() for child in children] == [0, 0]
+            children = [forked.Popen(command) for _ in range(2)]
+            assert [await asyncio.to_thread(child.wait) for child in children] == [0, 0]
             assert await memory.get("1") == Fact("1", "." * 16, {"count": 16})
             [near] = await memory.recall([16, 1])
             assert near.score == pytest.approx(1)
@@ -529,7 +529,7 @@ def test_the_page_prints_what_it_shows(tmp_path: Path) -> None:
 
 
 def test_the_example_tells_its_story() -> None:
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-W", "error", EXAMPLE], capture_output=True, text=True, timeout=120
     )
     assert (done.returncode, done.stderr) == (0, "")

@@ -171,9 +171,14 @@ async def test_one_long_or_zero_vector_among_normalized_ones_keeps_its_rank(memo
         ),
     ],
 )
-async def test_many_unnormalized_embeddings_are_ranked_by_similarity(kind, tmp_path, random):
+async def test_many_unnormalized_embeddings_are_ranked_by_similarity(
+    kind, tmp_path, random, monkeypatch
+):
+    most = suite.sized(gate=30, long=RESULTS_MAX)
+    for module in ("search.ranking", "storage.vectors"):
+        monkeypatch.setattr(f"unanimity._memory.{module}.RESULTS_MAX", most)
     rows, vectors = SqliteStore(tmp_path / "rows.db"), make_store(kind, "vectors", tmp_path, None)
-    angles = {f"{number}": 0.1 + number * 0.005 for number in range(400)}
+    angles = {f"{number}": 0.1 + number * 0.005 for number in range(most * 4 // 3)}
     async with Memory(rows, vectors, journal="memory:") as memory:
         async with memory.service.transaction() as tx:
             for id, angle in angles.items():
@@ -181,7 +186,7 @@ async def test_many_unnormalized_embeddings_are_ranked_by_similarity(kind, tmp_p
                 vector = [length * cos(angle), length * sin(angle)]
                 await memory.remember(id, id, vector, {"kind": "a"}, tx=tx)
         for where in ({}, {"kind": "a"}):
-            found = await pages(partial(memory.recall, [1, 0], where=where), 210)
+            found = await pages(partial(memory.recall, [1, 0], where=where), most * 7 // 10)
             assert ids(found) == list(angles)
             assert None not in [it.score for it in found]
             assert ids(await memory.recall([1, 0], where=where, limit=5)) == ids(found[:5])

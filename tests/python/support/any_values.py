@@ -135,11 +135,13 @@ def is_same(one: Any, other: Any) -> bool:
 
 _ZONES = st.none() | st.timezones() | st.just(datetime.timezone.utc) | st.just(_HOURS_TWO)
 _DATETIMES = st.datetimes(timezones=_ZONES)
+# The default alphabet, which Hypothesis would find by encoding every character.
+_CHARACTERS = st.characters(exclude_categories=["Cs"])
 _HASHABLE = (
     st.none()
     | st.booleans()
     | st.integers()
-    | st.text()
+    | st.text(_CHARACTERS)
     | st.binary()
     | _DATETIMES
     | _DATETIMES.map(lambda at: at.replace(fold=1))
@@ -167,7 +169,7 @@ _LEAVES = _HASHABLE | st.floats() | st.decimals() | _ARRAYS | _SCALARS | _EXAMPL
 
 
 def _nested(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
-    keys = st.text(max_size=5) | st.sampled_from(["$bytes", "$map", "date", "$result"])
+    keys = st.text(_CHARACTERS, max_size=5) | st.sampled_from(["$bytes", "$map", "date", "$result"])
     return (
         st.lists(inner, max_size=4)
         | st.lists(inner, max_size=4).map(tuple)

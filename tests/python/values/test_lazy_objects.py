@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import os
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -23,6 +22,7 @@ from sqlalchemy.orm import (
     relationship,
 )
 
+import forked
 from unanimity import InvalidRequest, durable
 from unanimity._engine import values_from_json, values_to_json
 from unanimity._values.recording import WORKFLOWS
@@ -162,5 +162,5 @@ def test_an_error_may_refer_to_itself() -> None:
 def test_the_models_and_errors_of_django() -> None:
     # Django's settings are global.
     program = Path(__file__).parents[1] / "support" / "programs/django_values.py"
-    done = subprocess.run([sys.executable, program], capture_output=True, text=True, timeout=120)
+    done = forked.run([sys.executable, program], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr

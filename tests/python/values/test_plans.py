@@ -11,6 +11,7 @@ import tracemalloc
 from collections import UserDict
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
+from functools import cache
 from typing import Annotated, Any, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -25,7 +26,7 @@ from oracles.generated_values import Generator, fingerprint
 from suite import budgeted, seed, sized
 from unanimity import CoordinationService, InvalidRequest, MemoryStore, register_type
 from unanimity._engine import run_plan, values_from_json, values_to_json
-from unanimity._values import decode, encode, recording, tags
+from unanimity._values import decode, encode, names, reader, recording, tags
 from unanimity._values.limits import check_limits, stored_parts
 from unanimity._values.plans import plan_of
 from unanimity._values.recording import EVENTS, SAGAS, WORKFLOWS
@@ -139,6 +140,14 @@ def outcome(codec, value, hint, later_hint):
     return found
 
 
+@pytest.fixture
+def one_search_for_each_class(monkeypatch):
+    """Each wrong annotation would visit all classes of all frameworks that the suite has loaded."""
+    search = cache(names.subclasses_named)
+    monkeypatch.setattr(reader, "subclasses_named", lambda name, bases: search(name, tuple(bases)))
+
+
+@pytest.mark.usefixtures("one_search_for_each_class")
 @pytest.mark.parametrize("codec", [WORKFLOWS, SAGAS, EVENTS], ids=["workflows", "sagas", "events"])
 def test_a_plan_changes_no_result(codec, monkeypatch):
     for case in cases(seed()):
@@ -194,6 +203,7 @@ def test_the_bindings_reject_the_uuids_that_python_rejects():
             assert values_from_json(stored) == expected
 
 
+@pytest.mark.usefixtures("one_search_for_each_class")
 def test_the_bindings_convert_records_as_python_does(monkeypatch):
     class Unknown(tags.Tagged, dict):
         """The bindings leave this class to `encode`."""

@@ -6,7 +6,6 @@ import asyncio
 import http.client
 import socket
 import ssl
-import subprocess
 import sys
 import threading
 from contextlib import suppress
@@ -19,6 +18,7 @@ import httpx
 import pytest
 import requests
 
+import forked
 from programs import workflow_crashing
 from programs.workflow_crashing import Alerts
 from unanimity import ConfigError, CoordinationService, durable, sync
@@ -346,6 +346,6 @@ def test_a_call_that_kills_its_process_is_parked_and_its_neighbor_finishes(
     kind: str, tmp_path: Path
 ) -> None:
     command = [sys.executable, workflow_crashing.__file__, "journal.db", kind]
-    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240)
+    ended = forked.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240)
     assert ended.stdout.endswith(f"deaths: {CRASHES_MAX}\ncompleted\n"), ended.stderr
     assert "died 5 times" in ended.stdout and "resize" not in ended.stdout

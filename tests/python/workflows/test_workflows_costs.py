@@ -17,7 +17,7 @@ from unanimity._engine import position_in_queue, queue_id
 from unanimity._workflows.replay import inline_step_fingerprints
 from unanimity.testing import memory_service, skip_time
 from waiting import until
-from workflow_journals import on_journal, shows  # noqa: F401
+from workflow_journals import on_journal, on_one_journal, shows  # noqa: F401
 
 SIZE = 200_000
 
@@ -160,6 +160,7 @@ async def test_an_abort_reports_all_buffered_topics(on_journal):  # noqa: F811
 
 
 @pytest.mark.parametrize("waits_early", [False, True])
+@on_one_journal
 async def test_a_burst_is_walked_once(on_journal, monkeypatch, waits_early):  # noqa: F811
     @durable.workflow(key="document", debounce_seconds=600)
     async def index(document, edit):

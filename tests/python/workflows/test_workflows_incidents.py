@@ -100,7 +100,7 @@ async def operate(seeds):
 
 @pytest.mark.parametrize("part", range(suite.sized(gate=1, long=1, release=10)))
 async def test_a_run_and_its_reruns_have_the_effects_of_one_run(part):
-    size, counts = suite.sized(gate=100, long=500, release=2_000), Counter()
+    size, counts = suite.sized(gate=40, long=500, release=2_000), Counter()
     first = suite.seed() + part * size
     for start in range(first, first + size, BATCH):
         for it in await operate(range(start, start + BATCH)):

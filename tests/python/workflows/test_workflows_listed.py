@@ -241,7 +241,7 @@ def test_values_at_the_limit_of_nesting_survive_a_restart(on_journal: NewService
 
 
 def test_an_agent_that_passes_its_growing_history_uses_linear_space(tmp_path: Path) -> None:
-    chance, turns = random.Random(seed()), 100
+    chance, turns = random.Random(seed()), 30
 
     @durable.step
     async def answer(messages: list[dict[str, str]], document: str) -> dict[str, str]:

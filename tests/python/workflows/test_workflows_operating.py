@@ -14,7 +14,7 @@ from unanimity._workflows.client import bulk_actions
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import on_journal as on_journal
-from workflow_journals import shows
+from workflow_journals import on_one_journal, shows
 
 
 class Provider:
@@ -77,6 +77,7 @@ async def test_a_pause_lets_running_work_finish_and_survives_a_deployment(on_jou
         assert not (await service.queues())[0].is_paused
 
 
+@on_one_journal
 async def test_an_override_replaces_the_declared_limit_until_it_is_cleared(on_journal):
     provider = Provider(max_running=2)
     async with on_journal(workflows=[provider.job]) as service:

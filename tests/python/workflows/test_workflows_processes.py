@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import suite
 import workflow_shop
 from clusters.raft_cluster import RaftCluster
@@ -71,7 +72,7 @@ def test_another_process_resumes_after_a_kill(
             return results
 
     for _ in range(3):
-        with subprocess.Popen(
+        with forked.Popen(
             [sys.executable, str(SHOP), journal], stdout=subprocess.PIPE, text=True
         ) as process:
             assert process.stdout is not None
@@ -79,7 +80,7 @@ def test_another_process_resumes_after_a_kill(
                 process.stdout.readline()
             else:
                 with pytest.raises(subprocess.TimeoutExpired):
-                    process.wait(chance.uniform(0.3, 1))
+                    process.wait(chance.uniform(0, 0.5))
             process.kill()
     refused, *others = asyncio.run(asyncio.wait_for(finish(), 60))
     assert isinstance(refused, ValueError)

@@ -1,7 +1,6 @@
 """Four real processes share a queue, a schedule and a stream, and are killed in turn."""
 
 import random
-import subprocess
 import sys
 from contextlib import aclosing
 from datetime import datetime
@@ -9,6 +8,7 @@ from itertools import pairwise
 
 import pytest
 
+import forked
 import suite
 from programs import queue_worker
 from programs.queue_worker import NAMES
@@ -27,7 +27,7 @@ async def test_kills_break_no_limit_and_lose_nothing(kind, tmp_path, postgres):
 
     def start(name):
         command = [sys.executable, queue_worker.__file__, journal, name, str(count)]
-        return subprocess.Popen(command, cwd=tmp_path)
+        return forked.Popen(command, cwd=tmp_path)
 
     def kill(name):
         workers[name].kill()

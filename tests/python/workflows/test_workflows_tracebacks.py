@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import pickle
-import subprocess
 import sys
 import traceback
 from pathlib import Path
 
 import pytest
 
+import forked
 import unanimity
 from unanimity import CoordinationService, Permanent, SqliteStore, durable, sync
 from unanimity.testing import memory_service
 from waiting import until
-from workflow_journals import NewService, on_journal, short_backoff  # noqa: F401
+from workflow_journals import NewService, on_journal, on_one_journal, short_backoff  # noqa: F401
 
 PASSWORD = "hunter" + "2-correct-horse"
 
@@ -99,6 +99,7 @@ def with_traceback(caplog) -> list[logging.LogRecord]:
     return [it for it in caplog.records if it.exc_info]
 
 
+@on_one_journal
 async def test_each_failure_leads_to_its_line(on_journal: NewService, caplog) -> None:  # noqa: F811
     caplog.set_level(logging.INFO)
     async with on_journal(workflows=[ship, plain_child]) as service:
@@ -288,7 +289,10 @@ def test_the_blocking_api_and_the_command_show_values_and_no_secret(tmp_path: Pa
     assert found.steps[0].arguments == {"settings": {"echo": "***"}}
     assert found.steps[0].result == {"user": "ann", "access_token": "***"}
     command = [sys.executable, "-m", "unanimity", "show", "a", "--journal", str(journal)]
-    shown = [subprocess.check_output(command + it, text=True) for it in ([], ["--json"])]
+    shown = [
+        forked.run(command + it, capture_output=True, text=True, check=True).stdout
+        for it in ([], ["--json"])
+    ]
     for text in (*shown, found.to_text(), found.to_json(), found.to_html()):
         assert "in log_in" in text and "access_token" in text and "api_key" in text
         assert PASSWORD[1:] not in text and PASSWORD[::-1] not in text

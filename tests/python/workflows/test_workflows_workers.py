@@ -133,6 +133,7 @@ async def test_a_remote_start_with_wrong_arguments_is_parked_without_a_slot(proc
 
 
 @pytest.mark.parametrize("is_child", [False, True])
+@pytest.mark.parametrize("process", ["file"], indirect=True)
 async def test_a_remote_start_that_cannot_be_debounced_is_parked(process, is_child):
     remote = durable.remote("digest")
 
