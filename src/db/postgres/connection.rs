@@ -31,8 +31,10 @@ const SETTINGS: &str = "SET default_transaction_isolation = 'read committed'; \
      SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ( \
      'idle_in_transaction_session_timeout', 'idle_session_timeout', 'transaction_timeout')";
 
+/// A disabled plan type inflates the estimated cost, which would otherwise start parallel workers.
 const FORCE_INDEXES: &str = "; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; \
-     SET enable_hashjoin = off; SET enable_mergejoin = off; SET enable_bitmapscan = off";
+     SET enable_hashjoin = off; SET enable_mergejoin = off; SET enable_bitmapscan = off; \
+     SET max_parallel_workers_per_gather = 0";
 
 /// The options of a connection.
 #[derive(Clone, Copy, Debug)]
