@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from boundary.programs import start
+from boundary.programs import start_forked
 from servers.event_bus_backends import (
     PATIENCE,
     RABBITMQ,
@@ -151,7 +151,7 @@ def test_two_processes_share_a_group_and_one_that_is_killed_loses_nothing(
         with contextlib.ExitStack() as stack:
             workers = []
             for path in paths:
-                worker = stack.enter_context(start(source, path.parent))
+                worker = stack.enter_context(start_forked(source, path.parent))
                 assert worker.stdout is not None
                 assert (await asyncio.to_thread(worker.stdout.readline)).strip() == "ready"
                 workers.append(worker)

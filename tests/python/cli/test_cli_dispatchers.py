@@ -7,12 +7,12 @@ import logging
 import re
 import runpy
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+import forked
 from operating.cli_process import run, run_json
 from operating.console_client import Outline, console
 from servers.server_places import free_port
@@ -131,7 +131,7 @@ async def test_queues_and_schedules_are_never_reported_as_open_work(
         journal = postgres.dsn(postgres.create_database())
     if ending == "kill":
         program = [sys.executable, str(SUPPORT / "workflow_features.py"), journal]
-        killed = await asyncio.to_thread(subprocess.run, program, check=False)
+        killed = await asyncio.to_thread(forked.run, program, check=False)
         assert killed.returncode == -signal.SIGKILL
     else:
         async with new_service(journal) as service:

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from boundary.programs import start
+from boundary.programs import start_forked
 from ledger import Ledger, request
 from operating.cli_journals import write_story
 from servers.postgres_cluster import PostgresCluster
@@ -27,6 +27,7 @@ from unanimity._operate.control import client
 from unanimity.cli import doctor_file, main
 from unanimity.stores import FileStore, PostgresStore, SqliteStore
 from unanimity.testing import faults
+from waiting import wait_until_stopped
 
 Findings = list[dict[str, str]]
 
@@ -112,11 +113,11 @@ def test_a_stopped_process_is_reported(
 
     asyncio.run(main())
     """
-    with start(source, healthy.parent) as process:
+    with start_forked(source, healthy.parent) as process:
         assert process.stdout is not None and process.stdout.readline() == "ready\n"
         assert of(told("--journal", str(healthy))[1], "processes") == []
         os.kill(process.pid, signal.SIGSTOP)
-        os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)
+        wait_until_stopped(process.pid)
         monkeypatch.setattr(client, "_QUICK_RESPONSE_SECONDS", 0.1)
         [(severity, what)] = of(told("--journal", str(healthy))[1], "processes")
         assert severity == "warning" and f"process {process.pid} on this machine" in what

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 from operating.cli_journals import PROGRAM, environment, run, write_story
 from unanimity.cli.output import print_json, say
 from waiting import is_readable
@@ -41,7 +42,7 @@ class Terminal:
         self._own, other = pty.openpty()
         fcntl.ioctl(other, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
         self.text = ""
-        self.process = subprocess.Popen(
+        self.process = forked.Popen(
             [*PROGRAM, *arguments],
             stdin=other,
             stdout=other,
@@ -130,7 +131,7 @@ def test_an_old_encoding_shows_what_it_can_and_json_stays_whole(journal: str) ->
     def ask(*arguments: str) -> str:
         # Use a separate process, because the encoding is chosen at startup.
         command = [*PROGRAM, *arguments, "--journal", journal]
-        done = subprocess.run(command, capture_output=True, text=True, env=environment(**old))
+        done = forked.run(command, capture_output=True, text=True, env=environment(**old))
         assert done.stderr == ""
         return done.stdout
 
@@ -227,7 +228,7 @@ def test_a_closed_pipe_causes_no_traceback(arguments: list[str], journal: str) -
     reading, writing = os.pipe()
     # Close the reader before any output.
     os.close(reading)
-    done = subprocess.Popen(
+    done = forked.Popen(
         [*PROGRAM, *arguments, "--journal", journal],
         stdout=writing,
         stderr=subprocess.PIPE,

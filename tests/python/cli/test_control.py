@@ -10,7 +10,6 @@ import os
 import re
 import signal
 import stat
-import subprocess
 import sys
 import urllib.error
 import urllib.request
@@ -21,6 +20,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from faulty.small_disk import SmallDisk, small_disk
 from ledger import Ledger, request
 from operating.cli_journals import run_forked
@@ -464,7 +464,7 @@ def test_the_socket_of_a_killed_process_is_ignored_and_removed(tmp_path: Path, t
         "asyncio.run(main())\n"
     )
     journal = tmp_path / "journal.db"
-    killed = subprocess.run([sys.executable, "-c", script, str(journal)], timeout=60)
+    killed = forked.run([sys.executable, "-c", script, str(journal)], timeout=60)
     assert killed.returncode == -signal.SIGKILL
     (left,) = sockets(tmp_path)
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from clusters.raft_cluster import CALM, SECRET, RaftCluster
 from operating.cli_journals import run_forked
 from servers.server_places import closed_address, free_ports, wildcard_address
@@ -177,7 +178,7 @@ def test_a_node_says_that_it_listens_and_closes_when_it_is_reported(
     tmp_path: Path, number: signal.Signals
 ) -> None:
     path, port = _file(tmp_path)
-    with subprocess.Popen(
+    with forked.Popen(
         [*UNANIMITY, "node", str(path)],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -217,7 +218,7 @@ class Machine:
     def __enter__(self) -> Machine:
         command = [*UNANIMITY, "node", str(self._file)]
         with self._log.open("ab") as log:
-            self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)
+            self.process = forked.Popen(command, stdout=subprocess.PIPE, stderr=log)
         assert self.process.stdout is not None
         _, told = self.process.stdout.readline(), self.process.stdout.readline()
         self.url = told.decode().split()[-1]

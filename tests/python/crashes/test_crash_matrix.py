@@ -20,8 +20,8 @@ from typing import Any
 
 import pytest
 
+from crash.armed import run_armed
 from crash.heir import BEHIND
-from crash.nursery import Nursery
 from crash.points import CASES, Case, describe
 from crash.world import STORES, World
 from servers.mariadb_server import MariaDbServer
@@ -35,7 +35,7 @@ AT_ONCE = 3
 TRANSACTIONS = 2000
 
 
-def kill(nursery: Nursery, case: Case, world: World) -> list[str]:
+def kill(case: Case, world: World) -> list[str]:
     """Run one or two processes until they are killed, and return any problems."""
     armed = f"{case.point}#{case.count}"
     work = [*world.arguments(), case.refuser, "2", str(TRANSACTIONS)]
@@ -44,17 +44,17 @@ def kill(nursery: Nursery, case: Case, world: World) -> list[str]:
         points = [("child", work, armed)]
     more = {"UNANIMITY_TEST_LONG_IDS": "1"} if case.has_long_ids else {}
     for module, arguments, point in points:
-        ended = nursery.run_armed(module, arguments, point, **more)
+        ended = run_armed(module, arguments, point, **more)
         if ended.returncode != -signal.SIGKILL:
             return [f"{point} was not reached: {ended.returncode}, {ended.stderr[-2000:]}"]
     return []
 
 
-def troubles(nursery: Nursery, case: Case, world: World) -> list[str]:
+def troubles(case: Case, world: World) -> list[str]:
     """Kill, recover, and return the violated invariants."""
-    if wrong := kill(nursery, case, world):
+    if wrong := kill(case, world):
         return wrong
-    ended = nursery.run_armed("heir", world.arguments())
+    ended = run_armed("heir", world.arguments())
     if ended.returncode != 0:
         return [f"recovery failed: {ended.returncode}, {ended.stderr[-2000:]}"]
     return list(judge(case, world, json.loads(ended.stdout)))
@@ -131,11 +131,11 @@ def results(
             world = World(folder, server.dsn(own), tables[number], case.index, level)
             world.make()
             try:
-                return troubles(nursery, case, world)
+                return troubles(case, world)
             except subprocess.TimeoutExpired as error:
                 return [f"it hangs: {error.stderr!r}"]
 
-        with Nursery() as nursery, ThreadPoolExecutor(AT_ONCE) as pool:
+        with ThreadPoolExecutor(AT_ONCE) as pool:
             found = dict(zip(TRIED, pool.map(one, range(len(TRIED))), strict=True))
         assert {*server.prepared(), *mariadb.prepared()} <= before
         yield found

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from crash.nursery import Nursery
 from crash.points import CASES, Case
 from crash.world import World
 from servers.postgres_cluster import PostgresCluster
@@ -43,13 +42,13 @@ def results(
         world = World(Path(place) / str(number), postgres.dsn(database), "facts", case.index, level)
         world.make()
         try:
-            return troubles(nursery, case, world)
+            return troubles(case, world)
         except subprocess.TimeoutExpired as error:
             return [f"it hangs: {error.stderr!r}"]
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("UNANIMITY_TEST_JOURNAL", "postgres")
-        with Nursery() as nursery, ThreadPoolExecutor(AT_ONCE) as pool:
+        with ThreadPoolExecutor(AT_ONCE) as pool:
             return dict(zip(CHOSEN, pool.map(one, range(len(CHOSEN))), strict=True))
 
 

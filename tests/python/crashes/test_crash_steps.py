@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from crash.nursery import Nursery
+from crash.armed import run_armed
 from crash.step_points import CASES, StepCase, describe
 from crash.step_world import PLACES, StepWorld, repeated
 from servers.mariadb_server import MariaDbServer
@@ -35,7 +35,7 @@ LANES = 2
 COORDINATIONS = 2000
 
 
-def kill(nursery: Nursery, case: StepCase, world: StepWorld) -> list[str]:
+def kill(case: StepCase, world: StepWorld) -> list[str]:
     """Run one or two processes until they are killed, and return any problems."""
     armed = f"{case.point}#{case.count}"
     refuses = "refuses" if case.path == "undone" else "agrees"
@@ -44,17 +44,17 @@ def kill(nursery: Nursery, case: StepCase, world: StepWorld) -> list[str]:
     if not case.first:
         points = [("step_child", work, armed)]
     for module, arguments, point in points:
-        ended = nursery.run_armed(module, arguments, point)
+        ended = run_armed(module, arguments, point)
         if ended.returncode != -signal.SIGKILL:
             return [f"{point} was not reached: {ended.returncode}, {ended.stderr[-2000:]}"]
     return []
 
 
-def troubles(nursery: Nursery, case: StepCase, world: StepWorld) -> list[str]:
+def troubles(case: StepCase, world: StepWorld) -> list[str]:
     """Kill, recover, and return the violated invariants."""
-    if wrong := kill(nursery, case, world):
+    if wrong := kill(case, world):
         return wrong
-    ended = nursery.run_armed("step_heir", world.arguments())
+    ended = run_armed("step_heir", world.arguments())
     if ended.returncode != 0:
         return [f"recovery failed: {ended.returncode}, {ended.stderr[-2000:]}"]
     return list(judge(case, world, json.loads(ended.stdout)))
@@ -122,14 +122,11 @@ def results(
             world = StepWorld(Path(place) / str(number), dsn, tables[number], case.kind)
             world.make()
             try:
-                return troubles(nursery, case, world)
+                return troubles(case, world)
             except subprocess.TimeoutExpired as error:
                 return [f"it hangs: {error.stderr!r}"]
 
-        with (
-            Nursery() as nursery,
-            ThreadPoolExecutor(AT_ONCE) as pool,
-        ):
+        with ThreadPoolExecutor(AT_ONCE) as pool:
             yield dict(zip(TRIED, pool.map(one, range(len(TRIED))), strict=True))
 
 

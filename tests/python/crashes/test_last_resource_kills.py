@@ -13,7 +13,6 @@ import signal
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Iterator
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
@@ -21,8 +20,9 @@ from typing import Any
 import psycopg
 import pytest
 
+import forked
+from crash.armed import run_armed
 from crash.last_child import COUNT
-from crash.nursery import Nursery
 from faulty.postgres_proxy import PostgresProxy
 from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
@@ -94,12 +94,6 @@ def table_in(server: PostgresCluster) -> str:
     return server.database_with("CREATE TABLE t (n INT PRIMARY KEY)")
 
 
-@pytest.fixture(scope="module")
-def nursery() -> Iterator[Nursery]:
-    with Nursery() as nursery:
-        yield nursery
-
-
 def kill_at_commit(proxy: PostgresProxy, mode: str, role: str, folder: Path, place: str) -> None:
     """Run `crash.last_child`, and kill it when its first deciding commit reaches the proxy."""
     environment = {**os.environ, "PYTHONPATH": str(SUPPORT)}
@@ -108,20 +102,20 @@ def kill_at_commit(proxy: PostgresProxy, mode: str, role: str, folder: Path, pla
     started: Future[subprocess.Popen[bytes]] = Future()
     proxy.on_decision = lambda: started.result(BOUND).kill()
     proxy.mode = mode
-    process = subprocess.Popen(command, env=environment, cwd=SUPPORT)
+    process = forked.Popen(command, env=environment, cwd=SUPPORT)
     started.set_result(process)
     assert process.wait(BOUND) == -signal.SIGKILL
 
 
-def die(nursery: Nursery, role: str, folder: Path, place: str, armed: str) -> None:
+def die(role: str, folder: Path, place: str, armed: str) -> None:
     """Run a process that must be killed at the given crash point."""
-    ended = nursery.run_armed("last_child", [role, str(folder), place], armed)
+    ended = run_armed("last_child", [role, str(folder), place], armed)
     assert ended.returncode == -signal.SIGKILL, f"{armed} was not reached: {ended.stderr[-2000:]}"
 
 
-def recover(nursery: Nursery, folder: Path, place: str) -> dict[str, Any]:
+def recover(folder: Path, place: str) -> dict[str, Any]:
     """Recover in a new process, check atomicity, and return its report."""
-    ended = nursery.run_armed("last_child", ["heir", str(folder), place])
+    ended = run_armed("last_child", ["heir", str(folder), place])
     assert ended.returncode == 0, ended.stderr[-2000:]
     found: dict[str, Any] = json.loads(ended.stdout)
     assert found["left"] == [] and found["fresh"] == "committed", found
@@ -145,61 +139,57 @@ def check(folder: Path, rows: list[int], states: dict[str, str]) -> None:
 
 @pytest.mark.sampled(every=11)
 @pytest.mark.parametrize("point", FORWARD)
-def test_killed_around_the_deciding_commit(
-    point: str, place: str, nursery: Nursery, tmp_path: Path
-) -> None:
-    die(nursery, "work", tmp_path, place, f"{point}#3")
-    found = recover(nursery, tmp_path, place)
+def test_killed_around_the_deciding_commit(point: str, place: str, tmp_path: Path) -> None:
+    die("work", tmp_path, place, f"{point}#3")
+    found = recover(tmp_path, place)
     later = FORWARD.index(point) >= FORWARD.index("store_decided:rows")
     assert (2 in found["rows"]) == later
 
 
 @pytest.mark.sampled(every=10)
 @pytest.mark.parametrize(("first", "second"), TWICE)
-def test_killed_again_during_recovery(
-    first: str, second: str, place: str, nursery: Nursery, tmp_path: Path
-) -> None:
-    die(nursery, "work", tmp_path, place, f"{first}#3")
-    die(nursery, "heir", tmp_path, place, second)
-    found = recover(nursery, tmp_path, place)
+def test_killed_again_during_recovery(first: str, second: str, place: str, tmp_path: Path) -> None:
+    die("work", tmp_path, place, f"{first}#3")
+    die("heir", tmp_path, place, second)
+    found = recover(tmp_path, place)
     assert (2 in found["rows"]) == (first == "store_decided:rows")
 
 
 @pytest.mark.sampled(every=7)
 @pytest.mark.parametrize("point", [point for point in FORWARD if "store_deci" not in point])
 def test_killed_around_the_commit_of_an_enlisted_connection(
-    point: str, unprepared: PostgresCluster, nursery: Nursery, tmp_path: Path
+    point: str, unprepared: PostgresCluster, tmp_path: Path
 ) -> None:
     dsn = table_in(unprepared)
-    die(nursery, "enlist", tmp_path, dsn, f"{point}#3")
-    found = recover(nursery, tmp_path, dsn)
+    die("enlist", tmp_path, dsn, f"{point}#3")
+    found = recover(tmp_path, dsn)
     later = FORWARD.index(point) >= FORWARD.index("store_decided:rows")
     assert (2 in found["rows"]) == later
 
 
 @pytest.mark.parametrize("mode", ["lose_answer", "lose_commit"])
 def test_killed_while_the_commit_of_an_enlisted_connection_is_on_its_way(
-    mode: str, unprepared: PostgresCluster, nursery: Nursery, tmp_path: Path
+    mode: str, unprepared: PostgresCluster, tmp_path: Path
 ) -> None:
     dsn = table_in(unprepared)
     with PostgresProxy(unprepared.port) as proxy:
         proxy.decides = lambda data: b"COMMIT;" in data and b"INSERT" not in data
         through = dsn.replace(f":{unprepared.port}", f":{proxy.port}")
         kill_at_commit(proxy, mode, "enlist", tmp_path, through)
-        found = recover(nursery, tmp_path, dsn)
+        found = recover(tmp_path, dsn)
         assert found["rows"] == ([0, 1000] if mode == "lose_answer" else [1000])
 
 
 @pytest.mark.parametrize("mode", ["lose_answer", "lose_commit", "hold"])
 def test_killed_while_the_commit_is_on_its_way(
-    mode: str, unprepared: PostgresCluster, nursery: Nursery, tmp_path: Path
+    mode: str, unprepared: PostgresCluster, tmp_path: Path
 ) -> None:
     dsn = table_in(unprepared)
     with PostgresProxy(unprepared.port) as proxy:
         through = dsn.replace(f":{unprepared.port}", f":{proxy.port}")
         assert through != dsn
         kill_at_commit(proxy, mode, "work", tmp_path, through)
-        found = recover(nursery, tmp_path, dsn)
+        found = recover(tmp_path, dsn)
         assert len(found["rows"]) <= COUNT
         answer = proxy.send_held()
         assert mode != "hold" or b"unanimity_decisions" in answer, "it was not refused by the key"

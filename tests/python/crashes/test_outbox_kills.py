@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from boundary.programs import line_of, start
+from boundary.programs import line_of, start_forked
 from servers.outbox_databases import NAMES, OutboxDatabase, make_database
 from suite import sized
 from waiting import eventually
@@ -102,7 +102,7 @@ def test_each_row_is_done_once_and_in_the_order_of_its_key_whatever_is_killed(
 ) -> None:
     source, written = SERVER.format(outbox=database.source("people")), 0
     for _ in range(sized(gate=2, long=4)):
-        with start(source, tmp_path) as process:
+        with start_forked(source, tmp_path) as process:
             line_of(process, "serves")
             database.run(*map(insert, range(written, written + ROWS)), each=True)
             written += ROWS
@@ -110,7 +110,7 @@ def test_each_row_is_done_once_and_in_the_order_of_its_key_whatever_is_killed(
             eventually(has_done(effects, written - ROWS // 2), "half of the rows are done")
             process.kill()
             process.wait()
-    with start(source, tmp_path):
+    with start_forked(source, tmp_path):
         eventually(lambda: database.left() == 0, "the outbox is empty")
         eventually(has_done(effects, written), "all is done")
     rows = done(effects)
@@ -123,10 +123,10 @@ def test_two_processes_that_serve_one_outbox_do_each_row_once_though_they_are_ki
     database: OutboxDatabase, effects: sqlite3.Connection, tmp_path: Path
 ) -> None:
     source, written = SERVER.format(outbox=database.source("people")), 0
-    with start(source, tmp_path) as survivor:
+    with start_forked(source, tmp_path) as survivor:
         line_of(survivor, "serves")
         for _ in range(sized(gate=1, long=3)):
-            with start(source, tmp_path) as process:
+            with start_forked(source, tmp_path) as process:
                 line_of(process, "serves")
                 database.run(*map(insert, range(written, written + ROWS)))
                 written += ROWS
@@ -144,7 +144,7 @@ def test_a_request_is_done_exactly_if_the_killed_program_had_committed_it(
 ) -> None:
     database.run("CREATE TABLE orders (number INT)")
     count = "SELECT count(*) FROM orders"
-    with start(SERVER.format(outbox=database.source("people")), tmp_path) as server:
+    with start_forked(SERVER.format(outbox=database.source("people")), tmp_path) as server:
         line_of(server, "serves")
         for turn in range(sized(gate=1, long=3)):
             first, before = turn * 100_000, database.query(count)[0][0]
@@ -159,7 +159,7 @@ def test_a_request_is_done_exactly_if_the_killed_program_had_committed_it(
             def has_written(before: int = before) -> bool:
                 return bool(database.query(count)[0][0] > before + 20)
 
-            with start(source, tmp_path) as writer:
+            with start_forked(source, tmp_path) as writer:
                 eventually(has_written, "the program has written")
                 writer.kill()
                 writer.wait()

@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import suite
 from crash.world import World
 from servers.postgres_cluster import PostgresCluster
@@ -32,7 +33,7 @@ class Process:
     """A `crash.twin`, driven by commands."""
 
     def __init__(self, world: World) -> None:
-        self.process = subprocess.Popen(
+        self.process = forked.Popen(
             [sys.executable, "-m", "crash.twin", *world.arguments()],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

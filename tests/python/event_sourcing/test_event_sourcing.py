@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import subprocess
 import sys
 from collections.abc import Callable
 from datetime import datetime, timezone
@@ -13,6 +12,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from clusters.cluster_service import ClusterService
 from operating.page_programs import programs_of, run_program
 from servers.postgres_cluster import PostgresCluster
@@ -497,7 +497,7 @@ def test_the_programs_of_the_page_run_and_print_what_is_shown(tmp_path: Path) ->
 def test_the_account_example_prevents_overdrafts(tmp_path: Path) -> None:
     example = ROOT / "examples" / "event_account.py"
     for number in (1, 2):
-        done = subprocess.run(
+        done = forked.run(
             [sys.executable, "-W", "error", str(example), str(tmp_path / "w")],
             capture_output=True,
             text=True,

@@ -10,12 +10,12 @@ import asyncio
 import itertools
 import os
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+import forked
 from clusters.cluster_service import ClusterService
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_port
@@ -115,7 +115,7 @@ def test_after_a_kill_every_event_is_applied_in_order_and_nothing_told_is_lost(
         "PYTHONPATH": python_path(Path(__file__).parent),
     }
     command = [sys.executable, "-c", CHILD, str(tmp_path), journal]
-    done = subprocess.run(command, env=environment, capture_output=True, timeout=120)
+    done = forked.run(command, env=environment, capture_output=True, timeout=120)
     assert done.returncode == -signal.SIGKILL, (point, done.stderr.decode())
     notes = Notes(tmp_path / "applied")
     before = notes.positions()

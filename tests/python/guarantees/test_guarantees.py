@@ -12,16 +12,17 @@ import json
 import os
 import signal
 import socket
+import sys
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
 import pytest
 
+import forked
 from programs.guarantee_work import KINDS
 from servers.server_places import free_ports
-from suite import ROOT, SUPPORT
+from suite import ROOT
 from unanimity import CoordinationType, RaftConsensusService
-from unanimity.testing._fork_server import ForkServer
 from waiting import PATIENCE, until
 
 PAGE = ROOT / "docs" / "reference" / "guarantees.md"
@@ -52,8 +53,8 @@ class Process:
 class World:
     """The processes of one cell, and their log."""
 
-    def __init__(self, forks, folder, journal, kind, style):
-        self.forks, self.folder, self.journal = forks, folder, journal
+    def __init__(self, folder, journal, kind, style):
+        self.folder, self.journal = folder, journal
         self.title, self.kind, self.style = kind, KINDS[kind], style
         self.processes = []
         (folder / "log").touch()
@@ -64,8 +65,8 @@ class World:
             (self.folder / "shared").touch()
         ours, theirs = socket.socketpair()
         with theirs:
-            program = [str(SUPPORT / "programs/guarantee_work.py"), settings]
-            child = self.forks.start(program, stdin=theirs.fileno(), folder=self.folder)
+            program = [sys.executable, "-m", "programs.guarantee_work", settings]
+            child = forked.Popen(program, stdin=theirs, cwd=self.folder)
         self.processes.append(Process(child, *await asyncio.open_connection(sock=ours)))
         return self.processes[-1]
 
@@ -283,16 +284,6 @@ def _cases():
                 yield pytest.param(kind, style, title, cell, marks=marks, id=id)
 
 
-@pytest.fixture(scope="session")
-def forks():
-    preloaded = (
-        "unanimity._workflows.worker.service_workflows",
-        "unanimity._operate.control.stuck",
-    )
-    with ForkServer("programs.guarantee_work", *preloaded) as server:
-        yield server
-
-
 @pytest.fixture(
     params=["file", *(pytest.param(it, marks=pytest.mark.long) for it in ("postgres", "cluster"))]
 )
@@ -313,8 +304,8 @@ async def journal(request, tmp_path):
 
 
 @pytest.mark.parametrize(("kind", "style", "title", "cell"), list(_cases()))
-async def test_the_guarantee_holds(forks, tmp_path, journal, kind, style, title, cell):
-    world = World(forks, tmp_path, journal, kind, style)
+async def test_the_guarantee_holds(tmp_path, journal, kind, style, title, cell):
+    world = World(tmp_path, journal, kind, style)
     try:
         await EVENTS[title](world, **cell.arguments)
         for process in world.processes:

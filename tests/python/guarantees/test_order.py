@@ -4,13 +4,15 @@ import asyncio
 import json
 import random
 import socket
+import sys
 from contextlib import AsyncExitStack
 
 import pytest
 
+import forked
 from servers.outbox_databases import NAMES, make_database
 from servers.server_places import free_ports
-from suite import SUPPORT, seed, sized
+from suite import seed, sized
 from unanimity import (
     CoordinationService,
     CoordinationType,
@@ -18,7 +20,6 @@ from unanimity import (
     Permanent,
     RaftConsensusService,
 )
-from unanimity.testing._fork_server import ForkServer
 from waiting import PATIENCE, until
 
 KINDS = ("eventual", "projection", "handler", *(f"outbox-{it}" for it in NAMES))
@@ -32,12 +33,6 @@ CASES = [
     or kind in ("eventual", "projection", "outbox-postgres")
     or (kind, journal) == ("handler", "postgres")
 ]
-
-
-@pytest.fixture(scope="module")
-def forks():
-    with ForkServer("programs.order_work") as server:
-        yield server
 
 
 @pytest.fixture
@@ -69,22 +64,18 @@ def put(key, value, store="target"):
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("kind", "journal"), CASES, indirect=["journal"])
-async def test_three_processes_end_with_the_last_committed_values(
-    forks, request, tmp_path, kind, journal
-):
+async def test_three_processes_end_with_the_last_committed_values(request, tmp_path, kind, journal):
     chance, processes, committed = random.Random(seed()), {}, {}
     database = make_database(kind[7:], request, tmp_path) if "outbox" in kind else None
-    outbox = database and [type(database).__name__, database.place]
+    outbox = database and [database.kind.__name__, database.place]
     (tmp_path / "applied").touch()
 
     async def start(name):
         ours, theirs = socket.socketpair()
         with theirs:
-            program = [
-                str(SUPPORT / "programs/order_work.py"),
-                json.dumps([kind, journal, name, outbox]),
-            ]
-            child = forks.start(program, stdin=theirs.fileno(), folder=tmp_path)
+            settings = json.dumps([kind, journal, name, outbox])
+            program = [sys.executable, "-m", "programs.order_work", settings]
+            child = forked.Popen(program, stdin=theirs, cwd=tmp_path)
         processes[name] = child, *await asyncio.open_connection(sock=ours)
 
     async def send(name, changes):

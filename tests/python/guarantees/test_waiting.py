@@ -53,7 +53,12 @@ def failing_over(request):
         server.query(name, f"CREATE USER {user}; GRANT ALL ON {name}.* TO {user}")
         store = MySqlStore(server.url(name).replace("root", name))
         connect = partial(
-            pymysql.connect, host="127.0.0.1", port=server.port, user=name, database=name
+            pymysql.connect,
+            host="127.0.0.1",
+            port=server.port,
+            user=name,
+            database=name,
+            ssl_disabled=True,
         )
     else:
         store, connect = PostgresStore(server.dsn(name)), partial(psycopg.connect, server.dsn(name))
@@ -161,6 +166,7 @@ async def main():
         while await service.schedules():
             if "stalled_waits 1" in await asyncio.to_thread(metrics.render):
                 break
+            await asyncio.sleep(0.05)
         await (await service.start_workflow(tidy)).result(timeout=30)
         for _ in range(2):
             schedule = await service.schedule(tidy, id="often", every_seconds=3600)

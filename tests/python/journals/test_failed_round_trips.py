@@ -2,13 +2,13 @@
 
 import asyncio
 import contextlib
-import subprocess
 import sys
 from collections import Counter
 from functools import partial
 
 import pytest
 
+import forked
 import suite
 from faulty.wire_faults import WireFaults
 from oracles.counted_requests import (
@@ -196,7 +196,7 @@ async def test_a_queued_run_takes_effect_once_and_frees_its_slots(faults, failin
 @pytest.mark.sampled(every=4)
 def test_a_request_takes_effect_once_if_the_journal_file_cannot_grow(kind, tmp_path):
     program = suite.SUPPORT / "programs/failed_writes_program.py"
-    subprocess.run([sys.executable, program, kind, tmp_path / "journal.db"], check=True)
+    forked.run([sys.executable, program, kind, tmp_path / "journal.db"], check=True)
 
 
 @pytest.mark.parametrize("mode", ["prepared", "last resource", "saga"])

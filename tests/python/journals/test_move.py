@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from operating.cli_journals import run
 from programs.move_worker import MOVED, service_on, words_in
 from servers.postgres_cluster import PostgresCluster
@@ -265,7 +266,7 @@ class Load:
     def _start(self, name: str, journal: str) -> subprocess.Popen[bytes]:
         program = [sys.executable, str(_WORKER), journal, self._rows, str(self.folder), name]
         with (self.folder / f"{name}.log").open("ab") as log:
-            return subprocess.Popen(program, stdout=log, stderr=log)
+            return forked.Popen(program, stdout=log, stderr=log)
 
     def wait_for_more(self, count: int = MORE) -> None:
         """Wait until each worker has finished `count` more transactions."""
@@ -280,7 +281,7 @@ class Load:
         """Move the journal while the workers run, and return the command's exit code."""
         program = [sys.executable, "-m", "unanimity", "move", self._old, *self.place.arguments]
         with (self.folder / "move.log").open("ab") as log:
-            moving = subprocess.Popen(
+            moving = forked.Popen(
                 program, env={**os.environ, **environment}, stdout=log, stderr=log
             )
         # On a busy machine, the workers have written much by the time the copy begins.

@@ -2,8 +2,8 @@
 
 import asyncio
 import contextlib
+import os
 import signal
-import subprocess
 import sys
 from urllib.parse import quote
 
@@ -11,6 +11,7 @@ import psycopg
 import pytest
 from redis import Redis
 
+import forked
 from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     CoordinationService,
@@ -129,7 +130,7 @@ async def test_work_is_finished_only_in_the_store_that_it_began_with(
         async with service_of(name) as service, service.transaction() as tx:
             tx.add("rows", "execute", statement="CREATE TABLE notes (text)")
     program = [sys.executable, "-c", KILLED, journal, tmp_path / "ann", kind]
-    killed = subprocess.run(program, env={"UNANIMITY_CRASH_AT": point}, check=False)
+    killed = forked.run(program, env={**os.environ, "UNANIMITY_CRASH_AT": point}, check=False)
     assert killed.returncode == -signal.SIGKILL
     async with service_of("bob") as bob, service_of("ann") as ann:
         assert (await ann.wait_for("write", 60)).success

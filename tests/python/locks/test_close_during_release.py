@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from boundary.programs import PATIENCE, line_of, run, start
+from boundary.programs import PATIENCE, line_of, run, start_forked
 
 SERVER = """
 async def main():
@@ -35,7 +35,7 @@ os.kill(int(os.environ["SERVER"]), signal.SIGCONT)
 
 
 def test_nothing_is_logged_and_the_lock_becomes_free(tmp_path):
-    with start(SERVER, tmp_path) as server:
+    with start_forked(SERVER, tmp_path) as server:
         line_of(server, "serving")
         assert run(CLIENT, tmp_path, SERVER=str(server.pid)) == (0, "", "")
         line_of(server, "locked again")

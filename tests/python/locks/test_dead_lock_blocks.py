@@ -1,11 +1,13 @@
 """A block's lock covers its transactions and sagas even after its process has died."""
 
 import asyncio
+import os
 import signal
 import sys
 
 import pytest
 
+import forked
 from unanimity import CoordinationService, FileStore, LockTimeout, Participant, Permanent, Saga
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="platform: it needs SIGKILL")
@@ -49,8 +51,9 @@ async def test_the_next_block_waits_for_recovery(
     async with CoordinationService({}, journal=journal) as survivor:
         point = "before_ask:execute:pay" if kind == "saga" else "before_ask:commit:files"
         words = [sys.executable, "-c", PROGRAM, journal, tmp_path / "files", kind, mode]
-        process = await asyncio.create_subprocess_exec("env", f"UNANIMITY_CRASH_AT={point}", *words)
-        assert await process.wait() == -signal.SIGKILL
+        armed = {**os.environ, "UNANIMITY_CRASH_AT": point}
+        ended = await asyncio.to_thread(forked.run, words, env=armed)
+        assert ended.returncode == -signal.SIGKILL
         async with survivor._manager().lock("customer-ann", "exclusive", "until-released"):
             pass
         with pytest.raises(LockTimeout, match="unfinished"):

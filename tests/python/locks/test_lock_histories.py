@@ -4,12 +4,12 @@ import itertools
 import json
 import random
 import signal
-import subprocess
 import sys
 import time
 
 import pytest
 
+import forked
 import suite
 from servers.lock_backends import fresh, lock_ensemble, lock_server
 from servers.server_places import free_ports
@@ -42,7 +42,7 @@ def test_a_history_with_faults_has_no_overlap_and_leaves_no_lock(kind, request, 
         words = [f"{seed}-{next(lives)}", tmp_path / "j.db", component, json.dumps(options[slot])]
         with history.open("a") as out, log.open("a") as errors:
             program = [sys.executable, suite.SUPPORT / "programs/lock_history_worker.py"]
-            workers[slot] = subprocess.Popen([*program, *words], stdout=out, stderr=errors)
+            workers[slot] = forked.Popen([*program, *words], stdout=out, stderr=errors)
 
     def all_say(what):
         assert all(it.poll() is None for it in workers.values()), log.read_text()

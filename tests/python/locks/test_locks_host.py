@@ -1,14 +1,13 @@
 """The locks of a file journal, when their server dies while others hold or await locks."""
 
 import asyncio
-import os
 import signal
 
 import pytest
 
-from boundary.programs import line_of, start
+from boundary.programs import line_of, start_forked
 from unanimity import CoordinationService, LockError
-from waiting import until
+from waiting import until, wait_until_stopped
 
 HOLDER = """
 from pathlib import Path
@@ -32,9 +31,9 @@ asyncio.run(main())
 
 @pytest.mark.long
 async def test_a_frozen_process_keeps_its_lock_when_the_server_is_killed(tmp_path):
-    with start(HOLDER, tmp_path / "server") as server:
+    with start_forked(HOLDER, tmp_path / "server") as server:
         line_of(server, "held")
-        with start(HOLDER, tmp_path / "frozen") as frozen:
+        with start_forked(HOLDER, tmp_path / "frozen") as frozen:
             line_of(frozen, "held")
             frozen.send_signal(signal.SIGSTOP)
             server.kill()
@@ -50,7 +49,7 @@ async def test_a_frozen_process_keeps_its_lock_when_the_server_is_killed(tmp_pat
 
 
 async def test_a_cancelled_request_does_not_reach_the_next_server(tmp_path):
-    with start(HOLDER, tmp_path / "server") as server:
+    with start_forked(HOLDER, tmp_path / "server") as server:
         line_of(server, "held")
         async with (
             CoordinationService({}, journal=tmp_path / "journal.db") as service,
@@ -64,7 +63,7 @@ async def test_a_cancelled_request_does_not_reach_the_next_server(tmp_path):
             waiting = asyncio.create_task(locks.acquire_lock("job", "exclusive", "other", 300))
             await until(is_queued)
             server.send_signal(signal.SIGSTOP)
-            os.waitpid(server.pid, os.WUNTRACED)
+            wait_until_stopped(server.pid)
             waiting.cancel()
             await asyncio.wait([waiting])
             server.kill()

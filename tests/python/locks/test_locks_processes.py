@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from boundary.programs import line_of, start
+from boundary.programs import line_of, start_forked
 from ledger import request as make_request
 from servers.lock_backends import fresh, lock_ensemble, lock_server
 from suite import python_path, sized
@@ -32,6 +32,7 @@ from unanimity import (
     ZooKeeperLockManager,
 )
 from unanimity.stores import FileStore, SqliteStore
+from waiting import wait_until_stopped
 
 SHARED_KINDS = ["postgres", "zookeeper"]
 DEADLOCK_SECONDS = 30.0
@@ -95,7 +96,7 @@ def test_of_three_processes_in_a_ring_one_is_told_and_the_others_get_their_locks
         for number, me in enumerate(people):
             mine = (me, names[number], names[(number + 1) % 3])
             source = RING.replace("NAMES", repr(mine)).replace("MANAGER", made)
-            processes.append(stack.enter_context(start(source, tmp_path / str(number))))
+            processes.append(stack.enter_context(start_forked(source, tmp_path / str(number))))
         ends = [json.loads(line_of(process, "[")) for process in processes]
         assert [process.wait(60) for process in processes] == [0, 0, 0]
     victims = [end for end in ends if not end[1]]
@@ -211,19 +212,6 @@ async def value_of(kind: str, store: Any) -> str:
     return str(await store.get_text("value"))
 
 
-def wait_until_stopped(process: subprocess.Popen[str]) -> None:
-    """Wait until the process has stopped itself. Fail if it exits instead."""
-    until = time.monotonic() + 90
-    pid, status = 0, 0
-    while pid == 0:
-        if time.monotonic() > until:
-            process.kill()
-            pytest.fail(f"it neither stops nor ends:\n{process.communicate()[1]}")
-        time.sleep(0.01)
-        pid, status = os.waitpid(process.pid, os.WUNTRACED | os.WNOHANG)
-    assert os.WIFSTOPPED(status), f"it ended with {status}:\n{process.communicate()[1]}"
-
-
 @dataclass(frozen=True)
 class Sleep:
     """A case: the lock manager, the store, the number of rounds, and the consistency level."""
@@ -264,7 +252,7 @@ async def meet(
     """Write while the other process is paused beyond its session, and return its reports."""
     said = []
     for number in range(case.rounds):
-        await asyncio.to_thread(wait_until_stopped, sleeper)
+        await asyncio.to_thread(wait_until_stopped, sleeper.pid)
         stopped = time.monotonic()
         if case.level == "strong":
             said.append(await wait_for_sleeper(case, sleeper, store, service, number))
@@ -300,7 +288,7 @@ def let_sleep(case: Sleep, request: pytest.FixtureRequest, folder: Path) -> list
         ):
             if case.store == "rows":
                 await make_table(service)
-            with start(
+            with start_forked(
                 case.source(made), folder / "sleeper", PYTHONPATH=python_path(Path(__file__).parent)
             ) as sleeper:
                 return await meet(case, sleeper, store, service)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import unanimity.sync
 from servers.lock_backends import until
 from unanimity import (
@@ -226,7 +226,7 @@ def test_what_was_read_under_a_lock_stays_true_when_the_process_is_killed(
         async with make_service(stores, journal=tmp_path / "j.db") as service:
             async with service.transaction() as tx:
                 tx.on(rows).execute("CREATE TABLE stock AS SELECT 10 AS n")
-            dying = subprocess.Popen(
+            dying = forked.Popen(
                 [sys.executable, "-c", DIES], cwd=tmp_path, stdin=-1, stdout=-1, text=True
             )
             assert dying.stdin is not None and dying.stdout is not None

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from deadlines import EXPIRING
 from ledger import Ledger, request
 from operating.alert_recorder import PATIENCE, Heard, fail
@@ -341,7 +342,7 @@ loop.close()
 def test_an_unwritable_journal_alert_fires_and_resolves(tmp_path: Path) -> None:
     script = SUPPORT / "crash" / "scripts" / "full_disk_alert.py"
     command = [sys.executable, "-W", "error", str(script), str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    done = forked.run(command, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     told = done.stdout.splitlines()
     assert told == ["high: Journal cannot be written", "info: Resolved: Journal cannot be written"]

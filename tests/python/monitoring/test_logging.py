@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from ledger import Ledger, request
 from suite import SUPPORT
 from unanimity import CommitResult, CoordinationRequest, CoordinationService
@@ -64,7 +64,7 @@ asyncio.run(main())
 
 def test_warnings_and_alerts_are_printed_until_logging_is_configured(tmp_path: Path) -> None:
     source = f"import sys; sys.path.insert(0, {str(SUPPORT)!r})\n{PROGRAM}"
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-W", "error", "-c", source],
         capture_output=True,
         text=True,

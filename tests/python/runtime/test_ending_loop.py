@@ -1,10 +1,11 @@
 """A program that leaves its event loop neither fails, repeats nor strands the steps that remain."""
 
-import subprocess
 import sys
 from itertools import product
 
 import pytest
+
+import forked
 
 _PROGRAM = """
 import asyncio, os, sys, threading
@@ -84,5 +85,5 @@ os._exit(0)
 def test_the_next_service_finishes_a_step_that_was_in_a_thread(tmp_path, kind, ending):
     (program := tmp_path / "program.py").write_text(_PROGRAM)
     command = [sys.executable, program, kind, ending, tmp_path / "journal.db"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    done = forked.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.stdout == "committed False\n", done.stderr

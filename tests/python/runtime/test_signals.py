@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from boundary.programs import DEVELOPMENT, line_of, run, start
+from boundary.programs import DEVELOPMENT, line_of, run, run_forked, start
 from suite import sized
 
 PATIENCE = 60.0
@@ -57,7 +57,7 @@ def test_ctrl_c_behaves_as_in_plain_asyncio_and_recovery_finishes(
     assert output.split() == ["cancelled", "interrupted"]
     assert complaints.rstrip().endswith("KeyboardInterrupt")
     assert "never" not in complaints and "Warning" not in complaints, complaints
-    code, output, complaints = run(RECOVERY, tmp_path)
+    code, output, complaints = run_forked(RECOVERY, tmp_path)
     end = "aborted" if where == "prepare" else "committed"
     assert (code, output, complaints) == (0, f"a {end}\nb {end}\n", "")
 
@@ -147,7 +147,7 @@ def test_a_sigterm_without_a_handler_kills_and_recovery_finishes(tmp_path: Path)
         process.send_signal(signal.SIGTERM)
         _, complaints = process.communicate(timeout=PATIENCE)
     assert (process.returncode, complaints) == (-signal.SIGTERM, "")
-    assert run(RECOVERY, tmp_path) == (0, "a committed\nb committed\n", "")
+    assert run_forked(RECOVERY, tmp_path) == (0, "a committed\nb committed\n", "")
 
 
 def test_the_first_sigterm_closes_by_the_programs_handler_and_the_second_kills(
@@ -190,7 +190,7 @@ def test_the_first_sigterm_closes_by_the_programs_handler_and_the_second_kills(
         process.send_signal(signal.SIGTERM)
         _, complaints = process.communicate(timeout=PATIENCE)
     assert (process.returncode, complaints) == (-signal.SIGTERM, "")
-    code, output, complaints = run(RECOVERY, tmp_path / "second")
+    code, output, complaints = run_forked(RECOVERY, tmp_path / "second")
     # The other one may not have been decided when the process was killed.
     assert (code, complaints) == (0, "") and output.startswith("a "), output
     assert set(output.split()[1::2]) in ({"committed"}, {"committed", "aborted"})

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from boundary.programs import run
+from boundary.programs import run, run_forked
 from ledger import Ledger, request
 from unanimity import CommitResult, CoordinationService
 from waiting import until
@@ -97,7 +97,7 @@ def test_a_panic_where_an_answer_comes_in_breaks_no_runner(tmp_path: Path) -> No
 
 
 def test_nothing_is_logged_without_an_armed_failpoint(tmp_path: Path) -> None:
-    code, output, complaints = run(TELL, tmp_path)
+    code, output, complaints = run_forked(TELL, tmp_path)
     assert (code, output, complaints) == (0, "committed\n" * 3, "")
 
 

@@ -21,6 +21,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from suite import ROOT
 from unanimity import (
     CoordinationRequest,
@@ -35,7 +36,6 @@ from unanimity import (
     Permanent,
 )
 from unanimity.stores import MemoryStore
-from unanimity.testing._fork_server import ForkedProcess, shared
 
 EXAMPLE = ROOT / "examples" / "order_choreography.py"
 NAMES = ("payment", "stock", "parcel")
@@ -50,14 +50,14 @@ def example() -> ModuleType:
     return module
 
 
-def start(name: str, folder: Path, armed: str = "") -> ForkedProcess:
+def start(name: str, folder: Path, armed: str = "") -> subprocess.Popen[bytes]:
     """Start one of the example's processes, and wait until it is ready."""
     environment = {**os.environ, "UNANIMITY_CRASH_AT": armed}
     if not armed:
         del environment["UNANIMITY_CRASH_AT"]
     reader, writer = os.pipe()
     arguments = [str(EXAMPLE), str(folder), name]
-    process = shared().start(arguments, stdout=writer, environment=environment)
+    process = forked.Popen([sys.executable, *arguments], stdout=writer, env=environment)
     os.close(writer)
     with os.fdopen(reader) as output:
         assert output.readline() == "ready\n"
@@ -65,7 +65,7 @@ def start(name: str, folder: Path, armed: str = "") -> ForkedProcess:
 
 
 @contextmanager
-def hosts(folder: Path, armed: dict[str, str]) -> Iterator[dict[str, ForkedProcess]]:
+def hosts(folder: Path, armed: dict[str, str]) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
     """Run the three processes for the duration of the block. `armed` has their crash points."""
     processes = {name: start(name, folder, armed.get(name, "")) for name in NAMES}
     try:
@@ -83,7 +83,7 @@ def lines(folder: Path, name: str) -> list[list[str]]:
 
 @pytest.mark.long
 def test_the_example_tells_its_story(tmp_path: Path) -> None:
-    ran = subprocess.run(
+    ran = forked.run(
         [sys.executable, str(EXAMPLE), str(tmp_path)],
         capture_output=True,
         text=True,
@@ -184,7 +184,8 @@ asyncio.run(main())
 
     environment = {**os.environ, "UNANIMITY_CRASH_AT": "after_record:begin"}
     (tmp_path / "begin.py").write_text(script)
-    began = shared().run([str(tmp_path / "begin.py")], environment=environment, timeout=60)
+    command = [sys.executable, tmp_path / "begin.py"]
+    began = forked.run(command, env=environment, capture_output=True, text=True, timeout=60)
     assert began.returncode == -signal.SIGKILL
     with hosts(tmp_path, {}):
         asyncio.run(hear())
@@ -296,7 +297,7 @@ asyncio.run(main())
             result = await service.coordinate_transaction(request)
             assert result.outcome is Outcome.COMMITTED, result
 
-    processes = [subprocess.Popen([*command, name], **pipes) for name in ("a", "b")]
+    processes = [forked.Popen([*command, name], **pipes) for name in ("a", "b")]
     try:
         for process in processes:
             assert process.stdout is not None and process.stdout.readline() == "ready\n"

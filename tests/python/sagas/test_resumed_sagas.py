@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+import forked
 from servers.postgres_cluster import PostgresCluster
 from suite import python_path
 from unanimity import CoordinationService, OperationRequest, Outcome, Participant, Saga
@@ -61,9 +61,7 @@ def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
         journal = postgres.dsn(postgres.create_database())
     script = "import sys, asyncio, test_resumed_sagas as t; asyncio.run(t.die(sys.argv[1]))"
     command = [sys.executable, "-c", script, journal, "dies"]
-    ended = subprocess.run(
-        command, env=os.environ | {"PYTHONPATH": python_path(Path(__file__).parent)}
-    )
+    ended = forked.run(command, env=os.environ | {"PYTHONPATH": python_path(Path(__file__).parent)})
     assert ended.returncode == -signal.SIGKILL
     return journal
 

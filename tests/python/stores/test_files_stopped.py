@@ -15,9 +15,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import forked
 from suite import sized
 from unanimity import CoordinationService, TransactionAborted
 from unanimity.stores import FileStore
+from waiting import wait_until_stopped
 
 CHANGE = """
 import asyncio, json, sys
@@ -72,14 +74,13 @@ class Stopped:
         stage, _, count = point.partition("#")
         set_ = {"UNANIMITY_STOP_AT": f"{stage}:files#{count or 1}"}
         command = [sys.executable, "-c", CHANGE, str(self.root), str(folder), kind]
-        self.process = subprocess.Popen(
+        self.process = forked.Popen(
             command, env=os.environ | set_, stdout=subprocess.PIPE, text=True
         )
 
     async def wait(self) -> None:
         """Wait until it has stopped itself."""
-        _, status = await asyncio.to_thread(os.waitpid, self.process.pid, os.WUNTRACED)
-        assert os.WIFSTOPPED(status), f"it ended: {status}"
+        await asyncio.to_thread(wait_until_stopped, self.process.pid)
 
     async def go_on(self) -> list[str]:
         """Resume the process, and wait for its result."""

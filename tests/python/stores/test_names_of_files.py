@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 from unanimity import CoordinationService, JournalEventBus, UnanimityError
 from unanimity.cli import main
 from unanimity.stores import FileStore, SqliteStore
@@ -37,7 +38,7 @@ def committing(journal, name, end="closed"):
     """Start a process that commits five coordinations after reading a line from stdin."""
     command = [sys.executable, "-c", COMMITTING, str(journal), name, end]
     pipe = subprocess.PIPE
-    return subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, cwd=Path(journal).parent)
+    return forked.Popen(command, stdin=pipe, stdout=pipe, text=True, cwd=Path(journal).parent)
 
 
 async def unknown(journal, names):
@@ -92,7 +93,7 @@ def test_what_0_1_0_kept_beside_a_link_is_found(names, is_split):
         Path(f"{journal}{folder}").rename(f"{link}{folder}")
     if is_split:
         # Restore the file as the second process saw it: without the records in the first log.
-        subprocess.run([sys.executable, "-c", RENOUNCE, str(journal)], check=True)
+        forked.run([sys.executable, "-c", RENOUNCE, str(journal)], check=True)
         assert "done" in committing(journal, "second", "killed").communicate("go\n")[0]
     known = ["first", "second"] if is_split else ["first"]
     assert asyncio.run(unknown(link, known)) == []

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +11,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
+import forked
 from ledger import Ledger, request
 from servers.postgres_cluster import PostgresCluster
 from suite import ROOT
@@ -122,7 +122,7 @@ def test_the_postgres_example_runs_twice_on_any_server(
     postgres: PostgresCluster = request.getfixturevalue(server)
     dsn = postgres.dsn(postgres.create_database())
     for lines in (3, 6):
-        done = subprocess.run(
+        done = forked.run(
             [sys.executable, str(EXAMPLES / "postgres_and_files.py"), dsn, str(tmp_path / "w")],
             capture_output=True,
             text=True,
@@ -141,7 +141,7 @@ def test_the_example_of_three_facts_runs_twice_and_agrees(tmp_path: Path) -> Non
     for name in ("three_facts.py", "killed.py", "trip_booking.py"):
         shutil.copy(EXAMPLES / name, documents)
     for word in ("stored", "not stored"):
-        done = subprocess.run(
+        done = forked.run(
             [sys.executable, str(EXAMPLES / "three_facts.py"), str(documents), str(tmp_path / "w")],
             capture_output=True,
             text=True,
@@ -180,5 +180,5 @@ def test_a_store_of_the_module_serves_forked_workers(
     dsn = postgres.database_with("CREATE TABLE t (n INT)")
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", PREFORK]
     command += [dsn, str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    done = forked.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")

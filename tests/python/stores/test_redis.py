@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import suite
 from ledger import Ledger, request
 from servers.redis_server import RedisServer
@@ -294,7 +295,7 @@ def test_over_tls_the_servers_certificate_is_checked(tmp_path: Path) -> None:
     def run(trusted: str) -> subprocess.CompletedProcess[str]:
         environment = {**os.environ, "SSL_CERT_FILE": trusted}
         command = [sys.executable, "-c", program]
-        return subprocess.run(
+        return forked.run(
             command, env=environment, capture_output=True, text=True, timeout=60, check=False
         )
 

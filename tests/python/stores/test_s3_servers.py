@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import subprocess
 import sys
 import uuid
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from servers.client_stores import s3_client, s3_server
 from servers.minio_server import MinioServer, find_minio
 from suite import python_path
@@ -153,7 +153,7 @@ async def test_an_abort_removes_an_upload_that_was_never_recorded(s3, tmp_path, 
     others = {one["UploadId"] for one in bucket.uploads()}
     command = [sys.executable, "-c", KILLED_AFTER_CREATE, s3, bucket.name]
     environment = {**os.environ, "PYTHONPATH": python_path()}
-    killed = subprocess.run(command, cwd=tmp_path, env=environment, timeout=120)
+    killed = forked.run(command, cwd=tmp_path, env=environment, timeout=120)
     assert (killed.returncode, len(bucket.uploads())) == (-signal.SIGKILL, len(others) + 1)
     if not may_list:
         client.meta.events.register("provide-client-params.s3.ListMultipartUploads", deny)

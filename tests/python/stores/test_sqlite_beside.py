@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 import sqlalchemy
 
+import forked
 import suite
 from servers.sql_databases import ROUTES, Database
 from unanimity import CoordinationService, PrepareRequest
@@ -277,7 +278,7 @@ def test_a_process_with_both_copies_is_killed_and_loses_nothing(path: str) -> No
     said: list[str] = []
     for who in suite.sized(gate="ab", long="abc"):
         program = [sys.executable, "-c", KILLED, path, who]
-        with subprocess.Popen(program, stdout=subprocess.PIPE, text=True) as process:
+        with forked.Popen(program, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout
             timer = threading.Timer(60, process.kill)
             timer.start()

@@ -8,7 +8,6 @@ import json
 import os
 import signal
 import sqlite3
-import subprocess
 import sys
 import threading
 import time
@@ -18,6 +17,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from servers.pgbouncer_server import PgBouncer, find_pgbouncer
 from servers.postgres_cluster import PostgresCluster
 from suite import SUPPORT
@@ -157,7 +157,7 @@ asyncio.run(work())
 
 
 def die(program: str, folder: Path, where: str, *more: str) -> None:
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-c", program, str(folder), *more],
         env={**os.environ, "PYTHONPATH": str(SUPPORT), DIES: where},
         capture_output=True,

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
-
 from servers.postgres_cluster import PostgresCluster
 from suite import LONG
+from waiting import wait_until_stopped
 
 EXPIRING = 2.0
 """Seconds for a timeout that must expire, but only after a few quick steps have happened."""
@@ -17,7 +16,7 @@ def expire_heartbeat(postgres: PostgresCluster, journal: str, pid: int) -> None:
     The child must be the last process that opened the journal. Other processes then take over
     without waiting for the heartbeat timeout. The long suite waits for the real timeout.
     """
-    os.waitid(os.P_PID, pid, os.WSTOPPED)
+    wait_until_stopped(pid)
     if not LONG:
         postgres.query(
             journal.rpartition("/")[2],

@@ -7,6 +7,8 @@ import inspect
 import select
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 PATIENCE = 60.0
@@ -36,6 +38,20 @@ def eventually(condition: Callable[[], object], what: str = "the condition") -> 
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting for: {what}"
         time.sleep(_pause(time.monotonic() - deadline + PATIENCE))
+
+
+def wait_until_stopped(pid: int) -> None:
+    """Block until SIGSTOP has stopped all threads of a process. Fail if it exits instead."""
+
+    def is_stopped() -> bool:
+        states = set()
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(FileNotFoundError, ProcessLookupError):
+                states.add((thread / "stat").read_text().rpartition(")")[2].split()[0])
+        assert states != {"Z"}, "the process has exited"
+        return states == {"T"}
+
+    eventually(is_stopped, "the process to stop")
 
 
 def is_readable(file: Any, seconds: float) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Coroutine
@@ -14,6 +13,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from broken_stores import HonestStore
 from ledger import Ledger, request
 from suite import python_path
@@ -275,7 +275,7 @@ asyncio.run(work(*sys.argv[1:]))
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_a_crash_is_a_real_one(tmp_path: Path, when: str) -> None:
     path = tmp_path / "store.json"
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-c", CRASH, str(path), when],
         env=os.environ | {"PYTHONPATH": python_path(Path(__file__).parent)},
         timeout=60,

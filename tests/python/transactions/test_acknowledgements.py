@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from deadlines import expire_heartbeat
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
@@ -191,7 +192,7 @@ async def test_a_replaced_process_unlocks_its_sqlite_file_when_it_continues(
 
     async with CoordinationService(stores, journal=journal) as service:
         command = [sys.executable, "-c", PAUSED, journal, str(file)]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as paused:
+        with forked.Popen(command, stdout=subprocess.PIPE, text=True) as paused:
             try:
                 assert paused.stdout is not None
                 assert await asyncio.to_thread(paused.stdout.readline) == "prepared\n"

@@ -10,7 +10,6 @@ import asyncio
 import json
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -18,6 +17,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from crash.world import World
 from deadlines import EXPIRING
 from ledger import Ledger, request
@@ -234,7 +234,7 @@ def _killed_in_doubt(tmp_path: Path, postgres: PostgresCluster) -> World:
         "UNANIMITY_CRASH_AT": "before_record:decision",
     }
     command = [sys.executable, "-m", "crash.child", *world.arguments(), "", "1", "1"]
-    ended = subprocess.run(command, env=armed, cwd=SUPPORT, capture_output=True, timeout=60)
+    ended = forked.run(command, env=armed, cwd=SUPPORT, capture_output=True, timeout=60)
     assert ended.returncode == -signal.SIGKILL, ended.stderr
     return world
 

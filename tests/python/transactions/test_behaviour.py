@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from deadlines import EXPIRING
 from ledger import Ledger, request
 from suite import ROOT, SUPPORT
@@ -38,12 +39,12 @@ PAGE = ROOT / "docs" / "reference" / "guarantees.md"
 ROWS = Path(__file__).with_name("behaviour_rows.txt")
 
 
-def run_script(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+def run_script(name: str, *arguments: str, run=forked.run) -> subprocess.CompletedProcess[str]:
     """Run a script from `crash/scripts` in a separate process."""
     # An unclosed service causes a warning, like an unclosed file.
     warnings = ("-W", "error", "-W", "ignore:a service with")
     command = [sys.executable, *warnings, str(SUPPORT / "crash" / "scripts" / name)]
-    return subprocess.run([*command, *arguments], capture_output=True, text=True, timeout=60)
+    return run([*command, *arguments], capture_output=True, text=True, timeout=60)
 
 
 # ---- the caller stops waiting ---------------------------------------------------------------
@@ -301,7 +302,7 @@ def test_a_full_queue_refuses_and_has_room_again(make_service: Make, ledgers: Le
 def test_a_process_that_ends_without_closing_is_silent_and_its_work_is_finished_by_the_next(
     tmp_path: Path, ending: str
 ) -> None:
-    ended = run_script("leaves_open.py", str(tmp_path), ending)
+    ended = run_script("leaves_open.py", str(tmp_path), ending, run=subprocess.run)
     assert (ended.returncode, ended.stderr) == (0, "")
     names = json.loads(ended.stdout)
     _recovered(tmp_path, names)
@@ -312,7 +313,9 @@ def test_a_process_that_ends_without_closing_is_silent_and_its_work_is_finished_
 def test_a_signal_ends_the_process_as_python_has_it_and_the_next_one_finishes(
     tmp_path: Path, number: signal.Signals
 ) -> None:
-    ended = run_script("leaves_open.py", str(tmp_path), f"signal {number.value}")
+    ended = run_script(
+        "leaves_open.py", str(tmp_path), f"signal {number.value}", run=subprocess.run
+    )
     expected = {signal.SIGINT: {-signal.SIGINT, 130}, signal.SIGTERM: {-signal.SIGTERM}}[number]
     assert ended.returncode in expected, ended.stderr
     _recovered(tmp_path, json.loads(ended.stdout))

@@ -17,6 +17,7 @@ import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
+import forked
 from unanimity import (
     AbortResult,
     CommitResult,
@@ -28,7 +29,6 @@ from unanimity import (
     sync,
 )
 from unanimity.stores import FileStore, SqliteStore
-from unanimity.testing._fork_server import shared
 
 
 class World:
@@ -262,7 +262,8 @@ with service.transaction() as tx:
 def run_program(source: str, folder: Path, when: str) -> subprocess.CompletedProcess[str]:
     script = folder / "program.py"
     script.write_text(source)
-    return shared().run([str(script), str(folder), when], timeout=60)
+    command = [sys.executable, script, folder, when]
+    return forked.run(command, capture_output=True, text=True, timeout=60)
 
 
 @pytest.mark.parametrize(("when", "there"), [("before", 0), ("behind", 1)])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import subprocess
 import sys
 import urllib.request
 from collections.abc import Callable
@@ -16,6 +15,7 @@ import psycopg
 import psycopg2
 import pymysql
 
+import forked
 from suite import ROOT
 from unanimity import (
     CoordinationRequest,
@@ -172,7 +172,7 @@ def test_an_undeliverable_operation_is_parked_and_blocks_only_its_key(make_servi
 def test_the_example_keeps_a_cache_and_an_index_in_step(tmp_path: Path) -> None:
     example = ROOT / "examples" / "cache_and_index.py"
     command = [sys.executable, str(example), str(tmp_path)]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    ran = forked.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert ran.returncode == 0, ran.stderr
     assert ran.stdout.splitlines()[-3:] == [
         "rows:  ['White tea', 'Black coffee']",

@@ -2,9 +2,11 @@
 
 import asyncio
 import signal
+import sys
 
 import pytest
 
+import forked
 from operating.cli_journals import run_forked
 from programs import missing_store_program
 from unanimity import (
@@ -13,7 +15,6 @@ from unanimity import (
     CoordinationType,
 )
 from unanimity.stores import FileStore, SqliteStore
-from unanimity.testing._fork_server import shared
 
 
 class Heard:
@@ -30,7 +31,8 @@ class Heard:
 def folder(tmp_path, monkeypatch):
     """The folder of a process that was killed after its decision."""
     monkeypatch.chdir(tmp_path)
-    ended = shared().run([missing_store_program.__file__], folder=tmp_path, timeout=60)
+    command = [sys.executable, missing_store_program.__file__]
+    ended = forked.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert ended.returncode == -signal.SIGKILL
     return tmp_path
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -17,6 +16,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from suite import python_path
 from unanimity import (
     AbortResult,
@@ -109,7 +109,7 @@ async def die(kind: str, address: str, journal: str, is_saga: str) -> None:
 
 def die_in_child(*arguments: str) -> None:
     script = "import sys, asyncio, test_mistyped_store as t; asyncio.run(t.die(*sys.argv[1:5]))"
-    ended = subprocess.run(
+    ended = forked.run(
         [sys.executable, "-c", script, *arguments, "dies"],
         env=os.environ | {"PYTHONPATH": python_path(Path(__file__).parent)},
     )

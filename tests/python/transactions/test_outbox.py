@@ -83,7 +83,7 @@ async def connected(place: str, driver: str) -> AsyncIterator[Any]:
         server, _, name = place.rpartition("/")
         where = {"host": "127.0.0.1", "port": int(server.rpartition(":")[2]), "user": "root"}
         if driver == "pymysql":
-            connection = pymysql.connect(**where, database=name, autocommit=True)
+            connection = pymysql.connect(**where, database=name, autocommit=True, ssl_disabled=True)
         else:
             connection = await aiomysql.connect(**where, db=name, autocommit=True)
     try:

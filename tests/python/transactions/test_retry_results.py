@@ -13,6 +13,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column
 
+import forked
 from unanimity import (
     CoordinationService,
     InvalidRequest,
@@ -149,8 +150,7 @@ service = sync.CoordinationService({{"rows": sync.SqliteStore("rows.db")}})
 service.retry("pay", work)
 os._exit(0)
 """
-    child = await asyncio.create_subprocess_exec(sys.executable, "-c", program, cwd=tmp_path)
-    assert await child.wait() == 0
+    forked.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
 
     async def work(tx):
         return "paid"
@@ -350,9 +350,7 @@ def test_retry_asks_the_server_whether_a_broken_connection_has_committed(postgre
             assert admin.execute("DELETE FROM orders").rowcount == 1, case
 
 
-@pytest.mark.parametrize("change", ["pending", "flushed", "statement"])
-@pytest.mark.parametrize("again", CHANGES)
-def test_each_attempt_may_change_a_new_session_before_enlisting_it(shop, change, again):
+def test_each_attempt_may_change_a_new_session_before_enlisting_it(shop):
     reader, service = shop
     engine = reader.bind
 
@@ -363,9 +361,11 @@ def test_each_attempt_may_change_a_new_session_before_enlisting_it(shop, change,
         tx.enlist(session)
         tx.on("stock").check("lamp", exists=is_first)
 
-    with ExitStack() as opened:
-        service.retry("order", place)
-    assert reader.query(Order).count() == (again != "nothing")
+    for change, again in itertools.product(["pending", "flushed", "statement"], CHANGES):
+        with ExitStack() as opened:
+            service.retry(change + again, place)
+        assert reader.query(Order).delete() == (again != "nothing"), (change, again)
+        reader.commit()
 
 
 UNSEEN = pytest.mark.xfail(strict=True, reason="a session in an iterator looks like a new one")

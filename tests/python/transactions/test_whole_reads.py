@@ -6,7 +6,6 @@ import asyncio
 import os
 import random
 import sqlite3
-import subprocess
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -17,6 +16,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import suite
 from programs import page_writer
 from servers.mariadb_server import MariaDbServer
@@ -398,7 +398,7 @@ async def disturb(place: page_writer.Place, servers: list[Any], chance: random.R
     """Kill and restart the writers, and occasionally a server."""
     until = time.monotonic() + SECONDS
     while time.monotonic() < until:
-        with subprocess.Popen(place.command(PAGES, 16)) as writer:
+        with forked.Popen(place.command(PAGES, 16)) as writer:
             try:
                 await asyncio.sleep(chance.uniform(0.5, 3))
                 if servers and chance.random() < 0.3:

@@ -12,8 +12,11 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
+from typing import Any
 
+import forked
 from suite import python_path, sized
 
 # An unclosed service causes a warning, like an unclosed file.
@@ -47,12 +50,12 @@ logging.getLogger("asyncio").addFilter(lambda record: not str(record.msg).starts
 
 @contextlib.contextmanager
 def start(
-    source: str, folder: Path, flags: Sequence[str] = (), **environment: str
+    source: str, folder: Path, flags: Sequence[str] = (), via: Any = subprocess, **environment: str
 ) -> Iterator[subprocess.Popen[str]]:
     """Start a program in `folder` with its output piped, and kill it when the block exits."""
     folder.mkdir(parents=True, exist_ok=True)
     known = {**os.environ, "PYTHONPATH": python_path(), **environment}
-    process = subprocess.Popen(
+    process = via.Popen(
         [sys.executable, *flags, "-c", PRELUDE + textwrap.dedent(source)],
         cwd=folder,
         env=known,
@@ -70,10 +73,10 @@ def start(
 
 
 def run(
-    source: str, folder: Path, flags: Sequence[str] = (), **environment: str
+    source: str, folder: Path, flags: Sequence[str] = (), **options: Any
 ) -> tuple[int, str, str]:
     """Run a program to completion, and return its exit code, stdout and stderr."""
-    with start(source, folder, flags, **environment) as process:
+    with start(source, folder, flags, **options) as process:
         try:
             output, complaints = process.communicate(timeout=PATIENCE)
         except subprocess.TimeoutExpired:
@@ -81,6 +84,11 @@ def run(
             output, complaints = process.communicate()
             return (-1000, output, f"it did not end within {PATIENCE:g} s\n{complaints}")
     return (process.returncode, output, complaints)
+
+
+# For programs that do not test how an interpreter starts or exits.
+start_forked = partial(start, via=forked)
+run_forked = partial(run, via=forked)
 
 
 def line_of(process: subprocess.Popen[str], wanted: str) -> str:

@@ -20,8 +20,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any
 
+import forked
 from servers.server_places import free_ports
-from unanimity.testing._fork_server import ForkedProcess, shared
 from waiting import eventually
 
 PATIENCE = 60.0
@@ -61,7 +61,7 @@ class NodeProcess:
         self.environment = {}
         self.node_id: str = options["node_id"]
         self._log = log
-        self._process: ForkedProcess | subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | None = None
         self._pipes: tuple[IO[bytes], IO[bytes]] | None = None
         self._asked: dict[int, Future[Any]] = {}
         self._number = 0
@@ -91,16 +91,10 @@ class NodeProcess:
         arguments = (*self._pipes, self._asked)
         threading.Thread(target=self._hear, args=arguments, daemon=True).start()
 
-    def _begin(
-        self, stdin: int, stdout: int, stderr: int
-    ) -> ForkedProcess | subprocess.Popen[bytes]:
+    def _begin(self, stdin: int, stdout: int, stderr: int) -> subprocess.Popen[bytes]:
         program = [str(self.script), json.dumps(self.options)]
         environment = {**os.environ, **self.environment}
-        if not self.prefix:
-            return shared().start(
-                program, stdin=stdin, stdout=stdout, stderr=stderr, environment=environment
-            )
-        return subprocess.Popen(
+        return forked.Popen(
             [*self.prefix, sys.executable, *program],
             env=environment,
             stdin=stdin,

@@ -16,8 +16,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-import asyncpg
-
 from unanimity import CoordinationRequest, CoordinationService, CoordinationType
 from unanimity.stores import FileStore, MySqlStore, PostgresStore, SqliteStore
 
@@ -83,6 +81,8 @@ async def work(world: LastWorld) -> None:
 async def enlist(world: LastWorld, dsn: str) -> None:
     """Run coordinations sequentially on an enlisted connection."""
     told = os.open(world.told, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    import asyncpg  # Only this role pays for the import.
+
     connection = await asyncpg.connect(dsn)
     async with world.service() as service:
         for number in range(COUNT):

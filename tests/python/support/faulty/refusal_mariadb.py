@@ -74,7 +74,9 @@ class MariaDbPlace(Place):
 
     def _connected(self, user: str = "root") -> Any:
         address: dict[str, Any] = {"host": "127.0.0.1", "port": self._server.port}
-        return pymysql.connect(**address, user=user, database=self._database, autocommit=True)
+        return pymysql.connect(
+            **address, user=user, database=self._database, autocommit=True, ssl_disabled=True
+        )
 
     async def _run(self, statement: str, connection: Any = None) -> list[Any]:
         def run() -> list[Any]:

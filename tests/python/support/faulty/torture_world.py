@@ -122,7 +122,9 @@ def _look_at_mysql(url: str) -> tuple[set[str], dict[int, int], list[str]]:
     user, _, rest = url.removeprefix("mysql://").partition("@")
     address, _, database = rest.partition("/")
     host, _, port = address.partition(":")
-    connection = pymysql.connect(host=host, port=int(port), user=user, database=database)
+    connection = pymysql.connect(
+        host=host, port=int(port), user=user, database=database, ssl_disabled=True
+    )
     with connection, connection.cursor() as cursor:
         cursor.execute("SELECT name FROM facts")
         names = {row[0] for row in cursor.fetchall()}

@@ -7,8 +7,6 @@ aborted, waiting for an operator, parked or orphaned, and an event stream.
 from __future__ import annotations
 
 import asyncio
-import atexit
-import functools
 import json
 import os
 import sqlite3
@@ -17,6 +15,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+import forked
 from ledger import Ledger, request
 from unanimity import (
     CommitResult,
@@ -29,16 +28,9 @@ from unanimity import (
     ServiceClosed,
     TransactionState,
 )
-from unanimity.testing._fork_server import ForkServer
 from waiting import eventually
 
 PROGRAM = (sys.executable, "-m", "unanimity")
-_COMMAND = Path(__file__).with_name("cli_command.py")
-# Importing these takes several times as long as running a typical command.
-_PRELOADED = (
-    *("backup", "compare", "config", "dead_letters", "doctor", "export", "gc", "journal"),
-    *("locks", "migrate", "move", "recover", "restore", "stuck"),
-)
 # The commands that inspect a journal, with their arguments for the journal of `write_story`.
 JOURNAL_VERBS: dict[str, list[str]] = {
     "status": [],
@@ -68,7 +60,7 @@ def environment(**more: str) -> dict[str, str]:
 
 
 def run(*arguments: str, cwd: Path | None = None, **more: str) -> subprocess.CompletedProcess[str]:
-    """Run the command with its output in files; `more` are extra environment variables."""
+    """Run the command and capture its output; `more` are extra environment variables."""
     return run_forked(*arguments, cwd=cwd, environment=environment(**more))
 
 
@@ -76,18 +68,12 @@ def run_forked(
     *arguments: str, cwd: Path | None = None, environment: dict[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
     """Run the command in a forked process, which saves the import time of a new interpreter."""
-    command = [str(_COMMAND), *arguments]
-    return _server(os.getpid()).run(
-        command, environment=environment, folder=cwd or ".", timeout=300
-    )
-
-
-@functools.cache
-def _server(_pid: int) -> ForkServer:
-    modules = [f"unanimity.cli.{name}" for name in _PRELOADED]
-    server = ForkServer("unanimity._config.reading", *modules)
-    atexit.register(server.close)
-    return server
+    command = [sys.executable, "-W", "error", "-m", "unanimity", *arguments]
+    options = {"stdin": subprocess.DEVNULL, "capture_output": True, "timeout": 300}
+    done = forked.run(command, env=environment, cwd=cwd, **options)
+    # Text mode would hide carriage returns.
+    done.stdout, done.stderr = (it.decode(errors="replace") for it in (done.stdout, done.stderr))
+    return done
 
 
 def wait_until_recorded(*place: str) -> None:
@@ -106,7 +92,7 @@ def wait_until_recorded(*place: str) -> None:
 
 def start(*arguments: str) -> subprocess.Popen[str]:
     """Start the command, its output in pipes."""
-    return subprocess.Popen(
+    return forked.Popen(
         [*PROGRAM, *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

@@ -11,6 +11,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import forked
+
 _PATIENCE = 120.0
 _SHOWN = re.compile(r"```python\n(.*?)```\n\n```text\n(.*?)```", re.S)
 
@@ -22,7 +24,7 @@ def programs_of(text: str) -> list[tuple[str, str]]:
 
 def run_program(program: str, folder: Path, **environment: str) -> subprocess.CompletedProcess[str]:
     """Run a program in `folder`; a warning is an error."""
-    return subprocess.run(
+    return forked.run(
         [sys.executable, "-W", "error", "-c", program],
         capture_output=True,
         text=True,

@@ -18,6 +18,7 @@ from typing import Any
 
 import uvicorn
 
+import forked
 from broken_stores import HonestStore
 from unanimity.http_store import store_app
 
@@ -75,7 +76,7 @@ class Node:
 
     def start(self, dies: str = "") -> None:
         """Start it, on the same port as before."""
-        self._process = subprocess.Popen(
+        self._process = forked.Popen(
             [sys.executable, __file__, str(self.port), str(self.file)],
             env={**os.environ, DIES: dies},
             stdout=subprocess.PIPE,

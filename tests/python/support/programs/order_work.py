@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
-from servers import outbox_databases
+import unanimity
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -40,7 +40,7 @@ async def main(kind, journal, name, outbox):
     target.operation("put")(put)
     stores = {"target": SimpleNamespace(apply_event=project) if kind == "projection" else target}
     if outbox:
-        stores["rows"] = getattr(outbox_databases, outbox[0])(outbox[1]).store()
+        stores["rows"] = getattr(unanimity, outbox[0])(outbox[1], "rows", serves_outbox=True)
     commands, responses = await asyncio.open_connection(sock=socket.socket(fileno=0))
     async with AsyncExitStack() as stack:
         options = {"journal": journal}

@@ -126,4 +126,4 @@ async def until(
         if [info.state for info in infos] == wanted:
             return infos
         assert loop.time() < end, f"{infos} instead of {wanted}"
-        await asyncio.sleep(0.002)
+        await asyncio.sleep(0.01)

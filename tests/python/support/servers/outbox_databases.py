@@ -96,7 +96,11 @@ class InMariaDb(OutboxDatabase):
     def connect(self) -> Any:
         address, _, name = self.place.rpartition("/")
         return pymysql.connect(
-            host="127.0.0.1", port=int(address.rpartition(":")[2]), user="root", database=name
+            host="127.0.0.1",
+            port=int(address.rpartition(":")[2]),
+            user="root",
+            database=name,
+            ssl_disabled=True,
         )
 
 

@@ -39,8 +39,14 @@ class Database:
             server = request.getfixturevalue("mariadb")
             name = server.create_database()
             self.address = server.url(name)
+            # With TLS, each connection would load the system's certificates.
             self.driver = pymysql.connect(
-                host="127.0.0.1", port=server.port, user="root", database=name, autocommit=True
+                host="127.0.0.1",
+                port=server.port,
+                user="root",
+                database=name,
+                autocommit=True,
+                ssl_disabled=True,
             )
         request.addfinalizer(self.driver.close)
 
