@@ -134,8 +134,9 @@ impl SharedManager {
         let in_flight = held.persistent.is_some().then(|| self.in_flight.clone());
         let shared = self.clone();
         async move {
-            let _in_flight = in_flight;
-            shared.delete_node(&held).await
+            let deleted = shared.delete_node(&held).await;
+            drop(in_flight);
+            deleted
         }
     }
 
@@ -156,7 +157,6 @@ impl SharedManager {
         let (sessions, in_flight) = (Arc::clone(&self.sessions), self.in_flight.clone());
         let until = Instant::now() + sessions.server.options.session_timeout;
         self.handle.spawn_boxed(async move {
-            let _in_flight = in_flight;
             // Anything that fails here is found again by the next audit in a waiting process.
             let Ok(session) = sessions.session(until).await else { return };
             for path in paths {
@@ -164,6 +164,7 @@ impl SharedManager {
                     tracing::warn!(%error, path, "could not release an orphaned lock");
                 }
             }
+            drop(in_flight);
         });
     }
 
