@@ -91,6 +91,19 @@ def test_the_long_suite_repeats_only_tests_that_it_changes(tmp_path):
     assert "5 passed, 1 deselected" in done.stdout, done.stdout
 
 
+SHARED_FIXTURE = """
+@pytest.fixture(scope="module")
+def matrix(): open("made", "x").close()
+@pytest.mark.parametrize("case", range(8))
+def test_case(matrix, case): pass
+"""
+
+
+def test_only_one_process_creates_a_fixture_of_a_module(tmp_path):
+    done = run_pytest(tmp_path, SHARED_FIXTURE, "-p", "xdist", "-n2", "--dist=loadgroup")
+    assert "8 passed" in done.stdout, done.stdout
+
+
 @pytest.mark.parametrize("count", [1, 3, 15])
 def test_consecutive_rotations_cover_every_case(monkeypatch, count):
     covered = set()

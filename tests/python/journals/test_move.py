@@ -21,7 +21,7 @@ from operating.cli_journals import run
 from programs.move_worker import MOVED, service_on, words_in
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import closed_address
-from suite import SUPPORT, sized
+from suite import SUPPORT, rotated, sized
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -372,7 +372,7 @@ def test_a_move_under_load_loses_nothing(
     judge(load, postgres)
 
 
-@pytest.mark.parametrize("place", SLOW_PLACES, indirect=True)
+@pytest.mark.parametrize("place", rotated(SLOW_PLACES, every=2), indirect=True)
 @pytest.mark.parametrize("point", sized(gate=["move:completed"], long=POINTS))
 @pytest.mark.long
 def test_a_killed_move_can_be_resumed(load: Load, postgres: PostgresCluster, point: str) -> None:

@@ -24,8 +24,8 @@ from suite import EXHAUSTIVE, SUPPORT, rotated
 from unanimity import CoordinationRequest, CoordinationService, CoordinationType
 from unanimity._engine import JournalReader, postgres_ddl
 from unanimity.stores import PostgresStore
-from upgrade_shop import NEW, PATIENCE_SECONDS, Shop, make_shop, three_nodes
-from upgrade_workflows import PARTS, ended, fails, sleeps
+from upgrade.upgrade_shop import NEW, PATIENCE_SECONDS, Shop, make_shop, three_nodes
+from upgrade.upgrade_workflows import PARTS, ended, fails, sleeps
 
 pytestmark = pytest.mark.long("upgrade")
 
@@ -331,7 +331,7 @@ def test_workflows_are_upgraded_under_load_and_kills(shop: Shop) -> None:
 
 @pytest.mark.parametrize("old", [it for it in TESTED if it in (WITH_QUEUES, LAST)], indirect=True)
 def test_a_queue_keeps_its_limit_while_a_release_comes_and_goes(old: Path, shop: Shop) -> None:
-    program = SUPPORT / "upgrade_queue.py"
+    program = SUPPORT / "upgrade/upgrade_queue.py"
 
     @contextlib.contextmanager
     def working(python: Path, prefix: str) -> Iterator[None]:

@@ -23,7 +23,7 @@ from oracles.fleet_effects import RESULT, delivered, violations
 from released import LAST, released_python
 from servers.postgres_cluster import PostgresCluster, find_postgres
 from suite import SUPPORT, python_path, seed
-from upgrade_shop import NEW, PATIENCE_SECONDS, Shop, make_shop, three_nodes
+from upgrade.upgrade_shop import NEW, PATIENCE_SECONDS, Shop, make_shop, three_nodes
 from waiting import is_readable
 
 pytestmark = pytest.mark.long("upgrade")
@@ -67,7 +67,7 @@ class Fleet:
         with (self.shop.folder / "log").open("a") as log:
             print("starting", self.names[node], file=log, flush=True)
             options = self._options(node) | {"stdin": subprocess.PIPE, "stderr": log}
-            process = subprocess.Popen([python, SUPPORT / "upgrade_fleet.py"], **options)
+            process = subprocess.Popen([python, SUPPORT / "upgrade/upgrade_fleet.py"], **options)
         self.processes[node] = self.cleanup.enter_context(process)
         self.cleanup.callback(process.kill)
         return process
@@ -217,7 +217,7 @@ def prepare(fleet: Fleet, old: Path) -> None:
     shop = fleet.shop
     stores = [f"--store={it}=postgres:{shop.server.dsn(getattr(shop, it))}" for it in "ab"]
     fleet.command(NEW, "doctor", "--before-upgrade", "--config", "x.yaml", *stores)
-    fleet.command(NEW, "check-workflows", "upgrade_fleet:make_service")
+    fleet.command(NEW, "check-workflows", "upgrade.upgrade_fleet:make_service")
     fleet.command(old, "backup", "../backup", "--config", "x.yaml")
     migrations = {shop.a: ["--tables", "stores"]}
     if shop.journal.startswith("postgres"):

@@ -45,11 +45,14 @@ JOURNAL_POINTS = {
     "cluster": ["segment", "raft_snapshot"],
 }
 SHOP_POINTS = ["store_rename", "store_forget"]
+WORLDS = [("shop", False, SHOP_POINTS), ("memory", True, [])]
 KILLS = [
     pytest.param(journal, point, has_memory, id=f"{journal}-{point}-{world}")
-    for journal, own in JOURNAL_POINTS.items()
-    for world, has_memory, more in (("shop", False, SHOP_POINTS), ("memory", True, []))
-    for point in (*POINTS, *own, *more)
+    for at, (journal, own) in enumerate(JOURNAL_POINTS.items())
+    for world, has_memory, more in rotated(WORLDS, every=2)
+    # The journals take turns with the points that they have in common.
+    for number, point in enumerate((*POINTS, *more, *own))
+    if EXHAUSTIVE or point in own or (number + ROTATION) % len(JOURNAL_POINTS) == at
 ]
 
 
@@ -119,7 +122,7 @@ async def assert_advice_completes(world: World, receipts: dict[int, object], peo
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("batch", rotated(range(HISTORIES // ERASED), every=25))
+@pytest.mark.parametrize("batch", rotated(range(HISTORIES // ERASED), every=50))
 async def test_every_marker_is_gone_or_listed(place, batch: int) -> None:
     # A tenth of the histories uses the agent frameworks, which are slow.
     has_agents = batch % 10 == 1

@@ -19,7 +19,7 @@ from oracles.memory_model_driver import Driver, Stores
 from oracles.memory_model_operations import Call, Erase, Propose, Review, Together
 from oracles.memory_model_worker import Worker
 from servers.client_stores import FalkorServer, pgvector_cluster
-from suite import budgeted, seed, sized
+from suite import EXHAUSTIVE, budgeted, rotated, seed, sized
 from unanimity.testing import replay
 from unanimity.testing._fork_server import ForkServer
 
@@ -98,7 +98,8 @@ async def test_random_operations_have_the_results_of_the_model(tmp_path: Path) -
                 await checker.step(driver)
             await checker.check_stores(driver)
         reached += checker.model.reached
-        if not (rare := [it for it in SITUATIONS if reached[it] < sized(gate=1, long=3)]):
+        enough = sized(gate=1, long=1, release=3)
+        if not (rare := [it for it in SITUATIONS if reached[it] < enough]):
             break
     print(reached)
     assert not rare
@@ -237,6 +238,7 @@ async def test_every_combination_of_stores_agrees_with_the_model(
 def test_a_merge_by_a_workflow_that_is_killed_at_any_record_applies_once() -> None:
     point = Random(seed()).choice(["before_record", "after_record"])
     functions = workflow.make_service, workflow.finish, workflow.check
-    report = replay(*functions, points=[point], occurrences=None)
+    some = [f"{point}#{it}" for it in rotated(range(1, 61), every=10)]
+    report = replay(*functions, points=[point] if EXHAUSTIVE else some, occurrences=None)
     print(len(report.reached), "kills")
-    assert len(report.reached) >= 20
+    assert len(report.reached) >= (20 if EXHAUSTIVE else 2)

@@ -32,7 +32,7 @@ def _server(*preload: str) -> ForkServer:
     """Return this process's server for these modules, starting it on first use."""
     with _starting:
         if (key := (os.getpid(), *preload)) not in _servers:
-            _servers[key] = ForkServer(*preload, "forked_imports")
+            _servers[key] = ForkServer(*preload, "programs.forked_imports")
             atexit.register(_servers[key].close)
         return _servers[key]
 
@@ -62,7 +62,7 @@ def Popen(  # noqa: N802
         and _can_fork()
     ):
         settings = json.dumps([filters, options.get("start_new_session")])
-        launch = ["-m", "forked_main", settings, *arguments]
+        launch = ["-m", "programs.forked_main", settings, *arguments]
         return _Forked(_server(*preload), launch, command, options)
     return subprocess.Popen(command, **options)
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import signal
 from collections import Counter
 from collections.abc import Generator
+from functools import cache
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -93,17 +94,30 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_selected = not {part or "python", "all"}.isdisjoint(parts) if parts else part is None
         if is_selected and part is None and config.getoption("--without-gate"):
             is_selected = _differs_when_long(item)
-        if getattr(config.option, "loadgroup", False) and _shares_with_its_file(item):
-            item.add_marker(pytest.mark.xdist_group(item.path.stem))
         (selected if is_selected else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
 
 
-def _shares_with_its_file(item: pytest.Item) -> bool:
-    """Whether it has a fixture, such as a whole crash matrix, that only one process should make."""
-    fixtures = item._fixtureinfo.name2fixturedefs.values()
-    return any(it[-1].scope == "module" for it in fixtures)
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> object:
+    """With `--dist loadgroup`, distribute by test, except in files that have a module's fixture.
+
+    Such a fixture may run a whole crash matrix. The mark `xdist_group` cannot keep its tests
+    together, because xdist 3.8 ignores it under pytest 9.2.
+    """
+    from xdist.scheduler import LoadScopeScheduling
+
+    @cache
+    def shares_fixtures(file: str) -> bool:
+        return 'scope="module"' in (config.rootpath / file).read_text(encoding="utf-8")
+
+    class ByTest(LoadScopeScheduling):
+        def _split_scope(self, nodeid: str) -> str:
+            file = nodeid.partition("::")[0]
+            return file if shares_fixtures(file) else nodeid
+
+    return ByTest(config, log) if config.getoption("dist") == "loadgroup" else None
 
 
 def _differs_when_long(item: pytest.Item) -> bool:

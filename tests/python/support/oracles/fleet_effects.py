@@ -6,7 +6,7 @@ import itertools
 from collections import Counter
 from collections.abc import Iterator
 
-from upgrade_shop import Shop
+from upgrade.upgrade_shop import Shop
 
 STEPS = ["charge", "wrap", "check", "ship"]
 RESULT = "charged,paid,wrapped,signed,shipped"

@@ -61,7 +61,7 @@ def keep_folders_in_memory() -> None:
     if _MEMORY.is_dir() and shutil.disk_usage(_MEMORY).free >= _ROOM:
         os.environ.setdefault(_IN_MEMORY, str(_MEMORY))
         if not LONG:
-            os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", os.environ[_IN_MEMORY])
+            tempfile.tempdir = os.environ[_IN_MEMORY]
 
 
 def is_in_memory(folder: Path) -> bool:

@@ -21,7 +21,7 @@ from suite import SUPPORT
 from unanimity._engine import JournalReader
 from unanimity._observe.history.records import history_filter
 
-PROGRAM = SUPPORT / "upgrade_worker.py"
+PROGRAM = SUPPORT / "upgrade/upgrade_worker.py"
 NEW = Path(sys.executable)
 PATIENCE_SECONDS = 120.0
 STARTS_OF_0_1_0 = 5

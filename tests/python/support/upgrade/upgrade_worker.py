@@ -176,7 +176,7 @@ async def main(settings: dict[str, Any]) -> None:
     more = {}
     if has_workflows := settings["kinds"] == ["workflow"]:
         # Version 0.1.0 cannot import this.
-        import upgrade_workflows
+        from upgrade import upgrade_workflows
 
         more["workflows"] = upgrade_workflows.WORKFLOWS
     if "node" in settings:

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 from unanimity import CoordinationService, durable
-from upgrade_workflows import note, noted
+from upgrade.upgrade_workflows import note, noted
 
 
 @durable.step

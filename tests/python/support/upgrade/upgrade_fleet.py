@@ -21,9 +21,9 @@ from typing import Any
 
 from unanimity import CoordinationRequest, CoordinationService, UnanimityError, durable
 from unanimity.stores import FileStore, PostgresStore, SqliteStore
-from upgrade_queue import job
-from upgrade_worker import KINDS, operation
-from upgrade_workflows import note
+from upgrade.upgrade_queue import job
+from upgrade.upgrade_worker import KINDS, operation
+from upgrade.upgrade_workflows import note
 
 SETTINGS = json.loads(os.environ["FLEET"])
 DELIVER = "INSERT INTO delivered (id) VALUES ($1)"

@@ -1,0 +1,1 @@
+"""Programs that run under earlier releases too, and the processes that start them."""
