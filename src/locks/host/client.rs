@@ -5,7 +5,7 @@
 //! keeps the id under which it was granted, even if a later server assigns it another. No response
 //! is delivered while the mutex is held.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -39,8 +39,10 @@ const OVERDUE_MAX: Duration = Duration::from_secs(5);
 const DEADLOCKS_MAX: usize = 100;
 
 /// Which process owns the lock table, as far as this process knows.
+#[derive(Default)]
 enum Role {
     /// Unknown until the first operation.
+    #[default]
     New,
     LockServer(Arc<LockServer>),
     /// Another process. `None` while disconnected.
@@ -70,9 +72,13 @@ struct HeldLock {
     until: Option<Instant>,
 }
 
+#[derive(Default)]
 struct ClientState {
     role: Role,
     pending: BTreeMap<u64, PendingOperation>,
+    unsent: BTreeSet<u64>,
+    /// The operations that have failed for their callers, but that the server may still run.
+    overdue: BTreeSet<u64>,
     held: BTreeMap<LockId, HeldLock>,
     /// Newest first.
     deadlocks: VecDeque<Deadlock>,
@@ -94,7 +100,6 @@ pub(super) struct SharedClient {
 
 impl SharedClient {
     pub(super) fn new(file: &Path, detects: bool, handle: Handle) -> Arc<Self> {
-        let (pending, held, deadlocks) = (BTreeMap::new(), BTreeMap::new(), VecDeque::new());
         Arc::new_cyclic(|itself| Self {
             itself: itself.clone(),
             file: file.to_owned(),
@@ -103,7 +108,7 @@ impl SharedClient {
             handle,
             own_requests: Arc::default(),
             last_number: AtomicU64::new(0),
-            state: Mutex::new(ClientState { role: Role::New, pending, held, deadlocks }),
+            state: Mutex::default(),
             listeners: Mutex::default(),
             closing: watch::Sender::new(false),
         })
@@ -169,15 +174,12 @@ impl SharedClient {
                 }
                 self.submit_here(&server, number, operation, answer);
             }
-            Role::Client(connection) => {
-                if let Some(connection) = connection {
-                    let operation = state.with_server_ids(operation.clone());
-                    // If the message is lost, the operation is resent on the next connection.
-                    let _ = connection.out.send(ClientMessage::Operation { number, operation });
-                }
+            Role::Client(_) => {
                 let due = due(&operation);
                 let pending = PendingOperation { operation, answer, due, is_cancelled: false };
                 state.pending.insert(number, pending);
+                state.unsent.insert(number);
+                state.send_unsent();
             }
             Role::New | Role::Closed => {
                 drop(state);
@@ -221,13 +223,13 @@ impl SharedClient {
                 drop(state);
                 server.cancel(&self.own_requests, number);
             }
-            Role::Client(Some(connection)) => {
+            Role::Client(Some(connection)) if !state.unsent.contains(&number) => {
                 let _ = connection.out.send(ClientMessage::Cancel { number });
                 if let Some(pending) = state.pending.get_mut(&number) {
                     (pending.due, pending.is_cancelled) = (Some(Instant::now()), true);
                 }
             }
-            Role::Client(None) => {
+            Role::Client(_) => {
                 let pending = state.pending.remove(&number);
                 drop(state);
                 if let Some(pending) = pending {
@@ -298,18 +300,24 @@ impl SharedClient {
 
     fn answered(&self, number: u64, mut answer: Answer) {
         let mut state = self.lock();
-        let Some(pending) = state.pending.remove(&number) else {
-            // The operation was abandoned before its response arrived.
-            if let (Ok(Output::Granted(grants)), Role::Client(Some(connection))) =
-                (answer, &state.role)
-            {
-                let _ = connection.out.send(ClientMessage::GiveBack {
-                    lock_ids: grants.into_iter().map(|grant| grant.lock_id).collect(),
-                });
+        let Some(pending) = state.pending.remove(&number) else { return };
+        let is_late = state.overdue.remove(&number);
+        match (&pending.operation, &answer, &state.role) {
+            (_, Ok(Output::Granted(grants)), Role::Client(Some(connection))) if is_late => {
+                let lock_ids = grants.iter().map(|grant| grant.lock_id.clone()).collect();
+                let _ = connection.out.send(ClientMessage::GiveBack { lock_ids });
             }
-            return;
-        };
-        state.record(&pending.operation, &mut answer, true);
+            // The caller knows only the old id.
+            (Operation::Downgrade { lock_id, .. }, Ok(Output::Changed(Some(new))), _)
+                if is_late =>
+            {
+                if let Some(held) = state.held.get_mut(lock_id) {
+                    (held.server_id, held.request.mode) = (new.lock_id.clone(), new.mode);
+                }
+            }
+            _ => state.record(&pending.operation, &mut answer, true),
+        }
+        state.send_unsent();
         if let Err(LockError::Deadlock(deadlock)) = &answer {
             state.deadlocks.truncate(DEADLOCKS_MAX - 1);
             state.deadlocks.push_front((**deadlock).clone());
@@ -324,7 +332,8 @@ impl SharedClient {
     fn fail_overdue(&self) {
         let now = Instant::now();
         let mut state = self.lock();
-        let Role::Client(connection) = &state.role else { return };
+        let ClientState { role, pending, unsent, overdue, .. } = &mut *state;
+        let Role::Client(connection) = &*role else { return };
         let server = connection.as_ref().map_or_else(
             || "no lock server is responding".to_owned(),
             |connection| {
@@ -335,15 +344,23 @@ impl SharedClient {
                 )
             },
         );
-        let is_overdue = |(_, pending): &(u64, PendingOperation)| {
-            pending.due.is_some_and(|due| due + OVERDUE_MAX <= now)
-        };
-        let (overdue, left): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut state.pending).into_iter().partition(is_overdue);
-        state.pending = left.into_iter().collect();
+        let mut answers: Vec<Responder> = Vec::new();
+        pending.retain(|&number, it| {
+            if it.due.take_if(|due| *due + OVERDUE_MAX <= now).is_none() {
+                return true;
+            }
+            answers.push(std::mem::replace(&mut it.answer, Box::new(drop::<Answer>)));
+            it.is_cancelled =
+                !matches!(it.operation, Operation::Release { .. } | Operation::ReleaseAll { .. });
+            if let Some(connection) = connection.as_ref().filter(|_| !unsent.contains(&number)) {
+                let _ = connection.out.send(ClientMessage::Cancel { number });
+                overdue.insert(number);
+            }
+            !it.is_cancelled || overdue.contains(&number)
+        });
         drop(state);
-        for (_, pending) in overdue {
-            (pending.answer)(Err(self.unavailable(server.clone())));
+        for answer in answers {
+            answer(Err(self.unavailable(server.clone())));
         }
     }
 
@@ -393,6 +410,20 @@ impl HeldLock {
 }
 
 impl ClientState {
+    /// Sends nothing while a response is overdue: a late grant must be given back first, or it
+    /// could form a deadlock with its requester's next request.
+    fn send_unsent(&mut self) {
+        let Role::Client(Some(connection)) = &self.role else { return };
+        while self.overdue.is_empty()
+            && let Some(number) = self.unsent.pop_first()
+        {
+            let Some(pending) = self.pending.get(&number) else { continue };
+            let operation = self.with_server_ids(pending.operation.clone());
+            // If the message is lost, the operation is resent on the next connection.
+            let _ = connection.out.send(ClientMessage::Operation { number, operation });
+        }
+    }
+
     /// Translates the operation's lock id to the one that the server uses.
     fn with_server_ids(&self, mut operation: Operation) -> Operation {
         if let Operation::Release { lock_id, .. }
@@ -614,11 +645,10 @@ impl SharedClient {
                 (_, None) => {}
             }
         }
-        for (number, pending) in &state.pending {
-            let operation = state.with_server_ids(pending.operation.clone());
-            let _ = connection.out.send(ClientMessage::Operation { number: *number, operation });
-        }
         state.role = Role::Client(Some(connection));
+        state.overdue.clear();
+        state.unsent = state.pending.keys().copied().collect();
+        state.send_unsent();
         drop(state);
         self.report_lost(lost);
     }

@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -70,3 +71,58 @@ async def test_a_cancelled_request_does_not_reach_the_next_server(tmp_path):
             server.wait()
             async with service.lock("server"):
                 assert not await is_queued()
+
+
+@asynccontextmanager
+async def client_and_server(folder):
+    with start_forked(HOLDER, folder / "server") as server:
+        line_of(server, "held")
+        async with (
+            CoordinationService({}, journal=folder / "journal.db") as service,
+            service.lock("job"),
+        ):
+            yield service._manager(), server
+
+
+async def sent(call):
+    task = asyncio.create_task(call)
+    await asyncio.sleep(0)
+    return task
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ending", ["cancellation", "timeout"])
+async def test_a_late_grant_forms_no_deadlock_with_the_next_request(ending, tmp_path):
+    async with client_and_server(tmp_path) as (locks, server):
+        await locks.acquire_lock("a", "exclusive", "bob")
+        server.send_signal(signal.SIGSTOP)
+        wait_until_stopped(server.pid)
+        timeout = 0 if ending == "timeout" else 300
+        abandoned = await sent(locks.acquire_lock("z", "exclusive", "ann", timeout))
+        bob = await sent(locks.acquire_lock("z", "exclusive", "bob"))
+        if ending == "cancellation":
+            abandoned.cancel()
+        await asyncio.gather(abandoned, return_exceptions=True)
+        await asyncio.gather(*locks._withdrawals)
+        ann = await sent(locks.acquire_lock("a", "exclusive", "ann"))
+        server.send_signal(signal.SIGCONT)
+        assert (await bob).acquired
+        await locks.release_all("bob")
+        assert (await ann).acquired
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("call", ["release", "downgrade"])
+async def test_an_overdue_call_leaves_no_lock_on_this_server_or_the_next(call, tmp_path):
+    async with client_and_server(tmp_path) as (locks, server):
+        with pytest.raises(LockError, match="is not responding"):
+            async with locks.lock("a", "exclusive", "ann") as lock:
+                server.send_signal(signal.SIGSTOP)
+                wait_until_stopped(server.pid)
+                if call == "downgrade":
+                    await locks.downgrade(lock, "shared")
+        server.send_signal(signal.SIGCONT)
+        assert await locks.check_lock_status("a") == []
+        server.kill()
+        server.wait()
+        assert await locks.check_lock_status("a") == []
