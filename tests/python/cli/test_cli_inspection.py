@@ -103,7 +103,6 @@ def test_a_parked_step_has_its_process_and_its_time_also_after_a_restart(
     assert f"process {os.getpid()} on this machine" in now["next_step"]
 
 
-@pytest.mark.long
 def test_nothing_is_stuck_after_the_recommended_steps(journal: str, told: Any) -> None:
     assert told("redrive", "parked:0", "--journal", journal)[0] == 0
     resolve = ["resolve", "contrary", "commit", "--reason", "repaired"]

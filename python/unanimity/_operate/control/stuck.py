@@ -516,7 +516,8 @@ def _classify(
             # Its parked steps are listed instead.
             return None
     is_held = driver is not None and problem is not None
-    if is_held or (record.owner == NOBODY and last_error):
+    is_run = is_run_of_workflow(record.participating_stores, record.operations)
+    if is_held or (is_run and record.owner == NOBODY and last_error):
         why = f"it is waiting for a process with compatible code: {problem or last_error}"
         cause = f"no running process has compatible code for {stores}"
         if run is not None and run.get("is_stuck"):
@@ -538,7 +539,7 @@ def _classify(
         why = "no process owns it" if is_offered else f"its process {record.owner} is dead"
         step = f"{_how_to_take_over(record.participating_stores)}: {future_of(record)}"
         return stuck("orphaned", why, step, f"no process is running with the stores {stores}")
-    if is_run_of_workflow(record.participating_stores, record.operations):
+    if is_run:
         # A run may legitimately wait for a timer, a message or its steps.
         return None
     is_stalled = now - record.updated_at > timedelta(seconds=after_seconds)
