@@ -205,7 +205,8 @@ def test_every_command_gives_the_same_answer(tmp_path: Path, postgres: PostgresC
     for kind, found in answers.items():
         # The services of a cluster have all stores. The command line cannot name the bank.
         kept = 0 if kind == "cluster" else 1
-        counted = {"dry_run": True, "old": 5 - kept, "removed": 0, "kept": kept}
+        # Two of them are the tombstones of the erased transactions.
+        counted = {"dry_run": True, "old": 7 - kept, "removed": 0, "kept": kept}
         assert found.pop("gc") == (0, {**counted, "bytes_given_back": 0})
         assert found.pop("left") == kept, kind
     for question, expected in answers["file"].items():

@@ -207,6 +207,9 @@ class PostgresPlace(Place):
         finally:
             await asyncio.gather(*(driver.close() for driver in self._drivers.values()))
             await self._admin.close()
+            if self._disk is not None:
+                # Once the disk is gone, its unwritten pages would fail every checkpoint.
+                self._server.query("postgres", f"DROP DATABASE {database} WITH (FORCE)")
 
     def _as(self, role: str) -> str:
         return self._dsn.replace("postgres@", f"{role}@")
