@@ -80,7 +80,7 @@ test-long:
 test-costs: export UNANIMITY_TEST_COSTS := $(TARGET)/test-costs.tsv
 test-costs: build-tests
 	rm -f $(UNANIMITY_TEST_COSTS)
-	$(NEXTEST) $(ENGINE) --config "target.'cfg(unix)'.runner='$(CURDIR)/.ci/timed'"
+	$(IN_MEMORY) $(NEXTEST) $(ENGINE) --config "target.'cfg(unix)'.runner='$(CURDIR)/.ci/timed'"
 	$(BIN)/pytest $(PYTEST_OPTIONS)
 	$(BIN)/python tests/python/support/costs.py $(UNANIMITY_TEST_COSTS)
 
@@ -114,8 +114,10 @@ check-types:
 	MYPYPATH=benches:tests/python/support $(BIN)/mypy --strict --explicit-package-bases benches
 	$(BIN)/python -m mypy.stubtest unanimity._engine --ignore-disjoint-bases
 
+# Like the Python tests, these keep their files in memory if 8 GiB are free there.
+IN_MEMORY = $(shell df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 >= 8 * 2^20 { print "TMPDIR=/dev/shm" }')
 test-rust:
-	$(NEXTEST) $(ENGINE)
+	$(IN_MEMORY) $(NEXTEST) $(ENGINE)
 
 test-python:
 	$(BIN)/pytest $(PYTEST_OPTIONS)
