@@ -92,10 +92,6 @@ _VALUES = {
     "order, failing step": "the last step raises an error, which the workflow handles",
     "order, separate worker": "`unanimity worker` executes the runs in another process",
 }
-_LOADED = (
-    "Other programs kept both cores busy during these runs. Clients had priority over them, but "
-    "servers did not, so the comparison favours a journal in a file."
-)
 _WITH_VALUES = tuple(Subject(name, "cases.order", how) for name, how in _VALUES.items())
 
 
@@ -118,7 +114,7 @@ WORKLOADS = (
         callers=(1, 64),
         relative_goals={"number": {64: 0.5}, "Restate, order": {1: 6, 64: 8}},
         note="Each of three steps receives the value and returns it. A caller starts a run, and "
-        "waits for its result. " + _LOADED,
+        "waits for its result.",
     ),
     Workload(
         "order-postgres",
@@ -138,7 +134,6 @@ WORKLOADS = (
         server="database",
         journal="postgres",
         relative_goals={"DBOS, order": {1: 4, 64: 8}},
-        note=_LOADED,
     ),
     Workload(
         "w1",
