@@ -92,7 +92,7 @@ def run(
     return done
 
 
-class _Forked(subprocess.Popen):
+class _Forked(subprocess.Popen[Any]):
     """Inherits the handling of pipes, and replaces how the process is started and awaited."""
 
     def __init__(self, server: ForkServer, launch: list[str], command: Any, options: Any) -> None:
@@ -100,7 +100,8 @@ class _Forked(subprocess.Popen):
         super().__init__(command, **options)
 
     def _execute_child(self, *arguments: Any) -> None:
-        given = inspect.signature(super()._execute_child).bind(*arguments).arguments
+        inherited: Any = super()
+        given = inspect.signature(inherited._execute_child).bind(*arguments).arguments
         ends = {"stdin": "p2cread", "stdout": "c2pwrite", "stderr": "errwrite"}
         streams = {name: given[end] for name, end in ends.items() if given[end] != -1}
         environment = given["env"] and {name: os.fspath(it) for name, it in given["env"].items()}
@@ -109,13 +110,13 @@ class _Forked(subprocess.Popen):
         )
         self.pid = self._process.pid
         pipes = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
-        self._close_pipe_fds(*(given[it] for it in pipes))
+        inherited._close_pipe_fds(*(given[it] for it in pipes))
 
     def _wait(self, timeout: float | None) -> int:
         timeout = timeout and max(timeout, 0)
         # Only one thread can receive the exit code.
         if not self._waiting.acquire(timeout=-1 if timeout is None else timeout):
-            raise subprocess.TimeoutExpired(self.args, timeout)
+            raise subprocess.TimeoutExpired(self.args, timeout or 0)
         try:
             self.returncode = self._process.wait(timeout)
         finally:
