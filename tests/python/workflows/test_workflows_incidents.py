@@ -136,4 +136,5 @@ async def test_a_planted_fault_is_detected(monkeypatch, fate, flaw):
 
 async def test_incidents_that_have_found_faults():
     # 617: the start of a failed child with a handle follows a compensated step.
-    assert not [it for it in await operate([617]) if it.problem]
+    # 3036: the fix edits a child whose error led to a fallback.
+    assert not [it for it in await operate([617, 3036]) if it.problem]

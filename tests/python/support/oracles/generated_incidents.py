@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
+from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import count
 from random import Random
@@ -56,6 +57,7 @@ class Incident:
         self.undone: set[str] = set()
         self.succeeded: set[int] = set()
         self.children: set[int] = set()
+        self.child_code: dict[int, list[list[Node]]] = {}
         self.executed: list[str] = []
         INCIDENTS[seed] = self
 
@@ -115,8 +117,12 @@ class Incident:
 
     def is_possible(self, end: str) -> bool:
         """Whether a single run of the program can have these effects, and end like this."""
-        labels = {it.label for _, it in walk(self.program)}
-        return self.effects().keys() <= labels and self.can_end(self.program, end, end != "ok")
+        program = deepcopy(self.program) if self.child_code else self.program
+        # A child whose error led to a fallback does not run again, so an edit cannot affect it.
+        for _, node in walk(program):
+            node.blocks = self.child_code.get(node.label, node.blocks)
+        labels = {it.label for _, it in walk(program)}
+        return self.effects().keys() <= labels and self.can_end(program, end, end != "ok")
 
     def is_untouched(self, block: list[Node]) -> bool:
         return self.effects().keys().isdisjoint(it.label for _, it in walk(block))
@@ -236,6 +242,7 @@ async def execute_guarded(seed: int, node: Node) -> None:
 @durable.workflow
 async def child(seed: int, label: int) -> None:
     node = INCIDENTS[seed].nodes[label]
+    INCIDENTS[seed].child_code[label] = deepcopy(node.blocks)
     if node.flag:
         await durable.receive("go")
     await execute(seed, node.blocks[0])
