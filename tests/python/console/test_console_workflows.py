@@ -200,7 +200,9 @@ def test_every_page_describes_runs_as_runs_and_its_links_work(
     assert set(listed(pages["/coordinations"])) == everything
     assert set(listed(pages["/stuck"])) == {"order-7", "typo"}
     assert "2 runs need an operator" in Outline(pages["/"]).text
-    assert "2running" in Outline(pages["/"]).text
+    assert "0running" in Outline(pages["/"]).text
+    waiting = {link for link in links(pages["/"]) if "state=waiting" in link}
+    assert {id for link in waiting for id in listed(follow(ask, link))} == {"lamp", "lamp//1"}
     assert listed(pages["lamp"]) == ["lamp//1"] and listed(pages["lamp//1"]) == ["lamp"]
     assert listed(ask("/coordination", id="lamp//0")) == ["lamp"]
     assert "2 recorded errors" in Outline(pages["order-7"]).text
