@@ -39,7 +39,7 @@ class Operator:
         self.questions.append(message)
         option, names = re.search(r"(keep|allow)=(\[.*?\])", message).groups()
         self.answers.setdefault(option, []).extend(ast.literal_eval(names))
-        is_true = option == "keep" and self.incident.displaced not in ast.literal_eval(names)
+        is_true = option == "keep" and self.incident.displaced.isdisjoint(ast.literal_eval(names))
         return is_true or names == "['change_added']"
 
     async def rerun(self):
@@ -137,4 +137,5 @@ async def test_a_planted_fault_is_detected(monkeypatch, fate, flaw):
 async def test_incidents_that_have_found_faults():
     # 617: the start of a failed child with a handle follows a compensated step.
     # 3036: the fix edits a child whose error led to a fallback.
-    assert not [it for it in await operate([617, 3036]) if it.problem]
+    # 13312: the fix removes the call that led to a fallback, so `keep` is the wrong answer.
+    assert not [it for it in await operate([617, 3036, 13312]) if it.problem]

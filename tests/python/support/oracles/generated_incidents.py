@@ -101,13 +101,18 @@ class Incident:
         closed = {it.label for done in self.children for _, it in walk([self.nodes[done]])}
         block, node = self.random.choice([it for it in places if it[1].label not in closed])
         at = block.index(node)
-        self.displaced = node.step if self.edit in ("remove", "swap") else None
+        # The steps whose recorded calls are no longer the right ones.
+        self.displaced = {node.step} if self.edit in ("remove", "swap") else set()
         if self.edit.startswith("add"):
             kind = self.edit.split()[-1]
             block.insert(at, self.node(kind, step=f"{kind}_added"))
         elif self.edit == "reword":
             node.memo = "reworded"
         elif self.edit == "remove":
+            for _, outer in walk(self.program):
+                first = walk(outer.blocks[0]) if outer.kind == "fallback" else ()
+                if node.fault and any(it is node for _, it in first):
+                    self.displaced.update(it.step for _, it in walk(outer.blocks[1]))
             del block[at]
         elif self.edit == "swap" and not any(it.fault for _, it in walk(block[at - 1 : at])):
             block.insert(max(at - 1, 0), block.pop(at))
