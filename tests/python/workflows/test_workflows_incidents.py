@@ -139,3 +139,18 @@ async def test_incidents_that_have_found_faults():
     # 3036: the fix edits a child whose error led to a fallback.
     # 13312: the fix removes the call that led to a fallback, so `keep` is the wrong answer.
     assert not [it for it in await operate([617, 3036, 13312]) if it.problem]
+
+
+@pytest.mark.xfail(
+    strict=True, reason="a call that a sibling's error cancelled counts as timed out"
+)
+async def test_a_stop_changes_nothing_after_a_cancelled_branch(monkeypatch):
+    # One branch fails and cancels call 3. Another makes its first change after a timer.
+    def incident(seed, generate=Incident):
+        made = generate(seed)
+        made.nodes[3].fault = "slow"
+        return made
+
+    monkeypatch.setitem(globals(), "Incident", incident)
+    (operator,) = await operate([19_433])
+    assert operator.problem is None
