@@ -56,7 +56,7 @@ async def part(where: str) -> None:
 
 
 @durable.workflow(queue=durable.Queue("orders", max_running=1))
-async def order() -> None:
+async def order(note: str = "") -> None:
     where, _ = await durable.receive("order")
     await look_up(False)
     await look_up(where == "result")
@@ -82,9 +82,9 @@ def service(request, tmp_path: Path) -> CoordinationService:
     return CoordinationService(stores, journal=journal, workflows=[order, part])
 
 
-async def fail(service: CoordinationService, where: str, *ids: str) -> None:
+async def fail(service: CoordinationService, where: str, *ids: str, note: str = "") -> None:
     """Fail a run with the first id, and a chain of reruns with the others."""
-    run = await service.start_workflow(order, id=ids[0])
+    run = await service.start_workflow(order, note, id=ids[0])
     await run.send("order", [where, PERSON if where == "message" else ""])
     await service.wait_for(run.id)
     for id in ids[1:]:
@@ -182,7 +182,8 @@ async def test_the_rerun_of_an_earlier_run_with_the_same_id_is_kept(service) -> 
         await fail(service, "nowhere", "first", "second")
         await Internals(service).call_engine(lambda it, future: it.remove(["first"], future))
         kept = await ids_in(service)
-        await fail(service, "result", "first", "other")
+        # The removal has left a tombstone, so the id is free only for different work.
+        await fail(service, "result", "first", "other", note="again")
         assert (await erase(service)).left == []
         assert await ids_in(service) == kept and "second" in kept
 
