@@ -1,9 +1,9 @@
 # Commands for people and for CI; `make help` lists them. `make test` is the gate.
 # Python packages are installed under target/, and missing Debian packages by .ci/install.
 
-# The first interpreter that is new enough for us.
-PYTHON ?= $(shell for name in python3.11 python3; do \
-	$$name -c 'import sys; raise SystemExit(sys.version_info < (3, 10))' 2>/dev/null \
+# The first usable interpreter. A distribution's is optimized, unlike a default build from source.
+PYTHON ?= $(shell for name in /usr/bin/python3.11 python3.11 python3; do \
+	$$name -c 'import ensurepip, sys; raise SystemExit(sys.version_info < (3, 10))' 2>/dev/null \
 	&& { command -v $$name; break; }; done)
 VENV := $(CURDIR)/target/venv
 BENCH_VENV := $(CURDIR)/target/bench-venv
@@ -162,7 +162,7 @@ FREE_THREADED := $(CURDIR)/target/free-threaded/python
 long-free-threaded:
 	test -d $(FREE_THREADED) || micromamba create --quiet --yes --prefix $(FREE_THREADED) \
 		--override-channels --channel conda-forge python-freethreading=3.14 pip
-	env -u PYO3_PYTHON -u VIRTUAL_ENV MATURIN_PEP517_ARGS="--profile dev" \
+	env -u PYO3_PYTHON -u VIRTUAL_ENV MATURIN_PEP517_ARGS="--profile demo" \
 		$(FREE_THREADED)/bin/python -m pip install --quiet . \
 		$$(grep -E '^(pytest|hypothesis)' requirements-dev.txt) pytest-asyncio
 	$(FREE_THREADED)/bin/python -m pytest $(PYTEST_OPTIONS) --part=python \
