@@ -7,7 +7,6 @@ use super::queue::Pending;
 use super::{Answer, Append, JournalError, StoredCoordination};
 use crate::model::ids::InstanceId;
 use crate::model::record::Record;
-use crate::model::time::Timestamp;
 use crate::protocol::begin::{BeginAdmission, Submission, admit_begin};
 use crate::protocol::workflow::{Admission, admit};
 
@@ -90,14 +89,4 @@ pub(super) fn response_if_skipped(
             }
         },
     }
-}
-
-/// The position after which a restored journal appends events, if its backup ends at `last`.
-///
-/// Projections skip the positions that they have seen. A backup knows nothing about its earlier
-/// restores, but no journal appends an event per microsecond, so the clock is ahead of them all.
-pub(super) fn restored_position(last: u64, now: Timestamp) -> u64 {
-    /// For a clock that is behind: more events than can have followed the backup.
-    const GAP: u64 = 1_000_000_000_000;
-    u64::try_from(now.0).ok().filter(|now| *now > last.max(GAP)).unwrap_or(last + GAP)
 }

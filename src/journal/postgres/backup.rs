@@ -24,10 +24,10 @@ use crate::db::postgres::migration::{
     create_run_tables, migrate_journal,
 };
 use crate::db::private;
-use crate::journal::rules::restored_position;
 use crate::journal::{BackupSummary, JournalError};
 use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
 use crate::model::request::TIMEOUT_MAX;
+use crate::protocol::restore::restored_position;
 
 const MARK: &str = "-- backup of a journal of unanimity, format 1, schema ";
 const TOKENS: &str = "-- fencing tokens up to ";

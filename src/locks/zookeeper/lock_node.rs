@@ -25,6 +25,7 @@ use super::shared::InFlight;
 const CONTAINER_TRIES: usize = 5;
 
 /// Why an attempt ended without a grant.
+#[derive(Debug)]
 pub(super) enum AttemptError {
     /// Another request is ahead, and this one must not wait.
     Blocked,
@@ -402,8 +403,8 @@ impl LockNode {
     /// or the node's session has ended.
     pub(super) async fn delete(mut self, session: &Session) {
         let is_in_doubt = self.in_flight.is_some() && self.persistent.is_none();
-        if is_in_doubt && self.find_persistent(session).await.is_err() {
-            tracing::warn!(path = self.container, "could not look for a persistent lock node");
+        if is_in_doubt && let Err(error) = self.find_persistent(session).await {
+            tracing::warn!(?error, path = self.container, "could not look for a lock node");
         }
         if let Some(path) = self.persistent.take()
             && let Err(error) = session.delete(&path).await

@@ -66,6 +66,7 @@ pub mod lock_client;
 pub mod lock_plan;
 pub mod lock_table;
 pub mod replica;
+pub mod restore;
 pub mod retry;
 pub mod saga;
 pub mod snapshot;

@@ -10,13 +10,13 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::base::{clock, system};
 use crate::db::{private, sqlite as database};
-use crate::journal::rules::restored_position;
 use crate::journal::sqlite::error::{Result, StorageError};
 use crate::journal::sqlite::log;
 use crate::journal::sqlite::tables::event_table;
 use crate::journal::{BackupSummary, JournalError};
 use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
 use crate::model::record::Record;
+use crate::protocol::restore::restored_position;
 
 /// Writes the backup to `file`, which must be missing or empty.
 pub(crate) fn write(connection: &Connection, file: &Path) -> Result<BackupSummary> {

@@ -21,6 +21,7 @@ use crate::model::request::CoordinationRequest;
 use crate::model::stream::{EventDraft, Projection, Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::protocol::restore::restored_position;
 
 /// The events of all streams.
 #[derive(Clone, Debug, Default)]
@@ -272,8 +273,8 @@ impl Events {
         }
     }
 
-    pub(super) fn raise_floor(&mut self, position: u64) {
-        self.floor = self.floor.max(position);
+    pub(super) fn continue_restored(&mut self, now: Timestamp) {
+        self.floor = restored_position(self.last().max(self.floor), now);
     }
 
     /// Continues from the point where a moved journal stopped.

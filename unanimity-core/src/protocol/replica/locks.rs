@@ -20,6 +20,7 @@ use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
 use crate::model::lock::{Grant, LockError, LockId, LockMode, RequesterId, ResourceId, WaitId};
 use crate::model::time::Timestamp;
 use crate::protocol::lock_table::{self, AcquireRequest, LockTable};
+use crate::protocol::restore::restored_position;
 
 /// The maximum number of waiting requests.
 pub const WAITS_MAX: usize = 100_000;
@@ -115,8 +116,8 @@ enum Progress {
 }
 
 impl Locks {
-    pub(super) fn raise_tokens(&mut self, least: u64) {
-        self.table.raise_tokens(least);
+    pub(super) fn continue_restored(&mut self, now: Timestamp) {
+        self.table.raise_tokens(restored_position(self.table.next_token(), now));
     }
 
     /// Prepares the table for the log entry at this index.

@@ -121,10 +121,8 @@ impl Replica {
         }
         self.now = self.now + entry.elapsed.min(STEP_MAX);
         if self.rules >= Rules::RESTORES && position.index >= self.applied.index + RESTORE_GAP {
-            // The time in microseconds exceeds all that stores have seen, even since a restore.
-            let least = entry.at.0.max(0).cast_unsigned();
-            self.events.raise_floor(least);
-            self.locks.raise_tokens(least);
+            self.events.continue_restored(entry.at);
+            self.locks.continue_restored(entry.at);
         }
         self.applied = position;
         self.locks.begin(position.index, self.rules, Step::new(self.now, effects));

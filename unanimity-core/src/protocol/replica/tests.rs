@@ -373,6 +373,27 @@ fn a_repeated_wait_goes_behind_the_first_once_the_cluster_is_upgraded() {
 }
 
 #[test]
+fn a_restore_repeats_no_position_or_token_even_if_the_clock_is_behind() {
+    let issue = |feed: &mut Feed| {
+        let (wait, text) = (feed.number, format!("x{}", feed.number));
+        feed.put("a", append(&text, 1, 1, begin_events("a", &text, &["s".to_owned()], None)));
+        feed.put("a", acquire(wait, &text, &[(text.as_str(), Exclusive)], None));
+        (feed.replica.last_event(), feed.replica.lock_table().next_token())
+    };
+    let mut feed = Feed::of(&["a"]);
+    feed.put("a", Command::Upgrade { rules: Rules::LATEST });
+    // The feed's clock stands still, so the first restore leaves the counters ahead of it.
+    for _ in 0..2 {
+        let backup = feed.replica.snapshot();
+        let lost = issue(&mut feed);
+        feed.replica = Replica::restore(&backup).unwrap();
+        feed.index += RESTORE_GAP;
+        let issued = issue(&mut feed);
+        assert!(issued.0 > lost.0 && issued.1 > lost.1, "{issued:?} after {lost:?}");
+    }
+}
+
+#[test]
 fn events_of_an_id_that_was_decided_to_abort_are_not_appended() {
     let mut feed = Feed::of(&["a"]);
     feed.put("a", Command::Upgrade { rules: Rules::LATEST });
