@@ -122,8 +122,14 @@ test-rust:
 test-python:
 	$(BIN)/pytest $(PYTEST_OPTIONS)
 
+# Nightly: what the gate leaves out, and the modules that take a seed or a size from `support::seed`.
+VARYING := test(/seeds_test::/) - test(/the_engine_tells_clients|a_cancellation_that/) \
+	| test(/::(chaos|frame|handshake|duties|power_loss|store|memory|step_history)_test::/) \
+	| test(/^journal::sqlite::tests::(kill|long_records|random)::|::files::fence::|::random_history::/) \
+	| test(/^(events_durable|fencing|journal_duties|outbox|mysql_restart|mysql_steps|postgres_steps)::/) \
+	| test(/^locks_postgres::|^locks_zookeeper|^locks::zookeeper::queue::/)
 long-rust:
-	$(NEXTEST) $(ENGINE) --profile long
+	$(NEXTEST) $(ENGINE) --profile long --ignore-default-filter $(if $(ALL),,-E '(not default()) | $(VARYING)')
 
 long-python long-clients: DISTRIBUTION := loadgroup
 long-python long-browsers:

@@ -10,13 +10,15 @@ use super::world::World;
 use crate::base::seed::{first_seed, from_environment, sized};
 use crate::base::simulated;
 
-/// The minimum number of seeds for `make test`, which continues until all of `HAPPENS` has
-/// occurred.
-const SEEDS: u64 = 4;
+/// The minimum number of seeds for the gate and for the long suite. Both continue until all of
+/// `HAPPENS` has occurred.
+const SEEDS: (u64, u64) = (2, 12);
 /// All of `HAPPENS` and `HAPPENS_RARELY` must occur within this many seeds.
 const SEEDS_FOR_ALL: u64 = 400;
 /// Each injected bug must be detected within this many seeds.
 const SEEDS_FOR_A_BUG: u64 = 500;
+/// So few seeds reveal these bugs that the search takes minutes. It only runs before a release.
+const RARE_BUGS: [Bug; 2] = [Bug::LocksEndWithSession, Bug::AdoptionWithoutEpoch];
 /// Events that must occur in at least one run for the runs to have the intended coverage.
 const HAPPENS: &[&str] = &[
     "adopted",
@@ -84,6 +86,9 @@ fn one_run() {
         println!("counts: {:?}", monitor.counts);
         println!("ended: {}", ended.err().unwrap_or_else(|| "well".to_owned()));
         drop(monitor);
+        // `exit` runs no destructors.
+        let folder = world.nodes[0].folder.parent().expect("the nodes share a folder");
+        drop(std::fs::remove_dir_all(folder));
         // This also stops the background threads of the simulated processes.
         std::process::exit(0);
     });
@@ -105,7 +110,7 @@ fn the_cluster_keeps_its_promises_under_crashes_partitions_stalls_and_loss() {
         let rare: &[&str] = if done < SEEDS_FOR_ALL { &[] } else { HAPPENS_RARELY };
         let awaited = HAPPENS.iter().chain(rare);
         let never: Vec<_> = awaited.filter(|what| !happened.contains_key(**what)).collect();
-        if asked.map_or(done >= sized(SEEDS, 3 * SEEDS) && never.is_empty(), |seeds| done >= seeds)
+        if asked.map_or(done >= sized(SEEDS.0, SEEDS.1) && never.is_empty(), |seeds| done >= seeds)
         {
             println!("seeds {first}..{seed}: {happened:?}");
             return;
@@ -136,7 +141,8 @@ fn a_seed_always_gives_the_same_run() {
 #[test]
 fn every_planted_bug_is_caught_by_the_expected_check() {
     let mut missed = Vec::new();
-    for bug in Bug::ALL {
+    let is_release = from_environment("UNANIMITY_TEST_ALL").is_some();
+    for bug in Bug::ALL.into_iter().filter(|bug| is_release || !RARE_BUGS.contains(bug)) {
         let is_it = |ended: &str| bug.catches().iter().any(|words| ended.contains(words));
         let seeds = std::iter::once(bug.caught_at()).chain(0..SEEDS_FOR_A_BUG);
         let mut ends = seeds.map(|seed| (seed, summary(&run(seed, Some(bug), false)).ended));

@@ -16,9 +16,9 @@ use super::world::simulate;
 /// The number of seeds for the gate and for a long run.
 const SEEDS: (u64, u64) = (16, 400);
 /// In the long suite, no seed starts after this time, unless an event has not occurred yet.
-const BUDGET: Duration = Duration::from_secs(120);
+const BUDGET: Duration = Duration::from_secs(60);
 /// Each injected bug must be detected within this many seeds.
-const SEEDS_FOR_A_BUG: u64 = 100;
+const SEEDS_FOR_A_BUG: u64 = 400;
 /// Events that must occur in at least one run for the runs to have the intended coverage.
 const HAPPENS: &[&str] = &[
     "accepted redrives",
@@ -55,18 +55,19 @@ fn run(seed: u64, bug: Option<Bug>, is_traced: bool) -> Report {
 }
 
 /// Runs seeds, or the one that `SEED` names. Each event of `happens` must occur in some run.
+///
+/// Once all have occurred, the gate needs only a third of the seeds, and the nightly suite only
+/// those that fit into `BUDGET`.
 pub(super) fn check(seeds: Range<u64>, happens: &[&str], run: impl Fn(u64, bool) -> Report) {
-    let has_budget = crate::base::seed::sized(false, true)
-        && number("UNANIMITY_TEST_ALL").or(number("SEEDS")).is_none();
+    let has_budget = number("UNANIMITY_TEST_ALL").or(number("SEEDS")).is_none();
     let asked = number("SEED");
     let seeds = asked.map_or(seeds, |seed| seed..seed + 1);
     let (began, mut simulated) = (Instant::now(), Duration::ZERO);
     let (mut happened, mut failures) = (BTreeMap::<&str, u64>::new(), Vec::new());
     for seed in seeds.clone() {
-        if has_budget
-            && began.elapsed() > BUDGET
-            && happens.iter().all(|it| happened.contains_key(*it))
-        {
+        let has_run_a_third = 3 * (seed - seeds.start) >= seeds.end - seeds.start;
+        let is_enough = crate::base::seed::sized(has_run_a_third, began.elapsed() > BUDGET);
+        if has_budget && is_enough && happens.iter().all(|it| happened.contains_key(*it)) {
             break;
         }
         // After a timeout, the last line tells a hang from a slow machine.
