@@ -27,12 +27,20 @@ from crash.world import STORES, World
 from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
 from servers.redis_server import RedisServer
-from suite import ROOT, kill_sample
+from suite import EXHAUSTIVE, ROOT, kill_sample
 
 PAGE = ROOT / "docs" / "internals" / "crash-matrix.md"
 TRIED = kill_sample(CASES)
 AT_ONCE = 3
 TRANSACTIONS = 2000
+
+
+def environment(case: Case) -> dict[str, str]:
+    """Configure the processes of a case. Before a release, all stores take part in each."""
+    return {
+        "UNANIMITY_TEST_ABSENT": "" if EXHAUSTIVE else " ".join(case.bystanders),
+        "UNANIMITY_TEST_LONG_IDS": "1" if case.has_long_ids else "",
+    }
 
 
 def kill(case: Case, world: World) -> list[str]:
@@ -42,9 +50,8 @@ def kill(case: Case, world: World) -> list[str]:
     points = [("child", work, case.first), ("heir", world.arguments(), armed)]
     if not case.first:
         points = [("child", work, armed)]
-    more = {"UNANIMITY_TEST_LONG_IDS": "1"} if case.has_long_ids else {}
     for module, arguments, point in points:
-        ended = run_armed(module, arguments, point, **more)
+        ended = run_armed(module, arguments, point, **environment(case))
         if ended.returncode != -signal.SIGKILL:
             return [f"{point} was not reached: {ended.returncode}, {ended.stderr[-2000:]}"]
     return []
@@ -54,7 +61,7 @@ def troubles(case: Case, world: World) -> list[str]:
     """Kill, recover, and return the violated invariants."""
     if wrong := kill(case, world):
         return wrong
-    ended = run_armed("heir", world.arguments())
+    ended = run_armed("heir", world.arguments(), **environment(case))
     if ended.returncode != 0:
         return [f"recovery failed: {ended.returncode}, {ended.stderr[-2000:]}"]
     return list(judge(case, world, json.loads(ended.stdout)))

@@ -15,16 +15,19 @@ import pytest
 from crash.points import CASES, Case
 from crash.world import World
 from servers.postgres_cluster import PostgresCluster
+from suite import kill_sample
 from test_crash_matrix import AT_ONCE, troubles
 
 pytestmark = pytest.mark.long
 
 OF_RECORDS = ("before_record", "before_sync", "after_record")
-CHOSEN = [
-    case
-    for case in CASES
-    if case.point.startswith(OF_RECORDS) or case.point.startswith("store_commit:postgres")
-]
+CHOSEN = kill_sample(
+    [
+        case
+        for case in CASES
+        if case.point.startswith(OF_RECORDS) or case.point.startswith("store_commit:postgres")
+    ]
+)
 
 
 @pytest.fixture(scope="module")

@@ -26,7 +26,7 @@ from operating.deployment import (
     write_releases,
 )
 from servers.postgres_cluster import PostgresCluster
-from suite import seed
+from suite import EXHAUSTIVE, seed
 from waiting import eventually
 
 pytest.importorskip("uvicorn")
@@ -91,7 +91,7 @@ def _let_it_work(site: Site) -> None:
 @pytest.mark.timeout(600)
 def test_rolling_deployments_break_nothing(tmp_path: Path) -> None:
     chance, releases = random.Random(seed()), write_releases(tmp_path)
-    lowest = chance.choice([0, 1, 2, 2])
+    lowest = chance.choice([0, 1, 2, 2]) if EXHAUSTIVE else 2
     path = [0, 1, 2, 3, 4, *range(3, lowest, -1), *range(lowest, 4)]
     faults = ["kill", "restart", *chance.choices(["kill", "none", "none"], k=len(path) - 4), "none"]
     chance.shuffle(faults)

@@ -24,6 +24,7 @@ from suite import SUPPORT, sized
 
 _CALLS = ("think", "charge", "reserve", "release", "ship")
 _SMALL = 30
+_LARGE = sized(gate=_SMALL, long=_SMALL, release=1_000)
 _PATIENCE = 900
 
 
@@ -51,7 +52,7 @@ def _wait_for(site: Site, event: str, server: Server) -> list[str]:
 @pytest.mark.timeout(2 * _PATIENCE)
 @pytest.mark.parametrize(
     ("kind", "count"),
-    [("file", sized(gate=_SMALL, long=1_000)), ("postgres", _SMALL), ("cluster", _SMALL)],
+    [("file", _LARGE), ("postgres", _SMALL), ("cluster", _SMALL)],
 )
 def test_failed_runs_are_rerun_without_repeating_finished_work(
     tmp_path: Path, request: pytest.FixtureRequest, kind: str, count: int

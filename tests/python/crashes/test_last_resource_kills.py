@@ -26,9 +26,10 @@ from crash.last_child import COUNT
 from faulty.postgres_proxy import PostgresProxy
 from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
-from suite import SUPPORT
+from suite import SUPPORT, rotated, sized
 
 BOUND = 60.0
+PLACES = ["postgres", "mariadb", "sqlite"]
 
 FORWARD = [
     "before_record:begin",
@@ -74,7 +75,7 @@ TWICE = [
 ]
 
 
-@pytest.fixture(params=["postgres", "mariadb", "sqlite"])
+@pytest.fixture(params=sized(gate=PLACES, long=rotated(PLACES, every=3)))
 def place(request: Any, unprepared: PostgresCluster, tmp_path: Path) -> str:
     """A database with an empty table, for the last resource."""
     if request.param == "sqlite":

@@ -1,9 +1,9 @@
 """A power cut, even after a failed sync, splits no transaction and loses no acknowledged one."""
 
 import itertools
+import os
 import random
 import sqlite3
-import subprocess
 import sys
 from contextlib import closing, suppress
 
@@ -11,10 +11,11 @@ import pytest
 
 import suite
 from clusters.raft_cluster import RaftCluster
-from faulty.volatile_disk import PowerCut, VolatileDisk
+from faulty.volatile_disk import PowerCut, VolatileDisk, library
 from programs.power_cut_program import opened
 from servers.server_places import free_port
 from unanimity import JournalError
+from unanimity.testing._fork_server import ForkServer
 from waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="platform: it needs LD_PRELOAD")
@@ -24,14 +25,22 @@ KINDS = ["file", "outbox", pytest.param("cluster", marks=pytest.mark.long)]
 class Machine(VolatileDisk):
     kind = "file"
 
-    def __init__(self, folder):
+    def __init__(self, folder, forks):
         super().__init__(folder / "disk")
-        self.port, self.output = free_port(), folder / "output"
+        self.forks, self.port, self.output = forks, free_port(), folder / "output"
 
     def python(self, *words):
+        words, environment = list(map(str, words)), os.environ | self.variables
         with self.output.open("a") as output:
-            command = [*self.prefix, sys.executable, *map(str, words)]
-            return subprocess.run(command, stdout=output, timeout=120, check=False).returncode
+            process = self.forks.start(words, stdout=output.fileno(), environment=environment)
+        try:
+            return process.wait(120)
+        finally:
+            process.kill()
+
+    def script(self, source, *words):
+        (file := self.output.with_name("script.py")).write_text(source)
+        return self.python(file, *words)
 
     def work(self, ids):
         program = suite.SUPPORT / "programs/power_cut_program.py"
@@ -54,9 +63,19 @@ class Machine(VolatileDisk):
                 assert (await service.wait_for(id)).success
 
 
+@pytest.fixture(scope="session")
+def forks():
+    """A fork server that has loaded the disk's library."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LD_PRELOAD", library())
+        server = ForkServer("programs.forked_imports")
+    with server:
+        yield server
+
+
 @pytest.fixture
-def machine(tmp_path):
-    with closing(Machine(tmp_path)) as machine:
+def machine(tmp_path, forks):
+    with closing(Machine(tmp_path, forks)) as machine:
         yield machine
 
 
@@ -131,7 +150,7 @@ def test_an_id_is_free_only_when_its_removal_is_durable(machine):
     journal, moments = machine.root / "journal.db", []
     assert machine.work("abc") == 0
     machine.fails = observe
-    assert machine.python("-c", REMOVE, journal) == 0
+    assert machine.script(REMOVE, journal) == 0
     since_written = itertools.dropwhile(lambda it: not it[0], moments)
     machine.boot(next(image for is_visible, image in since_written if not is_visible))
     assert not has_row()
@@ -228,9 +247,9 @@ def test_the_log_restores_the_tables_of_runs_after_their_sync_failed(machine):
         return False
 
     failed, machine.fails = [], fails
-    assert machine.python("-c", FIRST_RUN, machine.root, "first") == 0
+    assert machine.script(FIRST_RUN, machine.root, "first") == 0
     assert failed
     machine.fails = lambda *_: False
     machine.boot(machine.image())
-    assert machine.python("-c", FIRST_RUN, machine.root, "again") == 0
+    assert machine.script(FIRST_RUN, machine.root, "again") == 0
     assert machine.output.read_text() == "hello\n"

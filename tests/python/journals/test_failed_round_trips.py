@@ -36,9 +36,10 @@ from workflow_journals import quick_suspension as quick_suspension
 from workflow_journals import until_suspended
 
 SITUATIONS = ["new", "finished", "finished elsewhere", "open", "open elsewhere"]
+FAULTS = ["cut", pytest.param("restart", marks=pytest.mark.long)]
 
 
-@pytest.fixture(params=["cut", pytest.param("restart", marks=pytest.mark.long)])
+@pytest.fixture(params=suite.sized(gate=FAULTS, long=suite.rotated(FAULTS, every=2)))
 def faults(request):
     """A server, and a proxy in front of it that has not been entered."""
     if request.param == "cut":
@@ -76,12 +77,12 @@ async def test_a_request_takes_effect_once(faults, kind, situation):
         first = service = await stack.enter_async_context(counting_service(proxy.dsn(database)))
         if situation.endswith("elsewhere"):
             first = await stack.enter_async_context(counting_service(server.dsn(database)))
-        async for id, failing in proxy.sweep():
-            earlier = []
-            if situation.startswith("finished"):
-                await request_until_done(first, kind, id)
-                await first.wait_for(id, 60)
-            elif situation.startswith("open"):
+        if is_finished := situation.startswith("finished"):
+            await request_until_done(first, kind, "finished")
+            await first.wait_for("finished", 60)
+        async for new_id, failing in proxy.sweep():
+            id, earlier = "finished" if is_finished else new_id, []
+            if situation.startswith("open"):
                 gates[id] = asyncio.Event()
                 earlier.append(asyncio.ensure_future(request_until_done(first, kind, id)))
                 await until(lambda id=id: seen.get(id))

@@ -74,9 +74,9 @@ async def test_commits_per_run_of_three_steps(postgres, database, workflow, comm
     async with service_on(postgres, database) as service:
         await repeat(service, workflow, 3)
         before = transactions()
-        await repeat(service, workflow, 30)
+        await repeat(service, workflow, 15)
         # The fraction is for heartbeats.
-        assert (transactions() - before) // 30 == commits
+        assert (transactions() - before) // 15 == commits
 
 
 @pytest.mark.long

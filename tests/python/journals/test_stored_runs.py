@@ -9,10 +9,13 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import shutil
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, closing
+from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 
 import pytest
@@ -73,10 +76,17 @@ def restored(sample: str, folder: Path) -> Path:
     return journal
 
 
+@pytest.fixture(scope="session")
+def original() -> Iterator[Callable[[str], Path]]:
+    """Restore each sample only once."""
+    with TemporaryDirectory() as folder:
+        yield cache(lambda sample: restored(sample, Path(mkdtemp(dir=folder))))
+
+
 @pytest.fixture(params=[OLD, NEW])
-def journal(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+def journal(request: Any, original: Callable[[str], Path], tmp_path: Path) -> Path:
     CALLS.clear()
-    return restored(request.param, tmp_path)
+    return Path(shutil.copy(original(request.param), tmp_path))
 
 
 @pytest.fixture

@@ -62,13 +62,15 @@ def python_path(*folders: Path) -> str:
 
 
 def kill_sample(cases: list[Any]) -> list[Any]:
-    """Choose cases of a kill matrix: all in the long suite, and a sample in the gate.
+    """Choose cases of a kill matrix: all for a release, one of each point nightly, or a sample.
 
-    The sample has every stage (a crash point without its store or record), every path, and every
-    point around the decision record.
+    The gate's sample has every stage (a crash point without its store or record), every path, and
+    every point around the decision record.
     """
     by_stage: dict[str, list[Any]] = {}
+    by_point: dict[str, list[Any]] = {}
     for case in cases:
+        by_point.setdefault(case.point, []).append(case)
         stage, _, subject = case.point.partition(":")
         by_stage.setdefault(case.point if subject == "decision" else stage, []).append(case)
     # Rotate, so that the stages are tested with different stores.
@@ -76,4 +78,5 @@ def kill_sample(cases: list[Any]) -> list[Any]:
     for case in cases:
         if all(case.path != other.path for other in chosen):
             chosen.append(case)
-    return sized(gate=chosen, long=cases)
+    nightly = [same[number % len(same)] for number, same in enumerate(by_point.values(), ROTATION)]
+    return sized(gate=chosen, long=nightly, release=cases)

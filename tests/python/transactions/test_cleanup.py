@@ -21,6 +21,9 @@ from unanimity._runtime.cleanup import run_to_completion
 PACKAGE = Path(unanimity.__file__).parent
 # Cleanup methods, whose awaits must run to completion.
 _ENDS = ("__aexit__", "_end", "aclose", "close", "leave", "unsubscribe")
+# A module without any of these has no cleanup code, and need not be parsed.
+_SIGNS = ["finally:", "except:", "BaseException", "CancelledError"]
+_SIGNS += [f"async def {name}" for name in _ENDS]
 # Awaits that call `run_to_completion` internally, or that run inside it.
 _ELSEWHERE = {
     "_base/contexts.py": {"anext(self._generator)", "self._generator.athrow(error)"},
@@ -91,7 +94,7 @@ def _sources() -> Iterator[tuple[str, str]]:
 
 def _waits() -> Iterator[tuple[str, str]]:
     for name, source in _sources():
-        if "await " not in source:
+        if "await " not in source or not any(word in source for word in _SIGNS):
             continue
         found = set()
         for part in _cleaning_up(ast.parse(source)):

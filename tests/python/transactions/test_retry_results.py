@@ -217,14 +217,20 @@ async def test_an_id_is_not_mistaken_for_the_attempt_of_another(first, second):
         assert (await service.get_coordination_status("x")).success == (first == "x")
 
 
+@pytest.fixture(scope="session")
+def shop_url(postgres):
+    return postgres.dsn(postgres.create_database())
+
+
 @pytest.fixture(params=["sqlite", "postgres"])
 def shop(request, engine):
     """A session, and a service for its database."""
     if request.param == "sqlite":
         rows = sync.SqliteStore(engine.url.database, last_resource=True)
     else:
-        url = request.getfixturevalue("postgres").database_with("SELECT 1")
+        url = request.getfixturevalue("shop_url")
         engine = create_engine(url.replace("postgresql:", "postgresql+psycopg:"))
+        Base.metadata.drop_all(engine)
         Base.metadata.create_all(engine)
         rows = sync.PostgresStore(url)
     stores = {"rows": rows, "stock": sync.MemoryStore("stock")}

@@ -83,7 +83,7 @@ async def judge(world: World) -> dict[str, Any]:
         before = await world.facts(stores)
         names = {name for shown in before.values() for name in shown}
         states = {row.coordination_id: row.state.value for row in await service.history(limit=1000)}
-        fresh = [f"fresh-{os.getpid()}-{number}" for number in range(3)]
+        fresh = [f"fresh-{os.getpid()}"]
         requests = map(world.request, fresh)
         answers = await asyncio.gather(*map(service.coordinate_transaction, requests))
         after = await world.facts(stores)

@@ -95,6 +95,17 @@ class Case:
         return self.point in ("store_forget:postgres", "store_forgotten:postgres")
 
     @property
+    def bystanders(self) -> set[str]:
+        """The stores on servers that this case is not about.
+
+        The points of the journal and of recovery concern every store.
+        """
+        if self.point.partition(":")[0] in _RECORDS or (self.first and not self.is_strong):
+            return set()
+        subject = "postgres" if self.is_strong else self.point.rpartition(":")[2]
+        return {"postgres", "mysql", "redis"} - {subject}
+
+    @property
     def refuser(self) -> str:
         """The store that votes ABORT. It is never the one with the crash point, as it would stage
         nothing.

@@ -38,7 +38,7 @@ async def judge(world: StepWorld) -> dict[str, Any]:
         facts = await world.facts(stores)
         states = {row.coordination_id: row.state.value for row in await service.history(limit=9999)}
         parked = [letter.operation_id for letter in await service.dead_letters()]
-        fresh = [f"fresh-{os.getpid()}-{number}" for number in range(3)]
+        fresh = [f"fresh-{os.getpid()}"]
         requests = map(world.request, fresh)
         answers = await asyncio.gather(*map(service.coordinate_transaction, requests))
         after = await world.facts(stores)

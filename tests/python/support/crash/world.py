@@ -34,8 +34,10 @@ INDEXES: dict[str, Callable[[Path], Any]] = {
     "refusing": RefusingIndex,
     "shared": SharedIndex,
 }
-REDIS = os.environ.get("UNANIMITY_TEST_REDIS", "")
-MYSQL = os.environ.get("UNANIMITY_TEST_MYSQL", "")
+ABSENT = os.environ.get("UNANIMITY_TEST_ABSENT", "").split()
+"""The stores on servers that do not take part."""
+REDIS = "" if "redis" in ABSENT else os.environ.get("UNANIMITY_TEST_REDIS", "")
+MYSQL = "" if "mysql" in ABSENT else os.environ.get("UNANIMITY_TEST_MYSQL", "")
 """The URL of a Redis and of a MariaDB database; without one there is no such store."""
 IN_POSTGRES = os.environ.get("UNANIMITY_TEST_JOURNAL") == "postgres"
 TIMEOUTS = {"prepare_phase_timeout_seconds": 20, "commit_phase_timeout_seconds": 20}
@@ -83,16 +85,17 @@ class World:
     def names(self) -> list[str]:
         """The names of the stores."""
         absent = {name for name, url in (("redis", REDIS), ("mysql", MYSQL)) if not url}
-        return [name for name in STORES if name not in absent]
+        return [name for name in STORES if name not in {*absent, *ABSENT}]
 
     def stores(self) -> dict[str, Any]:
         """Open them."""
         made: dict[str, Any] = {
             "rows": SqliteStore(self.folder / "rows.db"),
             "files": FileStore(self.folder / "files"),
-            "postgres": PostgresStore(self.dsn, max_connections=4),
             "index": INDEXES[self.index](self.folder / "index.log"),
         }
+        if "postgres" in self.names:
+            made["postgres"] = PostgresStore(self.dsn, max_connections=4)
         if REDIS:
             # The table's name separates its keys from those of other runs.
             made["redis"] = RedisStore(REDIS, prefix=f"{self.table}:")
@@ -152,26 +155,25 @@ class World:
         if self.level == "strong":
             # All transactions need this lock, so one of them is always waiting.
             operations[0]["resource"] = "facts"
+        operations = [it for it in operations if it["store"] not in ABSENT]
         kind = CoordinationType.TWO_PHASE_COMMIT
         return CoordinationRequest(name, kind, self.names, operations, 60, self.level)
 
     async def facts(self, stores: dict[str, Any]) -> dict[str, list[str]]:
         """Return each store's contents; the two files of a fact are counted separately."""
         rows = await stores["rows"].fetch("SELECT name FROM facts")
-        table = await stores["postgres"].fetch(f"SELECT name FROM {self.table}")
         shown = {
             "rows": sorted(row["name"] for row in rows),
             "files a": _names(self.folder / "files" / "a"),
             "files b": _names(self.folder / "files" / "b"),
-            "postgres": sorted(row["name"] for row in table),
             "index": sorted(stores["index"].entries()),
         }
         if REDIS:
             keys = ask(REDIS, "KEYS", f"{self.table}:*")
             shown["redis"] = sorted(key.removeprefix(f"{self.table}:") for key in keys)
-        if MYSQL:
-            table = await stores["mysql"].fetch(f"SELECT name FROM {self.table}")
-            shown["mysql"] = sorted(row["name"] for row in table)
+        for name in {"postgres", "mysql"}.intersection(self.names):
+            table = await stores[name].fetch(f"SELECT name FROM {self.table}")
+            shown[name] = sorted(row["name"] for row in table)
         return shown
 
     def leftovers(self) -> list[str]:

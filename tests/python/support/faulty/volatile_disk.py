@@ -6,6 +6,7 @@ pages of a failed sync stay readable, but no later sync stores them unless they 
 
 from __future__ import annotations
 
+import atexit
 import errno
 import os
 import shutil
@@ -15,6 +16,7 @@ import tempfile
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from stat import S_ISDIR
 
@@ -26,18 +28,27 @@ class PowerCut(Exception):
     """Raised by `VolatileDisk.fails` to end the calling process."""
 
 
+@cache
+def library() -> str:
+    """Build the library that a process preloads, and return its path."""
+    folder = tempfile.mkdtemp()
+    atexit.register(shutil.rmtree, folder)
+    built, source = f"{folder}/disk.so", Path(__file__).with_suffix(".c")
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", built, source], check=True)
+    return built
+
+
 class VolatileDisk:
-    """Follows the processes whose command starts with `prefix`."""
+    """Follows the processes that have `variables`, or whose command starts with `prefix`."""
 
     def __init__(self, root: Path) -> None:
         self.root = root.resolve()
         self.fails: Callable[[str, Path], object] = lambda call, path: False
         """Called before each "sync" and "write" in the folder. Returns whether it fails."""
         self._own = Path(tempfile.mkdtemp())
-        library, address = self._own / "disk.so", str(self._own / "socket")
-        source = Path(__file__).with_suffix(".c")
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
-        self.prefix = ["env", f"LD_PRELOAD={library}", f"VOLATILE_DISK={address}"]
+        address = str(self._own / "socket")
+        self.variables = {"LD_PRELOAD": library(), "VOLATILE_DISK": address}
+        self.prefix = ["env", *map("=".join, self.variables.items())]
         self._lock = threading.RLock()
         self._pins: dict[int, int] = {}
         self.boot({})

@@ -107,6 +107,13 @@ class WireFaults:
     async def _pump(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ends: tuple[bytes, ...]
     ) -> None:
+        def flush() -> None:
+            if pending and not writer.is_closing():
+                writer.write(b"".join(pending))
+            pending.clear()
+
+        # Messages that arrive together are sent together, which wakes the receiver only once.
+        pending: list[bytes] = []
         is_first, previous = True, b""
         with contextlib.suppress(OSError, EOFError):
             while True:
@@ -115,9 +122,12 @@ class WireFaults:
                 # The rows of a history that grows faster than the position would never end a sweep.
                 is_further_row, previous = previous == head[:1] == b"D", head[:1]
                 if (is_first or (self._each_message and not is_further_row)) and self._fails():
+                    flush()
                     if ends is _END_OF_RESPONSE and self.is_pooler:
                         length = len(_POOLER_ERROR) + 4
                         writer.write(b"E" + length.to_bytes(4, "big") + _POOLER_ERROR)
                     return
                 is_first = head[:1] in ends
-                writer.write(head + body)
+                if not pending:
+                    asyncio.get_running_loop().call_soon(flush)
+                pending.append(head + body)

@@ -29,8 +29,8 @@ from unanimity import (
 from unanimity.stores import FileStore, PostgresStore
 
 CALLERS = 4
-PAUSE_SECONDS = sized(gate=0.1, long=0.0)
-"""Between the calls of one caller. In the gate, the load must leave the CPU to other tests."""
+PAUSE_SECONDS = sized(gate=0.1, long=0.1, release=0.0)
+"""Between the calls of one caller. Without it, the load takes the CPU from other tests."""
 MOVED = 7
 """The exit code of a worker whose journal has moved."""
 
