@@ -45,6 +45,7 @@ ENGINE := -p unanimity -p unanimity-core --all-features
 PYTHON_SOURCES := python/unanimity tests/python examples benches website packaging
 DISTRIBUTION := loadfile
 PYTEST_OPTIONS = -q -n $(JOBS) --dist $(DISTRIBUTION) --no-loadscope-reorder --durations=15
+GATE_OPTIONS = -q --jobs=$(JOBS) --durations=15
 STAGES = MAKE="$(MAKE)" .ci/stages
 
 .PHONY: help test test-long test-costs lint lint-rust lint-python test-rust test-python
@@ -81,7 +82,7 @@ test-costs: export UNANIMITY_TEST_COSTS := $(TARGET)/test-costs.tsv
 test-costs: build-tests
 	rm -f $(UNANIMITY_TEST_COSTS)
 	$(IN_MEMORY) $(NEXTEST) $(ENGINE) --config "target.'cfg(unix)'.runner='$(CURDIR)/.ci/timed'"
-	$(BIN)/pytest $(PYTEST_OPTIONS)
+	$(BIN)/pytest $(GATE_OPTIONS)
 	$(BIN)/python tests/python/support/costs.py $(UNANIMITY_TEST_COSTS)
 
 # Everything that compiles, so that the times of the stages are those of the tests.
@@ -120,7 +121,7 @@ test-rust:
 	$(IN_MEMORY) $(NEXTEST) $(ENGINE)
 
 test-python:
-	$(BIN)/pytest $(PYTEST_OPTIONS)
+	$(BIN)/pytest $(GATE_OPTIONS)
 
 # Nightly: what the gate leaves out, and the modules that take a seed or a size from `support::seed`.
 VARYING := test(/seeds_test::/) - test(/the_engine_tells_clients|a_cancellation_that/) \

@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 from ledger import Ledger
 from servers.mariadb_server import MariaDbServer
 from servers.nats_server import NatsServer
-from servers.postgres_cluster import PostgresCluster
+from servers.postgres_cluster import PostgresCluster, SharedCluster
 from servers.rabbitmq_server import RabbitMqServer
 from servers.redis_server import RedisServer
 from servers.server_places import keep_folders_in_memory
@@ -24,7 +24,7 @@ from servers.zookeeper_server import ZooKeeperServer
 from suite import LONG, python_path, sized
 from unanimity import CoordinationService
 
-pytest_plugins = ["costs", "suite_rules"]
+pytest_plugins = ["costs", "forked_workers", "suite_rules"]
 
 # The slowest files start first, so that no worker is still busy with one when the others are done.
 _LONGEST = (
@@ -47,6 +47,8 @@ def pytest_configure() -> None:
     os.environ["PYTHONPATH"] = python_path()
     # Otherwise idle threads spin in each process that imports numpy.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    # Otherwise argparse searches for a translation of each message.
+    os.environ["LANGUAGE"] = "C"
     # A deadline would assert speed.
     settings.register_profile(
         "suite",
@@ -60,7 +62,7 @@ def pytest_configure() -> None:
 
 
 def pytest_sessionstart() -> None:
-    """Shorten the collection, which every worker repeats."""
+    """Shorten the collection."""
     # JupyterLab installs this optional module of jsonschema, which compiles a grammar for seconds.
     sys.modules.setdefault("rfc3987_syntax", None)
 
@@ -83,7 +85,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_collection_finish() -> None:
     """Hide imported objects from the garbage collector, whose pauses would cause timeouts."""
-    gc.collect()
     gc.freeze()
 
 
@@ -96,15 +97,14 @@ def ledgers() -> dict[str, Ledger]:
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[PostgresCluster]:
     """A real server shared by tests that do not stop it; each creates its own database."""
-    # Autovacuum would keep visiting the databases of all finished tests.
-    with PostgresCluster(autovacuum="off") as cluster:
+    with SharedCluster() as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="session")
 def unprepared() -> Iterator[PostgresCluster]:
     """A real server without prepared transactions, shared by tests that do not stop it."""
-    with PostgresCluster(max_prepared_transactions=0, autovacuum="off") as cluster:
+    with SharedCluster(max_prepared_transactions=0) as cluster:
         yield cluster
 
 

@@ -24,7 +24,7 @@ def test_hangs():
 
 def run_pytest(folder, source, *options):
     (folder / "test_it.py").write_text(f"import pytest\n{source}")
-    plugins = ["--disable-plugin-autoload", "-p", "timeout", "-p", "suite_rules"]
+    plugins = ["--disable-plugin-autoload", "--assert=plain", "-p", "timeout", "-p", "suite_rules"]
     return pytest_server().run(["-m", "pytest", *plugins, *options], folder=folder, timeout=120)
 
 
@@ -102,6 +102,20 @@ def test_case(matrix, case): pass
 def test_only_one_process_creates_a_fixture_of_a_module(tmp_path):
     done = run_pytest(tmp_path, SHARED_FIXTURE, "-p", "xdist", "-n2", "--dist=loadgroup")
     assert "8 passed" in done.stdout, done.stdout
+
+
+@pytest.mark.parametrize(
+    ("body", "code", "output"),
+    [
+        ("pass", 0, "9 passed"),
+        ("print(6 * 'ab'); assert False", 1, "abababababab.*1 failed, 8 passed"),
+        ("import os; os._exit(0)", 1, "did not finish: test_last.py::test_it"),
+    ],
+)
+def test_forked_workers_report_every_result(tmp_path, body, code, output):
+    (tmp_path / "test_last.py").write_text(f"def test_it(): {body}")
+    done = run_pytest(tmp_path, SHARED_FIXTURE, "-p", "forked_workers", "--jobs=2")
+    assert done.returncode == code and re.search(output, done.stdout, re.DOTALL), done
 
 
 @pytest.mark.parametrize("count", [1, 3, 15])

@@ -41,6 +41,10 @@ class _Recorder:
 
     def __init__(self, file: Path) -> None:
         self._file = file
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+
+    def _reset(self) -> None:
         self._last = (0.0, 0.0, time.monotonic())
 
     def pytest_collection_finish(self) -> None:

@@ -39,7 +39,7 @@ def _server(*preload: str) -> ForkServer:
 
 def _read_at_startup(environment: Mapping[str, str]) -> dict[str, str]:
     names = {it for it in environment if it.startswith(("PYTHON", "LD_", "LC_", "LANG"))}
-    return {it: environment[it] for it in names - {"PYTHONPATH", "PYTHONWARNINGS"}}
+    return {it: environment[it] for it in names - {"LANGUAGE", "PYTHONPATH", "PYTHONWARNINGS"}}
 
 
 _STARTUP = _read_at_startup(os.environ)

@@ -153,7 +153,7 @@ class PostgresCluster:
         # Copying files needs checkpoints, but in memory it takes less than half as long.
         version = int((self.folder / "data" / "PG_VERSION").read_text())
         strategy = "STRATEGY file_copy" if version >= 15 and is_in_memory(self.folder) else ""
-        self.query("postgres", f'CREATE DATABASE "{chosen}" {strategy}')
+        self._administer(f'CREATE DATABASE "{chosen}" {strategy}')
         return chosen
 
     def database_with(self, statement: str) -> str:
@@ -185,13 +185,16 @@ class PostgresCluster:
 
     def prepared(self) -> list[str]:
         """Return the global ids of the prepared transactions in all databases."""
-        rows = self.query("postgres", "SELECT gid FROM pg_prepared_xacts ORDER BY gid")
+        rows = self._administer("SELECT gid FROM pg_prepared_xacts ORDER BY gid")
         return [row[0] for row in rows]
 
     def log(self) -> str:
         """Return the server's log."""
         path = self.folder / "log"
         return path.read_text(errors="replace") if path.exists() else ""
+
+    def _administer(self, statement: str) -> list[Any]:
+        return self.query("postgres", statement)
 
     def _wait_until_ready(
         self, watch: subprocess.Popen[bytes], logged: int, deadline: float
@@ -249,6 +252,28 @@ class PostgresCluster:
         if done.returncode != 0:
             raise RuntimeError(f"{program} failed:\n{done.stderr}")
         return done.stdout
+
+
+class SharedCluster(PostgresCluster):
+    """A server that no test stops. It keeps one session, because each costs a new process."""
+
+    def __enter__(self) -> PostgresCluster:
+        import psycopg
+
+        # Autovacuum would keep visiting the databases of all finished tests.
+        self.start(autovacuum="off")
+        # The first session writes a cache of the catalog, which is then copied to new databases.
+        self.query("template1", "SELECT 1")
+        self._session = psycopg.connect(self.dsn(), autocommit=True, client_encoding="utf8")
+        return self
+
+    def close(self) -> None:
+        self._session.close()
+        super().close()
+
+    def _administer(self, statement: str) -> list[Any]:
+        cursor = self._session.execute(statement.encode())
+        return cursor.fetchall() if cursor.description else []
 
 
 def _unprivileged_user() -> Any:
