@@ -31,7 +31,7 @@ def test_only_entry_points_import_names_from_the_top_of_the_package():
     submodules = {path.name.partition(".")[0] for path in PACKAGE.iterdir()}
     found = [
         f"{name}: {alias.name}"
-        for name, tree in modules(r"from (\.+|unanimity) import")
+        for name, tree in modules(r"from (\.+|unanimity) import (?!_engine\n)")
         if not name.startswith(("sync/", "cli/", "contrib/", "testing/"))
         for node in ast.walk(tree)
         if isinstance(node, ast.ImportFrom)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from boundary.programs import DEVELOPMENT, line_of, run, start
+from boundary.programs import DEVELOPMENT, line_of, run, run_forked, start_forked
 from suite import python_path
 
 FORK_IN_A_COROUTINE = """
@@ -40,7 +40,7 @@ def in_child(service, stores):
 
 
 def test_the_child_is_told_both_processes_and_makes_a_service_of_its_own(tmp_path: Path) -> None:
-    code, output, complaints = run(
+    code, output, complaints = run_forked(
         FORK_IN_A_COROUTINE
         + """
 async def child(service, stores):
@@ -194,7 +194,7 @@ def work(name):
 def test_a_living_child_does_not_keep_a_dead_parents_journal_from_being_adopted(
     tmp_path: Path,
 ) -> None:
-    parent_program = start(
+    parent_program = start_forked(
         """
         async def main():
             gated = Gated("left", "commit")
@@ -219,7 +219,7 @@ def test_a_living_child_does_not_keep_a_dead_parents_journal_from_being_adopted(
             parent.kill()
             parent.wait(30)
             os.kill(child, 0)
-            code, output, complaints = run(
+            code, output, complaints = run_forked(
                 """
                 async def main():
                     left = Ledger("left")
@@ -282,7 +282,7 @@ def live_on():
 
 
 def test_a_fork_while_a_thread_waits_for_a_folders_lock_keeps_nobody_out(tmp_path: Path) -> None:
-    code, output, complaints = run(
+    code, output, complaints = run_forked(
         FORK_INSIDE_A_LOCK
         + """
 async def main():
@@ -351,11 +351,11 @@ def test_a_living_child_does_not_keep_the_lock_that_its_parent_had_when_it_was_k
     tmp_path: Path, program: str, armed: str, store: str
 ) -> None:
     environment = {"UNANIMITY_CRASH_AT": armed} if armed else {}
-    with start(FORK_INSIDE_A_LOCK + program, tmp_path, **environment) as parent:
+    with start_forked(FORK_INSIDE_A_LOCK + program, tmp_path, **environment) as parent:
         child = int(line_of(parent, "child").split()[1])
         try:
             assert parent.wait(60) == -signal.SIGKILL
-            code, output, complaints = run(
+            code, output, complaints = run_forked(
                 FORK_INSIDE_A_LOCK
                 + f"""
 async def main():

@@ -59,7 +59,7 @@ def test_a_panic_is_an_internal_error_now_and_later_and_recovery_finishes(tmp_pa
             print("asked later:", type(error).__name__)
     await asyncio.wait_for(service.close(), 30)""",
     )
-    code, output, complaints = run(source, tmp_path, UNANIMITY_PANIC_AT=point)
+    code, output, complaints = run_forked(source, tmp_path, UNANIMITY_PANIC_AT=point)
     assert (code, complaints) == (0, "")
     assert output.count("asked later: InternalError") == 2, output
     answers = [line for line in output.splitlines() if line.startswith("InternalError: ")]

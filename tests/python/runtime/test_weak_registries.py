@@ -46,7 +46,8 @@ def test_a_member_can_be_added_at_every_line_of_a_read(kind):
 def test_no_weak_collection_is_iterated_directly():
     names, offences = [], []
     for path in (ROOT / "python" / "unanimity").rglob("*.py"):
-        source = path.read_text()
+        if "Weak" not in (source := path.read_text()):
+            continue
         for name in re.findall(r"([\w.]+): (?:weakref\.)?Weak\w+\[.* = ", source):
             names.append(name)
             if re.search(rf"(for [\w, ]+ in |(list|tuple|set|dict)\(){name}\b", source):
