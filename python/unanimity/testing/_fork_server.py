@@ -188,7 +188,7 @@ def shared(second: bool = False) -> ForkServer:
 
 @functools.cache
 def _server_of(_pid: int, _second: bool) -> ForkServer:
-    server = ForkServer()
+    server = ForkServer("unanimity.durable", "unanimity._workflows.worker.service_workflows")
     atexit.register(server.close)
     return server
 

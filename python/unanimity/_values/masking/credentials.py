@@ -138,6 +138,8 @@ def is_secret_option(word: object) -> bool:
 
 
 def _name_in(name: object) -> str:
+    if type(name) is str:
+        return name
     if type(name) is bytes:
         return name[:_SECRET_MAX].decode("latin-1")
     return str.__str__(name) if issubclass(type(name), str) else ""
@@ -159,22 +161,24 @@ def _secrets_in_value(value: Any, is_brief: bool) -> set[str]:
     seen = set()
     # Each value, with the name that makes it a secret, if any.
     waiting: list[tuple[str, Any]] = [("", value)]
+    limit = _BRIEF_VALUES if is_brief else _VALUES_SEARCHED
     for owner, item in waiting:
-        room = max((_BRIEF_VALUES if is_brief else _VALUES_SEARCHED) - len(waiting), 0)
         # `isinstance` would ask a lazy proxy for its class, which can fail.
         if issubclass(type(item), (str, bytes, bytearray)):
             if owner and _SECRET_MIN <= len(item) <= _SECRET_MAX:
                 found |= _printed_forms(item)
-        elif not room or (is_brief and not owner and item is not value and _is_large(item)):
+        elif (room := limit - len(waiting)) <= 0 or type(item) in SCALARS:
             continue
-        elif (owner, id(item)) not in seen and type(item) not in SCALARS:
+        elif (owner, id(item)) not in seen:
+            if is_brief and not owner and item is not value and _is_large(item):
+                continue
             seen.add((owner, id(item)))
             if issubclass(type(item), (list, tuple)):
                 items = list(islice(item, min(room, 100)))
                 waiting += [(owner, it) for it in items if not (owner and _is_sentence(it))]
                 waiting += _named_secrets(items)
-            else:
-                fields = named_fields(islice(_fields_of(item), room))
+            elif all_fields := _fields_of(item):
+                fields = named_fields(islice(all_fields, room))
                 waiting += [(_owner_of(name, owner), it) for name, it in fields]
     return found
 
@@ -232,6 +236,8 @@ def _fields_of(value: Any) -> Iterable[tuple[object, object]]:
         # Copied in one step, because another thread may change the dict.
         return list(islice(dict.items(value), _VALUES_SEARCHED))
     names = getattr(kind, "__dataclass_fields__", ()) or getattr(kind, "__pydantic_fields__", ())
+    if not names:
+        return ()
     # A property could run any code.
     stored = (name for name in names if not isinstance(getattr(kind, name, None), property))
     return ((name, _field(value, name)) for name in stored)

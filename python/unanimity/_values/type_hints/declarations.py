@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import linecache
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -24,7 +25,11 @@ _Definition = ast.FunctionDef | ast.AsyncFunctionDef
 def parsed(code: CodeType, filename: str) -> _Definition | None:
     """Parse a function. The file is part of the key, because equal code can have other defaults."""
     try:
-        source = inspect.getsource(code)
+        linecache.checkcache(filename)
+        lines = linecache.getlines(filename)[code.co_firstlineno - 1 :]
+        is_found = lines and lines[0].lstrip().startswith(("@", "def ", "async def "))
+        # `getsource` also reads archives, but first resolves the path of every imported module.
+        source = "".join(inspect.getblock(lines)) if is_found else inspect.getsource(code)
         tree = ast.parse(f"if True:\n{source}" if source[:1].isspace() else source)
     except (OSError, SyntaxError, ValueError):
         return None

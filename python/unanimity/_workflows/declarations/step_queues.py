@@ -16,6 +16,8 @@ from .decorators import StepFunction, WorkflowFunction
 from .queues import Queue
 
 _VISITS_MAX = 500
+# The globals of these modules lead to hundreds of functions, but to no step with a queue.
+_MACHINERY = ("asyncio.", "unanimity._workflows.", "unanimity.durable", "unanimity.sync.")
 
 
 def step_queues_of(workflow: WorkflowFunction[..., Any]) -> list[Queue]:
@@ -41,7 +43,8 @@ def _referred_to(function: Any) -> Iterator[Any]:
     if type(function) is not FunctionType:
         return
     names = sorted({name for code in nested_code(function.__code__) for name in code.co_names})
-    values = [function.__globals__.get(name) for name in names]
+    is_machinery = str(function.__globals__.get("__name__")).startswith(_MACHINERY)
+    values = [] if is_machinery else [function.__globals__.get(name) for name in names]
     values += free_variables(function).values()
     yield from values
     # Two levels of attributes reach `package.module.step` and `self.client.step`.
