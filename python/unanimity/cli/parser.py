@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
+from functools import cache
 from typing import TypeAlias
 
 from .values import address, age, count, interval, port, reason, seconds
@@ -29,8 +30,9 @@ class _Version(argparse.Action):
         parser.exit()
 
 
+@cache
 def build_parser() -> argparse.ArgumentParser:
-    """Build the parser for all commands."""
+    """Return the parser for all commands. Callers share it and its default values."""
     parser = argparse.ArgumentParser(
         prog="unanimity",
         description=(
