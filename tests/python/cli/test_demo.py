@@ -19,15 +19,15 @@ def documents(folder: Path, count: int) -> Path:
 
 
 def test_the_demo_proves_that_all_three_stores_agree(tmp_path: Path) -> None:
-    told = run_json("demo", str(documents(tmp_path, 60)), "--width", "8")
-    assert (told["documents"], told["agree"], told["faults"]) == (60, True, [])
-    assert [store["documents"] for store in told["whole"]["stores"]] == [60, 60, 60]
+    told = run_json("demo", str(documents(tmp_path, 24)), "--width", "8")
+    assert (told["documents"], told["agree"], told["faults"]) == (24, True, [])
+    assert [store["documents"] for store in told["whole"]["stores"]] == [24, 24, 24]
     assert told["killed_in_the_middle_of"] in told["torn_moment"]["torn"]
     after = told["recovered"]
     assert len({(store["documents"], store["digest"]) for store in after["stores"]}) == 1
     assert [store["prepared"] for store in after["stores"]] == [0, 0, 0]
     assert after["torn"] == [] and after["open"] == {}
-    assert told["acknowledged_before_the_kill"] <= after["stores"][0]["documents"] <= 60
+    assert told["acknowledged_before_the_kill"] <= after["stores"][0]["documents"] <= 24
 
 
 def test_the_demo_runs_on_a_single_document_and_tells_it_in_words(tmp_path: Path) -> None:

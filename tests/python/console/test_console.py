@@ -149,15 +149,16 @@ def test_a_retried_step_is_not_stuck_and_ends_with_its_decision(tmp_path: Path) 
     asyncio.run(run())
 
 
-def test_a_page_that_has_not_counted_all_says_so(tmp_path: Path) -> None:
+def test_a_page_that_has_not_counted_all_says_so(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("unanimity._operate.console.pages.open_work._OPEN_MAX", 100)
     journal = write_story(tmp_path / "journal.db")
-    copy_coordination(journal, "parked", 1_500)
+    copy_coordination(journal, "parked", 150)
     with console(journal) as ask:
         overview, stuck = (Outline(ask(path)).text for path in ("/", "/stuck"))
         for text in (overview, stuck):
-            assert "Only the latest 1000 open coordinations are counted here." in text
-        assert re.search(r"1\d{3}\+ coordinations need an operator", overview)
-        assert re.search(r"1\d{3}\+ stuck", stuck)
+            assert "Only the latest 100 open coordinations are counted here." in text
+        assert re.search(r"1\d{2}\+ coordinations need an operator", overview)
+        assert re.search(r"1\d{2}\+ stuck", stuck)
         assert "Retry all" in overview
 
 

@@ -9,6 +9,7 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import forked
 from suite import ROOT
 
 
@@ -16,7 +17,7 @@ def test_the_example_answers_each_order_with_its_receipt(tmp_path: Path) -> None
     """The callers run concurrently, and two of them use the same key."""
     command = [sys.executable, str(ROOT / "examples" / "blocking_orders.py"), "0"]
     place = {**os.environ, "ORDERS": str(tmp_path)}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=place) as server:
+    with forked.Popen(command, stdout=subprocess.PIPE, text=True, env=place) as server:
         try:
             assert server.stdout is not None
             url = server.stdout.readline().strip()

@@ -8,6 +8,7 @@ import sys
 import textwrap
 from pathlib import Path
 
+import forked
 from operating.cli_journals import environment
 from servers.server_places import free_port
 from suite import ROOT
@@ -41,7 +42,7 @@ def test_a_service_with_its_configuration_answers_as_shown(tmp_path: Path) -> No
     port = str(free_port())
     (tmp_path / "shop.yaml").write_text(config.replace("9465", port))
     subprocess.run(["sh", "-ec", token], cwd=tmp_path, check=True)
-    service = subprocess.Popen(
+    service = forked.Popen(
         [sys.executable, "-c", textwrap.dedent(PROGRAM)],
         cwd=tmp_path,
         stdin=subprocess.PIPE,

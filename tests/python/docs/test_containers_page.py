@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import yaml
 
+import forked
 from operating.cli_journals import PROGRAM, environment
 from operating.control_requests import get
 from servers.server_places import free_port
@@ -60,9 +61,7 @@ def test_a_node_runs_with_the_manifest_and_answers_its_probes(tmp_path: Path) ->
 
 def _start(*arguments: str) -> Any:
     variables = environment(UNANIMITY_NODE_ID="unanimity-0")
-    return subprocess.Popen(
-        [*PROGRAM, *arguments], stdout=subprocess.PIPE, text=True, env=variables
-    )
+    return forked.Popen([*PROGRAM, *arguments], stdout=subprocess.PIPE, text=True, env=variables)
 
 
 @pytest.mark.long

@@ -177,8 +177,9 @@ async def test_a_step_that_does_not_name_the_subject_is_removed_and_reported(
     assert "her diary" not in history.to_json()
 
 
-@pytest.mark.parametrize("child_id", [None, "chosen"])
-@pytest.mark.parametrize("depth", [0, 1, 3])
+@pytest.mark.parametrize(
+    ("depth", "child_id"), [(0, None), (1, None), (1, "chosen"), (3, None), (3, "chosen")]
+)
 async def test_the_id_of_an_erased_run_starts_a_new_run(service, depth, child_id):
     async def result_for(subject, text):
         started = await service.start_workflow(relay, subject, text, depth, child_id, id="run")

@@ -790,15 +790,15 @@ async def test_a_subject_after_an_escape_is_found(service, subject, text):
 
 
 @pytest.mark.parametrize("subject", ["Zoë O'Neil", 'Ann "A" Lee'])
-@pytest.mark.parametrize("depth", [2, 3])
 @in_full
-async def test_a_subject_in_nested_json_is_found(service, subject, depth):
-    text = subject
-    for _ in range(depth):
+async def test_a_subject_in_nested_json_is_found(service, subject):
+    text = json.dumps({"by": subject})
+    for depth in (2, 3):
         text = json.dumps({"by": text})
-    async with service.transaction() as tx:
-        tx.on("files").put("letter", text)
-    assert (await service.erase(subject, KEYS)).locations == ["store/files/letter"]
+        async with service.transaction() as tx:
+            tx.on("files").put(f"depth-{depth}", text)
+    locations = (await service.erase(subject, KEYS)).locations
+    assert sorted(locations) == ["store/files/depth-2", "store/files/depth-3"]
 
 
 async def test_an_empty_folder_that_is_named_after_an_id_is_removed(service, tmp_path):

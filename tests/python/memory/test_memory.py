@@ -99,9 +99,11 @@ def test_a_filter_finds_the_same_in_all_stores(
     asyncio.run(main())
 
 
-def test_the_search_is_exact_over_many_pages(tmp_path: Path) -> None:
+def test_the_search_is_exact_over_many_pages(tmp_path: Path, monkeypatch) -> None:
+    for limit in ("rows._ROWS_PER_PAGE", "vectors._ROWS_PER_PAGE", "vector_cache._IDS_PER_QUERY"):
+        monkeypatch.setattr(f"unanimity._memory.storage.{limit}", 100)
     seed = suite.seed()
-    vectors = numpy.random.default_rng(seed).normal(size=(4500, 8)).astype("f4")
+    vectors = numpy.random.default_rng(seed).normal(size=(225, 8)).astype("f4")
 
     async def main() -> None:
         store = SqliteStore(tmp_path / "vectors.db")
@@ -113,7 +115,7 @@ def test_the_search_is_exact_over_many_pages(tmp_path: Path) -> None:
                 facts = [[row[0], row[0], "{}", None] for row in rows]
                 insert = "INSERT INTO memory VALUES (?, ?, ?, ?)"
                 tx.add("rows", "execute", statement=insert, parameters=facts)
-            wanted = vectors[4321]
+            wanted = vectors[216]
             scores = vectors @ wanted / numpy.linalg.norm(vectors, axis=1)
             best = [f"{at:05}" for at in numpy.argsort(-scores)[:20]]
             assert [fact.id for fact in await memory.recall(wanted, limit=20)] == best

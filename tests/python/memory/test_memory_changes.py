@@ -141,14 +141,16 @@ def test_a_fact_is_put_in_place_of_another(
     asyncio.run(main())
 
 
-def test_the_texts_of_callers_share_a_call_of_the_model(tmp_path: Path) -> None:
+def test_the_texts_of_callers_share_a_call_of_the_model(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("unanimity._memory.storage.embedder._BATCH_MAX", 8)
+
     async def main(embed: Any, model: Model) -> None:
         rows, vectors = SqliteStore(tmp_path / "r.db"), SqliteStore(tmp_path / "v.db")
         async with Memory(rows, vectors, journal="memory:", embed=embed) as memory:
-            texts = {str(n): "tea" if n % 2 else "sea" for n in range(100)}
+            texts = {str(n): "tea" if n % 2 else "sea" for n in range(12)}
             await asyncio.gather(*[memory.remember(*fact) for fact in texts.items()])
-            assert [len(call) for call in model.calls] == [64, 36]
-            found = await memory.recall("tea", limit=50)
+            assert [len(call) for call in model.calls] == [8, 4]
+            found = await memory.recall("tea", limit=6)
             assert {fact.text for fact in found} == {"tea"}
             model.calls.clear()
             # A text that the model rejects does not fail the others.

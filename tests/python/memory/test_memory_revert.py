@@ -24,6 +24,10 @@ async def memory(request, tmp_path, postgres):
         yield memory
 
 
+# For rules of the memory itself, whose statements the other tests run in PostgreSQL too.
+in_sqlite = pytest.mark.parametrize("memory", [all_parts], indirect=True)
+
+
 async def latest(memory):
     return (await memory.changes(limit=1))[0]
 
@@ -53,6 +57,7 @@ async def test_reverts_in_reverse_order_restore_every_earlier_state(memory):
     assert (await memory.compare()).is_same
 
 
+@in_sqlite
 async def test_a_fact_that_one_transaction_creates_and_deletes_is_no_change(memory):
     for kept in (["kept"], []):
         async with memory.service.transaction() as tx:
@@ -67,6 +72,7 @@ async def test_a_fact_that_one_transaction_creates_and_deletes_is_no_change(memo
     assert [fact.id for fact in await memory.recall("tea")] == ["brief"]
 
 
+@in_sqlite
 async def test_a_revert_reports_each_kind_of_later_change(memory):
     await memory.remember("1", "tea")
     created = await latest(memory)
@@ -148,6 +154,7 @@ async def test_erase_removes_the_persons_versions_of_a_fact_that_remains(memory)
     assert [version.text for version in await memory.history("1")] == ["last"]
 
 
+@in_sqlite
 async def test_erase_reports_a_stale_fact_whose_source_was_forgotten_earlier(memory):
     for name in ("ann", "bob"):
         await memory.put(name, "tea", subject=name)
@@ -156,6 +163,7 @@ async def test_erase_reports_a_stale_fact_whose_source_was_forgotten_earlier(mem
     assert (await memory.erase("ann")).left[0].startswith("1 stale fact")
 
 
+@in_sqlite
 async def test_one_transaction_reverts_a_revision_and_the_creation(memory):
     await memory.put("1", "tea")
     await memory.put("1", "sea")
@@ -175,6 +183,7 @@ async def timeline(memory):
     return [(version.since.year, version.text) for version in versions]
 
 
+@in_sqlite
 async def test_a_version_before_the_current_one_is_rejected(memory):
     async def put(tx=None):
         await memory.put("job", "Initech", since=year(2019), tx=tx)

@@ -1,4 +1,4 @@
-"""docs/reference/memory-search.md, on every combination of stores and through every adapter."""
+"""docs/reference/memory-search.md, on combinations of all stores and through every adapter."""
 
 from __future__ import annotations
 
@@ -43,6 +43,12 @@ COMBINATIONS = [
 ]
 # More than the ranks that a hybrid search adds up.
 FACTS = 70
+
+
+def without(*stores):
+    """Omit a combination that other tests search. An adapter sees only the `Memory`."""
+    others = [it for it in COMBINATIONS if it.values != (stores,)]
+    return pytest.mark.parametrize("memory", others, indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -230,6 +236,7 @@ async def test_qdrant_accepts_the_sparse_vectors_of_its_client(tmp_path):
             await store.nearest(models.FusionQuery(fusion="rrf"))
 
 
+@without("sqlite", "qdrant-Euclid")
 async def test_langchain_agrees_with_the_model(memory, random):
     model, store = new_model(random, [None]), LangChainStore(memory)
     await store.aadd_documents(
@@ -250,6 +257,7 @@ async def test_langchain_agrees_with_the_model(memory, random):
     assert ids(await retriever.ainvoke(query)) == [id for id in best if similarities[id] >= 0.99]
 
 
+@without("sqlite", "qdrant-Euclid")
 async def test_langgraph_agrees_with_the_model(memory, random):
     model = new_model(random, ["ann", "bob"])
     store = LangGraphStore(memory, fields=["text"], subject=lambda namespace: namespace[0])
@@ -267,6 +275,7 @@ async def test_langgraph_agrees_with_the_model(memory, random):
         assert [it.score for it in found] == close_to(model.similarities(query), expected)
 
 
+@without("postgres", "sqlite")
 async def test_llama_index_agrees_with_the_model(memory, random):
     model, store = new_model(random, [None]), LlamaIndexStore(memory)
     await store.async_add(
@@ -288,6 +297,7 @@ async def test_llama_index_agrees_with_the_model(memory, random):
         assert found.similarities == close_to(model.similarities(query), found.ids)
 
 
+@without("postgres", "sqlite")
 async def test_subjects_with_equal_names_keep_their_data(memory):
     def item_store(subject):
         return LangGraphStore(memory, subject=lambda _: subject)

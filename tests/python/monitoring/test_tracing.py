@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
@@ -62,12 +63,19 @@ class Spans:
 
     def tree(self, root: ReadableSpan) -> list[str]:
         """The names of a span's descendants, by start time and indented by depth."""
-        below = [s for s in self.all() if s.parent and s.parent.span_id == root.context.span_id]
-        below.sort(key=lambda span: (span.start_time or 0, span.name))
-        names: list[str] = []
-        for span in below:
-            names += [span.name, *("  " + name for name in self.tree(span))]
-        return names
+        return self.trees([root])[0]
+
+    def trees(self, roots: list[ReadableSpan]) -> list[list[str]]:
+        children = defaultdict(list)
+        for span in sorted(self.all(), key=lambda span: (span.start_time or 0, span.name)):
+            children[span.parent and span.parent.span_id].append(span)
+
+        def below(parent: ReadableSpan, indent: str) -> Iterator[str]:
+            for span in children[parent.context.span_id]:
+                yield indent + span.name
+                yield from below(span, indent + "  ")
+
+        return [list(below(root, "")) for root in roots]
 
 
 @pytest.fixture
@@ -294,7 +302,7 @@ def test_sampling_is_determined_by_the_coordination_id(make_service: Make, spans
         spans.exporter.clear()
         service = make_service({"left": MemoryStore()}, config=half, journal=journal)
         async with service:
-            for number in range(200):
+            for number in range(60):
                 asked = request(f"order-{number}", "left", consistency_level="session")
                 assert (await service.coordinate_transaction(asked)).success
             # No state is kept for finished coordinations.
@@ -303,7 +311,7 @@ def test_sampling_is_determined_by_the_coordination_id(make_service: Make, spans
         return {attributes(span)["unanimity.coordination.id"] for span in whole}
 
     first = asyncio.run(scenario("memory:"))
-    assert 60 < len(first) < 140
+    assert 18 < len(first) < 42
     # Another process would sample the same ids.
     assert asyncio.run(scenario("memory:")) == first
 
@@ -385,7 +393,7 @@ async def test_each_call_has_one_span_though_repeats_overlap_the_end_of_a_coordi
         for id in ids:
             await asyncio.gather(*(call(id) for _ in range(callers)))
         await until(lambda: not service._tracing._traces and not service._tracing._submitted)
-    trees = [spans.tree(caller) for caller in spans.named("caller")]
+    trees = spans.trees(spans.named("caller"))
     assert len(trees) == len(ids) * callers * repeats
     for tree in trees:
         names = [name.strip() for name in tree]

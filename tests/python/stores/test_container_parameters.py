@@ -76,7 +76,9 @@ async def test_a_container_is_not_taken_for_one_item(
     before = database.sql(ALL)
     async with database.served() as served:
         for number, statement in enumerate(IN_LISTS + SCALAR_POSITIONS * (kind == "mysql")):
-            for index, value in enumerate(CONTAINERS):
+            # The check of a position distinguishes only lists, maps and arrays.
+            some = [1, 2], {"id": 1}, numpy.array([1, 2]), CONTAINERS[number % len(CONTAINERS)]
+            for index, value in enumerate(CONTAINERS if statement in IN_LISTS else some):
                 route = ROUTES[(number + index) % len(ROUTES)]
                 with pytest.raises((TransactionAborted, InvalidRequest)):
                     await served.execute(route, statement, [value], many=False)

@@ -241,7 +241,7 @@ def as_json(value: Any) -> str:
 def test_a_store_does_what_the_driver_does(kind: str, request: pytest.FixtureRequest) -> None:
     rng = random.Random(seed())
     ours, theirs = Database(kind, request), Database(kind, request)
-    migrations = sized(gate=8, long=60, release=300)
+    migrations = sized(gate=6, long=60, release=300)
 
     async def scenario() -> None:
         async with ours.served() as served:

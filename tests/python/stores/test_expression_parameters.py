@@ -66,8 +66,7 @@ def test_parameters_are_compared_as_in_python(kind: str, request: pytest.Fixture
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("route", ROUTES)
-def test_postgres_expressions_match_psycopg(route: str, request: pytest.FixtureRequest) -> None:
+def test_postgres_expressions_match_psycopg(request: pytest.FixtureRequest) -> None:
     database = Database("postgres", request)
     database.sql("CREATE TABLE t (n int, day date, doc jsonb, name text, result text)")
     database.sql("""INSERT INTO t VALUES (7, '2030-01-02', '["a", "b"]', '1234')""")
@@ -106,14 +105,20 @@ def test_postgres_expressions_match_psycopg(route: str, request: pytest.FixtureR
                 query = f"SELECT ({expression})::text AS result FROM t"
                 expected = database.sql(query, values)
                 statement = f"UPDATE t SET result = ({expression})::text"
-                await served.execute(route, statement, values, many=False)
-                assert database.sql("SELECT result FROM t") == expected, expression
+                for route in ROUTES:
+                    database.sql("UPDATE t SET result = NULL")
+                    await served.execute(route, statement, values, many=False)
+                    assert database.sql("SELECT result FROM t") == expected, (expression, route)
                 assert await served.fetch(query, values) == expected, expression
             # The type of one row's value does not affect the other rows.
             rows = [[2], [2.0], [None]] * 6
-            await served.execute(route, "INSERT INTO t (result) VALUES (7 / ?)", rows, many=True)
-            stored = database.sql("SELECT result FROM t WHERE n IS NULL")
-            assert [row["result"] for row in stored] == ["3", "3.5", None] * 6
+            for route in ROUTES:
+                database.sql("TRUNCATE t")
+                await served.execute(
+                    route, "INSERT INTO t (result) VALUES (7 / ?)", rows, many=True
+                )
+                stored = database.sql("SELECT result FROM t")
+                assert [row["result"] for row in stored] == ["3", "3.5", None] * 6, route
 
     asyncio.run(scenario())
 

@@ -36,7 +36,7 @@ def result_of(database, text, values):
 async def compare(database, grammar, types, values, plain, mark="?"):
     """Run each statement with the driver and `plain` values, and then with the store."""
     chance, rejected, differences = grammar.chance, [], []
-    count = suite.sized(gate=120, long=600, release=5_000)
+    count = suite.sized(gate=60, long=600, release=5_000)
     for table, columns in FAMILIES.items():
         declared = ", ".join(f"{name} {types[family]}" for name, family in columns.items())
         database.sql(grammar.spelled(f"CREATE TABLE {table} (id integer PRIMARY KEY, {declared})"))

@@ -81,22 +81,22 @@ def test_nats_accepts_a_credentials_file_or_an_nkey(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(find_mariadb() is None, reason="MariaDB is not installed")
-def test_a_mariadb_user_logs_in_by_ed25519() -> None:
-    with MariaDbServer("--plugin-load-add=auth_ed25519") as server:
-        database = server.create_database()
-        server.query(
-            database,
-            "CREATE USER modern IDENTIFIED VIA ed25519 USING PASSWORD('pw');"
-            f"GRANT ALL ON {database}.* TO modern",
-        )
-        url = f"mysql://modern:pw@127.0.0.1:{server.port}/{database}"
+def test_a_mariadb_user_logs_in_by_ed25519(mariadb: MariaDbServer) -> None:
+    database = mariadb.create_database()
+    mariadb.query(
+        database,
+        "INSTALL SONAME 'auth_ed25519';"
+        "CREATE USER modern IDENTIFIED VIA ed25519 USING PASSWORD('pw');"
+        f"GRANT ALL ON {database}.* TO modern",
+    )
+    url = f"mysql://modern:pw@127.0.0.1:{mariadb.port}/{database}"
 
-        async def scenario() -> None:
-            store = MySqlStore(url)
-            assert [dict(row) for row in await store.fetch("SELECT 1 AS one")] == [{"one": 1}]
-            await store.close()
+    async def scenario() -> None:
+        store = MySqlStore(url)
+        assert [dict(row) for row in await store.fetch("SELECT 1 AS one")] == [{"one": 1}]
+        await store.close()
 
-        asyncio.run(scenario())
+    asyncio.run(scenario())
 
 
 @pytest.mark.skipif(find_redis() is None, reason="redis-server is not installed")

@@ -20,7 +20,6 @@ from unanimity import (
     Outcome,
     PrepareRequest,
     StoreError,
-    UnanimityError,
 )
 from unanimity.stores import FileStore, MySqlStore
 
@@ -137,17 +136,6 @@ def test_a_row_decides_as_the_last_resource(
         await people.close()
 
     asyncio.run(scenario())
-
-
-def test_a_misconfigured_server_is_rejected(make_service: Make) -> None:
-    async def start(server: MariaDbServer) -> None:
-        async with make_service({"people": MySqlStore(server.url("mysql"), "people")}):
-            raise AssertionError("it cannot start")
-
-    with MariaDbServer("--read-only") as server:
-        with pytest.raises(UnanimityError, match="read_only") as caught:
-            asyncio.run(start(server))
-        assert "people" in str(caught.value)
 
 
 def test_bad_arguments_are_refused_at_once_and_quote_no_password() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from servers.mariadb_server import MariaDbServer
 from servers.sql_databases import ROUTES, Database
-from unanimity import Saga, StoreError, TransactionAborted
+from unanimity import MySqlStore, Saga, StoreError, TransactionAborted, UnanimityError
 from waiting import until
 
 NOON = datetime(2030, 1, 2, 12, tzinfo=timezone.utc)
@@ -31,7 +31,7 @@ def database(request):
     yield database
     database.sql(
         "SET GLOBAL sql_mode = DEFAULT, time_zone = DEFAULT, completion_type = DEFAULT, "
-        "init_connect = '', max_allowed_packet = DEFAULT"
+        "init_connect = '', max_allowed_packet = DEFAULT, read_only = OFF"
     )
     database.sql("SET GLOBAL TRANSACTION ISOLATION LEVEL REPEATABLE READ")
 
@@ -232,3 +232,11 @@ async def test_a_reset_does_not_apply_a_new_time_zone(database):
         for route in ROUTES * 2:
             await served.execute(route, "INSERT INTO t VALUES (?)", [NOON])
     assert database.sql("SELECT DISTINCT at FROM t") == [{"at": NOON.replace(tzinfo=None)}]
+
+
+async def test_a_read_only_server_is_rejected(database, make_service):
+    database.sql("SET GLOBAL read_only = ON")
+    with pytest.raises(UnanimityError, match="read_only") as caught:
+        async with make_service({"people": MySqlStore(database.address, "people")}):
+            raise AssertionError("it cannot start")
+    assert "people" in str(caught.value)

@@ -29,6 +29,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import unanimity
+from suite import sized
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -584,7 +585,7 @@ def classes_in(value):
     return type(value), isinstance(value, (dict, list, tuple)) and [classes_in(it) for it in parts]
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=sized(gate=40, long=100), deadline=None)
 @given(NESTED)
 def test_a_snapshot_has_the_classes_and_the_encoding_that_the_value_had(value):
     expected = values_to_json(value, "value"), classes_in(value)

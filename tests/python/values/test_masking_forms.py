@@ -204,12 +204,23 @@ def test_source_code_without_a_literal_credential_is_unchanged() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(
     "part",
-    [
-        *("token", "token ", "token=", "token='a", "token=[", "token=[a,", "token: a b", "\\"),
-        *('("token", \'a', "<token>", "<token ", "token=', ", "token={user:'", "token: A[", " "),
-        *("://a:", "eyJ-", "Bearer ", "Cookie: ", "'Cookie: a", "?a", "token=)", "--token "),
-        *("Basic Abc", "Abc-", "bearer a", "://a@", "mysql://a:1/", "token', ", "token: a."),
-    ],
+    suite.rotated(
+        [
+            *("token", "token ", "token=", "token='a", "token=[", "token=[a,", "token: a b", "\\"),
+            *(
+                '("token", \'a',
+                "<token>",
+                "<token ",
+                "token=', ",
+                "token={user:'",
+                "token: A[",
+                " ",
+            ),
+            *("://a:", "eyJ-", "Bearer ", "Cookie: ", "'Cookie: a", "?a", "token=)", "--token "),
+            *("Basic Abc", "Abc-", "bearer a", "://a@", "mysql://a:1/", "token', ", "token: a."),
+        ],
+        every=10,
+    ),
 )
 def test_a_long_repetitive_text_is_masked_in_linear_time(part: str) -> None:
     # In quadratic time, this would exceed the limit of a test.

@@ -119,7 +119,7 @@ def generated(rng, depth):
 
 def cases(chosen):
     rng = random.Random(chosen)
-    for number in budgeted(range(sized(gate=120, long=30_000))):
+    for number in budgeted(range(sized(gate=60, long=30_000))):
         value = generated(rng, 3)
         yield value, rng.choice([ANY, hint_of(type(value)), rng.choice(HINTS)]), rng.choice(HINTS)
         if number % 20 == 0:

@@ -94,17 +94,17 @@ class Order(TypedDict):
     pieces: NotRequired[int]
 
 
-@pytest.mark.parametrize("codec", [WORKFLOWS, SAGAS, EVENTS], ids=["workflows", "sagas", "events"])
-def test_generated_values_come_out_as_they_went_in(codec: Codec) -> None:
+def test_generated_values_come_out_as_they_went_in() -> None:
     chosen = seed()
     for case in budgeted(range(sized(gate=50, long=1000))):
         kind = Generator(chosen, case).kind()
         value = kind.make()
-        text = stored(value, kind.annotation, codec)
-        got = loaded(text, kind.annotation, codec)
-        assert got == value, case
-        assert fingerprint(got) == fingerprint(value), case
-        assert stored(got, kind.annotation, codec) == text, case
+        for name, codec in {"workflows": WORKFLOWS, "sagas": SAGAS, "events": EVENTS}.items():
+            text = stored(value, kind.annotation, codec)
+            got = loaded(text, kind.annotation, codec)
+            assert got == value, (case, name)
+            assert fingerprint(got) == fingerprint(value), (case, name)
+            assert stored(got, kind.annotation, codec) == text, (case, name)
         # A message of the requested type is never skipped.
         assert read_message(values_from_json(stored(value)), hint_of(kind.annotation)) == value
 

@@ -10,7 +10,6 @@ import enum
 import json
 import pickle
 import sqlite3
-import subprocess
 import sys
 import threading
 import types
@@ -25,6 +24,7 @@ import numpy
 import pytest
 from hypothesis import given, settings
 
+import forked
 from any_values import BERLIN, EXAMPLES, VALUES, Colour, draw_values, is_same
 from ledger import Ledger, request
 from servers.event_bus_backends import KINDS, Inbox, bus_source, make_bus
@@ -130,7 +130,8 @@ def test_values_are_the_same_after_a_crash(
     child = [sys.executable, SUPPORT / "programs/values_child.py"]
     kind = request.node.callspec.params["journal"]
     for code in (9, 0):
-        life = subprocess.run([*child, journal, tmp_path, kind], capture_output=True, text=True)
+        command = [*child, journal, tmp_path, kind]
+        life = forked.run(command, preload=["any_values"], capture_output=True, text=True)
         assert life.returncode == code, life.stderr
     taken = pickle.loads((tmp_path / "taken").read_bytes())
     for kept in (taken, *pickle.loads((tmp_path / "kept").read_bytes())):

@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
+
+
+@lru_cache(maxsize=512)
+def _parsed(text: str) -> list[Any]:
+    """The parser is slow, and few metrics change between two renderings."""
+    return list(text_string_to_metric_families(text))
 
 
 class Reading:
@@ -16,7 +24,7 @@ class Reading:
         self.types: dict[str, str] = {}
         self.helps: dict[str, str] = {}
         self.values: dict[tuple[str, frozenset[tuple[str, str]]], float] = {}
-        for family in text_string_to_metric_families(text):
+        for family in (it for part in re.split("(?m)^(?=# HELP )", text) for it in _parsed(part)):
             name = family.name + ("_total" if family.type == "counter" else "")
             self.types[name], self.helps[name] = family.type, family.documentation
             for sample in family.samples:
