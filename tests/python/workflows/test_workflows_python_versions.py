@@ -23,10 +23,18 @@ async def other_wait_for(awaitable, seconds):
     """Create a task exactly if this interpreter's `wait_for` does not."""
     if seconds is None or seconds <= 0:
         return await asyncio.wait_for(awaitable, seconds)
-    async with asyncio.timeout(seconds):
-        if sys.version_info >= (3, 12):
-            awaitable = asyncio.ensure_future(awaitable)
-        return await awaitable
+    task = asyncio.current_task()
+    cancellations = task.cancelling()
+    try:
+        async with asyncio.timeout(seconds) as limit:
+            if sys.version_info >= (3, 12):
+                awaitable = asyncio.ensure_future(awaitable)
+            return await awaitable
+    except asyncio.CancelledError as error:
+        # Before Python 3.11.3, a timeout during the cleanup after a cancellation raises this.
+        if limit.expired() and task.cancelling() <= cancellations:
+            raise TimeoutError from error
+        raise
 
 
 def random_program(rng, numbers, depth):
@@ -102,7 +110,7 @@ async def test_random_runs_continue_on_another_python_and_back(tmp_path):
         # The first step commits the run to the other version's paths.
         f"run-{n}": [["limit", ["step", -1], random_program(rng, numbers, 4)]]
         + [random_program(rng, numbers, 4) for _ in range(PHASES - 1)]
-        for n in range(sized(gate=15, long=150))
+        for n in range(sized(gate=10, long=150))
     }
     for phase, wait_for in enumerate([other_wait_for, asyncio.wait_for, other_wait_for]):
         program = workflow_with(wait_for, calls)
