@@ -174,7 +174,7 @@ def test_of_many_writers_of_one_version_one_wins(make_service: MakeService) -> N
     asyncio.run(run())
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.parametrize("make_service", ["file"], indirect=True)
 @pytest.mark.parametrize(
     ("operation", "words"),
     [

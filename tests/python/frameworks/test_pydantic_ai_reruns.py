@@ -240,18 +240,20 @@ def containing_itself(cents: int) -> Money:
 
 
 @pytest.mark.parametrize(
-    ("convert", "is_comparable"),
+    ("convert", "new_cents", "is_same"),
     [
-        (Money, True),
-        (lambda cents: deque([Money(cents)]), True),
-        (lambda cents: Money(cents, threading.Lock()), False),
-        (containing_itself, False),
-        (lambda cents: iter([cents]), False),
+        (Money, 5, True),
+        (Money, 7, False),
+        (lambda cents: deque([Money(cents)]), 5, True),
+        (lambda cents: deque([Money(cents)]), 7, False),
+        # These cannot be compared, so even the same amount does not match.
+        (lambda cents: Money(cents, threading.Lock()), 5, False),
+        (containing_itself, 5, False),
+        (lambda cents: iter([cents]), 5, False),
     ],
 )
-@pytest.mark.parametrize("new_cents", [5, 7])
 async def test_arguments_without_a_json_form_match_only_if_they_are_known_to_be_equal(
-    convert: Any, is_comparable: bool, new_cents: int
+    convert: Any, new_cents: int, is_same: bool
 ) -> None:
     calls: list[Any] = []
 
@@ -271,6 +273,5 @@ async def test_arguments_without_a_json_form_match_only_if_they_are_known_to_be_
     async def work(is_fixed: bool) -> str:
         return (await agent.run(str(new_cents if is_fixed else 5))).output
 
-    is_same = is_comparable and new_cents == 5
     assert await rerun_of(work, calls, None if is_same else "pay") == "done"
     assert calls == ([] if is_same else ["pay"])

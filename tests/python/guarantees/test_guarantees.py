@@ -15,13 +15,14 @@ import socket
 import sys
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from itertools import product
 
 import pytest
 
 import forked
 from programs.guarantee_work import KINDS
 from servers.server_places import free_ports
-from suite import ROOT
+from suite import ROOT, rotated
 from unanimity import CoordinationType, RaftConsensusService
 from waiting import PATIENCE, until
 
@@ -273,20 +274,23 @@ MATRIX = {
 
 
 def _cases():
-    for kind, cells in MATRIX.items():
+    """Return the cases of the gate, and the long suite's share of the other styles and journals."""
+    gate, others = [], []
+    for journal, (kind, cells) in product(("file", "postgres", "cluster"), MATRIX.items()):
         for title, cell in zip(EVENTS, cells, strict=True):
             for style in ("thread", "sync", "async") if cell.verdict != "n/a" else ():
-                marks = [] if style == "thread" or kind == "workflow step" else [pytest.mark.long]
+                is_in_gate = journal == "file" and (style == "thread" or kind == "workflow step")
+                marks = [] if is_in_gate else [pytest.mark.long]
                 if cell.verdict == "**no**":
                     known = {"reason": cell.reason, "raises": AssertionError}
                     marks.append(pytest.mark.xfail(strict=True, **known))
-                id = f"{kind}-{style}-{title.strip('`()')}".replace(" ", "_")
-                yield pytest.param(kind, style, title, cell, marks=marks, id=id)
+                id = f"{journal}-{kind}-{style}-{title.strip('`()')}".replace(" ", "_")
+                case = pytest.param(journal, kind, style, title, cell, marks=marks, id=id)
+                (gate if is_in_gate else others).append(case)
+    return [*gate, *rotated(others, every=7)]
 
 
-@pytest.fixture(
-    params=["file", *(pytest.param(it, marks=pytest.mark.long) for it in ("postgres", "cluster"))]
-)
+@pytest.fixture
 async def journal(request, tmp_path):
     if request.param == "file":
         yield "journal.db"
@@ -303,7 +307,9 @@ async def journal(request, tmp_path):
             yield peers
 
 
-@pytest.mark.parametrize(("kind", "style", "title", "cell"), list(_cases()))
+@pytest.mark.parametrize(
+    ("journal", "kind", "style", "title", "cell"), _cases(), indirect=["journal"]
+)
 async def test_the_guarantee_holds(tmp_path, journal, kind, style, title, cell):
     world = World(tmp_path, journal, kind, style)
     try:

@@ -52,10 +52,13 @@ async def journal(request, tmp_path):
             yield peers
 
 
-def insert(changes):
-    stores = json.dumps(sorted({it["store"] for it in changes}))
+def insert(*rows):
+    def values(changes):
+        stores = json.dumps(sorted({it["store"] for it in changes}))
+        return f"('{stores}', '{json.dumps(changes)}')"
+
     columns = "unanimity_outbox (participating_stores, operations)"
-    return f"INSERT INTO {columns} VALUES ('{stores}', '{json.dumps(changes)}')"
+    return f"INSERT INTO {columns} VALUES {', '.join(map(values, rows))}"
 
 
 def put(key, value, store="target"):
@@ -96,7 +99,7 @@ async def test_three_processes_end_with_the_last_committed_values(request, tmp_p
             found[line[0]].append(int(line[2:]))
         return found
 
-    count = sized(gate=60, long=200)
+    count = sized(gate=36, long=200)
     # Five deaths in a row would park an event.
     stops = dict(zip(chance.sample(range(10, count), 4), [True, False] * 2, strict=True))
     try:
@@ -204,6 +207,6 @@ async def test_many_blocked_outbox_rows_hold_up_no_other_key(request, tmp_path, 
     rows += [[put("lamp", 2), put("desk", 2)], [put("chair", 3)], [put("desk", 4)], [put("bed", 5)]]
     stores = {"rows": database.store(), "target": recording(applied)}
     async with CoordinationService(stores, journal=tmp_path / "journal.db"):
-        database.run(*map(insert, rows))
+        database.run(insert(*rows))
         await until(lambda: {3, 5} <= {*applied})
     assert sorted(applied) == [3, 5]

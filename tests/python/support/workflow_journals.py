@@ -12,6 +12,7 @@ import pytest
 from clusters.cluster_service import ClusterService
 from servers.server_places import free_ports
 from unanimity import CoordinationService, durable
+from unanimity._values.masking import credentials, frame_secrets
 from unanimity._workflows.declarations import retry_policy
 from unanimity._workflows.worker.service_workflows import SETTINGS
 from waiting import until
@@ -20,6 +21,13 @@ NewService = Callable[..., CoordinationService]
 
 on_one_journal = pytest.mark.parametrize("on_journal", ["file"], indirect=True)
 """For a rule above the journal, whose kinds of records another test stores in every journal."""
+
+
+def variants(name: str, *values: object, fixture: str = "on_journal") -> pytest.MarkDecorator:
+    """Test the first value on every journal, and the others, which differ above it, on a file."""
+    cases = [*(("file", it) for it in values), ("postgres", values[0])]
+    cluster = pytest.param("cluster", values[0], marks=pytest.mark.long)
+    return pytest.mark.parametrize((fixture, name), [*cases, cluster], indirect=[fixture])
 
 
 @pytest.fixture(params=["file", "postgres", pytest.param("cluster", marks=pytest.mark.long)])
@@ -44,6 +52,14 @@ def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
 def quick_suspension(monkeypatch: pytest.MonkeyPatch) -> None:
     """Suspend runs, queues and schedules as soon as they are idle."""
     monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
+
+
+@pytest.fixture
+def no_search_for_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Do not search the variables of each failure, in tests with many failures and no secrets."""
+    monkeypatch.setattr(credentials, "_VALUES_SEARCHED", 0)
+    monkeypatch.setattr(credentials, "_BRIEF_VALUES", 0)
+    monkeypatch.setattr(frame_secrets, "_ATTRIBUTE_DEPTH", 0)
 
 
 async def shows(run: Any, text: str) -> None:

@@ -21,8 +21,10 @@ print("a complaint", file=sys.stderr)
 
 @pytest.fixture(params=[True, False], ids=["forked", "a new interpreter"])
 def server(request, monkeypatch):
-    if not request.param:
-        monkeypatch.setattr(_fork_server, "_can_fork", lambda: False)
+    if request.param:
+        yield _fork_server.shared()
+        return
+    monkeypatch.setattr(_fork_server, "_can_fork", lambda: False)
     with ForkServer() as server:
         yield server
 

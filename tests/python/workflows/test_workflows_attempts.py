@@ -26,7 +26,7 @@ from unanimity._base.outages import is_outage
 from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.testing import memory_service, skip_time
 from waiting import until
-from workflow_journals import NewService, next_due, on_journal  # noqa: F401
+from workflow_journals import NewService, next_due, on_journal, on_one_journal  # noqa: F401
 
 HOUR = 3600
 CRASHES_MAX = 5
@@ -110,6 +110,7 @@ def test_the_default_retries_span_seconds_and_no_delay_follows_the_last() -> Non
     assert len(calls) == 4 and calls[-1] - calls[0] >= 3.5
 
 
+@on_one_journal
 def test_a_restart_resets_neither_the_count_nor_the_delay(on_journal: NewService) -> None:  # noqa: F811
     @durable.step(name="rate limited", max_retries=1, backoff=HOURLY)
     async def limited() -> None:

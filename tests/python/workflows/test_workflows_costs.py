@@ -70,6 +70,7 @@ async def test_replays_and_reruns_recognize_long_values(is_earlier, tmp_path, mo
     assert calls == ["a", "b", "c"] and "bound to other values" not in caplog.text
 
 
+@on_one_journal
 async def test_parked_steps_beyond_the_status_are_listed_and_redriven(on_journal):  # noqa: F811
     rejected = set(range(12))
 
@@ -140,6 +141,7 @@ async def test_records_do_not_repeat_buffered_topics(tmp_path):
     assert 0 < stored.count(b"topic 20.") <= 3 * stored.count(b"topic 59.")
 
 
+@on_one_journal
 async def test_an_abort_reports_all_buffered_topics(on_journal):  # noqa: F811
     rng, unread = random.Random(seed()), Counter()
     # The number of topics crosses the limit of a status in both directions.

@@ -11,7 +11,7 @@ from unanimity.testing import memory_service, skip_time
 from user_code.workflow_log import empty_log as empty_log
 from user_code.workflow_log import log, note, reserve
 from waiting import until
-from workflow_journals import next_due
+from workflow_journals import next_due, on_one_journal
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
 from workflow_journals import short_backoff as short_backoff
@@ -92,6 +92,7 @@ async def test_a_cancellation_reaches_the_joined_run_but_not_a_later_start():
     assert log == [("ann", 2)]
 
 
+@on_one_journal
 async def test_a_replaced_run_is_undone_first_or_completes(on_journal):
     @durable.workflow
     async def parent():

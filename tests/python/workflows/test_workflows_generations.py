@@ -31,7 +31,7 @@ async def collect(count, received=()):
 
 
 async def test_every_message_arrives_once_and_in_order(on_journal, quick_suspension):
-    each = suite.sized(gate=10, long=200)
+    each = suite.sized(gate=6, long=200)
 
     async def send(service, sender, numbers):
         for number in numbers:

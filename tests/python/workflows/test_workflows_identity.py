@@ -15,6 +15,7 @@ from user_code.workflow_log import empty_log as empty_log
 from user_code.workflow_log import log, note, reserve
 from waiting import until
 from workflow_journals import on_journal as on_journal
+from workflow_journals import on_one_journal, variants
 from workflow_journals import short_backoff as short_backoff
 
 
@@ -117,7 +118,7 @@ async def debounced(name, version):
     await note(version)
 
 
-@pytest.mark.parametrize("workflow", [replacing, debounced])
+@variants("workflow", replacing, debounced)
 async def test_an_older_start_loses_although_it_is_recorded_last(on_journal, workflow, monkeypatch):
     is_decided, may_continue, commit = asyncio.Event(), asyncio.Event(), Inbox.commit_transaction
 
@@ -166,6 +167,7 @@ async def order(who, charges):
 
 
 @pytest.mark.parametrize("charges", [0, 2], ids=["awaited", "gathered"])
+@on_one_journal
 async def test_a_cancelled_run_never_calls_a_pivot_that_is_still_queued(on_journal, charges):
     async with on_journal(workflows=[order]) as service:
         await service.start_workflow(order, "ann", 0, id="ann")

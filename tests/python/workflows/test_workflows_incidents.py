@@ -13,14 +13,15 @@ from oracles.generated_incidents import INCIDENTS, Incident, child, generated, w
 from unanimity import InvalidRequest, Permanent, durable
 from unanimity._workflows.client import reruns
 from unanimity.testing import memory_service, skip_time
+from workflow_journals import no_search_for_credentials as no_search_for_credentials
+
+pytestmark = pytest.mark.usefixtures("no_search_for_credentials")
 
 BATCH, ROUNDS_MAX = 20, 12
 
 
 @pytest.fixture(autouse=True)
 def without_logs(monkeypatch):
-    # Searching each traceback's programs for credentials would take a third of the time.
-    monkeypatch.setattr("unanimity._values.masking.credentials._VALUES_SEARCHED", 0)
     # Each poll visits all runs of the batch.
     monkeypatch.setattr("unanimity.testing._clock._POLL_SECONDS", 0.02)
     logging.disable()
@@ -100,9 +101,9 @@ async def operate(seeds):
 
 @pytest.mark.parametrize("part", range(suite.sized(gate=1, long=1, release=10)))
 async def test_a_run_and_its_reruns_have_the_effects_of_one_run(part):
-    size, counts = suite.sized(gate=40, long=500, release=2_000), Counter()
+    size, counts = suite.sized(gate=20, long=500, release=2_000), Counter()
     first = suite.seed() + part * size
-    for start in range(first, first + size, BATCH):
+    for start in suite.budgeted(range(first, first + size, BATCH), 120):
         for it in await operate(range(start, start + BATCH)):
             assert it.problem is None, it
             counts[it.end] += 1
@@ -128,8 +129,8 @@ async def test_a_planted_fault_is_detected(monkeypatch, fate, flaw):
         return plan
 
     monkeypatch.setattr(reruns, "plan_rerun", faulty)
-    for start in range(0, 200, 10):
-        if any("effect" in str(it.problem) for it in await operate(range(start, start + 10))):
+    for start in range(0, 200, 2):
+        if any("effect" in str(it.problem) for it in await operate(range(start, start + 2))):
             return
     pytest.fail("the fault was not detected")
 

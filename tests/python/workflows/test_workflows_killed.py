@@ -13,12 +13,13 @@ import suite
 from unanimity.testing import replay
 from user_code.workflow_programs import PROGRAMS, make_service
 
-# Even the shortest program writes more records than this.
+# Even the shortest program has more points before and after its records than this.
 RECORDS = 12
+CHOSEN = suite.sized(gate=PROGRAMS, long=suite.rotated(PROGRAMS, every=2))
 
 
 @pytest.mark.sampled(every=3)
-@pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.__name__)
+@pytest.mark.parametrize("program", CHOSEN, ids=lambda program: program.__name__)
 def test_a_program_that_is_killed_at_any_record_ends_as_its_code_says(program) -> None:
     seed = suite.seed()
     chance = random.Random(seed)

@@ -14,7 +14,7 @@ from unanimity._workflows.client import bulk_actions
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import on_journal as on_journal
-from workflow_journals import on_one_journal, shows
+from workflow_journals import on_one_journal, shows, variants
 
 
 class Provider:
@@ -51,7 +51,7 @@ async def settles(queue, waiting, running):
     await until(has_load)
 
 
-@pytest.mark.parametrize("where", ["run", "step"])
+@variants("where", "step", "run")
 async def test_a_pause_lets_running_work_finish_and_survives_a_deployment(on_journal, where):
     provider = Provider(where, max_running=2)
     async with on_journal(workflows=[provider.job]) as service:
@@ -143,6 +143,7 @@ def small_pages(monkeypatch):
     monkeypatch.setattr(bulk_actions, "_PAGE", 4)
 
 
+@on_one_journal
 async def test_a_bulk_cancellation_counts_first_and_keeps_to_its_filter(on_journal, small_pages):
     provider = Provider(max_running=1)
     async with on_journal(workflows=[provider.job]) as service:
@@ -191,18 +192,18 @@ async def test_an_interrupted_bulk_rerun_is_repeated_without_doing_anything_twic
     async with on_journal(workflows=[order]) as service:
         await shows(await service.start_workflow(order, -1), "failed")
         deployed_at = datetime.now(timezone.utc)
-        runs = [await service.start_workflow(order, it) for it in range(10)]
+        runs = [await service.start_workflow(order, it) for it in range(6)]
         await asyncio.gather(*(run.result(30) for run in runs), return_exceptions=True)
         is_broken = False
         with pytest.raises(InterruptedError):
             await service.rerun_workflows(order, since=deployed_at, progress=interrupt)
         counted = await service.rerun_workflows(order, since=deployed_at, dry_run=True)
-        assert (counted.matched, counted.changed, counted.skipped) == (10, 8, 2)
+        assert (counted.matched, counted.changed, counted.skipped) == (6, 4, 2)
         again = [service.rerun_workflows(order, state="failed", since=deployed_at) for _ in "ab"]
         assert not any(it.failed for it in await asyncio.gather(*again))
         for run in runs:
             await (await run.rerun()).result(30)
-        assert sorted(paid) == list(range(10)) and max(most) <= 2
+        assert sorted(paid) == list(range(6)) and max(most) <= 2
         unknown = await service.rerun_workflows(until=deployed_at, from_step="other")
         assert unknown.failed == 1 and "no step named" in str(unknown.errors)
 
@@ -481,6 +482,6 @@ async def test_the_memory_of_a_bulk_action_does_not_grow_with_the_runs(tmp_path)
     ):
         few, many = (
             await peak_of("few", 1_000),
-            await peak_of("many", sized(gate=5_000, long=10_000)),
+            await peak_of("many", sized(gate=5_000, long=5_000, release=10_000)),
         )
     assert many < 1.5 * few

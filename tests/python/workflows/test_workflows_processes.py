@@ -161,7 +161,7 @@ def test_a_process_that_was_paused_and_replaced_does_not_trust_its_memory(
 
 
 def _until_it_draws(stack: ExitStack, program: list[str], folder: Path) -> Any:
-    process = subprocess.Popen(program, stdout=subprocess.PIPE, text=True, cwd=folder)
+    process = forked.Popen(program, stdout=subprocess.PIPE, text=True, cwd=folder)
     stack.enter_context(process)
     stack.callback(process.kill)
     assert process.stdout is not None and process.stdout.readline() == "draws\n"

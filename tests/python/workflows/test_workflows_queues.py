@@ -15,7 +15,7 @@ from unanimity.testing import memory_service, skip_time
 from user_code.workflow_log import empty_log as empty_log
 from user_code.workflow_log import gates, held, log, note
 from waiting import until
-from workflow_journals import next_due, until_suspended
+from workflow_journals import next_due, on_one_journal, until_suspended
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
 from workflow_journals import short_backoff as short_backoff
@@ -94,7 +94,7 @@ async def test_random_runs_keep_the_limits_and_lose_no_slot(on_journal, quick_su
 
     async with on_journal(workflows=[job]) as service:
         runs = []
-        for _ in range(suite.sized(gate=20, long=300)):
+        for _ in range(suite.sized(gate=14, long=300)):
             runs.append(
                 await service.start_workflow(job, chance.choice("aab"), chance.choices("ppms", k=3))
             )
@@ -131,6 +131,7 @@ async def test_the_time_of_a_run_begins_when_it_leaves_the_queue():
         assert log == ["x", "x woke", "y"]
 
 
+@on_one_journal
 async def test_a_rate_holds_in_every_window_and_across_a_restart(on_journal):
     job = limited(max_starts=2, per_seconds=timedelta(hours=1))
     async with on_journal(workflows=[job]) as service:

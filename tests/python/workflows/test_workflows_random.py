@@ -18,6 +18,9 @@ import pytest
 import suite
 from oracles.simulated_workflows import JUMP_SECONDS, Simulation, World
 from unanimity import durable, sync
+from workflow_journals import no_search_for_credentials as no_search_for_credentials
+
+pytestmark = pytest.mark.usefixtures("no_search_for_credentials")
 
 # A simulation has this many runs. The long suite tries 10,000 in total, for the four kinds.
 FUNCTIONS = suite.sized(gate=20, long=50)

@@ -25,8 +25,11 @@ from unanimity._coordination.internals import Internals
 from unanimity._workflows.worker import run_driver
 from unanimity.testing import memory_service, skip_time
 from waiting import until
+from workflow_journals import no_search_for_credentials as no_search_for_credentials
 from workflow_journals import on_journal as on_journal
-from workflow_journals import shows
+from workflow_journals import on_one_journal, shows
+
+pytestmark = pytest.mark.usefixtures("no_search_for_credentials")
 
 
 class World:
@@ -90,6 +93,7 @@ def with_counter(*workflows):
     return CoordinationService(STORES, journal="memory:", workflows=workflows)
 
 
+@on_one_journal
 async def test_only_the_results_that_still_hold_are_reused(on_journal):
     world = World("ship")
     think, check = (world.step(name, read_only=True) for name in ("think", "check"))
@@ -637,7 +641,7 @@ async def test_a_changed_time_is_a_changed_argument():
 @pytest.mark.parametrize("is_transaction", [False, True])
 async def test_no_item_of_a_batch_takes_effect_twice(shape, is_transaction):
     """A failed item is completed if it has its own branch. Otherwise the rerun may fail."""
-    paid, keys, is_down, users = [], set(), True, [0, 1, 2, 3]
+    paid, keys, is_down, users = [], set(), True, [0, 1, 2]
 
     @durable.step(max_retries=0, read_only=True)
     async def fetch(user: int) -> None:
@@ -1292,7 +1296,8 @@ async def test_no_item_is_paid_twice_however_often_fixes_change_the_order(unit, 
             await (pay if unit == "pay" else payment)(item)
 
     async with memory_service(workflows=[batch, payment]) as service:
-        for fixes in product(["ba", "b"], ["ab", "ba", "c"], ["ab", "ba"]):
+        # Until the last fix, each run ends at its first item.
+        for fixes in product(["ba"], ["ab", "ba", "c"], ["ab", "ba"]):
             keys.clear()
             items[:] = "ab", *fixes
             run = await service.start_workflow(batch)

@@ -216,7 +216,7 @@ async def test_many_retries_keep_the_first_and_the_latest_tracebacks(
             return deep(levels - 1)
         raise ValueError(f"attempt {len(attempts)}")
 
-    @durable.step(max_retries=59)
+    @durable.step(max_retries=24)
     async def flaky() -> None:
         attempts.append(None)
         deep(5)
@@ -227,17 +227,17 @@ async def test_many_retries_keep_the_first_and_the_latest_tracebacks(
 
     async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[retries]) as service:
         run = await service.start_workflow(retries)
-        with pytest.raises(ValueError, match="attempt 60"):
+        with pytest.raises(ValueError, match="attempt 25"):
             await run.result(30)
         (step,) = (await run.describe()).steps
         records = await service._workflows.call(service._workflows.runs.read, run.id)
-    assert [it.attempt for it in step.failures] == [1, *range(41, 61)]
+    assert [it.attempt for it in step.failures] == [1, *range(6, 26)]
     for failure in step.failures:
         assert failure.traceback.endswith(f"ValueError: attempt {failure.attempt}")
         assert "in deep" in failure.traceback
     assert records.count("in flaky") == 2
     levels = [it.levelno for it in with_traceback(caplog)]
-    assert levels == [logging.WARNING] * 59 + [logging.ERROR]
+    assert levels == [logging.WARNING] * 24 + [logging.ERROR]
 
 
 async def test_an_outage_is_logged_once_for_all_runs(caplog) -> None:

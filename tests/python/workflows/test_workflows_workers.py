@@ -31,9 +31,11 @@ from unanimity.testing import memory_service, skip_time
 from user_code.workflow_log import empty_log as empty_log
 from user_code.workflow_log import log, note
 from waiting import PATIENCE, until
-from workflow_journals import shows
+from workflow_journals import shows, variants
 
 UNSERVED = "no live process has the workflow 'ingest'"
+# For a rule of the worker, where other tests here cover the handover on every journal.
+on_one_journal = pytest.mark.parametrize("process", ["file"], indirect=True)
 
 
 @asynccontextmanager
@@ -108,6 +110,7 @@ async def test_a_producer_starts_and_awaits_what_only_a_worker_executes(process,
     assert not await web.stuck()
 
 
+@on_one_journal
 async def test_a_remote_start_observes_the_declared_key(process):
     web, _ = await process(), await process(ingest)
     remote = durable.remote("ingest")
@@ -120,6 +123,7 @@ async def test_a_remote_start_observes_the_declared_key(process):
     await second.result()
 
 
+@on_one_journal
 async def test_a_remote_start_with_wrong_arguments_is_parked_without_a_slot(process):
     web, _ = await process(), await process(ingest)
     wrong = await web.start_workflow(durable.remote("ingest", queue="gpu"), "a", size=1)
@@ -133,7 +137,7 @@ async def test_a_remote_start_with_wrong_arguments_is_parked_without_a_slot(proc
 
 
 @pytest.mark.parametrize("is_child", [False, True])
-@pytest.mark.parametrize("process", ["file"], indirect=True)
+@on_one_journal
 async def test_a_remote_start_that_cannot_be_debounced_is_parked(process, is_child):
     remote = durable.remote("digest")
 
@@ -258,7 +262,7 @@ async def test_a_cancellation_has_the_same_text_with_and_without_the_code(tmp_pa
         assert await new.get_workflow("outer").result() == "the customer left"
 
 
-@pytest.mark.parametrize("limited", ["runs", "steps"])
+@variants("limited", "steps", "runs", fixture="process")
 async def test_awaited_runs_go_to_the_processes_that_have_capacity(process, limited):
     queue, running, gate = durable.Queue("gpu", max_per_process=2), Counter(), asyncio.Event()
 
@@ -305,6 +309,7 @@ async def test_synchronous_steps_get_as_many_threads_as_their_queue_allows(limit
         await (await service.start_workflow(wide)).result()
 
 
+@on_one_journal
 async def test_a_raised_limit_applies_to_the_backlog_of_steps(process):
     def job_with(limit):
         @durable.step(queue=durable.Queue("steps", max_running=limit))
@@ -352,6 +357,7 @@ async def test_a_schedule_waits_for_a_process_that_can_run_it(process):
     assert list(log[0]) == ["UTC", "ann"]
 
 
+@on_one_journal
 async def test_a_schedule_that_waits_for_a_parked_run_is_stuck(process):
     @durable.workflow
     async def broken():
@@ -370,6 +376,7 @@ async def test_a_schedule_that_waits_for_a_parked_run_is_stuck(process):
     await until(is_blocked, seconds=30)
 
 
+@on_one_journal
 async def test_closing_waits_for_a_step_that_can_still_use_the_service(process):
     gate = asyncio.Event()
 
