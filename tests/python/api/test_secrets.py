@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import io
 import logging
+import sys
 import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -27,6 +28,7 @@ from unanimity import (
     ZooKeeperLockManager,
 )
 from unanimity._engine import without_secrets
+from unanimity._values.masking.credentials import secrets_in_value
 from unanimity.cli import main
 from unanimity.http_store import HttpStore
 from unanimity.stores import MemoryStore, MySqlStore, PostgresStore, RedisStore
@@ -188,3 +190,10 @@ def test_a_text_keeps_all_but_its_secrets() -> None:
 def test_a_password_is_redacted_to_its_end(password: str) -> None:
     for shape in ("host=h password={} user=u", "postgresql://h/db?password={}&user=u"):
         assert without_secrets(shape.format(password)) == shape.format("***")
+
+
+def test_the_search_for_secrets_keeps_no_personal_data() -> None:
+    person = "ann keyes".title()
+    references = sys.getrefcount(person)
+    assert secrets_in_value({"name": person}) == set()
+    assert sys.getrefcount(person) == references

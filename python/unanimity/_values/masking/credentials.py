@@ -5,13 +5,12 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from functools import lru_cache
 from itertools import islice, pairwise
 from typing import Any
 from urllib.parse import parse_qsl, quote, quote_plus, unquote, urlsplit
 
 from ..tags import SCALARS, Tagged, tagged
-from .secret_names import NAME_MAX, SENTENCE, is_descriptive, is_secret_name
+from .secret_names import SENTENCE, is_descriptive, is_secret_name
 from .secret_text import MASK, masked_in_message, masked_in_source
 
 __all__ = [
@@ -49,7 +48,6 @@ _SECRET_MIN = 6
 _SECRET_MAX = 10_000
 _VALUES_SEARCHED = 10_000
 _BRIEF_VALUES, _BRIEF_LENGTH = 500, 64
-_is_secret_short_name = lru_cache(4096)(is_secret_name)
 
 _OPTION = re.compile(r"--[\w-]+")
 # JSON may escape slashes.
@@ -114,8 +112,8 @@ def secrets_in(url: str, headers: Iterable[tuple[str, str]]) -> set[tuple[str, b
 
 def is_secret_field(name: object) -> bool:
     """Whether an argument or a field with this name usually contains a credential."""
-    text = _name_in(name)
-    return _is_secret_short_name(text) if len(text) <= NAME_MAX else is_secret_name(text)
+    # Not cached, because a name may be personal data that is later erased.
+    return is_secret_name(_name_in(name))
 
 
 def is_descriptive_field(field: object, credential: object) -> bool:

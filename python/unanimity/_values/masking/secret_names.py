@@ -10,6 +10,7 @@ STEM = re.compile(r"pass|pwd|secret|token|authorization|credential|cookie|jwt|ke
 SENTENCE = re.compile(r"[A-Z][a-z]* .*\.")
 """Forms and validators list such sentences under the name of each invalid field."""
 
+_LOWER_STEM = re.compile(STEM.pattern)  # several times faster
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 # `key`, `tokens` and `pass` have too many other meanings to count without a qualifier.
 _KEYS = (
@@ -52,7 +53,7 @@ def _words(name: str) -> list[str]:
 
 def is_secret_name(name: str) -> bool:
     """Whether a name has a word for a credential, and no later word such as `file` or `count`."""
-    if not STEM.search(name[-2 * NAME_MAX :]) or name.startswith("--no-"):
+    if not _LOWER_STEM.search(name[-2 * NAME_MAX :].lower()) or name.startswith("--no-"):
         return False
     words = _words(name)
     while words:
