@@ -35,7 +35,7 @@ from waiting import until
 HOUR = 3_600
 charges: list[str] = []
 ALERTS = {
-    "evaluation_interval_seconds": 1,
+    "evaluation_interval_seconds": 0.1,
     "parked_age_threshold_seconds": 0.01,
     "backlog_age_threshold_seconds": 0.01,
 }
@@ -154,11 +154,7 @@ async def fill(worker):
             (await service.start_workflow(workflow, *args)).id
             for _ in range(count or chance.randint(1, 3))
         ]
-
-        async def are_reached():
-            return {(await service.get_workflow(id).describe()).state for id in ids} == {state}
-
-        await until(are_reached)
+        await reach(service, dict.fromkeys(ids, state))
         runs.update(dict.fromkeys(ids, (workflow.name, state)))
         return ids
 
@@ -181,7 +177,6 @@ async def fill(worker):
         *(("parked", "bug"), ("parked", "charge", "reject"), ("undoing", "reserve", "reject")),
     ):
         await add(worker, state, job, *actions)
-    await reach(worker, {id: state for id, (_, state) in runs.items()})
     return runs
 
 

@@ -76,10 +76,8 @@ WHERE: list[tuple[dict[str, Any], str]] = [
 
 async def check_filters(memory: Memory) -> None:
     """Ask a new memory for everything in the table, with an embedding and without."""
-    async with memory.service.transaction() as tx:
-        for id, metadata in FACTS.items():
-            subject = "bob" if id == "int" else None
-            await memory.remember(id, id, [1, 0.5], metadata, subject=subject, tx=tx)
+    for id, metadata in FACTS.items():
+        await memory.remember(id, id, [1, 0.5], metadata, subject="bob" if id == "int" else None)
     for where, expected in WHERE:
         ids = expected.split()
         assert [fact.id for fact in await memory.recall(where=where, limit=99)] == ids, where
