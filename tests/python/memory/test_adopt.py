@@ -7,7 +7,6 @@ import json
 import os
 import signal
 import sqlite3
-import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -15,6 +14,8 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+
+import forked
 
 pytest.importorskip("numpy")
 
@@ -79,8 +80,13 @@ def old_application(folder: Path) -> None:
 
 def adopt(folder: Path, *arguments: str, **environment: str) -> Any:
     command = [sys.executable, "-m", "unanimity", "adopt", "app:memory", *arguments]
-    return subprocess.run(
-        command, cwd=folder, env={**os.environ, **environment}, capture_output=True, text=True
+    return forked.run(
+        command,
+        cwd=folder,
+        env={**os.environ, **environment},
+        capture_output=True,
+        text=True,
+        preload=["qdrant_client"],
     )
 
 
@@ -122,8 +128,12 @@ async def main():
         print(len(found), found[0].text, point["payload"])
 asyncio.run(main())
 """
-    ended = subprocess.run(
-        [sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True
+    ended = forked.run(
+        [sys.executable, "-c", program],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        preload=["qdrant_client"],
     )
     assert ended.stdout.startswith("110 xxx {'metadata': {'name': 'note 7'}"), ended.stderr
 
