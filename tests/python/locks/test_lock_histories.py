@@ -56,7 +56,7 @@ def test_a_history_with_faults_has_no_overlap_and_leaves_no_lock(kind, request, 
         for slot in range(3):
             start(slot)
         wait_for_work()
-        for _ in range(suite.sized(gate=4, long=20)):
+        for _ in suite.budgeted(range(suite.sized(gate=4, long=20))):
             slots = chance.sample(range(3), chance.randint(1, 2))
             for slot in slots:
                 workers[slot].send_signal(signal.SIGSTOP)
