@@ -13,6 +13,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import copy_context
+from functools import cache
 from importlib import import_module
 
 from .._base.formatting import journal_options
@@ -50,6 +51,8 @@ _JOURNAL_VARIABLES = (
     "UNANIMITY_DATABASE_CONNECTION_STRING_FILE",
 )
 
+_parser = cache(build_parser)
+
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
@@ -59,7 +62,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(argv: Sequence[str] | None) -> int:
     try:
-        arguments = build_parser().parse_args(_command_first(argv))
+        arguments = _parser().parse_args(_command_first(argv))
         prepare_terminal()
         journal_options.set(tuple(_journal_options_of(arguments)))
         _find_journal(arguments)

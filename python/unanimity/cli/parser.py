@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
-from functools import cache
 from typing import TypeAlias
 
 from .values import address, age, count, interval, port, reason, seconds
@@ -30,9 +29,8 @@ class _Version(argparse.Action):
         parser.exit()
 
 
-@cache
 def build_parser() -> argparse.ArgumentParser:
-    """Return the parser for all commands. Callers share it and its default values."""
+    """Build the parser for all commands."""
     parser = argparse.ArgumentParser(
         prog="unanimity",
         description=(

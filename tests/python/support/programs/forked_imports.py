@@ -20,7 +20,7 @@ for name in (
     *("servers.redis_server", "unanimity.cli._demo.search_index"),
 ):
     import_module(name)
-import_module("unanimity.cli.parser").build_parser()
+import_module("unanimity.cli")._parser()
 # Most objects of a short program come from its imports, and are not garbage.
 gc.set_threshold(50_000)
 gc.enable()
