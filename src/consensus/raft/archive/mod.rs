@@ -12,6 +12,7 @@
 
 mod rows;
 mod run_index;
+#[cfg(debug_assertions)]
 #[cfg(test)]
 mod tests;
 mod transfer;

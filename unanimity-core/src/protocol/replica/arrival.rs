@@ -103,7 +103,7 @@ pub(super) struct Arrival {
     state: MoveState,
 }
 
-#[cfg(any(test, feature = "test-kit"))]
+#[cfg(any(test, debug_assertions))]
 impl Arrival {
     pub(super) fn is_discarding(&self) -> bool {
         self.state == MoveState::Discarding

@@ -28,7 +28,8 @@ mod ledger;
 mod locks;
 mod rules;
 mod sessions;
-#[cfg(any(test, feature = "test-kit"))]
+// The engine's tests use it too. With a feature, they would compile both crates a second time.
+#[cfg(any(test, debug_assertions))]
 pub mod test_kit;
 #[cfg(test)]
 mod tests;
