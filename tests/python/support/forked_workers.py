@@ -12,7 +12,7 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import chain, groupby, pairwise
 from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
@@ -38,10 +38,18 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
         if (pid := os.fork()) == 0:
             for connection in (ours, *workers):
                 connection.close()
-            _Worker(config, theirs, files).run_and_exit()
+            _Worker(config, theirs, files).run_and_exit(session)
         theirs.close()
         workers[ours] = pid
-    _supervise(session, workers, iter(range(len(files))))
+    try:
+        _supervise(session, workers, iter(range(len(files))))
+    finally:
+        # After an interruption, a worker stops at its next report, and then stops its servers.
+        for connection in workers:
+            connection.close()
+        for pid in workers.values():
+            with suppress(ChildProcessError):
+                os.waitpid(pid, 0)
     return True
 
 
@@ -81,14 +89,18 @@ class _Worker:
     ) -> None:
         self._config, self._parent, self._files = config, parent, files
 
-    def run_and_exit(self) -> None:
+    def run_and_exit(self, session: pytest.Session) -> None:
         try:
             self._unshare_files()
             self._config.pluginmanager.register(self)
             items = (item for file in iter(self._next_file, None) for item in self._files[file])
-            for item, following in pairwise(chain(items, [None])):
-                self._config.hook.pytest_runtest_protocol(item=item, nextitem=following)
-            atexit._run_exitfuncs()
+            with ExitStack() as cleanup:
+                cleanup.callback(atexit._run_exitfuncs)
+                cleanup.callback(session._setupstate.teardown_exact, None)
+                for item, following in pairwise(chain(items, [None])):
+                    self._config.hook.pytest_runtest_protocol(item=item, nextitem=following)
+                    if session.shouldfail:
+                        break
             os._exit(0)
         except Exception:
             traceback.print_exc(file=sys.__stderr__)
