@@ -9,6 +9,7 @@ from functools import cache
 import pytest
 
 import suite
+from server_matrix import ENTRIES
 from suite import ROOT
 from unanimity.testing._fork_server import ForkServer
 
@@ -116,6 +117,34 @@ def test_forked_workers_report_every_result(tmp_path, body, code, output):
     (tmp_path / "test_last.py").write_text(f"def test_it(): {body}")
     done = run_pytest(tmp_path, SHARED_FIXTURE, "-p", "forked_workers", "--jobs=2")
     assert done.returncode == code and re.search(output, done.stdout, re.DOTALL), done
+
+
+STOPS_EARLY = """
+@pytest.fixture(scope="session")
+def server():
+    yield
+    open("stopped", "w").close()
+
+def test_first(server):
+    raise {}
+
+def test_second():
+    open("continued", "w").close()
+"""
+
+
+@pytest.mark.parametrize("error", ["KeyboardInterrupt", "AssertionError"])
+def test_a_forked_worker_that_stops_early_tears_down_its_fixtures(tmp_path, error):
+    done = run_pytest(tmp_path, STOPS_EARLY.format(error), "-p", "forked_workers", "--jobs=2", "-x")
+    assert done.returncode == 1, done
+    assert (tmp_path / "stopped").exists() and not (tmp_path / "continued").exists()
+
+
+def test_the_matrix_of_servers_names_existing_tests():
+    for test in {test for entry in ENTRIES.values() for test in entry.tests}:
+        file, _, name = test.partition("[")[0].partition("::")
+        source = (ROOT / "tests/python" / file).read_text(encoding="utf-8")
+        assert not name or f"def {name}(" in source, test
 
 
 @pytest.mark.parametrize("count", [1, 3, 15])

@@ -205,7 +205,7 @@ async def survives(arguments, person: Person, point: str) -> bool:
 @pytest.mark.sampled(every=len(KILLS))
 async def test_an_erasure_that_is_killed_is_completed_by_the_next(place, point, has_memory) -> None:
     # The point may have fewer occurrences than the rotation asks for, but it must have a first.
-    for number in count(1) if EXHAUSTIVE else (1 + ROTATION % 8, 1):
+    for number in count(1) if EXHAUSTIVE else (1 + ROTATION // len(WORLDS) % 8, 1):
         print("seed", seed(), "killed at", point, number)
         arguments, random = place(), Random(seed())
         person, other = (Person(it, f"user{it}", random, has_memory) for it in range(2))

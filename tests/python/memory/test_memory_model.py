@@ -90,7 +90,7 @@ async def test_random_operations_have_the_results_of_the_model(tmp_path: Path) -
     first, reached = seed(), Counter[str]()
     # Each step reads all changes and drafts, so several short histories cost less than a long one.
     # With the gate's seed, history 11 alone reaches all situations.
-    for number in range(11, 200):
+    for number in budgeted(range(11, 200), 60):
         (folder := tmp_path / str(number)).mkdir()
         checker, driver = Checker(f"{first}/{number}"), Driver(Stores(folder))
         async with driver.memory:
@@ -102,7 +102,9 @@ async def test_random_operations_have_the_results_of_the_model(tmp_path: Path) -
         if not (rare := [it for it in SITUATIONS if reached[it] < enough]):
             break
     print(reached)
-    assert not rare
+    # The nightly budget may end before a rare situation occurs.
+    if sized(gate=True, long=False, release=True):
+        assert not rare
 
 
 def put(id, **fields):
@@ -189,7 +191,7 @@ async def test_a_serial_order_explains_the_operations_of_several_processes(
 ) -> None:
     checker = Checker(seed())
     with Worker(server, stores) as first, Worker(server, stores) as second:
-        for _ in range(30):
+        for _ in budgeted(range(30)):
             await checker.step(first)
             await checker.round(second, first)
         await checker.check_stores(first)

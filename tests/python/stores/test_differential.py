@@ -21,7 +21,7 @@ import pytest
 from psycopg.types.json import Jsonb
 
 from servers.sql_databases import DRIVER_ERRORS, KINDS, ROUTES, Database, Served
-from suite import seed, sized
+from suite import budgeted, seed, sized
 from unanimity import StoreError, TransactionAborted
 
 VALUES: dict[str, Callable[[random.Random], Any]] = {
@@ -247,10 +247,12 @@ def test_a_store_does_what_the_driver_does(kind: str, request: pytest.FixtureReq
         async with ours.served() as served:
             run = Run(served, theirs, rng)
             run.both("CREATE TABLE t (id integer PRIMARY KEY, a integer)")
-            for _ in range(migrations):
+            done = 0
+            for _ in budgeted(range(migrations), 30):
+                done += 1
                 run.migrate()
                 for _ in range(12):
                     await (run.read() if rng.random() < 0.25 else run.write())
-            assert run.committed > 3 * migrations
+            assert run.committed > 3 * done
 
     asyncio.run(scenario())

@@ -46,7 +46,9 @@ async def compare(database, grammar, types, values, plain, mark="?"):
     database.sql("CREATE TABLE original AS SELECT * FROM t")
     compared, invalid, original = 0, 0, database.sql(ALL)
     async with database.served() as served:
-        while compared < count:
+        for _ in suite.budgeted(range(2 * count), 30):
+            if compared == count:
+                break
             text = grammar.statement()
             given, is_query = chance.choices(values, k=text.count("?")), text[0] in "SW"
             try:
@@ -71,9 +73,9 @@ async def compare(database, grammar, types, values, plain, mark="?"):
                 continue
             if found != expected:
                 differences.append(f"{text} with {[*map(str, given)]}")
-    print(f"{count} statements, {len(differences)} different, {len(rejected)} rejected")
+    print(f"{compared} statements, {len(differences)} different, {len(rejected)} rejected")
     print(*sorted(differences, key=len)[:5], *sorted(rejected, key=len)[:5], sep="\n")
-    assert not differences and len(rejected) < count / 10
+    assert not differences and len(rejected) < compared / 10
 
 
 async def test_sqlite_treats_decimals_like_floats(request):

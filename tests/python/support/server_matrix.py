@@ -24,12 +24,10 @@ from threading import Lock
 from suite import ROOT, rotated
 
 DUTIES = "testing_kit/test_testing_kit.py::test_every_store_of_ours_keeps_its_duties"
-SQL = (
-    "stores/test_clean_connections.py",
-    "stores/test_differential.py",
-    "stores/test_generated_statements.py",
-    "stores/test_statement_history.py",
-)
+CONNECTIONS = "stores/test_clean_connections.py"
+DIFFERENTIAL = "stores/test_differential.py"
+HISTORY = "stores/test_statement_history.py"
+SQL = (CONNECTIONS, DIFFERENTIAL, "stores/test_generated_statements.py", HISTORY)
 EXPRESSIONS = "stores/test_expression_parameters.py"
 RETURNING = "stores/test_returned_rows.py"
 OUTBOX = (
@@ -71,9 +69,9 @@ def mysql(version: str) -> Entry:
 
 
 def postgres(version: int, is_thorough: bool = False, has_pgvector: bool = False) -> Entry:
-    tests: tuple[str, ...] = (SQL[0], EXPRESSIONS, RETURNING, OUTBOX)
+    tests: tuple[str, ...] = (CONNECTIONS, DIFFERENTIAL, EXPRESSIONS, RETURNING, OUTBOX)
     if is_thorough:
-        tests += (SQL[1], "journals/test_every_journal.py")
+        tests += (HISTORY, "journals/test_every_journal.py")
         tests += (f"{DUTIES}[postgres]", "locks/test_locks.py", "buses/test_event_bus.py")
         tests += ("stores/test_postgres_addresses.py::test_everything_speaks_tls",)
     if has_pgvector:
@@ -92,7 +90,7 @@ def python(version: str) -> Entry:
     tests = ("api/test_contract.py", "sagas/test_saga.py", "transactions/test_service.py")
     tests += (
         "workflows/test_workflows.py",
-        f"{SQL[0]}::test_a_store_does_what_the_driver_does[sqlite]",
+        f"{DIFFERENTIAL}::test_a_store_does_what_the_driver_does[sqlite]",
         # These have cases that depend on the version of Python.
         "journals/test_stored_runs.py::test_runs_continue_in_a_file",
         "runtime/test_context.py",
