@@ -66,6 +66,7 @@ AddOperation = Callable[[str, dict[str, Any]], str]
 _Offered = TypeVar("_Offered", covariant=True)
 _type_of, _are_scalars = type, SCALARS.issuperset
 _EVENT_SOURCING_TYPES = (CoordinationType.EVENT_SOURCING, CoordinationType.EVENT_SOURCING.value)
+_CHOREOGRAPHY_TYPES = (CoordinationType.SAGA_CHOREOGRAPHY, CoordinationType.SAGA_CHOREOGRAPHY.value)
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep  # noqa: PTH120
 
 
@@ -469,7 +470,8 @@ class FieldCheck:
             if known is None:
                 continue
             if not known.issuperset(operation) or "exists" in operation:
-                self._warn(operation, known)
+                is_routed = request.coordination_type in _CHOREOGRAPHY_TYPES
+                self._warn(operation, known | {"on", "emits"} if is_routed else known)
             undoing = operation.get("compensation")
             if isinstance(undoing, dict) and not known.issuperset(undoing):
                 self._warn({**undoing, "store": store}, known)
