@@ -35,7 +35,11 @@ STEP_BY_STEP = [
     pytest.param("how-to/fastapi", marks=pytest.mark.long),
 ]
 # The failures that a page provokes, which are logged.
-FAILURES = {"how-to/debugging": "KeyError: 'address'", "how-to/incidents": "ValueError: no address"}
+FAILURES = {
+    "how-to/debugging": "KeyError: 'address'",
+    "how-to/incidents": "ValueError: no address",
+    "how-to/event-handlers": "Permanent: no template (at page.py:13 in mail)",
+}
 # Allows `await` outside a function, as `python -m asyncio` does.
 RUNNER = """
 import ast, asyncio, pathlib

@@ -8,6 +8,7 @@ the gate runs every fifth case, and the part `python` runs all.
 
 from __future__ import annotations
 
+import re
 import signal
 from collections import Counter
 from collections.abc import Generator
@@ -139,12 +140,18 @@ def _argument(mark: pytest.Mark, name: str) -> Any:
     return given[0]
 
 
+def _is_parameter(item: pytest.Item, name: str) -> bool:
+    """Whether this is a parameter of the test, which pytest lists among its fixtures."""
+    direct = (it.args[0] for it in item.iter_markers("parametrize") if "indirect" not in it.kwargs)
+    return any(name in re.findall(r"\w+", str(names)) for names in direct)
+
+
 def _long_part(item: pytest.Item) -> str | None:
     """The part of the long suite that has this test; None for a test of the gate."""
     marks = list(item.iter_markers("long"))
     named = [_argument(mark, "part") for mark in marks if mark.args or mark.kwargs]
-    fixtures = getattr(item, "fixturenames", ())
-    named += [_PART_OF_FIXTURE[name] for name in fixtures if name in _PART_OF_FIXTURE]
+    fixtures = [name for name in getattr(item, "fixturenames", ()) if name in _PART_OF_FIXTURE]
+    named += [_PART_OF_FIXTURE[name] for name in fixtures if not _is_parameter(item, name)]
     if not named:
         return "python" if marks else None
     if named[0] not in PARTS:
