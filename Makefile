@@ -64,7 +64,7 @@ help:
 test:
 	.ci/install gate
 	$(MAKE) build-tests
-	@$(STAGES) lint-rust lint-python test-rust test-python
+	@$(STAGES) test-rust lint-rust+lint-python+test-python
 
 # make test-long        full matrices, fresh seeds, soak tests, browsers and more servers; PARTS="rust faults" selects, ALL=1 for a release
 test-long: export UNANIMITY_TEST_LONG := 1
