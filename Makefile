@@ -33,7 +33,7 @@ JOBS ?= 4
 ALL ?=
 ROTATION := $(or $(ROTATION),$(shell echo $$(($$(date +%s) / 86400))))
 PLATFORMS := newest windows free-threaded
-PARTS ?= rust python faults torture browsers clients upgrade servers \
+PARTS ?= rust python faults+torture browsers clients upgrade servers \
 	$(if $(ALL),$(PLATFORMS),$(word $(shell echo $$(($(ROTATION) % 3 + 1))),$(PLATFORMS)))
 SEED ?=
 SEEDS ?=
@@ -64,7 +64,8 @@ help:
 test:
 	.ci/install gate
 	$(MAKE) build-tests
-	@$(STAGES) test-rust lint-rust+lint-python+test-python
+	@NEXTEST_TEST_THREADS=$$((($(JOBS) + 1) / 2)) NEXTEST_STATUS_LEVEL=slow \
+		$(STAGES) test-python+test-rust+lint-rust+lint-python
 
 # make test-long        full matrices, fresh seeds, soak tests, browsers and more servers; PARTS="rust faults" selects, ALL=1 for a release
 test-long: export UNANIMITY_TEST_LONG := 1
@@ -75,7 +76,7 @@ test-long:
 	@echo "ROTATION=$(ROTATION)"
 	.ci/install long
 	$(MAKE) build-tests
-	@$(STAGES) $(addprefix long-,$(PARTS))
+	@$(STAGES) $(subst +,+long-,$(addprefix long-,$(PARTS)))
 
 # make test-costs       the gate's tests, and the processor time of each Python file and Rust test
 test-costs: export UNANIMITY_TEST_COSTS := $(TARGET)/test-costs.tsv
@@ -136,9 +137,9 @@ long-python long-clients: DISTRIBUTION := loadgroup
 long-python long-browsers:
 	$(BIN)/pytest $(PYTEST_OPTIONS) $(if $(ALL),,--without-gate) --part=$(@:long-%=%)
 
-# These load the machine by themselves. SECONDS is how long each test injects faults.
+# Each of these keeps a core busy. SECONDS is how long each test injects faults.
 long-faults long-torture:
-	UNANIMITY_FAULT_SECONDS=$(or $(SECONDS),60) $(BIN)/pytest --part=$(@:long-%=%)
+	UNANIMITY_FAULT_SECONDS=$(or $(SECONDS),$(if $(ALL),60,30)) $(BIN)/pytest --part=$(@:long-%=%)
 
 long-clients: $(CLIENTS_VENV)/ready
 	$(CLIENTS_VENV)/bin/pytest $(PYTEST_OPTIONS) --part=clients

@@ -86,6 +86,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     """Hide imported objects from the garbage collector, whose pauses would cause timeouts."""
     gc.freeze()
+    gc.set_threshold(20_000)
 
 
 @pytest.fixture

@@ -52,6 +52,8 @@ impl PostgresCluster {
             let Some(lease) = Lease::take("pg") else { return Self::start(PREPARED_MAX) };
             let Some(port) = lease.port else {
                 let mut cluster = Self::start(PREPARED_MAX);
+                // Writes the template's catalog cache, which its copies then need not build.
+                cluster.run("template1", "SELECT");
                 lease.keep(cluster.port, cluster.watch.take().expect("the server runs"));
                 cluster.lease = Some(lease);
                 return cluster;
@@ -67,22 +69,29 @@ impl PostgresCluster {
     fn clear(&self) {
         let sessions = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
                         WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
-        while !self.run("postgres", sessions).is_empty() {
+        let databases = "SELECT datname, datname IN (SELECT database FROM pg_prepared_xacts) \
+                         FROM pg_database WHERE NOT datistemplate";
+        // A connection costs more than both queries. Only the rows of `databases` have two columns.
+        let databases = loop {
+            let rows = self.run("postgres", &format!("{sessions}; {databases}"));
+            if rows.iter().all(|row| row.len() == 2) {
+                break rows;
+            }
             std::thread::sleep(Duration::from_millis(10));
-        }
+        };
         // A gid may have any encoding, so it is only read in its own database.
-        let databases = self.run("postgres", "SELECT DISTINCT database FROM pg_prepared_xacts");
         let rollbacks = "SELECT format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts \
                          WHERE database = current_database()";
-        for database in databases.iter().flatten().flatten() {
-            for rollback in self.run(database, rollbacks).iter().flatten().flatten() {
-                self.run(database, rollback);
+        for row in databases {
+            let [Some(database), Some(has_prepared)] = &row[..] else { panic!("{row:?}") };
+            if has_prepared == "t" {
+                for rollback in self.run(database, rollbacks).iter().flatten().flatten() {
+                    self.run(database, rollback);
+                }
             }
-        }
-        let drops = "SELECT format('DROP DATABASE %I WITH (FORCE)', datname) FROM pg_database \
-                     WHERE NOT datistemplate AND datname <> 'postgres'";
-        for statement in self.run("postgres", drops).iter().flatten().flatten() {
-            self.run("postgres", statement);
+            if database != "postgres" {
+                self.run("postgres", &format!("DROP DATABASE \"{database}\" WITH (FORCE)"));
+            }
         }
     }
 
@@ -174,7 +183,11 @@ impl PostgresCluster {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let lease = self.lease.as_ref().map_or(0, |lease| lease.number);
         let name = format!("test_{lease}_{}", COUNT.fetch_add(1, Ordering::Relaxed));
-        self.run("postgres", &format!("CREATE DATABASE {name}"));
+        // Copying files needs checkpoints, but in memory it takes less than half as long.
+        let has_option = binary("postgres").ancestors().nth(2).is_some_and(|it| version(it) >= 15);
+        let is_in_memory = std::env::temp_dir().starts_with("/dev/shm");
+        let strategy = if has_option && is_in_memory { "STRATEGY file_copy" } else { "" };
+        self.run("postgres", &format!("CREATE DATABASE {name} {strategy}"));
         name
     }
 

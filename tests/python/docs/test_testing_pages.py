@@ -75,6 +75,7 @@ PROGRAMS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("page", "index"), PROGRAMS)
 def test_every_program_prints_what_is_shown(
     page: str, index: int, tmp_path: Path, request: pytest.FixtureRequest
