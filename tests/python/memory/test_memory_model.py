@@ -16,7 +16,7 @@ from oracles import memory_model_workflow as workflow
 from oracles.memory_model import ABORTED, CONFLICT, INVALID, OUTDATED
 from oracles.memory_model_checker import Checker
 from oracles.memory_model_driver import Driver, Stores
-from oracles.memory_model_operations import Call, Erase, Propose, Review, Together
+from oracles.memory_model_operations import Call, Erase, Propose, Review, Together, text_of
 from oracles.memory_model_worker import Worker
 from servers.client_stores import FalkorServer, pgvector_cluster
 from suite import EXHAUSTIVE, budgeted, rotated, seed, sized
@@ -115,6 +115,10 @@ def forget(id):
     return Call("forget", id, {})
 
 
+def document(*numbers, subject=None):
+    return Call("put_document", "doc0", {"chunks": [*map(text_of, numbers)], "subject": subject})
+
+
 RARE_HISTORIES = {
     "an erasure keeps a change that only created and deleted the same id": [
         Together([put("fact0"), put("fact1"), forget("fact1")]),
@@ -129,14 +133,21 @@ RARE_HISTORIES = {
         Erase("ann"),
     ],
     "an erasure takes the chunks that have replaced the person's for theirs": [
-        Call("put_document", "doc0", {"chunks": ["text-1-end"], "subject": "ann"}),
-        Call("put_document", "doc0", {"chunks": ["text-2-end"], "subject": None}),
-        Call("put_document", "doc0", {"chunks": [], "subject": None}),
+        document(1, subject="ann"),
+        document(2),
+        document(3),
+        document(),
         Erase("ann"),
     ],
     "an erasure takes the chunks that the person's have replaced for theirs": [
-        Call("put_document", "doc0", {"chunks": ["text-1-end"], "subject": None}),
-        Call("put_document", "doc0", {"chunks": ["text-2-end"], "subject": "ann"}),
+        document(1),
+        Propose([[document()]]),
+        document(2, subject="ann"),
+        Erase("ann"),
+    ],
+    "an erasure takes the chunks that the person's empty document has replaced for theirs": [
+        document(1),
+        document(subject="ann"),
         Erase("ann"),
     ],
     "a draft cannot change a fact again after its source has deleted it": [
@@ -216,7 +227,7 @@ async def test_an_approval_that_is_killed_and_repeated_applies_once(
 
 
 @pytest.mark.filterwarnings("ignore:XDG_RUNTIME_DIR is not set")
-@pytest.mark.parametrize("stores", COMBINATIONS, indirect=True)
+@pytest.mark.parametrize("stores", rotated(COMBINATIONS, every=4), indirect=True)
 async def test_every_combination_of_stores_agrees_with_the_model(
     stores: Stores, server: ForkServer, request: pytest.FixtureRequest
 ) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from copy import copy
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from itertools import pairwise
+from itertools import product
 from typing import Any
 
 from oracles.memory_model_operations import (
@@ -115,6 +115,7 @@ class Transaction:
         self.states: list[Facts] = []
         self.read: set[str] = set()
         self.written: set[str] = set()
+        self.heirs: set[tuple[str, str]] = set()
         self._earlier: set[str] = set()
 
     @property
@@ -166,6 +167,7 @@ class Transaction:
             chunk = old.get(id, Item(text, {}))
             new[id] = chunk._replace(metadata={"source": source}, subject=subject)
         self._write({id: item for id, item in new.items() if item != old.get(id)})
+        self.heirs.update(product([subject], old) if subject else product(old, new.keys() - old))
 
     def revert(self, id: str) -> None:
         change = next((change for change in self.changes if change.id == id), None)
@@ -225,6 +227,8 @@ class Model:
     drafts: list[Draft] = field(default_factory=list)
     past: list[Facts] = field(default_factory=list)
     """Every state that was stored or proposed."""
+    heirs: set[tuple[str, str]] = field(default_factory=set)
+    """Pairs of a subject and a chunk that it took over, or of a chunk and one with its owners."""
     erased: set[str] = field(default_factory=set)
     """The texts that no store may contain."""
     reached: Counter[str] = field(default_factory=Counter)
@@ -273,6 +277,7 @@ class Model:
     def _commit(self, tx: Transaction, seen: Observation) -> None:
         self.facts = tx.facts
         self.past += tx.states
+        self.heirs |= tx.heirs
         change = self._as_listed(tx, seen)
         if change.keys:
             self.changes = [*self.changes, change]
@@ -305,6 +310,7 @@ class Model:
                 results.append(failure)
         tx = self._begin(accepted)
         self.past += tx.states
+        self.heirs |= tx.heirs
         self.drafts.append(Draft(tx))
         return results
 
@@ -375,14 +381,11 @@ class Model:
     def _ever_related(self, subject: str) -> set[str]:
         """Return the names that ever were the person's, or were derived from such a name."""
         related: set[str] = set()
-        for one, other in (*pairwise(self.past), *pairwise(reversed(self.past))):
-            # A chunk without a subject that replaces the person's, or that theirs replaces, is
-            # another version of their text.
-            own = {document_of(id) for id, it in one.items() if it.subject == subject}
-            unowned = (id for id in other.keys() - one.keys() if other[id].subject is None)
-            related |= {id for id in unowned if "#" in id and document_of(id) in own}
         while True:
             count = len(related)
+            for origin, id in self.heirs:
+                if origin == subject or origin in related:
+                    related |= {id, document_of(id)}
             for facts in self.past:
                 for id, item in facts.items():
                     sources = {*item.derived_from, *map(document_of, item.derived_from)}
