@@ -274,7 +274,13 @@ FROZEN = {
         "..tt.t..t.....t.....t..!tttttt..t...ttt...tttttttttttt.b....ttt...bbbttt"
         "..ttbt..ttbt..tbbb..t..t"
     ),
-    "MySQL": (
+    # Unlike 8.4, it accepts CONCAT with a latin1 column.
+    "MySQL 9": (
+        "..ttbt..ttbt..tbbb..t..t..tt.t..tt....t.....t..t..tt.t..tt....t.....t..t"
+        "..tt.t..tt....t.....t..ttttttt..tt..ttt...tttttttttttt...t..ttt...bbbttt"
+        "..ttbt..ttbt..tbbb..t..t"
+    ),
+    "MySQL 8": (
         "..ttbt..ttb!..tbbb..t..t..tt.t..tt.!..t.....t..t..tt.t..tt.!..t.....t..t"
         "..tt.t..tt.!..t.....t..ttttttt..tt.!ttt...tttttttttttttb.t.!ttt...bbbttt"
         "..ttbt..ttb!..tbbb..t..t"
@@ -312,4 +318,5 @@ async def test_the_type_of_bytes_in_mysql_is_frozen(request):
             else:
                 rows = take_rows()
                 found += "?tb."[(rows == text) + 2 * (rows == binary)]
-    assert found == FROZEN["MariaDB" if "MariaDB" in database.driver.get_server_info() else "MySQL"]
+    version = database.driver.get_server_info()
+    assert found == FROZEN["MariaDB" if "MariaDB" in version else f"MySQL {version.split('.')[0]}"]

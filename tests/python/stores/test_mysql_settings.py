@@ -20,7 +20,8 @@ ANSI = "sql_mode = 'ANSI_QUOTES,STRICT_TRANS_TABLES'"
 @pytest.fixture(scope="module")
 def mariadb():
     """The tests change global settings, so they need their own server."""
-    with MariaDbServer() as server:
+    # With GTIDs, the default of MySQL 9, no transaction can change a MyISAM table.
+    with MariaDbServer("--loose-gtid-mode=OFF", "--loose-enforce-gtid-consistency=OFF") as server:
         yield server
 
 
