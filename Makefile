@@ -33,8 +33,8 @@ JOBS ?= 4
 ALL ?=
 ROTATION := $(or $(ROTATION),$(shell echo $$(($$(date +%s) / 86400))))
 PLATFORMS := newest windows free-threaded
-PARTS ?= rust python faults+torture browsers clients upgrade servers \
-	$(if $(ALL),$(PLATFORMS),$(word $(shell echo $$(($(ROTATION) % 3 + 1))),$(PLATFORMS)))
+PARTS ?= upgrade python rust faults+torture browsers clients \
+	servers+$(if $(ALL),$(PLATFORMS),$(word $(shell echo $$(($(ROTATION) % 3 + 1))),$(PLATFORMS)))
 SEED ?=
 SEEDS ?=
 FOLDER ?= docs
@@ -134,8 +134,11 @@ long-rust:
 	$(NEXTEST) $(ENGINE) --profile long --ignore-default-filter $(if $(ALL),,-E '(not default()) | $(VARYING)')
 
 long-python long-clients: DISTRIBUTION := loadgroup
-long-python long-browsers:
-	$(BIN)/pytest $(PYTEST_OPTIONS) $(if $(ALL),,--without-gate) --part=$(@:long-%=%)
+long-python:
+	$(BIN)/pytest $(PYTEST_OPTIONS) $(if $(ALL),,--without-gate) --part=python
+
+long-browsers:
+	$(BIN)/pytest $(GATE_OPTIONS) --part=browsers
 
 # Each of these keeps a core busy. SECONDS is how long each test injects faults.
 long-faults long-torture:
@@ -146,15 +149,17 @@ long-clients: $(CLIENTS_VENV)/ready
 
 # The newest releases of the libraries whose private names we use, even beyond the supported ones.
 NEWEST := langgraph langgraph-checkpoint langchain-core pydantic-ai-slim 'psycopg[binary]' chromadb
+# These two parts compare versions, so nightly they use the gate's sizes and seeds.
+long-newest long-servers: export UNANIMITY_TEST_LONG := $(ALL)
 long-newest: $(VENV)/ready
 	$(PYTHON) -m venv --clear $(NEWEST_VENV)
 	$(BIN)/uv pip install --quiet --python $(NEWEST_VENV)/bin/python -r requirements-dev.txt || \
 		$(NEWEST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -r requirements-dev.txt
-	$(NEWEST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --upgrade $(NEWEST)
+	$(NEWEST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --upgrade $(NEWEST)
 	cp -R $(VENV)/lib/python3*/site-packages/unanimity* $(NEWEST_VENV)/lib/python3*/site-packages/
-	$(NEWEST_VENV)/bin/pytest $(PYTEST_OPTIONS) --part=python tests/python/transactions/test_enlist*.py \
+	$(NEWEST_VENV)/bin/pytest $(GATE_OPTIONS) --part=python tests/python/transactions/test_enlist*.py \
 		$(addprefix tests/python/frameworks/test_,langgraph*.py pydantic_ai*.py private_names.py)
-	$(NEWEST_VENV)/bin/pytest $(PYTEST_OPTIONS) --part=clients -k chroma tests/python/stores
+	$(NEWEST_VENV)/bin/pytest -q --part=clients -k chroma tests/python/stores
 
 long-upgrade: released
 	$(BIN)/pytest $(PYTEST_OPTIONS) --part=upgrade tests/python/journals/test_upgrade*.py

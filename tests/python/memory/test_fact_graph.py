@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from servers.graph_stores import ENGINES, expected_graph, graph_store, stored_graph
-from suite import seed
+from suite import seed, sized
 from unanimity import CoordinationService, SqliteStore, TransactionAborted
 from unanimity._governance.facts.graph import FactGraph
 from unanimity._governance.facts.links import NO_LINKS, Links, LinkTable, Relation
@@ -98,7 +98,7 @@ def test_concurrent_changes_leave_the_links_of_the_table(
 def test_one_transaction_changes_thousands_of_facts(store: Any) -> None:
     random, graph = Random(seed()), FactGraph(store)
     names = [f"entity {number}" for number in range(3000)]
-    ids = [str(number) for number in range(2100)]
+    ids = [str(number) for number in range(sized(gate=1100, long=1100, release=2100))]
     config = {"timeouts": {f"{it}_phase_timeout_seconds": 300 for it in ("prepare", "commit")}}
 
     async def work() -> None:

@@ -40,6 +40,7 @@ COMBINATIONS = [
     )
     for rows in ("sqlite", "postgres")
     for vectors in VECTORS
+    if (rows, vectors) in IN_GATE or rows in suite.rotated(("sqlite", "postgres"), every=2)
 ]
 # More than the ranks that a hybrid search adds up.
 FACTS = 70
