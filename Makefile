@@ -33,7 +33,7 @@ JOBS ?= 4
 ALL ?=
 ROTATION := $(or $(ROTATION),$(shell echo $$(($$(date +%s) / 86400))))
 PLATFORMS := newest windows free-threaded
-PARTS ?= upgrade python rust faults+torture browsers clients \
+PARTS ?= python rust upgrade faults+torture browsers clients \
 	servers+$(if $(ALL),$(PLATFORMS),$(word $(shell echo $$(($(ROTATION) % 3 + 1))),$(PLATFORMS)))
 SEED ?=
 SEEDS ?=

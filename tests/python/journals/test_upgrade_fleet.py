@@ -317,7 +317,9 @@ def test_a_busy_fleet_is_upgraded_and_downgraded_without_losing_or_repeating_wor
         with checking_the_order(shop):
             resolve_incidents(fleet)
         fleet.ask("z", "fail", "failed-new")
-        if not fleet.is_cluster:
+        if fleet.is_cluster:
+            shop.until(lambda: people_on_disk(shop) == {"eve"}, "each node has taken a snapshot")
+        else:
             for node in NODES:
                 fleet.replace(node, old)
         fleet.ask("x", "rerun", "failed-new")

@@ -36,6 +36,8 @@ use crate::protocol::replica::{Changes, Replica};
 const NAME: &str = "archive.db";
 /// The busy timeout. There is no other writer, but a SQLite WAL checkpoint may block a reader.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a write waits for short reads before it leaves the write-ahead log to the next write.
+const READER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Holds a node's archive, which is created once the cluster's rules include one.
 #[derive(Debug)]
@@ -161,9 +163,7 @@ impl NodeArchive {
         }
         let empty = Connection::open_in_memory()?;
         let connection = std::mem::replace(&mut *lock(&self.writing), empty);
-        // If a reader prevents the checkpoint, the write-ahead log stays, as after a crash.
-        connection.busy_timeout(Duration::ZERO)?;
-        connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
+        truncate_wal(&connection, Duration::ZERO)
     }
 
     /// Adds rows from a backup to the checkpoint at `entry`. The node must not be running. Blocks.
@@ -219,7 +219,11 @@ impl NodeArchive {
             let reason = "the node has been restarted, and this instance is closed";
             return Err(format!("{}: {reason}", self.path.display()));
         }
-        work(transaction).map_err(describe)
+        let result = work(transaction).map_err(describe)?;
+        if let Err(error) = truncate_wal(&connection, READER_TIMEOUT) {
+            tracing::warn!(reason = describe(error), "could not truncate the write-ahead log");
+        }
+        Ok(result)
     }
 
     fn describe(&self, error: &rusqlite::Error) -> String {
@@ -242,4 +246,11 @@ impl NodeArchive {
             T::default()
         })
     }
+}
+
+/// Empties the write-ahead log unless a reader needs it. Until then, both files keep deleted rows.
+fn truncate_wal(connection: &Connection, timeout: Duration) -> rusqlite::Result<()> {
+    connection.busy_timeout(timeout)?;
+    let truncated = connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)");
+    connection.busy_timeout(BUSY_TIMEOUT).and(truncated)
 }

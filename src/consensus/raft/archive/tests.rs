@@ -51,6 +51,22 @@ fn a_failed_read_is_an_error_and_not_an_empty_result() {
     assert!(matches!(read(), Err(crate::cluster::ClusterError::Stopped { .. })));
 }
 
+#[test]
+fn a_checkpoint_leaves_no_bytes_of_what_it_has_removed() {
+    let folder = tempfile::tempdir().unwrap();
+    let (archive, replica) = (open(folder.path()), Replica::new());
+    let has_secret = || {
+        let files = std::fs::read_dir(folder.path()).unwrap();
+        let mut contents = files.map(|it| std::fs::read(it.unwrap().path()).unwrap());
+        contents.any(|bytes| bytes.windows(8).any(|it| it == b"a secret"))
+    };
+    let secret = Checkpoint { state: b"a secret".to_vec(), ..checkpoint_of(&replica) };
+    archive.write(&replica, &secret, false).unwrap();
+    assert!(has_secret());
+    archive.write(&replica, &checkpoint_of(&replica), false).unwrap();
+    assert!(!has_secret());
+}
+
 impl Node {
     fn new(folder: &Path) -> Self {
         std::fs::create_dir(folder).unwrap();
