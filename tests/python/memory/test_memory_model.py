@@ -119,6 +119,22 @@ def document(*numbers, subject=None):
     return Call("put_document", "doc0", {"chunks": [*map(text_of, numbers)], "subject": subject})
 
 
+def derive(id, number, source, **fields):
+    return put(id, text=text_of(number), derived_from=(source,), **fields)
+
+
+LATE_OWNER = [
+    put("fact0"),
+    derive("fact1", 1, "fact0", subject="ann"),
+    put("fact3", subject="bob"),
+    Call("revise", "fact0", {"derived_from": ("fact3",)}),
+]
+AFTER_LATE_OWNER = {
+    "an indirectly derived fact": [derive("fact2", 2, "fact1")],
+    "an indirectly derived draft": [Propose([[derive("fact2", 2, "fact1")]])],
+    "a forgotten fact": [forget("fact1")],
+    "a replaced fact": [put("fact1", text=text_of(3), subject="ann")],
+}
 RARE_HISTORIES = {
     "an erasure keeps a change that only created and deleted the same id": [
         Together([put("fact0"), put("fact1"), forget("fact1")]),
@@ -163,6 +179,15 @@ async def test_rare_histories_have_the_results_of_the_model(stores, name):
     async with driver.memory:
         for operation in RARE_HISTORIES[name]:
             await checker.step(driver, operation)
+
+
+@pytest.mark.parametrize("name", AFTER_LATE_OWNER)
+async def test_derived_texts_belong_to_an_owner_that_their_source_gets_later(stores, name):
+    checker, driver = Checker(seed()), Driver(stores)
+    async with driver.memory:
+        for operation in (*LATE_OWNER, *AFTER_LATE_OWNER[name], Erase("bob")):
+            await checker.step(driver, operation)
+        assert not await driver.find({text_of(1), text_of(2)})
 
 
 async def test_a_serial_order_explains_concurrent_operations(stores: Stores) -> None:

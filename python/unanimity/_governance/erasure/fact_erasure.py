@@ -106,13 +106,18 @@ class FactErasure:
         owners, ids, positions = self._person.owners, current | mentioning | pending, []
         for subject in self._person.spellings:
             ids |= await self._log.ids_of(subject, owner_of(subject))
-        leading = set(current)
+        leading, held = set(current), set(current)
         for some in batches(sorted(ids), _IDS_PER_BATCH):
             for row, old, new in reversed([it async for it in self._log.states(some)]):
                 id, known = row["id"], owners_of(old, new)
                 known.update(recorded(old) if row["has_versions"] else ())
                 is_own = bool(known & owners) or id in pending or not (old or new)
                 is_own |= not known and (id in mentioning or (id in leading and new is not None))
+                # A derived text may have become the person's after this row recorded its owners.
+                is_held = id in held and bool(new and row["sources"])
+                is_own |= is_held
+                stays = is_held and old and new and old["text"] == new["text"]
+                (held.add if stays or owners_of(old) & owners else held.discard)(id)
                 (leading.add if is_own and old is not None else leading.discard)(id)
                 if is_own:
                     positions.append(row["position"])

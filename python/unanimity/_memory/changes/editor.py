@@ -22,7 +22,15 @@ from ..._governance.facts.marks import NOTED_IDS, OWNERS
 from ..._governance.facts.owners import recorded
 from ..._governance.facts.provenance import document_of
 from ..storage.arguments import check_id, check_subject, check_text, embedded, plain_metadata
-from ..storage.edits import DELETE, Edit, LinkArguments, State, check_subject_kept, subjects_of
+from ..storage.edits import (
+    DELETE,
+    Edit,
+    LinkArguments,
+    State,
+    check_subject_kept,
+    links_of,
+    subjects_of,
+)
 from ..storage.history import checked_since
 from ..storage.stores import PAUSE_SECONDS, TRIES_MAX
 from .change_record import ChangeRecord
@@ -230,7 +238,7 @@ class Editor:
     async def _change_in_group(
         self, id: str, make: Make, new_subjects: Collection[str | None]
     ) -> bool:
-        """Commit the edit. Returns False instead if other facts are derived from this one."""
+        """Commit the edit. Returns False instead if the fact has sources, or is one."""
         stores = self._stores
         deadline, refusals = monotonic() + stores.patience, 0
         while True:
@@ -240,7 +248,9 @@ class Editor:
                 old = (await stores.read_for_change([id])).get(id)
                 if subjects_of(old) != (subject,):
                     continue
-                if stores.links is not None and await stores.links.derived_from(FACT, [id]):
+                if stores.links is not None and (
+                    links_of(old).sources or await stores.links.derived_from(FACT, [id])
+                ):
                     return False
                 if (edit := await make(old)) is None:
                     return True

@@ -148,12 +148,13 @@ class Plan:
 
     async def add(self) -> None:
         """Give the edits their owners, and add them to the transaction."""
-        joined = self._joined
+        joined, edited = self._joined, {*self.edits, *map(document_of, self.edits)}
         for id, edit in self.edits.items():
-            if edit.is_indirect:
-                # A source may have got its subject after the fact was derived from it.
-                joined.attribute(id, await self._owners_of_sources(joined.state(id)))
-            elif edit.links.derived_from or "owners" not in (edit.fact or ()):
+            # A source may have gained an owner after the fact was derived from it.
+            joined.attribute(id, await self._owners_of_sources(joined.state(id)))
+            is_new = edit.links.derived_from or "owners" not in (edit.fact or ())
+            # A fact that is restored with its source does not belong to the replaced version.
+            if is_new or edited.isdisjoint(it.name for it in links_of(edit.fact).sources):
                 owners = await self._owners_of_sources(edit.fact)
                 self.edits[id] = replace(edit, fact=with_owners(edit.fact, owners))
             writer = joined.stores.writer
@@ -161,16 +162,28 @@ class Plan:
         await joined.add(self.edits)
 
     async def _owners_of_sources(self, fact: State) -> set[str]:
-        joined, owners = self._joined, set[str]()
+        owners = set[str]()
         for kind, name, _ in links_of(fact).sources:
             if (kind, name) not in self._owners:
-                ids = {name} if kind == FACT else await joined.chunks_of(name)
-                unread = await joined.stores.rows.read(
-                    [id for id in ids if id not in joined.before]
-                )
-                read = (joined.state(id) for id in ids if id in joined.before)
-                self._owners[kind, name] = owners_of(*unread.values(), *read)
+                self._owners[kind, name] = await self._owners_of_ancestry((kind, name))
             owners |= self._owners[kind, name]
+        return owners
+
+    async def _owners_of_ancestry(self, source: SourceKey) -> set[str]:
+        """A source does not record the owners that its own sources have gained since."""
+        joined, owners, level, seen = self._joined, set[str](), {source}, set[SourceKey]()
+        while level:
+            seen |= level
+            ids = set[str]()
+            for kind, name in level:
+                if (kind, name) in self._owners:
+                    owners |= self._owners[kind, name]
+                else:
+                    ids |= {name} if kind == FACT else await joined.chunks_of(name)
+            unread = await joined.stores.rows.read([id for id in ids if id not in joined.before])
+            states = [*unread.values(), *(joined.state(id) for id in ids if id in joined.before)]
+            owners |= owners_of(*states)
+            level = {it[:2] for state in states for it in links_of(state).sources} - seen
         return owners
 
     def relink(self, id: str, links: Links | None) -> None:
