@@ -20,6 +20,7 @@ from oracles.memory_model_operations import Call, Erase, Propose, Review, Togeth
 from oracles.memory_model_worker import Worker
 from servers.client_stores import FalkorServer, pgvector_cluster
 from suite import EXHAUSTIVE, budgeted, rotated, seed, sized
+from unanimity.stores import SqliteStore
 from unanimity.testing import replay
 from unanimity.testing._fork_server import ForkServer
 
@@ -188,6 +189,69 @@ async def test_derived_texts_belong_to_an_owner_that_their_source_gets_later(sto
         for operation in (*LATE_OWNER, *AFTER_LATE_OWNER[name], Erase("bob")):
             await checker.step(driver, operation)
         assert not await driver.find({text_of(1), text_of(2)})
+
+
+SUMMARY = derive("fact1", 1, "fact0", subject="ann")
+SECOND, GAIN = derive("fact2", 2, "fact1"), put("fact0", text=text_of(0), subject="bob")
+ONLY_LOGGED = pytest.mark.xfail(strict=True, reason="a text that is only in the log gains no owner")
+
+
+@pytest.mark.parametrize(
+    "history",
+    [
+        pytest.param([Propose([[SUMMARY]]), GAIN], id="drafted"),
+        pytest.param([Together([SUMMARY, SECOND, GAIN]), forget("fact2")], id="together"),
+        pytest.param(
+            [SUMMARY, SECOND, Propose([[GAIN]]), "approve", forget("fact2")], id="approved"
+        ),
+        pytest.param(
+            [SUMMARY, SECOND, forget("fact1"), GAIN, "revert", forget("fact2")], id="restored"
+        ),
+        pytest.param([SUMMARY, forget("fact1"), GAIN], id="forgotten", marks=ONLY_LOGGED),
+        pytest.param([Propose([[SUMMARY]]), GAIN, forget("fact0")], id="source forgotten"),
+    ],
+)
+async def test_texts_that_were_derived_before_their_source_had_an_owner_are_erased(stores, history):
+    checker, driver = Checker(seed()), Driver(stores)
+    async with driver.memory:
+        for step in (put("fact0", text=text_of(0)), *history, Erase("bob")):
+            if step == "approve":
+                await checker.step(driver, Review(step, checker.model.drafts[0].id))
+            elif step == "revert":
+                await checker.step(driver, Call(step, checker.model.changes[-2].id))
+            else:
+                await checker.step(driver, step)
+        assert not await driver.find({text_of(1), text_of(2)})
+
+
+async def test_a_repeated_erasure_keeps_the_change_before_the_person_became_a_source(stores):
+    async with Driver(stores).memory as memory:
+        for name in ("ann", "bob"):
+            await memory.put(f"note of {name}", text_of(0), subject=name)
+        await memory.put("summary", text_of(1), derived_from=["note of ann"])
+        [kept] = await memory.changes(limit=1)
+        await memory.put("summary", text_of(2), derived_from=["note of ann", "note of bob"])
+        await memory.erase("bob")
+        await memory.erase("bob")
+        await memory.forget("summary")
+        await memory.erase("bob")
+        assert await memory.changes(limit=1) == [kept]
+
+
+async def test_the_reads_of_an_edit_do_not_grow_with_its_ancestors(stores, monkeypatch):
+    reads, fetch = Counter[int](), SqliteStore.fetch
+
+    def counted(*arguments, **options):
+        reads[depth] += 1
+        return fetch(*arguments, **options)
+
+    async with Driver(stores).memory as memory:
+        await memory.put("0", text_of(0), subject="ann")
+        monkeypatch.setattr(SqliteStore, "fetch", counted)
+        for depth in range(1, 13):
+            await memory.put(str(depth), text_of(depth), derived_from=[str(depth - 1)])
+            await memory.revise(str(depth), metadata={"seen": True})
+        assert 0 < reads[12] <= reads[2]
 
 
 async def test_a_serial_order_explains_concurrent_operations(stores: Stores) -> None:

@@ -116,12 +116,15 @@ class DraftErasure:
                 claims.append(min(limit, await self._id_mentions.in_change(change, found)))
         # Facts that had no owner yet, or that an earlier release has drafted.
         is_recorded = any(scope == OWNER for scope, _ in names)
+        erased = {name for _, name in names & ids}
         changes = (it for it in addition["changes"] if it["layer"] is not None)
         for fact in filter(None, (it[side] for it in changes for side in ("before", "after"))):
             if fact["subject"] is not None and str(fact["subject"]) in self._person.spellings:
                 return CERTAIN
             if not is_recorded and (fact["subject"] is None or "derived_from" in fact):
                 claims.append(POSSIBLE * bool(names & ids or names & shared))
+            # A source may have become the person's after the draft recorded its owners.
+            claims.append(POSSIBLE * (not erased.isdisjoint(fact.get("derived_from", ()))))
         return max(claims)
 
     def _mention_in(self, content: str) -> int:

@@ -66,7 +66,8 @@ class FactErasure:
         owned = await self.owners.owned_by(person.owners)
         self.runs = {id for id in owned if id.startswith(RUN_PREFIX)}
         owned = pending | {id: until for id, until in owned.items() if id not in self.runs}
-        for id, links in (await self._affected(set(ids)) if ids and has_links else {}).items():
+        affected = await self._affected(set(ids)) if ids and has_links else {}
+        for id, links in affected.items():
             if links is None:
                 derived.append(id)
             else:
@@ -89,7 +90,9 @@ class FactErasure:
             # Nothing records whose a stale fact is.
             self.shared |= {*await self._links.stale(None, None)} - self.stale - deleted
         if await self._log.exists():
-            operations += await self._changes(deleted | remaining, {*mentioning}, {*pending})
+            operations += await self._changes(
+                deleted | remaining, {*mentioning}, {*pending}, {*affected}
+            )
             history = self._table.quoted(f"{self._table.bare_name}_history")
             versions = f"FROM {history} WHERE id = ?"
             delete = f"DELETE {versions} AND since < (SELECT max(since) {versions}) AND since <= "
@@ -100,24 +103,28 @@ class FactErasure:
         return derived, operations
 
     async def _changes(
-        self, current: set[str], mentioning: set[str], pending: set[str]
+        self, current: set[str], mentioning: set[str], pending: set[str], affected: set[str]
     ) -> list[Operation]:
         """Delete the changes that the person owns, and those without an owner that led to them."""
         owners, ids, positions = self._person.owners, current | mentioning | pending, []
         for subject in self._person.spellings:
             ids |= await self._log.ids_of(subject, owner_of(subject))
-        leading, held = set(current), set(current)
+        leading = set(current)
         for some in batches(sorted(ids), _IDS_PER_BATCH):
+            texts = set[tuple[str, str]]()
             for row, old, new in reversed([it async for it in self._log.states(some)]):
                 id, known = row["id"], owners_of(old, new)
                 known.update(recorded(old) if row["has_versions"] else ())
                 is_own = bool(known & owners) or id in pending or not (old or new)
                 is_own |= not known and (id in mentioning or (id in leading and new is not None))
                 # A derived text may have become the person's after this row recorded its owners.
-                is_held = id in held and bool(new and row["sources"])
-                is_own |= is_held
-                stays = is_held and old and new and old["text"] == new["text"]
-                (held.add if stays or owners_of(old) & owners else held.discard)(id)
+                held = [it for it in (old, new) if it and owners_of(it) & owners]
+                held += [new] if new and id in affected else []
+                affected.discard(id)
+                texts.update((id, it["text"]) for it in held)
+                is_own |= bool(row["sources"]) and any(
+                    it and (id, it["text"]) in texts for it in (old, new)
+                )
                 (leading.add if is_own and old is not None else leading.discard)(id)
                 if is_own:
                     positions.append(row["position"])

@@ -1,13 +1,15 @@
 """Completes the edits of one call with their effects on derived facts.
 
 Invariants: sources are locked, shared, while a fact is derived from them, so the holder of an
-exclusive lock knows all derived facts; derivations have no cycles.
+exclusive lock knows all derived facts; derivations have no cycles; a fact records all owners of its
+sources, so no edit needs to read the owners of further ancestors.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from functools import partial
 
 from ..._exceptions import InvalidRequest
 from ..._governance.facts.links import DOCUMENT, FACT, Links, Source
@@ -121,14 +123,9 @@ class Plan:
 
     async def effects(self) -> dict[str, Links | None]:
         """Lock the derived facts that the edits affect, and return their new links."""
-        table = self._joined.stores.links
-        if table is None:
+        if self._joined.stores.links is None:
             return {}
-        changed: set[SourceKey] = set()
-        planned: dict[SourceKey, set[str]] = {}
-        for id, edit in self.edits.items():
-            for source in links_of(edit.fact).sources:
-                planned.setdefault((source.kind, source.name), set()).add(id)
+        changed, planned = set[SourceKey](), self._edited_by_source()
         for id, edit in self.edits.items():
             old = self._joined.state(id)
             has_changed = old is not None and version_of(old) != version_of(edit.fact)
@@ -136,55 +133,72 @@ class Plan:
                 changed.add((FACT, id))
             if (document := document_of(id)) and (old is None) != (edit.fact is None):
                 changed.add((DOCUMENT, document))
+        return await propagate(await self.versions(changed), partial(self._derived, planned))
 
-        async def read_derived(sources: Collection[SourceKey]) -> dict[str, Links]:
-            ids = await derived_ids(table, sources)
-            for source in sources:
-                ids.update(self._joined.derived.get(source, ()), planned.get(source, ()))
-            states = await self._states(sorted(ids), LockType.EXCLUSIVE)
-            return {id: links_of(state) for id, state in states.items()}
+    def _edited_by_source(self) -> dict[SourceKey, set[str]]:
+        planned: dict[SourceKey, set[str]] = {}
+        for id, edit in self.edits.items():
+            for source in links_of(edit.fact).sources:
+                planned.setdefault((source.kind, source.name), set()).add(id)
+        return planned
 
-        return await propagate(await self.versions(changed), read_derived)
+    async def _derived(
+        self, planned: Mapping[SourceKey, set[str]], sources: Collection[SourceKey]
+    ) -> dict[str, Links]:
+        """Lock the facts that are or were directly derived from these sources."""
+        table = self._joined.stores.links
+        ids = set() if table is None else await derived_ids(table, sources)
+        for source in sources:
+            ids.update(self._joined.derived.get(source, ()), planned.get(source, ()))
+        states = await self._states(sorted(ids), LockType.EXCLUSIVE)
+        return {id: links_of(state) for id, state in states.items()}
 
     async def add(self) -> None:
         """Give the edits their owners, and add them to the transaction."""
         joined, edited = self._joined, {*self.edits, *map(document_of, self.edits)}
         for id, edit in self.edits.items():
-            # A source may have gained an owner after the fact was derived from it.
+            # Earlier releases did not pass on the owners that a source gained.
             joined.attribute(id, await self._owners_of_sources(joined.state(id)))
             is_new = edit.links.derived_from or "owners" not in (edit.fact or ())
             # A fact that is restored with its source does not belong to the replaced version.
-            if is_new or edited.isdisjoint(it.name for it in links_of(edit.fact).sources):
-                owners = await self._owners_of_sources(edit.fact)
-                self.edits[id] = replace(edit, fact=with_owners(edit.fact, owners))
-            writer = joined.stores.writer
-            self.edits[id] = await writer.with_owners(id, joined.state(id), self.edits[id])
+            owners = await self._owners_of_sources(edit.fact, () if is_new else edited)
+            owned = replace(edit, fact=with_owners(edit.fact, owners))
+            self.edits[id] = await joined.stores.writer.with_owners(id, joined.state(id), owned)
+        # A draft passes them on when it is applied.
+        if joined.stores.links is not None and not joined.is_draft:
+            await self._pass_on_owners()
         await joined.add(self.edits)
 
-    async def _owners_of_sources(self, fact: State) -> set[str]:
-        owners = set[str]()
-        for kind, name, _ in links_of(fact).sources:
+    async def _owners_of_sources(self, fact: State, skipped: Collection[object] = ()) -> set[str]:
+        joined, owners = self._joined, set[str]()
+        for kind, name, _ in (it for it in links_of(fact).sources if it.name not in skipped):
             if (kind, name) not in self._owners:
-                self._owners[kind, name] = await self._owners_of_ancestry((kind, name))
+                ids = {name} if kind == FACT else await joined.chunks_of(name)
+                unread = [id for id in ids if id not in joined.before]
+                states = await joined.stores.rows.read(unread)
+                read = (joined.state(id) for id in ids if id in joined.before)
+                self._owners[kind, name] = owners_of(*states.values(), *read)
             owners |= self._owners[kind, name]
         return owners
 
-    async def _owners_of_ancestry(self, source: SourceKey) -> set[str]:
-        """A source does not record the owners that its own sources have gained since."""
-        joined, owners, level, seen = self._joined, set[str](), {source}, set[SourceKey]()
+    async def _pass_on_owners(self) -> None:
+        """Give the owners of the edited facts to all facts that are derived from them."""
+        level, planned = list(self.edits), self._edited_by_source()
         while level:
-            seen |= level
-            ids = set[str]()
-            for kind, name in level:
-                if (kind, name) in self._owners:
-                    owners |= self._owners[kind, name]
-                else:
-                    ids |= {name} if kind == FACT else await joined.chunks_of(name)
-            unread = await joined.stores.rows.read([id for id in ids if id not in joined.before])
-            states = [*unread.values(), *(joined.state(id) for id in ids if id in joined.before)]
-            owners |= owners_of(*states)
-            level = {it[:2] for state in states for it in links_of(state).sources} - seen
-        return owners
+            passed: dict[SourceKey, set[str]] = {}
+            for id in level:
+                old, owners = self._joined.state(id), owners_of(self.edits[id].fact)
+                if (FACT, id) in planned or (old is not None and owners - owners_of(old)):
+                    passed[FACT, id] = owners
+                if owners and (document := document_of(id)):
+                    passed.setdefault((DOCUMENT, document), set()).update(owners)
+            level = []
+            for id, links in (await self._derived(planned, passed)).items():
+                edit = self.edits.get(id) or Edit(self._joined.state(id), is_indirect=True)
+                owners = {it for source in links.sources for it in passed.get(source[:2], ())}
+                if owners - owners_of(edit.fact):
+                    self.edits[id] = replace(edit, fact=with_owners(edit.fact, owners))
+                    level.append(id)
 
     def relink(self, id: str, links: Links | None) -> None:
         """Set the links of a fact, or delete it."""
