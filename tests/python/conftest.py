@@ -86,7 +86,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     """Hide imported objects from the garbage collector, whose pauses would cause timeouts."""
     gc.freeze()
-    gc.set_threshold(20_000)
+    # The long suite measures memory, which needs the default.
+    if not LONG:
+        gc.set_threshold(20_000)
 
 
 @pytest.fixture
