@@ -86,7 +86,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     """Hide imported objects from the garbage collector, whose pauses would cause timeouts."""
     gc.freeze()
-    # The long suite measures memory, which needs the default.
+    # The long suite keeps the default, as most programs do.
     if not LONG:
         gc.set_threshold(20_000)
 

@@ -461,12 +461,12 @@ async def test_the_memory_of_a_bulk_action_does_not_grow_with_the_runs(tmp_path)
         raise ValueError
 
     async def peak_of(tenant, count):
-        for _ in range(count // 500):
-            starts = [
-                service.start_workflow(job.options(labels={"tenant": tenant})) for _ in range(500)
-            ]
-            runs = await asyncio.gather(*starts)
-            await asyncio.gather(*(run.result() for run in runs), return_exceptions=True)
+        # The worker must close first, because its alert periodically reads 1,000 failed runs.
+        async with CoordinationService({}, journal=journal, workflows=[job]) as worker:
+            labelled = job.options(labels={"tenant": tenant})
+            for _ in range(count // 500):
+                runs = await asyncio.gather(*(worker.start_workflow(labelled) for _ in range(500)))
+                await asyncio.gather(*(run.result() for run in runs), return_exceptions=True)
         tracemalloc.start()
         try:
             found = await operator.rerun_workflows(labels={"tenant": tenant}, dry_run=True)
@@ -476,10 +476,7 @@ async def test_the_memory_of_a_bulk_action_does_not_grow_with_the_runs(tmp_path)
             tracemalloc.stop()
 
     journal = tmp_path / "journal.db"
-    async with (
-        CoordinationService({}, journal=journal, workflows=[job]) as service,
-        CoordinationService({}, journal=journal, workflows=[]) as operator,
-    ):
+    async with CoordinationService({}, journal=journal, workflows=[]) as operator:
         few, many = (
             await peak_of("few", 1_000),
             await peak_of("many", sized(gate=5_000, long=5_000, release=10_000)),
