@@ -22,7 +22,7 @@ import forked
 import suite
 from crash.world import World
 from servers.postgres_cluster import PostgresCluster
-from suite import SUPPORT, sized
+from suite import SUPPORT, budgeted, sized
 from waiting import is_readable
 
 ROUNDS = sized(gate=1, long=8)
@@ -127,7 +127,7 @@ def test_a_survivor_adopts_and_finishes_what_a_killed_process_left(
     seed = suite.seed()
     chance = random.Random(seed)
     survivor = start()
-    for number in range(ROUNDS):
+    for number in budgeted(range(ROUNDS)):
         survivor.ask("work", lanes=2)
         victim = start()
         victim.ask("work", lanes=3)

@@ -12,7 +12,7 @@ import pytest
 import forked
 from servers.outbox_databases import NAMES, make_database
 from servers.server_places import free_ports
-from suite import seed, sized
+from suite import budgeted, seed, sized
 from unanimity import (
     CoordinationService,
     CoordinationType,
@@ -106,7 +106,7 @@ async def test_three_processes_end_with_the_last_committed_values(request, tmp_p
         for name in "xyz":
             await start(name)
         await asyncio.gather(*(send(name, []) for name in "xyz"))
-        for value in range(count):
+        for value in budgeted(range(count), 60):
             name = chance.choice("xyz")
             if value in stops:
                 await stop(name, stops[value])

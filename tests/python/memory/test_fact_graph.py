@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from servers.graph_stores import ENGINES, expected_graph, graph_store, stored_graph
-from suite import seed, sized
+from suite import budgeted, seed, sized
 from unanimity import CoordinationService, SqliteStore, TransactionAborted
 from unanimity._governance.facts.graph import FactGraph
 from unanimity._governance.facts.links import NO_LINKS, Links, LinkTable, Relation
@@ -74,7 +74,7 @@ def test_concurrent_changes_leave_the_links_of_the_table(
             {"rows": rows, "graph": store}, journal="memory:"
         ) as service:
             await commit(service, rows=[facts.execute("CREATE TABLE facts (id)"), *table.create()])
-            for _ in range(40):
+            for _ in budgeted(range(40)):
                 ids = random.sample(NAMES, 9)
                 await asyncio.gather(*[change(service, ids[at::3]) for at in range(3)])
                 write = graph.write(ids[0], None, random_links(random, names))

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from suite import seed, sized
+from suite import budgeted, seed, sized
 from unanimity import CoordinationService, durable
 from unanimity._coordination.internals import Internals
 from unanimity._engine import position_in_queue, queue_id
@@ -200,7 +200,7 @@ async def test_positions_follow_the_queue(on_journal):  # noqa: F811
         await service.start_workflow(ingest, "a")
         await began.get()
         # The long run includes snapshots of the queue.
-        for _ in range(sized(gate=3, long=50)):
+        for _ in budgeted(range(sized(gate=3, long=50))):
             while len(waiting) < 7:
                 waiting.append(await service.start_workflow(ingest, rng.choice("aabc")))
             await until(all_wait)

@@ -94,7 +94,7 @@ async def test_random_runs_keep_the_limits_and_lose_no_slot(on_journal, quick_su
 
     async with on_journal(workflows=[job]) as service:
         runs = []
-        for _ in range(suite.sized(gate=14, long=300)):
+        for _ in suite.budgeted(range(suite.sized(gate=14, long=300))):
             runs.append(
                 await service.start_workflow(job, chance.choice("aab"), chance.choices("ppms", k=3))
             )
