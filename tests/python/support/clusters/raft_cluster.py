@@ -173,7 +173,9 @@ class NodeProcess:
             try:
                 return self.ask(verb, *arguments)
             except NodeError as error:
-                if error.kind != "NoQuorum" or time.monotonic() > deadline:
+                # A service reports the same condition as an outage of its journal.
+                is_outage = error.code == "journal.unavailable" and "no majority" in str(error)
+                if not (is_outage or error.kind == "NoQuorum") or time.monotonic() > deadline:
                     raise
 
     def decide(self, coordination_id: str, decision: str, evidence: Any) -> bool:
