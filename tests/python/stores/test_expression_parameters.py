@@ -178,6 +178,19 @@ async def test_an_int_removes_an_element_of_jsonb(route: str, request: pytest.Fi
             assert database.sql("SELECT doc FROM t") == [{"doc": left}]
 
 
+@pytest.mark.xfail(strict=True, reason="a write with only ints is sent without asking for types")
+@pytest.mark.parametrize("expression", ["ids || ?", "price / ?"])
+async def test_an_int_keeps_its_type_beside_an_array_or_money(
+    expression: str, request: pytest.FixtureRequest
+) -> None:
+    database = Database("postgres", request)
+    database.sql("CREATE TABLE t AS SELECT ARRAY[1] AS ids, 5::money AS price, '' AS result")
+    expected = database.sql(f"SELECT ({expression})::text AS result FROM t", [2])
+    async with database.served() as served:
+        await served.execute("transaction", f"UPDATE t SET result = ({expression})::text", [2])
+    assert database.sql("SELECT result FROM t") == expected
+
+
 @pytest.mark.parametrize("kind", [it for it in KINDS if it != "postgres"])
 def test_bytes_stay_bytes_in_an_expression(kind: str, request: pytest.FixtureRequest) -> None:
     database = Database(kind, request)
