@@ -1915,6 +1915,31 @@ async def test_a_wait_whose_timeout_has_ended_the_run_begins_again(is_reported):
     assert world.since_fix == ["notify"] and len(set(world.keys["notify"])) == 1 + is_reported
 
 
+RESTARTED = pytest.mark.xfail(strict=True, reason="a rerun restarts a sleep, like a timeout")
+
+
+@pytest.mark.parametrize("days", [1, pytest.param(10, marks=RESTARTED)])
+async def test_the_rerun_of_a_cancelled_sleep_wakes_on_time(days):
+    welcome = World().step("welcome")
+
+    @durable.workflow
+    async def trial() -> timedelta:
+        await welcome()
+        due = durable.now() + timedelta(days=10)
+        while durable.now() < due:
+            await durable.sleep(min(due - durable.now(), timedelta(days=days)))
+        return durable.now() - due
+
+    async with memory_service(workflows=[trial]) as service:
+        run = await service.start_workflow(trial)
+        await skip_time(service, 7.5 * 86_400)
+        await run.cancel()
+        await service.wait_for(run.id)
+        again = await run.rerun()
+        await skip_time(service, 11 * 86_400)
+        assert await again.result(30) < timedelta(days=1)
+
+
 async def test_a_cleanup_is_not_repeated_for_another_error():
     errors, world = ["broken", "refused"], World()
     credit = world.step("credit")
