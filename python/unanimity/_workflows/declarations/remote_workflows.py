@@ -39,12 +39,15 @@ class _RemoteShape(Shape):
 
     def accepts(self, recorded: Any, called: Any) -> bool:
         """Whether a call is the recorded one, which may have been made with the definition."""
-        if REMOTE_ARGUMENTS[0] in recorded or REMOTE_ARGUMENTS[0] not in called:
-            return is_same(recorded, called)
-        listed, named = (called[key] for key in REMOTE_ARGUMENTS)
-        return is_same(list(recorded.values())[: len(listed)], listed) and all(
-            key in recorded and is_same(recorded[key], value) for key, value in named.items()
-        )
+        if REMOTE_ARGUMENTS[0] in called and REMOTE_ARGUMENTS[0] not in recorded:
+            listed, named = called = [called[key] for key in REMOTE_ARGUMENTS]
+            by_keyword = {key: it for key, it in recorded.items() if key in named}
+            recorded = [list(recorded.values())[: len(listed)], by_keyword]
+        try:
+            # Rebuilding the record gives newer fields their defaults.
+            return is_same(recorded, called) or is_same(plain(self.result(recorded), ""), called)
+        except Exception:
+            return False
 
 
 class RemoteWorkflow(WorkflowFunction[..., Any]):
