@@ -23,7 +23,7 @@ _AWS_THROTTLING = (
     *("Throttling", "ThrottlingException", "RequestLimitExceeded", "TooManyRequestsException"),
     "ProvisionedThroughputExceededException",
 )
-_OWN_CODES = ("events.unavailable", "store.unknown", "service.closed")
+_OWN_CODES = ("events.unavailable", "store.unknown", "service.closed", "events.closed")
 # The host is unreachable, the connection was dropped, or the disk is full.
 _ERRNOS = frozenset(
     getattr(errno, name)
