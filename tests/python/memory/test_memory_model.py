@@ -208,6 +208,11 @@ ONLY_LOGGED = pytest.mark.xfail(strict=True, reason="a text that is only in the 
             [SUMMARY, SECOND, forget("fact1"), GAIN, "revert", forget("fact2")], id="restored"
         ),
         pytest.param([SUMMARY, forget("fact1"), GAIN], id="forgotten", marks=ONLY_LOGGED),
+        pytest.param(
+            [SUMMARY, derive("fact1", 3, "fact0", subject="ann"), GAIN],
+            id="replaced",
+            marks=[ONLY_LOGGED, pytest.mark.long],
+        ),
         pytest.param([Propose([[SUMMARY]]), GAIN, forget("fact0")], id="source forgotten"),
     ],
 )
@@ -236,6 +241,21 @@ async def test_a_repeated_erasure_keeps_the_change_before_the_person_became_a_so
         await memory.forget("summary")
         await memory.erase("bob")
         assert await memory.changes(limit=1) == [kept]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("sources", [["other"], ["note"], ["note", "other"]], ids="+".join)
+async def test_an_equal_text_does_not_make_a_change_the_persons(stores, sources):
+    async with Driver(stores).memory as memory:
+        await memory.put("note", text_of(0), subject="ann")
+        await memory.put("summary", text_of(1), derived_from=["note"])
+        await memory.revise("summary", text_of(2))
+        await memory.forget("note" if sources == ["note"] else "summary")
+        kept = await memory.changes()
+        await memory.put(sources[-1], text_of(0), subject="bob")
+        await memory.put("summary", text_of(1), derived_from=sources)
+        await memory.erase("bob")
+        assert await memory.changes() == kept
 
 
 async def test_the_reads_of_an_edit_do_not_grow_with_its_ancestors(stores, monkeypatch):

@@ -109,22 +109,22 @@ class FactErasure:
         owners, ids, positions = self._person.owners, current | mentioning | pending, []
         for subject in self._person.spellings:
             ids |= await self._log.ids_of(subject, owner_of(subject))
-        leading = set(current)
+        leading, names = set(current), {*ids, *map(document_of, ids)}
         for some in batches(sorted(ids), _IDS_PER_BATCH):
-            texts = set[tuple[str, str]]()
+            later: dict[tuple[str, str], set[str]] = {}
             for row, old, new in reversed([it async for it in self._log.states(some)]):
                 id, known = row["id"], owners_of(old, new)
                 known.update(recorded(old) if row["has_versions"] else ())
                 is_own = bool(known & owners) or id in pending or not (old or new)
                 is_own |= not known and (id in mentioning or (id in leading and new is not None))
-                # A derived text may have become the person's after this row recorded its owners.
-                held = [it for it in (old, new) if it and owners_of(it) & owners]
-                held += [new] if new and id in affected else []
+                for it in filter(None, (new, old)):
+                    version, own = (id, it["text"]), owners_of(it)
+                    if own & owners or (it is new and id in affected):
+                        later.setdefault(version, set()).update(own)
+                    # A recorded source may have become the person's later. That only adds owners.
+                    if any(one.name in names for one in Links.from_rows(it["links"]).sources):
+                        is_own |= version in later and own <= later[version]
                 affected.discard(id)
-                texts.update((id, it["text"]) for it in held)
-                is_own |= bool(row["sources"]) and any(
-                    it and (id, it["text"]) in texts for it in (old, new)
-                )
                 (leading.add if is_own and old is not None else leading.discard)(id)
                 if is_own:
                     positions.append(row["position"])
