@@ -74,6 +74,8 @@ groups:
           max by (job, instance) (coordination_transactions_parked) > 0
           or
           max by (job, instance) (coordination_parked_operations) > 0
+          or
+          max by (job, instance) (coordination_journal_parked_transactions) > 0
         for: 15m
         labels:
           severity: medium
@@ -147,7 +149,7 @@ groups:
           severity: high
         annotations:
           summary: "The engine on {{ $labels.instance }} has stopped"
-          description: "Either an internal error stopped the engine (see the log), or the service was closed while its metrics are still served. Restart the process: it finishes all recorded coordinations."
+          description: "An internal error stopped the engine (see the log). Restart the process: it finishes all recorded coordinations."
           runbook: docs/operate/alerting.md#by-prometheus-alone
       - alert: CoordinationListenerErrors
         expr: sum by (job, instance, listener) (increase(coordination_listener_errors_total[15m])) > 0

@@ -210,3 +210,7 @@ def test_the_dashboard_variables_use_known_metrics() -> None:
     for variable in DASHBOARD["templating"]["list"]:
         (name,) = re.findall(r"label_values\((coordination_\w+)", variable["definition"])
         assert name in METRICS and variable["query"]["query"] == variable["definition"]
+
+
+def test_parked_transactions_alert_even_if_their_process_is_not_scraped() -> None:
+    assert "(coordination_journal_parked_transactions) > 0" in _expressions()["CoordinationParked"]
