@@ -168,6 +168,11 @@ class Eraser:
         with _reading(self._table.name, "nothing was deleted"):
             await self._conversations.revoke_buffered_writes()
             await self._find_linked_rows()
+        if self._stores and await self._table.shares_ids(self._column, self._person.spellings):
+            raise InvalidRequest(
+                f"nothing was deleted, because a row of another subject in '{self._table.name}' "
+                "has one of the person's ids; in keys=, name a column whose values are not shared"
+            )
         locks = await self._lock_subject(receipt)
         try:
             receipt.left += await self._drafts.find_tables()

@@ -22,15 +22,19 @@ if TYPE_CHECKING:
 
 
 _SQLITE_SECONDS = 30
-_CHECKPOINTS_MAX = 10
-_PAUSE_SECONDS = 0.1
+_CHECKPOINTS_MAX = 24
+_PAUSE_SECONDS = 0.25
 # Running VACUUM on a larger file is slow, and needs as much free disk space as the file occupies.
 _VACUUM_BYTES_MAX = 1 << 30
 # Finds the tables in which a `Memory` logs the ids whose embeddings have changed.
 _SELECT_CHANGES = (
     "SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB 'memory_vectors*_changes'"
 )
-_SELECT_INDEXES = "SELECT name FROM sqlite_master WHERE sql LIKE 'CREATE VIRTUAL%USING fts5%'"
+# Finds the virtual tables that have a shadow table of FTS3, FTS4 or FTS5.
+_SELECT_INDEXES = (
+    "SELECT own.name FROM sqlite_master AS own JOIN sqlite_master AS it USING (type) WHERE type = "
+    "'table' AND own.rootpage = 0 AND it.name IN (own.name || '_segdir', own.name || '_idx')"
+)
 _TOKENS = "fencing_tokens.log"
 
 
@@ -75,11 +79,12 @@ def _purge(file: str, vacuums: bool) -> bool:
         connection.commit()
         if vacuums:
             connection.execute("VACUUM")
+        # A checkpoint blocks all writers while it waits for a reader.
+        connection.execute("PRAGMA busy_timeout = 1000")
         for _ in range(_CHECKPOINTS_MAX):
             [(is_busy, _, _)] = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
             if not is_busy:
                 return True
-            # Another connection is running a checkpoint, and SQLite does not wait for that.
             sleep(_PAUSE_SECONDS)
     return False
 

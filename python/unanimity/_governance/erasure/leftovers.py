@@ -43,7 +43,8 @@ _NAMED_MAX = 10
 _DESCRIPTIONS = {
     "match": "{data}: the subject, or an id of the person's, occurs in {names}. Delete the "
     "person's rows there",
-    "unread": "{data}: {names} could not be searched. Make sure that the store can read its tables",
+    "unread": "{data}: {names} could not be searched. Make sure that the store can read its "
+    "tables, and that no row-level security applies to it",
     "shared": "{data}: facts that may hold the person's data, but lack their subject: {names}. "
     "Forget them",
     "row": "{count} in store '{store}', {together}, but without a subject: {names}. Set the "

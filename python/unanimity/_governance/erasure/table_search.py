@@ -46,6 +46,7 @@ _COLUMNS = {
 # The package's tables, which other parts of an erasure cover. Another memory's log is searched.
 _OURS = re.compile(r"unanimity_(?!.*_changes$).*|sqlite_.*|memory_(vectors.*|erasures)")
 _JOURNAL = re.compile(r"coordination_.*|workflow_(records|runs|labels)|bus_(events|parked)")
+_HIDES_ROWS = "SELECT 1 WHERE row_security_active(to_regclass(?))"
 _IDENTITY = {
     "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'",
     "postgresql": "SELECT concat(pg_postmaster_start_time(), current_database(), current_schema)",
@@ -109,6 +110,8 @@ class TableSearch:
             try:
                 if await self._has_match(sql, location, columns, ids, is_first):
                     self.found.add(location)
+                elif sql.is_postgres and await sql.fetch(_HIDES_ROWS, _quoted(sql, table)):
+                    self.found.add(location._replace(kind="unread"))
             except (UnanimityError, sqlite3.Error):
                 self.found.add(location._replace(kind="unread"))
 
@@ -133,6 +136,8 @@ class TableSearch:
             key, found = "id" if is_history else first.bare_id.lower(), dict[str, int]()
 
             def collect(row: _Row) -> bool:
+                if row.get(key, "") is None:
+                    return bool(self._in(row, row))
                 if mention := self._in(row, row.keys() - {key, self._column.lower()}):
                     found[str(row[key])] = mention
                 return len(found) > _ROWS_PER_PAGE
@@ -145,7 +150,7 @@ class TableSearch:
         references = await self._ids.references() if is_first and ids else ()
         for column in columns:
             if column.lower() in self._ids.fields or (name.lower(), column.lower()) in references:
-                source, value = ".".join(map(sql.quoted, location.table)), sql.quoted(column)
+                source, value = _quoted(sql, location.table), sql.quoted(column)
                 select = f"SELECT 1 FROM {source} WHERE {as_text(sql, value)} IN (...) LIMIT 1"
                 if await sql.fetch_among(select, sorted(ids)):
                     self.has_ids = True
@@ -172,7 +177,7 @@ class TableSearch:
         self, sql: Table, table: tuple[str, ...], columns: list[str], stops: Callable[[_Row], bool]
     ) -> bool:
         """Pass the rows that may have the subject to `stops`, until it returns true."""
-        source, names = ".".join(map(sql.quoted, table)), [it.lower() for it in columns]
+        source, names = _quoted(sql, table), [it.lower() for it in columns]
         quoted = [sql.quoted(it) for it in columns]
         if isinstance(sql.store, SqliteStore):
             tests = (
@@ -206,6 +211,10 @@ class TableSearch:
 
 async def _identity(store: SqlStore | None) -> object:
     return store and [*await store.fetch(_IDENTITY[store._dialects[0]])]
+
+
+def _quoted(sql: Table, table: tuple[str, ...]) -> str:
+    return ".".join(map(sql.quoted, table))
 
 
 def _decoded(text: str | None) -> str | bytes | None:

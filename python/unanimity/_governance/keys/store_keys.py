@@ -281,6 +281,18 @@ class TableKeys(StoreKeys):
 
     async def ids_of(self, column: str, spellings: Sequence[str]) -> list[str]:
         """Return the ids of the rows in which `column` is the subject, in any of its forms."""
+        condition, values = self._of_subject(column, spellings)
+        rows = await self._rows(f"{self._select} IS NOT NULL AND ({condition})", values)
+        return [str(id) for id, _ in rows]
+
+    async def shares_ids(self, column: str, spellings: Sequence[str]) -> bool:
+        """Whether a row of another subject has one of this subject's ids."""
+        table, (condition, values) = self._table, self._of_subject(column, spellings)
+        own = f"SELECT {table.id} FROM {table.name} WHERE {condition}"
+        select = f"{self._select} IN ({own}) AND NOT ({condition}) LIMIT 1"
+        return bool(await table.fetch(select, *values, *values))
+
+    def _of_subject(self, column: str, spellings: Sequence[str]) -> tuple[str, list[Any]]:
         table, subject = self._table, spellings[0]
         values: list[Any] = [*spellings]
         is_uuid, left = len(spellings) > 1, table.quoted(column)
@@ -291,8 +303,7 @@ class TableKeys(StoreKeys):
         condition = f"{left} IN ({marks(values)})"
         if is_uuid and table.store._dialects[0] == "mysql":
             condition += f" OR {left} = UNHEX('{UUID(subject).hex}')"
-        rows = await self._rows(f"{self._select} IS NOT NULL AND ({condition})", values)
-        return [str(id) for id, _ in rows]
+        return condition, values
 
     async def is_own(self, table: Sequence[str]) -> bool:
         """Whether the database resolves a name to this table."""

@@ -13,15 +13,17 @@ from __future__ import annotations
 
 import os
 import re
+import sqlite3
 import threading
 import uuid
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from typing import Any
 
 from ..._base.batches import batches, batches_by_size
 from ..._base.extras import needed
 from ..._base.module_names import keep_module_name
+from ..._base.paths import exists
 from ..._exceptions import ConfigError, InvalidRequest
 from ..._values.capture import snapshot
 from ..lazy_client import Client, checked_text
@@ -357,6 +359,14 @@ class QdrantStore(PointStore):
         with self._client_lock:
             parameters = self.client.get_collection(self._collection).config.params
         return 1 if _distance_of(parameters, using) == "Cosine" else None
+
+    def _clean_traces(self, keys: list[str]) -> list[str]:
+        """Overwrite the deleted points in the SQLite file of local mode."""
+        folder = self.client.init_options.get("path")
+        if folder and exists(file := f"{folder}/collection/{self._collection}/storage.sqlite"):
+            with self._client_lock, closing(sqlite3.connect(file)) as connection:
+                connection.execute("VACUUM")
+        return []
 
     def _area_name(self) -> str:
         return f"{self.store_name}_{self._collection}"
