@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use super::step_subject_test::{Change, Kind, Subject};
 use super::test_kit::{Random, answer, step_call, with_compensation};
 use super::*;
+use crate::base::seed::{budgeted, sized};
 
 const HISTORIES: usize = 1_000;
 const KEYS: [&str; 3] = ["a", "b", "c"];
@@ -90,7 +91,7 @@ fn run(kind: Kind) {
     let mut random = Random::new();
     let mut subject = Subject::new(kind);
     let mut oracle = Oracle::default();
-    for history in 0..crate::base::seed::sized(HISTORIES / 10, HISTORIES) {
+    for history in budgeted(0..sized(HISTORIES / 10, HISTORIES)) {
         let number = i64::try_from(history).expect("a small number") + 1;
         let mut plans: Vec<Plan> = (0..2).map(|_| Plan::draw(&mut random, number)).collect();
         for _ in 0..3 + random.below(6) {

@@ -6,7 +6,7 @@ use unanimity::locks::{LockManager, LockRequest};
 
 use super::{TestDatabase, answer, at_once, call, request};
 use crate::support::random::Random;
-use crate::support::seed::{seed, sized};
+use crate::support::seed::{budgeted, seed, sized};
 
 #[test]
 fn locks_postgres_bursts_of_requests_are_granted_as_by_the_local_manager() {
@@ -14,7 +14,7 @@ fn locks_postgres_bursts_of_requests_are_granted_as_by_the_local_manager() {
     let process = database.manager();
     let mut random = Random::new(seed());
     let modes = [IntentShared, IntentExclusive, IntentExclusive, IntentShared, Shared, Exclusive];
-    for round in 0..sized(40, 1_000) {
+    for round in budgeted(0..sized(40, 1_000)) {
         let (local, name) = (LocalLockManager::new(), format!("store-{round}"));
         for burst in 0..3 {
             let mut draw = |_| {

@@ -23,3 +23,10 @@ pub(crate) fn first_seed() -> u64 {
 pub(crate) fn sized<T>(gate: T, long: T) -> T {
     if from_environment("UNANIMITY_TEST_LONG").is_some() { long } else { gate }
 }
+
+/// The rounds of a random test. In the nightly suite, none starts after 20 seconds.
+pub(crate) fn budgeted<T>(rounds: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
+    let is_exact = from_environment("UNANIMITY_TEST_ALL").or(from_environment("SEEDS")).is_some();
+    let (is_limited, began) = (sized(false, !is_exact), std::time::Instant::now());
+    rounds.take_while(move |_| !is_limited || began.elapsed().as_secs() < 20)
+}

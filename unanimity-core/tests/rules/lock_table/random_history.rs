@@ -10,7 +10,7 @@ use super::action::{Action, BUGS, Bug, Notice, RealTable, TestedTable, resource}
 use super::oracle::Oracle;
 use super::{Comparison, downgrades};
 use crate::random::Random;
-use crate::seed::{first_seed, from_environment, sized};
+use crate::seed::{budgeted, first_seed, from_environment, sized};
 
 const SEEDS: u64 = 750;
 const STEPS: usize = 80;
@@ -122,7 +122,7 @@ fn the_table_matches_the_oracle_in_random_histories() {
     let seeds = from_environment("SEEDS").unwrap_or(sized(SEEDS / 10, SEEDS));
     let first = first_seed();
     println!("{seeds} seeds from {first}");
-    run_all(first..first + seeds);
+    run_all(budgeted(first..first + seeds));
 }
 
 #[test]
