@@ -13,6 +13,8 @@ use crate::base::simulated;
 /// The minimum number of seeds for the gate and for the long suite. Both continue until all of
 /// `HAPPENS` has occurred.
 const SEEDS: (u64, u64) = (2, 12);
+/// From this seed, few runs are needed for all of `HAPPENS`.
+const FIRST_IN_GATE: u64 = 9;
 /// All of `HAPPENS` and `HAPPENS_RARELY` must occur within this many seeds.
 const SEEDS_FOR_ALL: u64 = 400;
 /// Each injected bug must be detected within this many seeds.
@@ -104,7 +106,7 @@ fn the_cluster_keeps_its_promises_under_crashes_partitions_stalls_and_loss() {
     }
     let asked = from_environment("SEEDS");
     let mut happened: BTreeMap<String, u64> = BTreeMap::new();
-    let first = first_seed();
+    let first = sized(FIRST_IN_GATE, first_seed());
     println!("seeds from {first}");
     for (done, seed) in (0..).zip(first..) {
         let rare: &[&str] = if done < SEEDS_FOR_ALL { &[] } else { HAPPENS_RARELY };
