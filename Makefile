@@ -28,7 +28,7 @@ AS_MATURIN = PYTHON_SYS_EXECUTABLE=$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 \
 
 RELEASE ?=
 # The number of test processes. Many tests wait for servers and timers, so it exceeds two cores.
-JOBS ?= 4
+JOBS ?= $(if $(UNANIMITY_TEST_LONG),4,5)
 # The long suite rotates its share of crash points, servers and platforms daily. ALL=1 runs them all.
 ALL ?=
 ROTATION := $(or $(ROTATION),$(shell echo $$(($$(date +%s) / 86400))))
@@ -64,7 +64,7 @@ help:
 test:
 	.ci/install gate
 	$(MAKE) build-tests
-	@NEXTEST_TEST_THREADS=$$((($(JOBS) + 1) / 2)) NEXTEST_STATUS_LEVEL=slow \
+	@NEXTEST_TEST_THREADS=$$((($(JOBS) + 2) / 3)) NEXTEST_STATUS_LEVEL=slow \
 		$(STAGES) test-python+test-rust+lint-rust+lint-python
 
 # make test-long        full matrices, fresh seeds, soak tests, browsers and more servers; PARTS="rust faults" selects, ALL=1 for a release
@@ -118,8 +118,9 @@ check-types:
 
 # Like the Python tests, these keep their files in memory if 8 GiB are free there.
 IN_MEMORY = $(shell df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 >= 8 * 2^20 { print "TMPDIR=/dev/shm" }')
+# By default, nextest starts a copy of itself before each test, which only benefits Ctrl-Z.
 test-rust:
-	$(IN_MEMORY) $(NEXTEST) $(ENGINE)
+	$(IN_MEMORY) NEXTEST_DOUBLE_SPAWN=0 $(NEXTEST) $(ENGINE)
 
 test-python:
 	$(BIN)/pytest $(GATE_OPTIONS)

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 /// Keeps the input of a server's watchdog open for as long as nextest runs.
-const KEEP: &str = r#"while kill -0 "$1"; do sleep 0.3; done; rm -rf "$2""#;
+const KEEP: &str = r#"tail --pid="$1" -f /dev/null >/dev/null; rm -rf "$2""#;
 
 /// The exclusive use of a server, until this process exits.
 pub(crate) struct Lease {

@@ -50,6 +50,8 @@ class MariaDbServer(WatchedServer):
             "--auth-root-authentication-method=normal",
             # A server that starts deletes the temporary tables of all others in its tmpdir.
             f"--tmpdir={self.folder}",
+            # Otherwise each server copies a larger log, and then replaces it.
+            *_SMALL,
         )
         make_data(install[-1], self._data, lambda: self._run(*install, *arguments))
 

@@ -93,7 +93,7 @@ def make_data(program: str | Path, data: Path, make: Callable[[], object]) -> No
 
 
 def _copy(old: Path, new: Path) -> None:
-    subprocess.run(["cp", "-a", str(old), str(new)], check=True)
+    subprocess.run(["cp", "-a", "--sparse=always", str(old), str(new)], check=True)
 
 
 @cache
