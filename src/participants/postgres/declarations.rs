@@ -154,7 +154,7 @@ fn needs(uses: &[Placeholder], inferred: &Description, row: &[Value]) -> Vec<Nee
         if let Some(need) = needs.get_mut(*index)
             && let Some(own) = own_type(&row[*index])
             && let inferred = base(&inferred.parameters[*index])
-            && (is_needed(&own, inferred, *usage) || is_element(&own, inferred, *usage))
+            && (is_needed(&own, inferred, *usage) || is_mixed(&own, inferred, *usage))
         {
             *need = Need::Own(own);
         }
@@ -234,9 +234,10 @@ fn is_needed(own: &Type, inferred: &Type, usage: Usage) -> bool {
     }
 }
 
-/// Whether an int is subtracted from a `jsonb` column, for which the server infers a key.
-fn is_element(own: &Type, inferred: &Type, usage: Usage) -> bool {
-    (own, inferred, usage) == (&Type::INT4, &Type::TEXT, Usage::ColumnOperand)
+/// Whether an int in arithmetic with a column is not inferred to be a number, as in `day - $1`.
+fn is_mixed(own: &Type, inferred: &Type, usage: Usage) -> bool {
+    let numbers = [Type::INT2, Type::INT4, Type::INT8, Type::FLOAT4, Type::FLOAT8, Type::NUMERIC];
+    *own == Type::INT4 && usage == Usage::ColumnOperand && !numbers.contains(inferred)
 }
 
 /// Returns the type of a value, unless it behaves the same as text.

@@ -521,15 +521,9 @@ impl<'a> Transaction<'a> {
     /// Whether a retry that describes each statement first may succeed, or at least give a better
     /// error.
     pub(super) fn is_outdated(&self, error: &Error) -> bool {
-        // The errors that the server reports for a wrong number of parameters.
-        let by_count = [SqlState::PROTOCOL_VIOLATION, SqlState::INDETERMINATE_DATATYPE];
-        let is_by_count = error.code().is_some_and(|code| by_count.contains(code));
-        let by_type = [SqlState::UNDEFINED_FUNCTION, SqlState::DATATYPE_MISMATCH];
-        let is_guessed =
-            |it: &Statement<'_>| !declarations::guess(it.text, it.parameters).is_empty();
-        let is_by_type = error.code().is_some_and(|code| by_type.contains(code))
-            && self.statements.iter().any(is_guessed);
-        !self.is_sequential && (is_by_count || is_by_type || is_stale_plan(error))
+        // The server reports a wrong number of parameters as a protocol violation.
+        let is_by_count = error.code() == Some(&SqlState::PROTOCOL_VIOLATION);
+        !self.is_sequential && (is_by_count || is_inference_error(error) || is_stale_plan(error))
     }
 }
 

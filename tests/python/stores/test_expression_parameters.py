@@ -178,6 +178,21 @@ async def test_an_int_removes_an_element_of_jsonb(route: str, request: pytest.Fi
             assert database.sql("SELECT doc FROM t") == [{"doc": left}]
 
 
+@pytest.mark.parametrize("expression", ["day + ?", "day - ?", "address - ?"])
+async def test_an_int_is_an_offset_from_a_date_or_an_address(
+    expression: str, request: pytest.FixtureRequest
+) -> None:
+    database = Database("postgres", request)
+    database.sql("CREATE TABLE t (day date, address inet, result text)")
+    database.sql("INSERT INTO t VALUES ('2030-01-02', '10.0.0.50')")
+    query = f"SELECT ({expression})::text AS result FROM t"
+    async with database.served() as served:
+        for offset, route in enumerate(ROUTES, 1):
+            await served.execute(route, f"UPDATE t SET result = ({expression})::text", [offset])
+            assert database.sql("SELECT result FROM t") == database.sql(query, [offset]), route
+        assert await served.fetch(query, [7]) == database.sql(query, [7])
+
+
 @pytest.mark.xfail(strict=True, reason="a write with only ints is sent without asking for types")
 @pytest.mark.parametrize("expression", ["ids || ?", "price / ?"])
 async def test_an_int_keeps_its_type_beside_an_array_or_money(
