@@ -23,7 +23,8 @@ _AWS_THROTTLING = (
     *("Throttling", "ThrottlingException", "RequestLimitExceeded", "TooManyRequestsException"),
     "ProvisionedThroughputExceededException",
 )
-_OWN_CODES = ("events.unavailable", "store.unknown", "service.closed", "events.closed")
+_CLOSED = ("service.closed", "events.closed")
+_OWN_CODES = ("events.unavailable", "store.unknown", *_CLOSED)
 # The host is unreachable, the connection was dropped, or the disk is full.
 _ERRNOS = frozenset(
     getattr(errno, name)
@@ -120,6 +121,11 @@ def is_outage(error: BaseException) -> bool:
     One such member makes a group an outage, because the other members may result from it.
     """
     return _is_outage(error, _CAUSES_MAX)
+
+
+def is_closed(error: BaseException) -> bool:
+    """Whether a closed service or bus has rejected a call, as happens during a shutdown."""
+    return any(isinstance(it, UnanimityError) and it.code in _CLOSED for it in members_of(error))
 
 
 def is_unanswered(error: BaseException) -> bool:

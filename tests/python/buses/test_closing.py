@@ -48,7 +48,6 @@ async def test_a_step_that_finds_its_bus_closed_continues_in_the_next_service(ki
     assert "undo" not in calls
 
 
-@pytest.mark.xfail(strict=True, reason="a shutdown uses up the attempts that the caller has set")
 @pytest.mark.parametrize("closed", ["service", "bus"])
 async def test_a_shutdown_does_not_use_up_the_attempts_of_a_handler(closed, tmp_path):
     part = InProcessEventBus() if closed == "bus" else CoordinationService({}, journal="memory:")

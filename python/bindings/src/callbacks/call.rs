@@ -559,6 +559,9 @@ impl PendingCall {
             CallReply::List(reply) => reply.send(Err(ParticipantError::new(message))),
             CallReply::Proposal(reply) => reply.send(Proposal::NotTaken),
             CallReply::DecisionStatus(reply) => reply.send(DecisionStatus::Unknown),
+            CallReply::Handled(then) if passes(&IS_CLOSED, error) => {
+                then(Some(StepAnswer::Transient { message, cause: TransientCause::Paused }));
+            }
             CallReply::Handled(then) => then(Some(failure_of(error, message))),
             CallReply::Callback(callback) => callback(Err(message)),
         }
@@ -579,25 +582,21 @@ impl CallReply {
 }
 
 fn failure_of(error: &Bound<'_, PyAny>, message: String) -> StepAnswer {
-    if is_permanent(error) {
+    if passes(&IS_PERMANENT, error) {
         StepAnswer::Failed { message, retryable: false }
-    } else if is_outage(error) {
+    } else if passes(&IS_OUTAGE, error) {
         StepAnswer::Transient { message, cause: TransientCause::ConnectionLost }
     } else {
         StepAnswer::Unknown { message }
     }
 }
 
-/// Whether the error is `Permanent`, meaning that there was no effect and a retry would not help.
-fn is_permanent(error: &Bound<'_, PyAny>) -> bool {
-    static TEST: Class = Class::new("unanimity._stores.errors", "is_permanent");
-    TEST.get(error.py()).and_then(|test| test.call1((error,))?.is_truthy()).unwrap_or(false)
-}
+static IS_PERMANENT: Class = Class::new("unanimity._stores.errors", "is_permanent");
+static IS_OUTAGE: Class = Class::new("unanimity._base.outages", "is_outage");
+static IS_CLOSED: Class = Class::new("unanimity._base.outages", "is_closed");
 
-/// Whether the error means that a store could not reach its backend, or that its disk is full.
-fn is_outage(error: &Bound<'_, PyAny>) -> bool {
-    static TEST: Class = Class::new("unanimity._base.outages", "is_outage");
-    TEST.get(error.py()).and_then(|test| test.call1((error,))?.is_truthy()).unwrap_or(false)
+fn passes(test: &'static Class, error: &Bound<'_, PyAny>) -> bool {
+    test.get(error.py()).and_then(|test| test.call1((error,))?.is_truthy()).unwrap_or(false)
 }
 
 /// The method name used for event bus handlers.

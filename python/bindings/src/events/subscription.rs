@@ -12,7 +12,7 @@ use pyo3::prelude::*;
 use unanimity::base::reply::{Lost, Reply};
 use unanimity::base::waits::{RETRIED, UNTIL_RETRY, Waits};
 use unanimity::events::{Delivery, EventBus, EventBusError, EventHandler, Handled, SubscriptionId};
-use unanimity::model::step::StepAnswer;
+use unanimity::model::step::{StepAnswer, TransientCause};
 
 use super::watch::{note_parked, subject_of};
 use crate::callbacks::call::{Argument, CallReply, Method};
@@ -24,7 +24,7 @@ pub(super) struct PythonHandler {
     pub(super) timeout: Duration,
     pub(super) group: Option<String>,
     pub(super) attempts_max: u32,
-    /// Whether the caller has set that limit, in which case an outage uses it up too.
+    /// Whether the caller has set that limit, in which case an outage (not a shutdown) counts.
     pub(super) is_limit_given: bool,
     pub(super) waits: Arc<Waits>,
 }
@@ -40,7 +40,9 @@ impl EventHandler for PythonHandler {
                     waits.clear(&subject);
                     Handled::Done
                 }
-                Some(StepAnswer::Transient { message, .. }) if !is_limit_given => {
+                Some(StepAnswer::Transient { message, cause })
+                    if !is_limit_given || cause == TransientCause::Paused =>
+                {
                     waits.note(&subject, &message, RETRIED, UNTIL_RETRY);
                     Handled::Outage
                 }

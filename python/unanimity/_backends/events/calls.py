@@ -12,7 +12,7 @@ import contextlib
 from functools import partial
 from typing import Any
 
-from ..._base.outages import is_outage
+from ..._base.outages import is_closed, is_outage
 from ..._engine import Waits
 from ..._runtime.attempt import UserCode
 from ..._runtime.bridge import run_attempt
@@ -79,7 +79,8 @@ class HandlerCalls:
                 raise
             _, described, _ = report_store_error(self._name, "handler", None, error)
             message = f"{self._name}: handler() raised {described}"
-            if self._is_patient and not is_permanent(error) and is_outage(error):
+            is_patient = self._is_patient or is_closed(error)
+            if is_patient and not is_permanent(error) and is_outage(error):
                 self._waits.note(subject, message)
                 return "outage", message
             self._waits.clear(subject)
