@@ -228,7 +228,7 @@ metrics! {
         "Deadlocks that the lock manager detected.";
 "Recovery":
     RECOVERED = "coordination_recovered_total", Kind::Counter, "", [], Sum,
-        "Coordinations that this process took over from a previous or dead process.";
+        "Coordinations that this process took over from another process.";
     RECOVERY_BACKLOG = "coordination_recovery_backlog", Kind::Gauge, "", [], Sum,
         "Coordinations that were taken over and have not finished yet. Excludes workflow runs.";
 "Journal":
@@ -273,7 +273,7 @@ metrics! {
          for each file that this process uses: its own certificates and the CAs that it trusts.";
 "The engine itself":
     UP = "coordination_engine_running", Kind::Gauge, "", [], Lowest,
-        "1 while the engine is running, 0 after it was closed or stopped by an internal error.";
+        "1 while the engine is running, 0 after an internal error has stopped it.";
     EVENTS_UNDER_WAY = "coordination_events_under_way", Kind::Gauge, "", [], Sum,
         "Events that the event bus has not accepted yet.";
     EVENTS_DROPPED = "coordination_events_dropped_total", Kind::Counter, "", [], Sum,
