@@ -10,7 +10,7 @@ import random
 import re
 import sys
 import threading
-from collections import defaultdict
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Sequence
 from datetime import date, datetime, timezone
 from decimal import Decimal
@@ -107,6 +107,18 @@ def test_generated_values_come_out_as_they_went_in() -> None:
             assert stored(got, kind.annotation, codec) == text, (case, name)
         # A message of the requested type is never skipped.
         assert read_message(values_from_json(stored(value)), hint_of(kind.annotation)) == value
+
+
+@pytest.mark.parametrize(
+    ("value", "annotation"),
+    [
+        (deque([Point(1, 2)]), deque[Point] | Sequence[float]),
+        (OrderedDict(a=Point(1, 2)), OrderedDict[str, Point] | dict[str, float]),
+        (defaultdict(list, {Point(1, 2): 3}), defaultdict[Point, int] | dict[str, int]),
+    ],
+)
+def test_a_container_may_have_the_items_of_any_matching_alternative(value, annotation) -> None:
+    assert fingerprint(loaded(stored(value, annotation), annotation)) == fingerprint(value)
 
 
 def test_the_stored_form_of_version_1_stays_readable() -> None:

@@ -127,7 +127,7 @@ class Hint:
         found: tuple[Hint, ...] | None = self._known.get(("items", kind))
         if found is None:
             # A tuple may stand in for a list, and vice versa.
-            choices = self.matching(kind) or self._collections()
+            choices = self._containers(kind)
             count = max((it.length or 0 for it in choices), default=0) + 1
             found = tuple(_union([it.item(n) for it in choices]) for n in range(count))
             self._known["items", kind] = found
@@ -137,7 +137,7 @@ class Hint:
         """The hints for a mapping's values: one for each known key, and one for all other keys."""
         found: tuple[dict[str, Hint], Hint] | None = self._known.get(("values", kind))
         if found is None:
-            choices = self.matching(kind) or self._collections()
+            choices = self._containers(kind)
             keys = {key for it in choices if it.is_typed_dict for key in it.fields}
             known = {
                 key: _union(
@@ -163,14 +163,14 @@ class Hint:
         found: Hint | None = self._known.get(("contents", kind))
         if found is None:
             # The class of a container without type arguments says nothing about its contents.
-            choices = self.matching(kind) or self._collections()
+            choices = self._containers(kind)
             is_open = not all(choice.arguments or choice.is_typed_dict for choice in choices)
-            found = self._known["contents", kind] = ANY if is_open else Hint(lambda: choices)
+            found = self._known["contents", kind] = ANY if is_open else _Contents(lambda: choices)
         return found
 
-    def _collections(self) -> tuple[Choice, ...]:
-        """The alternatives that are containers of any kind."""
-        return tuple(
+    def _containers(self, kind: type) -> tuple[Choice, ...]:
+        """The alternatives that allow this container, or else the containers of any kind."""
+        return self.matching(kind) or tuple(
             choice
             for choice in self.choices
             if issubclass(choice.kind, abc.Collection) and not issubclass(choice.kind, (str, bytes))
@@ -181,6 +181,13 @@ class Hint:
         return " | ".join(dict.fromkeys(names)).replace("NoneType", "None") or (
             "plain data at that position"
         )
+
+
+class _Contents(Hint):
+    """Alternatives that were chosen by a container's class, not by the class of its record."""
+
+    def _containers(self, kind: type) -> tuple[Choice, ...]:
+        return self.choices
 
 
 _OBJECT = Choice(object)
