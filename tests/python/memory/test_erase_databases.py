@@ -92,6 +92,7 @@ async def test_a_table_with_row_level_security_is_listed(postgres, table):
         "fts4(body)",
         '"fts5"(body)',
         "fts5(body); CREATE VIRTUAL TABLE terms USING fts5vocab(words, row)",
+        "fts5(body); CREATE VIRTUAL TABLE map USING rtree(id, x, y); CREATE TABLE map_idx (id)",
     ],
 )
 async def test_deleted_words_leave_a_full_text_index(tmp_path, index):

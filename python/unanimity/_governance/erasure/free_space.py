@@ -33,7 +33,8 @@ _SELECT_CHANGES = (
 # Finds the virtual tables that have a shadow table of FTS3, FTS4 or FTS5.
 _SELECT_INDEXES = (
     "SELECT own.name FROM sqlite_master AS own JOIN sqlite_master AS it USING (type) WHERE type = "
-    "'table' AND own.rootpage = 0 AND it.name IN (own.name || '_segdir', own.name || '_idx')"
+    "'table' AND own.rootpage = 0 AND it.name IN (own.name || '_segdir', own.name || '_idx') "
+    "AND own.sql LIKE '%USING%fts%'"
 )
 _TOKENS = "fencing_tokens.log"
 
