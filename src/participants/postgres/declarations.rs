@@ -237,7 +237,8 @@ fn is_needed(own: &Type, inferred: &Type, usage: Usage) -> bool {
 /// Whether an int in arithmetic with a column is not inferred to be a number, as in `day - $1`.
 fn is_mixed(own: &Type, inferred: &Type, usage: Usage) -> bool {
     let numbers = [Type::INT2, Type::INT4, Type::INT8, Type::FLOAT4, Type::FLOAT8, Type::NUMERIC];
-    *own == Type::INT4 && usage == Usage::ColumnOperand && !numbers.contains(inferred)
+    let is_number = numbers.contains(inferred) || *inferred == Type::MONEY;
+    *own == Type::INT4 && usage == Usage::ColumnOperand && !is_number
 }
 
 /// Returns the type of a value, unless it behaves the same as text.

@@ -193,6 +193,14 @@ async def test_an_int_is_an_offset_from_a_date_or_an_address(
         assert await served.fetch(query, [7]) == database.sql(query, [7])
 
 
+async def test_an_int_can_be_an_amount_or_seconds(request: pytest.FixtureRequest) -> None:
+    database = Database("postgres", request)
+    database.sql("CREATE TABLE t AS SELECT 5::money AS price, interval '1s' AS wait")
+    query = "SELECT price / ? AS half, (price + ?) = 7::money AS ok, (wait + ?)::text AS w FROM t"
+    async with database.served() as served:
+        assert await served.fetch(query, [2] * 3) == [{"half": 2.5, "ok": True, "w": "00:00:03"}]
+
+
 @pytest.mark.xfail(strict=True, reason="a write with only ints is sent without asking for types")
 @pytest.mark.parametrize("expression", ["ids || ?", "price / ?"])
 async def test_an_int_keeps_its_type_beside_an_array_or_money(
