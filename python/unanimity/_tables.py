@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence, Sized
+from collections.abc import Sequence
 from functools import lru_cache
 from itertools import count
 from typing import Any
 
-from ._base.batches import batches
+from ._base.batches import batches, marks
 from ._exceptions import InvalidRequest
 from .stores import PostgresStore, SqliteStore, SqlStore
 
@@ -16,11 +16,6 @@ Operation = dict[str, Any]
 _VALUES_PER_QUERY = 1000
 # A quoted identifier may contain a question mark.
 _QUOTED_OR_MARK = re.compile(r'("[^"]*")|\?')
-
-
-def marks(values: Sized) -> str:
-    """Return a `?` for each value, separated by commas."""
-    return ", ".join("?" * len(values))
 
 
 @lru_cache(maxsize=256)

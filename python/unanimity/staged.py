@@ -20,6 +20,7 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
+from ._base.arguments import brief
 from ._engine import values_to_json
 from ._exceptions import ConfigError
 from ._stores.listing import pages_of
@@ -29,8 +30,6 @@ from ._stores.staged.duties import StagedDuties, in_thread, staging_at
 from ._stores.staged.sqlite_area import TextStaging
 
 __all__ = ["StagedStore"]
-
-_SHOWN_MAX = 200
 
 
 class StagedStore(StagedDuties):
@@ -277,16 +276,11 @@ def change_of(
         )
     if "value" in operation and not compare(current, operation["value"]):
         raise CheckFailed(
-            operation, f"{key} is {_shown(current)}, expected {_shown(operation['value'])}"
+            operation, f"{key} is {brief(current, 200)}, expected {brief(operation['value'], 200)}"
         )
     if "exists" not in operation and "value" not in operation:
         raise Refused(f"the check operation for {key} requires 'value' or 'exists'")
     return None
-
-
-def _shown(value: Any) -> str:
-    text = repr(value)
-    return text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."
 
 
 def _checked_value(operation: dict[str, Any]) -> Any:

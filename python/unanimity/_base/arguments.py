@@ -5,6 +5,8 @@ Invariant: each error names the argument and says which values are valid.
 
 from __future__ import annotations
 
+from datetime import datetime, timezone
+
 from .._exceptions import ConfigError, InvalidRequest
 
 TEXT_MAX = 65_536
@@ -12,13 +14,26 @@ TEXT_MAX = 65_536
 NAME_MAX = 4096
 """The longest topic, message id, name of a patch or cron expression, in characters."""
 _COUNT_MAX = 2**31
-_SHOWN_MAX = 100
 
 
-def brief(value: object) -> str:
+def brief(value: object, length_max: int = 100) -> str:
     """Return the `repr` of an invalid argument, shortened for an error message."""
     text = repr(value)
-    return text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}... ({len(text):,} characters)"
+    return text if len(text) <= length_max else f"{text[:length_max]}... ({len(text):,} characters)"
+
+
+def parse_time(option: str, text: str | None) -> datetime | None:
+    """Parse a time, in UTC unless it has a zone."""
+    if text is None:
+        return None
+    try:
+        # Python 3.10 does not parse "Z".
+        moment = datetime.fromisoformat(text.removesuffix("Z") + "+00:00" * text.endswith("Z"))
+    except ValueError:
+        raise InvalidRequest(
+            f"{option} must be a time such as 2030-01-31T12:00:00Z, got {text!r}"
+        ) from None
+    return moment if moment.tzinfo else moment.replace(tzinfo=timezone.utc)
 
 
 def checked_text(value: object, name: str, length_max: int | None = TEXT_MAX) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sized
 from typing import TypeVar
 
 _Item = TypeVar("_Item")
@@ -12,6 +12,11 @@ def batches(items: list[_Item], size: int) -> Iterator[list[_Item]]:
     """Yield the items in order, at most `size` at a time."""
     for first in range(0, len(items), size):
         yield items[first : first + size]
+
+
+def marks(values: Sized) -> str:
+    """Return a `?` for each value, separated by commas."""
+    return ", ".join("?" * len(values))
 
 
 def batches_by_size(

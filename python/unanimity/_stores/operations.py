@@ -259,10 +259,7 @@ class FileOperations(_KeyOperations):
 
     def put(self, key: str, value: str | bytes, *, operation_id: str | None = None) -> str:
         """Write a file. A str is encoded as UTF-8."""
-        fields = {"key": key, "value": value}
-        if operation_id is not None:
-            fields["operation_id"] = operation_id
-        return self._add("put", fields)
+        return self._add("put", _with({"key": key, "value": value}, operation_id=operation_id))
 
 
 class RedisOperations(_KeyOperations):

@@ -16,6 +16,8 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
+from .._base.arguments import brief
+
 # Vector stores use 32-bit floats, so a larger number would overflow to infinity.
 _FLOAT32_MAX = 3.4028235677973362e38
 
@@ -105,14 +107,14 @@ def json_bytes(value: Any) -> int:
 def check_numbers(vector: Any, what: str = "the vector") -> None:
     """Raise ValueError unless a vector is a list of numbers that fit in 32-bit floats."""
     if not isinstance(vector, list) or not vector:
-        raise ValueError(f"{what} must be a list of numbers, got {_shown(vector)}")
+        raise ValueError(f"{what} must be a list of numbers, got {brief(vector, 60)}")
     if isinstance(vector[0], list):
         # Embedding models return this shape for a list of inputs.
         shape = f"({len(vector)}, {len(vector[0])})"
         raise ValueError(f"{what} has the shape {shape}; pass one of its rows, such as vector[0]")
     for number in vector:
         if type(number) not in (int, float):
-            raise ValueError(f"{what} must contain only numbers, got {_shown(number)}")
+            raise ValueError(f"{what} must contain only numbers, got {brief(number, 60)}")
         if abs(number) >= _FLOAT32_MAX:
             raise ValueError(f"{what} contains {number:.3g}, which is too large for a 32-bit float")
 
@@ -131,11 +133,6 @@ def _find_non_finite(value: Any, location: str = "the value") -> str | None:
         return None
     found = (_find_non_finite(one, inner) for inner, one in parts)
     return next((words for words in found if words is not None), None)
-
-
-def _shown(value: Any) -> str:
-    text = repr(value)
-    return text if len(text) <= 60 else f"{text[:60]}..."
 
 
 def _plain(value: Any) -> Any:

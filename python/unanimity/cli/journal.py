@@ -10,10 +10,10 @@ from argparse import Namespace
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from datetime import datetime, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from .._base.arguments import parse_time
 from .._base.contexts import contextmanager
 from .._base.formatting import command, count_of, plain
 from .._base.journal_address import is_postgres_journal, refuse_address, shown_journal
@@ -242,20 +242,6 @@ def filter_of(arguments: Namespace, limit: int) -> dict[str, Any]:
         limit,
         until=parse_time("--until", arguments.until),
     )
-
-
-def parse_time(option: str, text: str | None) -> datetime | None:
-    """Parse the value of an option as a time, in UTC unless it has a zone."""
-    if text is None:
-        return None
-    try:
-        # Python 3.10 does not parse "Z".
-        moment = datetime.fromisoformat(text.removesuffix("Z") + "+00:00" * text.endswith("Z"))
-    except ValueError:
-        raise InvalidRequest(
-            f"{option} must be a time such as 2030-01-31T12:00:00Z, got {text!r}"
-        ) from None
-    return moment if moment.tzinfo else moment.replace(tzinfo=timezone.utc)
 
 
 def show_verb(arguments: Namespace) -> int:

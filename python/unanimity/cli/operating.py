@@ -12,13 +12,13 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 
+from .._base.arguments import parse_time
 from .._base.formatting import count_of, plain
 from .._base.users import user_name
 from .._exceptions import InvalidRequest
 from .._operate.control.workflow_actions import LIMITS, Operator, check_override
 from .._workflows.client.bulk_actions import BulkResult, Selection
 from .._workflows.client.reruns import Answers, note_on_cleanup
-from .journal import parse_time
 from .output import UsageError, print_json, report, say, warn
 from .progress import Progress
 from .services import is_in_cluster, reader_in_cluster, services_of

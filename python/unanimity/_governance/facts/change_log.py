@@ -14,8 +14,9 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from ..._base.batches import marks
 from ..._engine import values_from_json
-from ..._tables import Operation, Table, marks
+from ..._tables import Operation, Table
 from .links import DOCUMENT, FACT, Links
 from .owners import OwnerTable, State, inherit, owners_of, recorded, with_owners
 from .provenance import document_of

@@ -24,7 +24,7 @@ from itertools import pairwise
 from typing import Any
 from uuid import UUID
 
-from ..._base.batches import batches
+from ..._base.batches import batches, marks
 from ..._base.workflow_names import INBOX_STORE
 from ..._engine import Change, values_to_json
 from ..._exceptions import InvalidRequest, StoreError
@@ -32,7 +32,7 @@ from ..._stores import own_method
 from ..._stores.clients.falkor import FalkorStore
 from ..._stores.clients.ladybug import LadybugStore
 from ..._stores.key_pattern import KeyPattern
-from ..._tables import Table, marks
+from ..._tables import Table
 from ...stores import MySqlStore, SqliteStore, SqlStore
 from ..facts.graph import LOCATION, is_graph_store
 

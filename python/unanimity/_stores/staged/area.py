@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
 
-from ..._base.batches import batches
+from ..._base.batches import batches, marks
 from ..._base.contexts import contextmanager
 from ..._base.ids import ID_CHARACTERS_MAX
 from ..._base.module_names import keep_module_name
@@ -286,9 +286,8 @@ class Staging(ABC):
         steps = "DELETE FROM steps WHERE is_done = 1 AND transaction_id IN ({})"
         with self._transaction() as connection:
             for some in batches(list(transaction_ids), _KEYS_PER_STATEMENT):
-                placeholders = ", ".join("?" * len(some))
-                connection.execute(ended.format(placeholders), some)
-                connection.execute(steps.format(placeholders), some)
+                connection.execute(ended.format(marks(some)), some)
+                connection.execute(steps.format(marks(some)), some)
 
     def _end(
         self, connection: Any, transaction_id: str, state: str, markers: Sequence[str] = ()
@@ -417,8 +416,8 @@ def _lock_keys(connection: Any, holder: Holder, keys: Iterable[str]) -> None:
         insert = f"INSERT INTO held (key, holder) VALUES {rows} ON CONFLICT DO NOTHING"
         connection.execute(insert, [value for key in some for value in (key, holder[0])])
         select = (
-            f"SELECT key, holder FROM held WHERE key IN ({_placeholders(some)}) "
-            f"AND holder NOT IN ({_placeholders(holder)}) LIMIT 1"
+            f"SELECT key, holder FROM held WHERE key IN ({marks(some)}) "
+            f"AND holder NOT IN ({marks(holder)}) LIMIT 1"
         )
         locked_key = connection.execute(select, (*some, *holder)).fetchone()
         if locked_key is not None:
@@ -434,11 +433,7 @@ def _lock_keys(connection: Any, holder: Holder, keys: Iterable[str]) -> None:
 
 
 def _release(connection: Any, holder: Holder) -> None:
-    connection.execute(f"DELETE FROM held WHERE holder IN ({_placeholders(holder)})", holder)
-
-
-def _placeholders(values: Sequence[str]) -> str:
-    return ", ".join("?" * len(values))
+    connection.execute(f"DELETE FROM held WHERE holder IN ({marks(holder)})", holder)
 
 
 def _text_of(changes: list[Change]) -> str:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from ..._base.batches import batches
+from ..._base.batches import batches, marks
 from ..._governance.erasure.conversations import CREATE_ERASURES, ERASURES, THREAD_OWNERS
 from ..._governance.facts.owners import owner_of
-from ..._tables import Operation, Table, marks
+from ..._tables import Operation, Table
 from ...stores import SqlStore
 
 _CHECKPOINTS, _VALUES, _WRITES = (

@@ -15,10 +15,11 @@ import io
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from ...._base import arguments
 from ...._base.formatting import count_of
 from ...._base.times import utc_time_or_none
 from ...._base.workflow_names import RUN_KEY
@@ -112,16 +113,7 @@ def search_of(query: Mapping[str, str]) -> Search:
 
 def parse_time(name: str, given: str) -> datetime | None:
     """Parse a time from the form, in UTC."""
-    if not given:
-        return None
-    try:
-        # Python 3.10 does not parse "Z".
-        at = datetime.fromisoformat(given.removesuffix("Z"))
-    except ValueError:
-        raise InvalidRequest(
-            f"'{name}' must be a time such as 2030-01-31T12:00, got {given!r}"
-        ) from None
-    return at if at.tzinfo else at.replace(tzinfo=timezone.utc)
+    return arguments.parse_time(f"'{name}'", given or None)
 
 
 def listing(context: PageContext, frame: Frame) -> Response:
