@@ -20,7 +20,7 @@ from .kinds.lazy_objects import is_lazy_text
 from .kinds.objects import set_attributes, slots_of
 from .limits import check_limits
 from .masking.credentials import without_credentials
-from .names import loaded_class, name_of, names_of, short_name, shown, subclasses_named
+from .names import is_instance, loaded_class, name_of, names_of, short_name, shown, subclasses_named
 from .problems import Problem
 from .reader import Reader
 from .tags import untagged
@@ -91,11 +91,11 @@ class _Recorder:
         with suppress(Exception):
             if http := http_errors.take_parts(error, attributes, self.secrets):
                 record["http"], self.has_http_error = Writer().write(http), True
-        if validation_errors.is_validation_error(error):
+        if is_instance(error, "pydantic_core", "ValidationError"):
             record["validation"] = validation_errors.parts_of(error, self._argument)
         record["args"] = [self._argument(argument) for argument in arguments]
         state = {}
-        if validation_errors.is_django_error(error):
+        if is_instance(error, "django.core.exceptions", "ValidationError"):
             attributes |= validation_errors.django_message(attributes)
             if isinstance(params := attributes.get("params"), dict):
                 # They only fill in the message, so a string can replace a model.

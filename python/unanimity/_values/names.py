@@ -70,6 +70,11 @@ def loaded_class(name: str) -> type | None:
     return found if isinstance(found, type) else None
 
 
+def is_instance(value: object, module: str, name: str) -> bool:
+    """Whether a value is an instance of a class, without importing its module."""
+    return isinstance(value, _attribute(module, name) or ())
+
+
 def _attribute(module: str, path: str) -> type | None:
     found: object = sys.modules.get(module)
     for part in path.split("."):

@@ -15,6 +15,7 @@ from time import monotonic
 from typing import Any
 
 from ..masking.credentials import MASK, is_sensitive, may_be_sensitive, secrets_in
+from ..names import is_instance
 
 BODY_MAX = 64 << 10
 # urllib raises before it has read the body.
@@ -32,11 +33,6 @@ def _package(kind: type) -> str:
     return str(kind.__module__).partition(".")[0]
 
 
-def _is_urllib_error(error: BaseException) -> bool:
-    module = sys.modules.get("urllib.error")
-    return module is not None and isinstance(error, module.HTTPError)
-
-
 def take_parts(
     error: BaseException, attributes: dict[str, Any], secrets: set[tuple[str, bool]]
 ) -> dict[str, Any]:
@@ -45,7 +41,7 @@ def take_parts(
     The credentials that they contain are added to `secrets`.
     """
     taker, parts = _PartExtractor(secrets), {}
-    if _is_urllib_error(error):
+    if is_instance(error, "urllib.error", "HTTPError"):
         parts[""] = taker.urllib_response(error)
         for name in ("fp", "file", "hdrs", "name", "delete", "_closer"):
             attributes.pop(name, None)
@@ -68,7 +64,7 @@ def secrets_of(error: BaseException) -> set[str]:
     """Return the credentials of an error's request, without reading its response."""
     secrets: set[tuple[str, bool]] = set()
     taker = _PartExtractor(secrets)
-    if _is_urllib_error(error):
+    if is_instance(error, "urllib.error", "HTTPError"):
         taker.headers(vars(error).get("hdrs"), str(vars(error).get("url") or ""))
     for value in vars(error).values():
         taker.take(value)
@@ -164,7 +160,7 @@ def restore_parts(error: BaseException, parts: dict[str, Any]) -> None:
     """Set the attributes that `take_parts` removed, if this process has loaded their client."""
     for name, part in parts.items():
         if not name:
-            if _is_urllib_error(error):
+            if is_instance(error, "urllib.error", "HTTPError"):
                 _restore_urllib(error, part)
         elif part["package"] in sys.modules:
             vars(error)[name] = _built(part)

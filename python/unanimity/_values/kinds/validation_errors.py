@@ -16,18 +16,6 @@ from .lazy_objects import is_lazy_text
 _ERRORS_MAX = 1000
 
 
-def is_validation_error(error: BaseException) -> bool:
-    """Whether this is a pydantic 2 `ValidationError`."""
-    core = sys.modules.get("pydantic_core")
-    return core is not None and isinstance(error, core.ValidationError)
-
-
-def is_django_error(error: BaseException) -> bool:
-    """Whether this is Django's `ValidationError`."""
-    module = sys.modules.get("django.core.exceptions")
-    return module is not None and isinstance(error, module.ValidationError)
-
-
 def django_message(attributes: dict[str, Any]) -> dict[str, Any]:
     """Return the attribute for a lazy message whose parameters choose its plural form."""
     message, params = attributes.get("message"), attributes.get("params")
