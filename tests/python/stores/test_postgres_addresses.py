@@ -115,7 +115,7 @@ def test_a_server_of_another_authority_is_refused_and_no_password_shown(
 
 def rows(dsn: str) -> Any:
     async def use() -> None:
-        async with CoordinationService({"rows": PostgresStore(dsn)}):
+        async with CoordinationService({"rows": PostgresStore(dsn)}, journal="memory:"):
             pass
 
     return use()
