@@ -31,7 +31,7 @@ use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::removal::{Removal, is_erasure_note, needs_clearing, with_parts};
 use crate::journal::{Append, HistoryFilter, Journal, JournalError, Removable, StoredCoordination};
-use crate::model::ids::{CoordinationId, InstanceId, StoreName};
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::notes::WORKFLOWS_STORE;
 use crate::model::outcome::{Outcome, OutcomeKind, TransactionState};
 use crate::model::record::Record;
@@ -105,19 +105,22 @@ impl MarkerCleanup {
 }
 
 impl Core {
-    /// Writes a tombstone or a note. It has no owner, so recovery finishes it after a crash.
+    /// Writes a tombstone or a note. Recovery takes it over only after a crash.
     async fn record_empty(&self, request: CoordinationRequest) -> Result<(), EngineError> {
         let request = Arc::new(request);
         let write = |record| {
             let append = Append::forced(request.id.clone(), 1, self.clock.now(), record);
             answer_of(move |reply| self.post(Message::Send(append, reply)))
         };
-        write(Record::begin(Arc::clone(&request), InstanceId::nobody(), 1, Vec::new())).await?;
         let found = answer_of(|reply| self.ports.journal.find(request.id.clone(), reply)).await?;
-        if found.is_some_and(|it| it.completed_at.is_none() && it.request.is_same_work(&request)) {
+        if found.is_none_or(|it| it.completed_at.is_none() && it.request.is_same_work(&request)) {
+            let owner = self.ports.journal.instance().clone();
+            let begin = Record::begin(Arc::clone(&request), owner, 1, Vec::new());
             let outcome =
                 Outcome::for_all_operations(OutcomeKind::Committed, TransactionState::Committed, 0);
-            write(Record::End { outcome, stores: Vec::new(), steps: Vec::new() }).await?;
+            let end = Record::End { outcome, stores: Vec::new(), steps: Vec::new() };
+            // The journal retries a queued end, so an outage cannot leave the transaction open.
+            try_join_all([begin, end].map(write)).await?;
         }
         Ok(())
     }

@@ -91,6 +91,29 @@ async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, t
         assert len(await rows.fetch("SELECT * FROM paid")) == 4
 
 
+@pytest.mark.parametrize(
+    "journal",
+    ["file", *(pytest.param(it, marks=pytest.mark.long) for it in ("postgres", "cluster"))],
+)
+async def test_recovery_does_not_abort_the_records_of_an_erasure(request, tmp_path, journal):
+    stores = {"rows": SqliteStore(tmp_path / "rows.db")}
+    if journal == "cluster":
+        service = ClusterService(stores, tmp_path, free_ports(1)[0])
+    else:
+        server = journal == "postgres" and request.getfixturevalue("postgres")
+        address = server.database_with("SELECT 1") if server else tmp_path / "j.db"
+        service = CoordinationService(stores, journal=address)
+    async with service:
+        for subject in ("ann", "bob", "eve"):
+            for number in range(5):
+                async with service.transaction(f"t{number}", metadata={"subject": subject}) as tx:
+                    tx.on("rows").execute("CREATE TABLE IF NOT EXISTS paid (note)")
+            erasure = asyncio.create_task(service.erase(subject, {}, checked=["store/rows"]))
+            while not erasure.done():
+                assert not (await service.recover()).aborted
+            assert erasure.result().is_complete
+
+
 @pytest.mark.xfail(strict=True, reason="an id that the package generated leaves no tombstone")
 async def test_an_erased_request_is_rejected_if_its_caller_saved_the_generated_id(tmp_path):
     async def write(id):
