@@ -59,7 +59,9 @@ def test_tasks_follow_their_orders_despite_broker_and_worker_failures(
     environment = {**os.environ, **place}
     example = ROOT / "examples" / "celery_orders.py"
     celery = [sys.executable, "-m", "celery", "--workdir", str(example.parent)]
-    options = ["--concurrency", "2", "--loglevel", "ERROR", "--without-gossip", "--without-mingle"]
+    options = ["--concurrency", "2", "--loglevel", "INFO", "--without-gossip", "--without-mingle"]
+    log = tmp_path / "worker.log"
+    options += ["--logfile", str(log)]
     worker = subprocess.Popen(
         [*celery, "--app", "celery_orders", "worker", *options], env=environment
     )
@@ -88,11 +90,10 @@ def test_tasks_follow_their_orders_despite_broker_and_worker_failures(
             with Celery(broker=redis.url(), set_as_current=False) as sender:
                 for _ in range(3):
                     sender.send_task(RECEIPT, [25], task_id="again")
-            eventually(lambda: redis.ask("LLEN", "celery") == ["0"])
-            eventually(lambda: redis.ask("HLEN", "unacked") == ["0"])
+            # An empty broker proves nothing: a message may be in transit, or be sent again.
+            eventually(lambda: log.read_text().count("[again] succeeded") == 3)
             worker.terminate()
             worker.wait(60)
-            assert redis.ask("LLEN", "celery") == ["0"]
     finally:
         worker.kill()
         worker.wait()
