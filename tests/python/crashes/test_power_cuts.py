@@ -6,6 +6,7 @@ import random
 import sqlite3
 import sys
 from contextlib import closing, suppress
+from pathlib import Path
 
 import pytest
 
@@ -77,6 +78,19 @@ def forks():
 def machine(tmp_path, forks):
     with closing(Machine(tmp_path, forks)) as machine:
         yield machine
+
+
+def test_the_simulated_disk_keeps_a_folder_whose_process_exits_during_a_sync(tmp_path):
+    def exit_first(path):
+        if path.name == "kept":
+            os.close(folder)
+        return inode(path)
+
+    with closing(VolatileDisk(tmp_path / "disk")) as disk:
+        disk.boot({"kept": b"data"})
+        folder, inode, disk._inode = os.open(disk.root, os.O_RDONLY), disk._inode, exit_first
+        disk._sync(Path(f"/proc/self/fd/{folder}"), has_failed=False)
+        assert disk.image() == {"kept": b"data"}
 
 
 @pytest.mark.parametrize("kind", KINDS)

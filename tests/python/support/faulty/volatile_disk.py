@@ -102,6 +102,8 @@ class VolatileDisk:
 
     def _sync(self, path: Path, has_failed: bool) -> None:
         inode = self._inode(path)
+        # The caller's descriptor disappears if it exits now, and a folder would then seem empty.
+        path = Path(f"/proc/self/fd/{self._pins[inode]}")
         if path.is_dir():
             names = {}
             for child in path.iterdir():
