@@ -21,6 +21,7 @@ from suite import SUPPORT
 from unanimity import (
     ConfigError,
     CoordinationService,
+    DeadlockDetected,
     LockError,
     LockType,
     RaftConsensusService,
@@ -135,6 +136,47 @@ def test_a_holder_in_a_minority_hears_of_its_loss_before_anybody_gets_the_lock(
             assert holder.insist("holders", "r") == [["bob", "held"]]
             refused = holder.ask("acquire", "r", "ann", 0)
             assert not refused["acquired"] and "bob" in refused["error"]
+        finally:
+            cluster.close()
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    strict=True,
+    raises=DeadlockDetected,
+    reason="a requester's next request overtakes the release of its late grant",
+)
+def test_a_request_that_timed_out_in_an_outage_causes_no_deadlock(tmp_path: Path) -> None:
+    ports = dict(zip("abc", free_ports(3), strict=True))
+    with FaultProxy() as proxy:
+        fronts = {node_id: proxy.before(node_id, port) for node_id, port in ports.items()}
+        cluster = RaftCluster(tmp_path, fronts=fronts, election_timeout_ms=4_000)
+        for node_id, node in cluster.nodes.items():
+            node.options["listen"] = f"127.0.0.1:{ports[node_id]}"
+        try:
+            leader = _with_locks(cluster).leader()
+            follower, third = cluster.others(leader)
+            # The follower needs an open connection to the leader.
+            _held(follower, "other", "cy")
+            first = _held(leader, "y", "bob")
+            for node in (leader, third):
+                proxy.hold(node.node_id, follower.node_id)
+            lost = follower.begin("acquire", "z", "ann", 0.1)
+            eventually(lambda: leader.insist("holders", "z") == [["ann", "held"]], "the grant")
+            bob = leader.begin("acquire", "z", "bob", 60)
+            eventually(lambda: _waits(leader, "z", "bob"), "bob waits")
+            assert not lost.result(60)["acquired"]
+            # As far as ann can know, she holds nothing.
+            ann = follower.begin("acquire", "y", "ann", 60)
+            follower.ask("status")  # The node starts its commands in order.
+            proxy.heal()
+            answers = [bob.result(60)]
+            assert leader.ask("release", first["lock_id"], "bob")
+            answers.append(ann.result(60))
+            for answer in answers:
+                if answer["cycle"]:
+                    raise DeadlockDetected(answer["error"])
+                assert answer["acquired"], answer
         finally:
             cluster.close()
 
