@@ -10,10 +10,11 @@ from argparse import Namespace
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from .._base.arguments import parse_time
+from .._base.arguments import parse_time as _parse_time
 from .._base.contexts import contextmanager
 from .._base.formatting import command, count_of, plain
 from .._base.journal_address import is_postgres_journal, refuse_address, shown_journal
@@ -242,6 +243,11 @@ def filter_of(arguments: Namespace, limit: int) -> dict[str, Any]:
         limit,
         until=parse_time("--until", arguments.until),
     )
+
+
+def parse_time(option: str, text: str | None) -> datetime | None:
+    """Parse the value of an option as a time, in UTC unless it has a zone."""
+    return _parse_time(option, text)
 
 
 def show_verb(arguments: Namespace) -> int:
