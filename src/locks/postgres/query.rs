@@ -109,12 +109,14 @@ impl Inner {
     /// Forgets a requester's locks after [`QueryKind::ReleaseAll`]. `released` lacks those that an
     /// earlier attempt has released.
     pub(super) fn forget_released(&self, requester: &RequesterId, released: &HashSet<LockId>) {
-        let client = &mut self.state().client;
+        let mut state = self.state();
+        let client = &mut state.client;
         for lock_id in client.locks_of(requester) {
             if released.contains(&lock_id) || client.standing(&lock_id) != Some(Standing::Held) {
                 client.forget(&lock_id, requester);
             }
         }
+        self.flush(state);
     }
 }
 

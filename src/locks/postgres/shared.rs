@@ -332,9 +332,10 @@ impl SingleLocks for Inner {
     }
 
     fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
-        let queue = self.queue_index(&request.resource);
-        let wait = self.step(|state| state.client.begin(self.now(), request, reply));
-        wait.inspect(|wait| self.enqueue(queue, Command::Acquire(*wait))).unwrap_or(NO_WAIT)
+        self.step(|State { client, .. }| {
+            let wait = client.begin(self.now(), request, reply);
+            wait.inspect(|wait| client.submit(*wait)).unwrap_or(NO_WAIT)
+        })
     }
 
     fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {

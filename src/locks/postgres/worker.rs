@@ -190,7 +190,7 @@ async fn send(
     for release in batch.releases {
         let lock = (&release.lock_id, &release.requester);
         let is_released = released.contains(&release.lock_id);
-        let is_done = inner.state().client.released(lock, is_released, release.is_resent);
+        let is_done = inner.step(|it| it.client.released(lock, is_released, release.is_resent));
         if let Some(reply) = release.reply {
             reply.send(Ok(is_done));
         }
@@ -272,7 +272,7 @@ impl Inner {
             // Reconciliation releases the locks that are forgotten here.
             match &command {
                 Command::Release(release) => {
-                    self.state().client.forget(&release.lock_id, &release.requester);
+                    self.step(|it| it.client.forget(&release.lock_id, &release.requester));
                 }
                 Command::Query(Query { kind: QueryKind::ReleaseAll(requester, _), .. }) => {
                     self.forget_released(requester, &HashSet::new());

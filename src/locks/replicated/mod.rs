@@ -158,15 +158,20 @@ impl LockManager for ReplicatedLockManager {
     }
 
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
+        let waits = self.shared.state().client.waits_of(requester);
+        for wait in waits {
+            self.shared.cancel_unqueued(wait);
+        }
         let (requester, server) = (requester.clone(), self.shared.log.location());
         let itself = Arc::downgrade(&self.shared);
         let command = Command::ReleaseAll { requester: requester.clone() };
         self.shared.propose(vec![command], move |answers, _| {
             if let (Ok(_), Some(shared)) = (&answers, itself.upgrade()) {
-                let client = &mut shared.state().client;
-                for lock_id in client.locks_of(&requester) {
-                    client.forget(&lock_id, &requester);
-                }
+                shared.step(|State { client, .. }| {
+                    for lock_id in client.locks_of(&requester) {
+                        client.forget(&lock_id, &requester);
+                    }
+                });
             }
             reply.send(match answers.map(|mut answers| answers.pop()) {
                 Ok(Some(Answer::Count(count))) => Ok(usize::try_from(count).unwrap_or(usize::MAX)),
@@ -187,7 +192,7 @@ impl LockManager for ReplicatedLockManager {
 
     fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {
         if self.shared.log.rules() >= Rules::RETIREMENT {
-            self.shared.state().client.forget(lock_id, requester);
+            self.shared.step(|state| state.client.forget(lock_id, requester));
             self.shared.enqueue([Command::RetireLock { lock_id: lock_id.clone() }]);
         }
     }

@@ -15,7 +15,7 @@
 //! faster (following Gray and Cheriton, "Leases", 1989). Invariant: a holder is notified that it
 //! lost a lock before another requester can be granted that lock.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ use crate::cluster::{ClusterError, ReplicatedLog};
 use crate::locks::client::{Driver, NO_WAIT, State, Wire};
 use crate::model::ids::ClusterId;
 use crate::model::time::Timestamp;
-use crate::protocol::lock_client::{self, Timeouts, Validity, Verdict};
+use crate::protocol::lock_client::{self, Claim, EndReason, Stage, Timeouts, Validity, Verdict};
 use crate::protocol::replica::{Answer, Command};
 
 pub(super) const SESSION_ENDED: &str =
@@ -67,8 +67,7 @@ impl Wire for Shared {
             lock_client::Command::Release(lock_id, requester) => {
                 Command::Release { lock_id, requester }
             }
-            // A request whose response is lost is cancelled, never resent.
-            lock_client::Command::Acquire(_) => return,
+            lock_client::Command::Acquire(wait) => return self.propose_request(wait),
         }]);
     }
 
@@ -153,7 +152,7 @@ impl Shared {
         };
         let begun = self.step(|state| state.client.begin(self.now(), request.clone(), reply));
         let Some(id) = begun else { return NO_WAIT };
-        // The request must not overtake the cancellations and releases that wait for a retry.
+        // The request may depend on the cancellations and releases that wait for a retry.
         self.send_pending();
         let command = Command::Acquire {
             wait: id,
@@ -169,14 +168,33 @@ impl Shared {
             coordination: request.coordination,
             journal: request.journal,
         };
+        self.step(|state| {
+            let deferred_at = state.client.has_stale(&first.requester).then(|| self.now());
+            state.wire.unsent.insert(id, (command, deferred_at));
+            state.client.submit(id);
+        });
+        self.driver.wake_timer();
+        id
+    }
+
+    /// Proposes a request once. If its response is lost, it is cancelled.
+    fn propose_request(&self, id: WaitId) {
+        let mut state = self.state();
+        let command = state.wire.unsent.remove(&id).filter(|_| state.client.wait(id).is_some());
+        let Some((mut command, deferred_at)) = command else { return };
+        if let (Command::Acquire { timeout: Some(left), .. }, Some(at)) =
+            (&mut command, deferred_at)
+        {
+            *left = left.saturating_sub(self.now().since(at));
+        }
+        state.client.sent(id);
+        drop(state);
         let itself = self.itself.clone();
         self.propose(vec![command], move |answers, sent| {
             if let Some(shared) = itself.upgrade() {
                 shared.answered(id, answers, sent);
             }
         });
-        self.driver.wake_timer();
-        id
     }
 
     fn answered(&self, id: WaitId, answers: Result<Vec<Answer>, ClusterError>, sent: Timestamp) {
@@ -240,8 +258,9 @@ impl Shared {
                 Ok(_) => shared.granted(id, grants, sent),
                 Err(error) => {
                     let mut state = shared.state();
-                    state.client.fail(id, lock_error(shared.log.location(), &error));
+                    state.client.fail_unconfirmed(id, lock_error(shared.log.location(), &error));
                     shared.release_unwanted(state, &grants);
+                    shared.confirm_withdrawal(id);
                 }
             }
         });
@@ -253,32 +272,64 @@ impl Shared {
         self.propose(vec![Command::GiveUp { wait: id }], move |answers, _| {
             let Some(shared) = itself.upgrade() else { return };
             // The cancellation has completed, so the request cannot be applied after it.
-            let mut grants = Vec::new();
-            shared.log.read_local(&mut |replica| {
-                grants = replica.grants_of(shared.log.instance(), id);
-            });
+            let grants = shared.grants_of(id);
             let mut state = shared.state();
             let error = ClusterError::Unknown { message };
-            state.client.fail(id, lock_error(shared.log.location(), &error));
+            state.client.fail_unconfirmed(id, lock_error(shared.log.location(), &error));
             if answers.is_err() {
                 state.wire.pending.push(Command::GiveUp { wait: id }.into());
                 state.wire.retry_at = Some(shared.now() + PAUSE);
             }
             shared.release_unwanted(state, &grants);
+            if answers.is_ok() {
+                shared.confirm_withdrawal(id);
+            }
             shared.driver.wake_timer();
         });
     }
 
+    fn grants_of(&self, id: WaitId) -> Vec<Grant> {
+        let mut grants = Vec::new();
+        self.log.read_local(&mut |replica| grants = replica.grants_of(self.log.instance(), id));
+        grants
+    }
+
+    /// Records that a request is not waiting, and that its grants are being released.
+    fn confirm_withdrawal(&self, id: WaitId) {
+        self.step(|state| state.client.confirm_removal(&Claim::Wait(id)));
+    }
+
+    /// Cancels a request that is not in the cluster's queue yet, so that a proposal could miss it.
+    pub(super) fn cancel_unqueued(&self, id: WaitId) {
+        self.step(|State { client, .. }| {
+            if client.wait(id).is_some_and(|wait| wait.stage != Stage::Waiting) {
+                client.end(self.now(), id, EndReason::Cancelled);
+            }
+        });
+    }
+
     pub(super) fn cancel(&self, id: WaitId) {
-        if self.state().client.wait(id).is_none() {
-            return;
-        }
+        self.cancel_unqueued(id);
+        let mut state = self.state();
+        let Some(wait) = state.client.wait(id) else { return };
+        let requester = wait.request.requester.clone();
+        state.client.mark_stale(requester, Claim::Wait(id));
+        drop(state);
         let itself = self.itself.clone();
         self.propose(vec![Command::GiveUp { wait: id }], move |answers, _| {
             let Some(shared) = itself.upgrade() else { return };
             // If the cancellation was applied, either its effect has completed the request or a
             // grant is in flight.
-            if answers.is_err() {
+            if answers.is_ok() {
+                let (grants, mut state) = (shared.grants_of(id), shared.state());
+                if state.client.wait(id).is_some() {
+                    state.client.confirm_removal(&Claim::Wait(id));
+                    return shared.flush(state);
+                }
+                // The request may have timed out while its grant was in flight.
+                shared.release_unwanted(state, &grants);
+                shared.confirm_withdrawal(id);
+            } else {
                 let mut state = shared.state();
                 state.client.fail(id, LockError::Cancelled);
                 state.wire.pending.push(Command::GiveUp { wait: id }.into());
@@ -356,12 +407,18 @@ impl Shared {
                     // Only the journal knows whether the coordination still needs this lock.
                     disowned.push(grant.lock_id.clone());
                 } else if let Some(requester) = replica.requester_of(&grant.lock_id).cloned() {
-                    pending.push(Command::Release { lock_id: grant.lock_id.clone(), requester });
+                    pending.push((grant.lock_id.clone(), requester));
                 }
             }
         });
-        self.state().wire.disowned.extend(disowned);
-        self.enqueue(pending);
+        self.step(|State { client, wire, .. }| {
+            wire.disowned.extend(disowned);
+            for (lock_id, requester) in pending {
+                client.mark_stale(requester.clone(), Claim::Lock(lock_id.clone()));
+                wire.pending.push(Command::Release { lock_id, requester }.into());
+            }
+        });
+        self.send_pending();
     }
 
     pub(super) fn enqueue(&self, commands: impl IntoIterator<Item = impl Into<PendingCommand>>) {
@@ -394,15 +451,15 @@ impl Shared {
     ) {
         // A request whose response was lost is applied either before its cancellation or not at
         // all.
-        let mut late = Vec::new();
+        let (mut late, mut withdrawn) = (Vec::new(), Vec::new());
+        if matches!(answers, Ok(_) | Err(ClusterError::Closed | ClusterError::Stopped { .. })) {
+            withdrawn.extend(pending.iter().filter_map(|pending| match pending.command {
+                Command::GiveUp { wait } => Some(wait),
+                _ => None,
+            }));
+        }
         if answers.is_ok() {
-            self.log.read_local(&mut |replica| {
-                for pending in &pending {
-                    if let Command::GiveUp { wait } = pending.command {
-                        late.extend(replica.grants_of(self.log.instance(), wait));
-                    }
-                }
-            });
+            late.extend(withdrawn.iter().flat_map(|wait| self.grants_of(*wait)));
         }
         let (mut state, mut replies) = (self.state(), Vec::new());
         state.wire.is_sending = false;
@@ -427,6 +484,12 @@ impl Shared {
             }
             Err(error) => {
                 let may_be_applied = matches!(error, ClusterError::Unknown { .. });
+                if !may_be_applied {
+                    // The deferred requests would have been rejected too.
+                    for id in std::mem::take(&mut state.wire.unsent).into_keys() {
+                        state.client.fail(id, lock_error(self.log.location(), &error));
+                    }
+                }
                 let again = pending.into_iter().map(|mut pending| {
                     pending.may_be_applied |= may_be_applied;
                     pending
@@ -438,6 +501,9 @@ impl Shared {
         }
         let is_due = !state.wire.pending.is_empty() && state.wire.retry_at.is_none();
         self.release_unwanted(state, &late);
+        for wait in withdrawn {
+            self.confirm_withdrawal(wait);
+        }
         if is_due {
             self.send_pending();
         }
@@ -470,7 +536,15 @@ impl Shared {
         if !state.client.is_session_valid(now) {
             expire_locks(&mut state);
             if !is_responding {
-                unconfirmed.extend(state.wire.pending.iter_mut().filter_map(|it| it.reply.take()));
+                let State { client, wire, .. } = &mut *state;
+                for PendingCommand { command, reply, .. } in &mut wire.pending {
+                    unconfirmed.extend(reply.take());
+                    if let Command::Release { lock_id, requester } = command
+                        && client.lock(lock_id).is_some_and(|it| it.request.requester == *requester)
+                    {
+                        client.mark_stale(requester.clone(), Claim::Lock(lock_id.clone()));
+                    }
+                }
             }
         }
         let is_renewal_due = state.wire.renewal_sent_at.is_none_or(|at| now >= at + interval);
@@ -504,6 +578,8 @@ pub(super) struct Proposals {
     /// Locks of coordinations that the cluster may have under this process's session, although
     /// nothing in this process holds them. They are treated as orphaned.
     pub(super) disowned: BTreeSet<LockId>,
+    /// The requests that have not been proposed yet, and when each was deferred, if it was.
+    unsent: BTreeMap<WaitId, (Command, Option<Timestamp>)>,
     /// In the order in which they must be applied.
     pub(super) pending: Vec<PendingCommand>,
     /// Whether a proposal of pending commands is in flight.

@@ -576,3 +576,34 @@ fn a_repeated_release_does_not_hide_a_lost_lock() {
     world.cluster.lose_answers(1);
     assert!(!a.release(&held, "one"));
 }
+
+#[test]
+fn a_request_is_deferred_until_the_release_of_a_lost_lock_is_confirmed() {
+    let world = World::new();
+    let a = world.process("a");
+    a.take_for(LEASE / 10);
+    world.cluster.hold_next_answer();
+    assert_eq!(receive(&a.events), "one lost: its lease expired");
+    assert!(a.take("other", "two").is_ok(), "other requesters are not affected");
+    let (sender, cancelled) = channel();
+    let reply = Reply::new(move |it| sender.send(it).unwrap());
+    a.manager.cancel(a.manager.acquire(lock_request("cancelled", "one", None), reply));
+    assert_eq!(receive(&cancelled), Err(LockError::Cancelled));
+    let deferred = a.wait("next", "one");
+    assert!(a.states("next").is_empty());
+    world.cluster.send_held_answer();
+    assert!(receive(&deferred).is_ok());
+    assert!(a.states("cancelled").is_empty());
+}
+
+#[test]
+fn a_deferred_request_fails_without_a_majority() {
+    let world = World::new();
+    let a = world.process("a");
+    a.take("r", "one").unwrap();
+    world.cluster.cut_off("a", true);
+    while !receive(&a.events).starts_with("one lost") {}
+    assert!(matches!(receive(&a.wait("next", "one")), Err(LockError::Unavailable { .. })));
+    world.cluster.cut_off("a", false);
+    assert!(a.take("next", "one").is_ok());
+}

@@ -17,6 +17,7 @@ use crate::base::tasks::SpawnBoxed;
 use crate::locks::client::Wire;
 use crate::locks::{LockRequest, WaitId};
 use crate::model::lock::{Grant, LockError, LockId};
+use crate::protocol::lock_client::Claim;
 
 use super::grant::Granted;
 use super::lock_node::{AttemptError, LockNode};
@@ -69,7 +70,7 @@ impl Acquisition {
             let session = tokio::select! {
                 biased;
                 error = &mut cancelled => return Err(error.unwrap_or(LockError::Closed)),
-                session = self.shared.sessions.session(self.connect_deadline()) => session?,
+                session = self.session() => session?,
             };
             let tag = self.shared.next_tag();
             let server = self.shared.sessions.server.clone();
@@ -104,6 +105,18 @@ impl Acquisition {
                 return Err(error);
             }
         }
+    }
+
+    /// Waits until the requester's stale nodes are deleted, and there is a session.
+    async fn session(&self) -> Result<Arc<Session>, LockError> {
+        let deadline = self.connect_deadline();
+        while self.shared.state().client.has_stale(&self.request.requester) {
+            if Instant::now() >= deadline {
+                return Err(self.shared.state().client.unavailable());
+            }
+            sleep(PAUSE).await;
+        }
+        self.shared.sessions.session(deadline).await
     }
 
     async fn attempt(
@@ -202,13 +215,19 @@ impl Acquisition {
 
     /// Deletes the node, if it may exist.
     async fn delete_node(&self, node: LockNode, session: Arc<Session>) {
-        let shared = self.shared.clone();
+        let (shared, wait, tag) = (self.shared.clone(), self.wait, node.tag.clone());
         let deleting = shared.handle.clone().spawn_boxed(async move {
             let tag = node.tag.clone();
             session.until_ended(node.delete(&session)).await;
-            shared.state().wire.tags.remove(&tag);
+            let mut state = shared.state();
+            state.wire.tags.remove(&tag);
+            state.client.confirm_removal(&Claim::Wait(wait));
         });
         // If this times out, the deletion continues in the background.
         let _ = timeout(DELETE_TIMEOUT, deleting).await;
+        let mut state = self.shared.state();
+        if state.wire.tags.contains(&tag) {
+            state.client.mark_stale(self.request.requester.clone(), Claim::Wait(wait));
+        }
     }
 }

@@ -270,15 +270,16 @@ impl Wire for SharedManager {
     /// The task of a request sends and withdraws it, so this only releases expired leases.
     fn send(&self, _: &ResourceId, command: Command) {
         let Command::Release(id, requester) = command else { return };
-        let held = self.state().client.forget(&id, &requester);
+        let held = self.state().client.lock(&id).map(|held| held.data.clone());
         let (Some(held), Some(shared)) = (held, self.itself.upgrade()) else { return };
         self.handle.spawn_boxed(async move {
-            if let Err(error) = shared.delete_node(&held.data).await {
+            if let Err(error) = shared.delete_node(&held).await {
                 tracing::warn!(
                     %error,
                     "could not delete the ZooKeeper node of a lock whose lease expired"
                 );
             }
+            shared.state().client.forget(&id, &requester);
         });
     }
 }

@@ -21,7 +21,6 @@ from suite import SUPPORT
 from unanimity import (
     ConfigError,
     CoordinationService,
-    DeadlockDetected,
     LockError,
     LockType,
     RaftConsensusService,
@@ -141,11 +140,6 @@ def test_a_holder_in_a_minority_hears_of_its_loss_before_anybody_gets_the_lock(
 
 
 @pytest.mark.long
-@pytest.mark.xfail(
-    strict=True,
-    raises=DeadlockDetected,
-    reason="a requester's next request overtakes the release of its late grant",
-)
 def test_a_request_that_timed_out_in_an_outage_causes_no_deadlock(tmp_path: Path) -> None:
     ports = dict(zip("abc", free_ports(3), strict=True))
     with FaultProxy() as proxy:
@@ -174,8 +168,6 @@ def test_a_request_that_timed_out_in_an_outage_causes_no_deadlock(tmp_path: Path
             assert leader.ask("release", first["lock_id"], "bob")
             answers.append(ann.result(60))
             for answer in answers:
-                if answer["cycle"]:
-                    raise DeadlockDetected(answer["error"])
                 assert answer["acquired"], answer
         finally:
             cluster.close()

@@ -71,12 +71,14 @@ impl<R, G: AsRef<[Grant]>, D: Clone> LockClient<R, G, D> {
             if is_abandoned {
                 let release = Command::Release(grant.lock_id.clone(), request.requester.clone());
                 self.effects.push(Effect::Send(grant.resource.clone(), release));
+                self.mark_stale(request.requester.clone(), Claim::Lock(grant.lock_id.clone()));
             }
             self.hold(
                 grant,
                 Held { request, standing, data, lease_until, is_suspended: false, was_kept: false },
             );
         }
+        self.confirm_removal(&Claim::Wait(id));
         let result = if is_abandoned { Err(LockError::Cancelled) } else { Ok(grants) };
         self.effects.extend(wait.reply.map(|reply| Effect::Reply(reply, result)));
         if self.session.is_some_and(|session| session.suspend_at <= now) {
@@ -161,13 +163,17 @@ impl<R, G, D> LockClient<R, G, D> {
 
     /// Removes a lock without an event, if it belongs to this requester.
     pub fn forget(&mut self, lock_id: &LockId, requester: &RequesterId) -> Option<Held<D>> {
-        self.held.get(lock_id).filter(|held| held.request.requester == *requester)?;
+        if self.held.get(lock_id).is_some_and(|held| held.request.requester != *requester) {
+            return None;
+        }
+        self.confirm_removal(&Claim::Lock(lock_id.clone()));
         self.take_held(lock_id)
     }
 
     /// Removes a lock that needs no release, and notifies its holder.
     pub fn lose(&mut self, lock_id: &LockId, reason: &str) -> Option<Held<D>> {
         let held = self.take_held(lock_id)?;
+        self.confirm_removal(&Claim::Lock(lock_id.clone()));
         if held.standing == Standing::Held {
             let lost = Event::Lost(lock_id.clone(), held.request.requester.clone(), reason.into());
             self.effects.push(Effect::Notify(lost));
@@ -186,6 +192,8 @@ impl<R, G, D> LockClient<R, G, D> {
         let release = Command::Release(lock_id.clone(), requester.clone());
         self.effects.push(Effect::Notify(lost));
         self.effects.push(Effect::SendAfterEvents(resource.clone(), release));
+        let requester = requester.clone();
+        self.mark_stale(requester, Claim::Lock(lock_id.clone()));
     }
 
     /// Expires the leases that are due, and returns when the next one is.

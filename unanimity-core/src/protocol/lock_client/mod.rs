@@ -8,8 +8,10 @@
 //! - A grant is reported only while the session is valid by the local clock.
 //! - A holder is notified of a loss at most once, and before the lock is released on its behalf.
 //! - A lock that was reported as lost cannot be renewed, downgraded or released by its holder.
+//! - A request does not overtake the removal of its requester's failed requests and lost locks.
 
 mod held;
+mod stale;
 #[cfg(test)]
 mod tests;
 mod waits;
@@ -40,7 +42,7 @@ impl Validity {
 /// A message for the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Sends a request again.
+    /// Sends a request, or sends it again.
     Acquire(WaitId),
     /// Withdraws a request.
     Cancel(WaitId),
@@ -78,8 +80,10 @@ pub enum Effect<R, G> {
 
 /// A wait or a lock of a requester.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Claim {
+pub enum Claim {
+    /// A request.
     Wait(WaitId),
+    /// A granted lock.
     Lock(LockId),
 }
 
@@ -96,6 +100,7 @@ pub struct LockClient<R, G, D> {
     waits: BTreeMap<WaitId, Wait<R>>,
     held: BTreeMap<LockId, Held<D>>,
     claims: BTreeSet<(RequesterId, Claim)>,
+    stale: stale::StaleClaims,
     wait_timers: BTreeSet<(Timestamp, WaitId)>,
     leases: BTreeSet<(Timestamp, LockId)>,
     /// What the last tick returned.
@@ -120,6 +125,7 @@ impl<R, G, D> LockClient<R, G, D> {
             waits: BTreeMap::new(),
             held: BTreeMap::new(),
             claims: BTreeSet::new(),
+            stale: stale::StaleClaims::default(),
             wait_timers: BTreeSet::new(),
             leases: BTreeSet::new(),
             timer_at: None,

@@ -110,6 +110,7 @@ fn a_cancelled_request_gets_a_grant_that_was_in_flight() {
 fn a_server_that_ends_waits_itself_gets_a_grace_period() {
     let mut client = client(Timeouts::Server { grace: SECOND * 2 });
     let wait = client.begin(at(0), request(Some(SECOND), None), 0).unwrap();
+    client.sent(wait);
     assert_eq!(client.tick(at(1)), Some(at(3)));
     client.timeouts = Timeouts::Server { grace: SECOND };
     client.tick(at(2));
@@ -159,6 +160,10 @@ struct World {
     callers: BTreeMap<u64, (Timestamp, Option<Duration>)>,
     /// The locks that callers use, and when their leases expire.
     used: BTreeMap<LockId, Timestamp>,
+    /// The locks that their callers are releasing.
+    releasing: BTreeSet<LockId>,
+    /// For each request, the waits and locks that callers considered gone when it was made.
+    gone_before: BTreeMap<WaitId, Vec<WaitId>>,
 }
 
 impl World {
@@ -180,9 +185,14 @@ impl World {
             0 | 1 => {
                 let (timeout, lease) = (self.limit(), self.limit());
                 let due = timeout.map_or(Timestamp::NEVER, |timeout| now + timeout + SECOND);
+                let is_known =
+                    |lock| self.used.contains_key(&lock) || self.releasing.contains(&lock);
+                let gone = (1..next.0).filter(|id| !self.callers.contains_key(id));
+                let gone = gone.filter(|id| !is_known(grant(*id).lock_id)).map(WaitId).collect();
+                self.gone_before.insert(next, gone);
                 self.callers.insert(next.0, (due, lease));
                 assert_eq!(self.client.begin(now, request(timeout, lease), next.0), Some(next));
-                self.commands.push_back(Command::Acquire(next));
+                self.client.submit(next);
             }
             2 => {
                 self.client.end(now, recent, EndReason::Cancelled);
@@ -192,6 +202,7 @@ impl World {
             }
             3 if self.used.remove(&lock).is_some() => {
                 assert!(self.client.begin_release(now, &lock, &ann()));
+                self.releasing.insert(lock.clone());
                 self.commands.push_back(Command::Release(lock, ann()));
             }
             4 if self.server_waits.remove(&recent) => {
@@ -222,6 +233,11 @@ impl World {
         }
         match self.commands.pop_front() {
             Some(Command::Acquire(id)) if self.client.wait(id).is_some() => {
+                for gone in &self.gone_before[&id] {
+                    let is_held = self.server_locks.contains(&grant(gone.0).lock_id);
+                    let is_left = is_held || self.server_waits.contains(gone);
+                    assert!(!is_left, "seed {}: {id:?} overtook {gone:?}", self.seed);
+                }
                 self.client.sent(id);
                 self.server_waits.insert(id);
                 self.client.waiting(id);
@@ -296,6 +312,8 @@ fn in_random_histories_callers_are_told_in_time_and_nothing_is_left_on_the_serve
             in_flight: VecDeque::new(),
             callers: BTreeMap::new(),
             used: BTreeMap::new(),
+            releasing: BTreeSet::new(),
+            gone_before: BTreeMap::new(),
         };
         world.heartbeat();
         for _ in 0..200 {
@@ -316,6 +334,7 @@ fn in_random_histories_callers_are_told_in_time_and_nothing_is_left_on_the_serve
         for lock in world.used.keys() {
             assert!(world.client.forget(lock, &ann()).is_some());
         }
+        assert!(!world.client.has_stale(&ann()), "seed {seed}");
         let Client { wait_timers, leases, .. } = &world.client;
         assert!(world.client.is_idle() && wait_timers.is_empty() && leases.is_empty());
     }

@@ -202,8 +202,10 @@ impl<R, G, D> LockClient<R, G, D> {
 
     /// Removes a wait, and replies with the error.
     pub fn fail(&mut self, id: WaitId, error: LockError) {
-        if let Some(reply) = self.take_wait(id).and_then(|wait| wait.reply) {
-            self.effects.push(Effect::Reply(reply, Err(error)));
+        let Some(wait) = self.take_wait(id) else { return };
+        match wait.reply {
+            Some(reply) => self.effects.push(Effect::Reply(reply, Err(error))),
+            None => self.confirm_removal(&Claim::Wait(id)),
         }
     }
 
@@ -219,6 +221,9 @@ impl<R, G, D> LockClient<R, G, D> {
         }
         if wait.stage == Stage::Queued && !wait.is_resent {
             self.take_wait(id);
+        } else {
+            let requester = wait.request.requester.clone();
+            self.mark_stale(requester, Claim::Wait(id));
         }
         self.schedule_wait(id);
     }
@@ -298,10 +303,10 @@ impl<R, G, D> LockClient<R, G, D> {
                 return Some(at + self.grace());
             }
             let wait = &self.waits[&id];
-            if let Timeouts::Server { .. } = self.timeouts {
+            if matches!(self.timeouts, Timeouts::Server { .. }) && wait.stage != Stage::Queued {
                 let error = wait.timeout_error(now, "a cluster that is not responding".to_owned());
                 self.effects.push(Effect::Send(wait.request.resource.clone(), Command::Cancel(id)));
-                self.fail(id, error);
+                self.fail_unconfirmed(id, error);
             } else if wait.end_reason.is_none() && wait.deadline().is_some_and(|at| at <= now) {
                 self.end(now, id, EndReason::Timeout);
             } else {
