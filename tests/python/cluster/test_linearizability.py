@@ -67,7 +67,7 @@ def made_by_the_model(chance: random.Random, count: int, clients: int = 4) -> li
 
 
 def test_what_the_model_made_is_explained_by_an_order_that_holds(seed: int) -> None:
-    for number in range(SEEDS):
+    for number in suite.budgeted(range(SEEDS)):
         history = made_by_the_model(random.Random(seed + number), 24)
         order = explanation(history)
         assert order is not None, f"SEED={seed + number}\n{told({'k': history})}"

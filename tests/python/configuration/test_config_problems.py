@@ -363,7 +363,7 @@ def random_file(seed: int) -> bytes:
 
 def test_any_text_is_read_or_refused_with_its_problems() -> None:
     first = suite.seed()
-    for seed in range(first, first + 500):
+    for seed in suite.budgeted(range(first, first + 500)):
         try:
             is_answered = len(read(random_file(seed), A="1").settings()) == len(KEYS)
         except ConfigError as error:

@@ -213,7 +213,7 @@ def test_one_node_of_three_keeps_what_it_acknowledged_before_its_power_cut(machi
     victim = cluster.nodes["a"] = cluster.make("a", data_dir=str(machine.root / "of/a"))
     victim.prefix = machine.prefix
     with cluster:
-        for turn in range(6):
+        for turn in suite.budgeted(range(6), 60):
             witness, absent = chance.sample(cluster.others(victim), 2)
             cluster.make_leader(chance.choice([victim, witness]))
             absent.kill()

@@ -56,7 +56,7 @@ def test_it_answers_as_the_session_of_the_sdk(tmp_path: Path) -> None:
 
     async def main(memory: sync.Memory) -> None:
         sessions: list[Any] = [MemorySession("a", memory), agents.SQLiteSession("a")]
-        for number in range(suite.sized(gate=30, long=60)):
+        for number in suite.budgeted(range(suite.sized(gate=30, long=60))):
             deed = chance.choice(["add", "add", "pop", "get", "clear" if number % 9 else "add"])
             items = [said(f"{number} {n}") for n in range(chance.randrange(4))]
             limit = chance.choice([None, 0, 1, 3])

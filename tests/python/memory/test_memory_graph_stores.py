@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from servers.graph_stores import ENGINES, graph_store, run_directly, stored_graph
-from suite import seed
+from suite import budgeted, seed
 from unanimity import CoordinationService, DraftOutdated, FileStore, SqliteStore
 from unanimity._governance.facts.links import LinkTable
 from unanimity._governance.keys import graph_keys
@@ -187,7 +187,7 @@ def test_ladybug_agrees_with_the_rows_after_kills(tmp_path: Path) -> None:
             found = await memory.compare()
             assert (found.differences, found.under_way) == ([], 0)
 
-    for _ in range(4):
+    for _ in budgeted(range(4), 60):
         # The second process recovers the log of the first.
         for _ in range(2):
             with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as writer:

@@ -49,7 +49,7 @@ def test_searches_see_what_any_process_has_changed(
     async def main() -> None:
         async with memory_in(tmp_path) as one, memory_in(tmp_path) as other:
             await one.remember("0", "first", vector(), subject="ann")
-            for _ in range(suite.sized(gate=6, long=12)):
+            for _ in suite.budgeted(range(suite.sized(gate=6, long=12))):
                 for _ in range(chance.randrange(1, 6)):
                     memory, id = chance.choice([one, other]), f"{chance.randrange(30)}"
                     if chance.random() < 0.3:

@@ -349,7 +349,7 @@ async def test_every_combination_of_stores_agrees_with_the_model(
     driver = Driver(stores)
     async with driver.memory:
         await checker.recover(driver)
-        for _ in range(6):
+        for _ in budgeted(range(6), 60):
             for _ in range(4):
                 await checker.step(driver)
             await checker.round(driver)

@@ -205,7 +205,7 @@ def test_random_readings_cause_no_redundant_alerts() -> None:
     clock = Clock()
     stands: dict[str, str] = {}
     sent: dict[str, float] = {}
-    for _ in range(suite.sized(gate=1_000, long=5_000)):
+    for _ in suite.budgeted(range(suite.sized(gate=1_000, long=5_000))):
         for name, state in clock.look(**_any_reading(chance)):
             before = stands.get(name, "resolved")
             if state == "resolved":

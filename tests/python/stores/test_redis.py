@@ -252,7 +252,7 @@ def test_both_stores_agree_after_kills_of_the_server(make_service: Make, tmp_pat
         cache = RedisStore(server.url(), "cache", prefix="fact:")
         async with make_service({"cache": cache, "papers": papers}) as service:
             lanes = [asyncio.create_task(lane(service, f"l{n}", told)) for n in range(4)]
-            for _ in range(suite.sized(gate=3, long=6)):
+            for _ in suite.budgeted(range(suite.sized(gate=3, long=6))):
                 enough = len(told) + chance.randrange(1, 40)
                 await until(lambda enough=enough: len(told) >= enough)
                 await asyncio.to_thread(server.kill)

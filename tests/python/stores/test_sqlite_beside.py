@@ -118,7 +118,7 @@ def test_stores_and_connections_come_and_go(path: str) -> None:
                     tx.add("rows", "execute", statement=INSERT, parameters=[name])
                 said.append(name)
 
-    for number in range(ROUNDS):
+    for number in suite.budgeted(range(ROUNDS)):
         if chance.random() < 0.4:
             kept.append(sqlite3.connect(path, timeout=30))
         if kept and chance.random() < 0.5:

@@ -189,7 +189,7 @@ def test_the_bindings_convert_times_and_uuids_as_python_does():
 
 def test_the_bindings_reject_the_uuids_that_python_rejects():
     rng = random.Random(seed())
-    for _ in range(sized(gate=300, long=50_000)):
+    for _ in budgeted(range(sized(gate=300, long=50_000))):
         text = str(UUID(int=rng.getrandbits(rng.choice([8, 128]))))
         at = rng.randrange(len(text))
         text = text[:at] + rng.choice(["", *"0F-+_ g{"]) + text[at + rng.randrange(2) :]

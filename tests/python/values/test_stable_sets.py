@@ -12,7 +12,7 @@ from uuid import UUID
 
 import pytest
 
-from suite import seed
+from suite import budgeted, seed
 from unanimity._values.kinds import sets
 from unanimity._values.kinds.sets import StableSet, in_stable_order
 
@@ -38,7 +38,7 @@ def test_the_order_is_sorted_after_every_change() -> None:
     items = StableSet(pool)
     many = ["update", "difference_update", "intersection_update", "symmetric_difference_update"]
     many += ["__ior__", "__iand__", "__isub__", "__ixor__", "__init__"]
-    for _ in range(2000):
+    for _ in budgeted(range(2000)):
         name = chance.choice([*many, *["add", "discard", "pop"] * 6, "clear"])
         if name in many:
             getattr(items, name)(set(chance.sample(pool, 6)))

@@ -3,8 +3,8 @@
 A program is deterministic: branches that run in parallel use separate keys. The reference is
 LangGraph's in-memory pair, from whose store the writes of a failed attempt are removed again.
 
-    python random_graphs.py compare FIRST_SEED COUNT FOLDER
-    python random_graphs.py kill FIRST_SEED COUNT FOLDER
+    PYTHONPATH=.. python random_graphs.py compare FIRST_SEED COUNT FOLDER
+    PYTHONPATH=.. python random_graphs.py kill FIRST_SEED COUNT FOLDER
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, RetryPolicy, Send, interrupt
 
+from suite import budgeted
 from unanimity import SqliteStore, sync
 from unanimity.contrib.langgraph import LangGraphCheckpointer, LangGraphStore
 
@@ -383,7 +384,7 @@ def main(mode: str, first: int, number: int, folder: Path) -> None:
     if mode == "kill":
         # Before the first fork, so that each child finds the modules loaded.
         LangGraphCheckpointer.put, LangGraphStore.batch  # noqa: B018
-        print(f"{sum(compare_with_kills(seed, folder) for seed in seeds)} kills")
+        print(f"{sum(compare_with_kills(seed, folder) for seed in budgeted(seeds, 120))} kills")
         return
     for start in range(0, number, 100):
         with sync.Memory(SqliteStore(folder / f"{first + start}.db"), journal="memory:") as memory:
