@@ -244,8 +244,10 @@ def outbox(dsn: str) -> Any:
 @_POOLED
 @pytest.mark.parametrize("use", [journal, locks, events, outbox])
 def test_components_that_need_a_session_detect_the_pool_mode(
-    postgres: PostgresCluster, use: Callable[[str], Any]
+    postgres: PostgresCluster, use: Callable[[str], Any], tmp_path: Path, monkeypatch
 ) -> None:
+    # The service of the outbox has the default journal.
+    monkeypatch.chdir(tmp_path)
     database = postgres.create_database()
     with PgBouncer(postgres.port, connections=20) as pooler:
         with pytest.raises(UnanimityError, match="pool_mode = session"):
