@@ -123,7 +123,6 @@ async def test_a_remote_start_observes_the_declared_key(process):
     await second.result()
 
 
-@on_one_journal
 async def test_a_remote_start_with_wrong_arguments_is_parked_without_a_slot(process):
     web, _ = await process(), await process(ingest)
     wrong = await web.start_workflow(durable.remote("ingest", queue="gpu"), "a", size=1)
