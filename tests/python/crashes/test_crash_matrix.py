@@ -153,6 +153,24 @@ def test_all_stores_agree_after_a_kill_at(case: Case, results: dict[Case, list[s
     assert results[case] == []
 
 
+@pytest.mark.long
+def test_the_checker_detects_a_planted_loss(tmp_path: Path) -> None:
+    case = next(it for it in CASES if it.path not in ("abort", "heuristic"))
+    world = World(tmp_path / "world", "", "facts")
+    world.make()
+
+    def run(module: str, *more: str) -> str:
+        absent = "postgres mysql redis"
+        ended = run_armed(module, [*world.arguments(), *more], UNANIMITY_TEST_ABSENT=absent)
+        assert ended.returncode == 0, ended.stderr
+        return ended.stdout
+
+    run("child", "", "1", "2")
+    assert list(judge(case, world, json.loads(run("heir")))) == []
+    min(world.folder.glob("files/a/*")).unlink()
+    assert "the stores differ" in str(list(judge(case, world, json.loads(run("heir")))))
+
+
 def test_the_page_lists_every_point() -> None:
     page = printed()
     if os.environ.get("UPDATE_DOCS"):

@@ -19,7 +19,7 @@ import suite
 from faulty.small_disk import small_disk
 from faulty.torture_faults import Faults, Program
 from faulty.torture_wire import Wire
-from faulty.torture_world import TABLES, Addresses, Story, judge, look, read_stories
+from faulty.torture_world import PLACES, TABLES, Addresses, Seen, Story, judge, look, read_stories
 from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
 from servers.redis_server import RedisServer
@@ -74,6 +74,24 @@ def test_every_transaction_is_everywhere_or_nowhere_whatever_fails(tmp_path: Pat
     report(stories, faults)
     assert not wrong, explained(wrong, stories, faults, seed)
     assert any(story.word == "committed" for story in stories.values()), "nothing was committed"
+
+
+@pytest.mark.parametrize(
+    ("places", "word", "state", "count", "finding"),
+    [
+        (["lite"], "committed", None, 1, "is torn"),
+        ([], "committed", None, 0, "was told committed"),
+        (["lite", "files"], "aborted", None, 1, "was told aborted"),
+        ([], "unknown", "committed", 0, "the journal says committed"),
+        (["lite", "files"], "committed", None, 2, "counter 0 is 2"),
+    ],
+)
+def test_the_checker_detects_a_planted_fault(places, word, state, count, finding) -> None:
+    story = Story("t", 0, {"stores": ["lite", "files"], "counter": 0}, word, state=state)
+    names = {it: {"t"} if it in places else set() for it in PLACES}
+    seen = Seen(names, {"postgres": {}, "mysql": {}, "lite": {0: count}}, [])
+    [found] = judge({"t": story}, seen)
+    assert finding in found.splitlines()[0]
 
 
 def make_sqlite(path: Path) -> None:

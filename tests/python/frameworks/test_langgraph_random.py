@@ -41,3 +41,11 @@ def test_random_graphs_match_the_reference_after_kills(tmp_path: Path) -> None:
     )
     assert ended.returncode == 0, ended.stderr
     assert int(ended.stdout.split()[0]) > 0, "no program was killed"
+
+
+@pytest.mark.filterwarnings("ignore:`durability` has no effect")
+def test_the_comparison_detects_a_planted_item(tmp_path: Path) -> None:
+    with sync.Memory(SqliteStore(tmp_path / "rows.db"), journal="memory:") as memory:
+        random_graphs.LangGraphStore(memory).put(("graph1000", "planted"), "a", {"n": 1})
+        with pytest.raises(AssertionError, match="planted"):
+            random_graphs.compare(1000, memory)

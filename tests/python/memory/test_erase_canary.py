@@ -227,3 +227,21 @@ async def test_an_erasure_that_is_killed_is_completed_by_the_next(place, point, 
             assert markers_of([other], after) == markers_of([other], before)
         if not EXHAUSTIVE:
             return
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("place", ["file"], indirect=True)
+async def test_the_search_detects_a_planted_marker(place) -> None:
+    person = Person(0, "user0", Random(1), has_memory=True)
+    async with World(*place()) as world:
+        await world.live(person, [canary.fact])
+        await world.until_quiet()
+        receipt = await world.erase(person)
+        texts = await world.texts()
+        assert_listed(person, receipt, texts, world.stored_markers())
+        await world.memory.remember("copy", marker := person.marker())
+        await world.until_quiet()
+        # With the earlier texts, only the search of the files can find it.
+        for readable in (await world.texts(), texts):
+            with pytest.raises(AssertionError, match=marker):
+                assert_listed(person, receipt, readable, world.stored_markers())

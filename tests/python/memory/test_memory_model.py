@@ -364,3 +364,12 @@ def test_a_merge_by_a_workflow_that_is_killed_at_any_record_applies_once() -> No
     report = replay(*functions, points=[point] if EXHAUSTIVE else some, occurrences=None)
     print(len(report.reached), "kills")
     assert len(report.reached) >= (20 if EXHAUSTIVE else 2)
+
+
+async def test_the_checker_detects_a_planted_change(stores):
+    checker, driver = Checker(1), Driver(stores)
+    async with driver.memory:
+        await checker.step(driver, put("fact0"))
+        await driver.run(forget("fact0"))
+        with pytest.raises(AssertionError, match=r"memory: \('fact0', None\)"):
+            await checker.step(driver, put("fact1"))
