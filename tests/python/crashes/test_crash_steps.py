@@ -94,6 +94,15 @@ def judge(case: StepCase, world: StepWorld, found: dict[str, Any]) -> Iterator[s
         yield f"new coordinations are torn: {after}"
 
 
+@pytest.mark.parametrize(("effects", "finding"), [([], "the stores show"), ([1, -1, 1], "twice")])
+def test_the_checker_detects_a_planted_fault(tmp_path: Path, effects, finding) -> None:
+    found = {it: [] for it in ("left", "parked", "fresh", "fresh_errors", "after")}
+    found |= {"states": {"t": "committed"}, "facts": {it: {"t": [1]} for it in PLACES}}
+    found["facts"]["rows"]["t"] = effects
+    [violation] = judge(CASES[0], StepWorld(tmp_path, "", "", ""), found)
+    assert finding in violation
+
+
 def _lines(path: Path) -> list[str]:
     return path.read_text().splitlines() if path.exists() else []
 

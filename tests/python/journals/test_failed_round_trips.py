@@ -322,3 +322,12 @@ async def test_a_start_is_not_acknowledged_before_the_standby_has_it():
             await request_until_done(service, "workflow", "second")
             await start
             await check_effects(service, "workflow")
+
+
+async def test_the_checker_detects_a_planted_repetition(tmp_path):
+    async with counting_service(str(tmp_path / "journal.db")) as service:
+        await request_until_done(service, "two_phase_commit", "once")
+        await service.stores["left"].commit_transaction("once")
+        await until(lambda: seen["once"]["commit left"] == 2, "both commits")
+        with pytest.raises(AssertionError, match="'commit left': 2"):
+            await check_effects(service, "two_phase_commit")
