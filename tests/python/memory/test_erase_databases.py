@@ -17,6 +17,7 @@ from unanimity.stores import QdrantStore
 NOTES = """CREATE TABLE notes (id int, subject varchar(9), body text, UNIQUE (subject, id));
     INSERT INTO notes VALUES (1, 'ann', 'zsecret'), (2, 'bob', 'boat');"""
 VISITS = "CREATE TABLE visits AS SELECT 'ann' AS subject;"
+ENCODINGS = ["UTF-8", "UTF-16le", "UTF-16be"]
 KEYS = {"rows": "notes.id"}
 
 
@@ -54,17 +55,41 @@ async def test_an_id_that_another_subject_shares_stops_the_erasure(request, tmp_
     [
         pytest.param(f"{NOTES} UPDATE notes SET id = NULL", ["notes"], id="no id"),
         pytest.param(f"{NOTES} UPDATE notes SET id = nullif(id, 2)", [], id="another's has no id"),
-        pytest.param(
-            f"PRAGMA encoding = 'UTF-16'; {NOTES} {VISITS}",
-            ["visits"],
-            id="UTF-16",
-            marks=pytest.mark.xfail(strict=True, reason="the search assumes that text is UTF-8"),
-        ),
+        pytest.param(f"PRAGMA encoding = 'UTF-16'; {NOTES} {VISITS}", ["visits"], id="UTF-16"),
     ],
 )
 async def test_remaining_rows_are_listed(tmp_path, script, tables):
     async with service_of(sqlite_with(tmp_path, script)) as service:
         assert (await service.erase("ann", KEYS)).locations == [f"store/rows/{it}" for it in tables]
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("subject", ["zoë𠮷", "42"])
+async def test_text_and_blobs_are_searched_in_every_encoding(tmp_path, encoding, subject):
+    script = f"PRAGMA encoding = '{encoding}'; {NOTES}"
+    for owner, text in {"own": subject, "other": f"7{subject}7"}.items():
+        script += f"""
+            CREATE TABLE {owner}_bytes AS SELECT x'{text.encode().hex()}' AS subject;
+            CREATE TABLE {owner}_cast AS SELECT CAST('{text}' AS BLOB) AS subject;
+            CREATE TABLE {owner}_text AS SELECT '{text}' AS subject, x'd8d8ff' AS picture;"""
+    async with service_of(sqlite_with(tmp_path, script)) as service:
+        found = (await service.erase(subject, KEYS)).locations
+    assert found == [f"store/rows/own_{it}" for it in ("bytes", "cast", "text")]
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.long
+async def test_clearing_the_subject_does_not_hide_a_row_in_any_encoding(tmp_path, encoding):
+    script = f"""PRAGMA encoding = '{encoding}'; {NOTES}
+        CREATE TABLE visits AS SELECT 'bob' AS subject, 'Oslo' AS city"""
+    async with service_of(sqlite_with(tmp_path, script)) as service:
+        async with service.transaction() as tx:
+            tx.on("rows").execute("INSERT INTO visits (subject, city) VALUES ('ann', 'Oslo')")
+        assert (await service.erase("ann", KEYS)).locations == ["store/rows/visits"]
+        sqlite_with(tmp_path, "UPDATE visits SET subject = nullif(subject, 'ann')")
+        assert (await service.erase("ann", KEYS)).locations == ["store/rows/visits"]
+        sqlite_with(tmp_path, "DELETE FROM visits WHERE subject IS NULL")
+        assert (await service.erase("ann", KEYS)).is_complete
 
 
 @pytest.mark.long
@@ -128,11 +153,14 @@ async def test_writers_proceed_while_an_erasure_waits_for_a_reader(tmp_path, mon
 
 
 @pytest.mark.long
-async def test_deleted_points_leave_the_file_of_a_local_qdrant(tmp_path):
+@pytest.mark.parametrize("name", ["texts", "alias"])
+async def test_deleted_points_leave_the_file_of_a_local_qdrant(tmp_path, name):
     from qdrant_client import models
 
-    vectors = QdrantStore(tmp_path / "qdrant", "texts", staging=tmp_path / "staging.db")
+    vectors = QdrantStore(tmp_path / "qdrant", name, staging=tmp_path / "staging.db")
     vectors.client.create_collection("texts", models.VectorParams(size=384, distance="Dot"))
+    alias = models.CreateAlias(collection_name="texts", alias_name="alias")
+    vectors.client.update_collection_aliases([models.CreateAliasOperation(create_alias=alias)])
     storage = vectors.client._client.collections["texts"].storage
     # This is SQLite's default, which some distributions change.
     storage.storage.execute("PRAGMA secure_delete = OFF")

@@ -21,7 +21,7 @@ from ..._exceptions import UnanimityError
 from ..._runtime.bridge import in_thread
 from ..._tables import Table
 from ...stores import SqliteStore, SqlStore
-from ..keys.store_keys import as_text
+from ..keys.store_keys import as_text, encoding_of
 from .leftovers import Location
 from .person import CERTAIN, POSSIBLE, IdMentions, Scope
 
@@ -180,12 +180,14 @@ class TableSearch:
         source, names = _quoted(sql, table), [it.lower() for it in columns]
         quoted = [sql.quoted(it) for it in columns]
         if isinstance(sql.store, SqliteStore):
+            encoding = await encoding_of(sql)
+            forms = {*self._bytes, *(it.encode(encoding) for it in self._forms)}
             tests = (
-                " OR ".join(f"instr(CAST({it} AS BLOB), x'{form.hex()}')" for form in self._bytes)
+                " OR ".join(f"instr(CAST({it} AS BLOB), x'{form.hex()}')" for form in forms)
                 for it in quoted
             )
             select = f"SELECT {', '.join(quoted)} FROM {source} WHERE ({') OR ('.join(tests)})"
-            return bool(await in_thread(_stream, sql.store._path, select, names, stops))
+            return bool(await in_thread(_stream, sql.store._path, select, encoding, names, stops))
         texts, words = [as_text(sql, it) for it in quoted], "|".join(map(re.escape, self._forms))
         if len(self._person.spellings) == 1:
             words = rf"(^|[^A-Za-z0-9]|%..|\\.)({words})([^A-Za-z0-9]|$)"
@@ -221,6 +223,16 @@ def _decoded(text: str | None) -> str | bytes | None:
     return bytes.fromhex(text[2:]) if text and re.fullmatch(r"\\x([0-9a-f]{2})*", text) else text
 
 
-def _stream(path: str, select: str, names: list[str], stops: Callable[[_Row], bool]) -> bool:
+def _stream(
+    path: str, select: str, encoding: str, names: list[str], stops: Callable[[_Row], bool]
+) -> bool:
+    def read(value: object) -> object:
+        # A blob has the application's bytes, or text that the database has cast in its encoding.
+        if encoding != "UTF-8" and isinstance(value, bytes):
+            return [value, value.decode(encoding, "replace")]
+        return value
+
     with closing(sqlite3.connect(path, timeout=30)) as connection:
-        return any(stops(dict(zip(names, it, strict=True))) for it in connection.execute(select))
+        return any(
+            stops(dict(zip(names, map(read, it), strict=True))) for it in connection.execute(select)
+        )

@@ -21,7 +21,7 @@ from ..._base.batches import batches
 from ..._runtime.bridge import in_thread
 from ..._tables import Table
 from ...stores import SqliteStore, SqlStore
-from ..keys.store_keys import as_text, is_number
+from ..keys.store_keys import as_text, encoding_of, is_number
 
 if TYPE_CHECKING:
     from ..._engine import Change
@@ -177,7 +177,8 @@ class Scan:
     async def marks_of(self, links: Collection[str]) -> dict[Mark, int]:
         """Return the values that best tell the linked rows from all others."""
         digests = ", ".join(f"{self._digest(it)} AS {self._table.quoted(it)}" for it in self._texts)
-        of_links = {_digest(self._salt, it.encode()) for it in links}
+        encoding = await encoding_of(self._table)
+        of_links = {_digest(self._salt, it.encode(encoding)) for it in links}
         rows = [
             [(column, it) for column, it in row.items() if it is not None and it not in of_links]
             for row in await self.matching(digests, "{} = ?", links, 2 * _ROWS_MAX)

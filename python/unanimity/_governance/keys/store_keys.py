@@ -414,6 +414,14 @@ def as_text(table: Table, column: str) -> str:
     return f"CAST({column} AS {'CHAR' if table.store._dialects[0] == 'mysql' else 'TEXT'})"
 
 
+async def encoding_of(table: Table) -> str:
+    """Return the encoding of text that is read as bytes. A SQLite database may use UTF-16."""
+    if table.store._dialects[0] != "sqlite":
+        return "UTF-8"
+    [row] = await table.fetch("SELECT encoding FROM pragma_encoding")
+    return str(row["encoding"])
+
+
 def syntaxes_of(stores: Mapping[str, Any]) -> dict[str, str]:
     """Return the syntax of each store that runs statements."""
     return {

@@ -362,10 +362,14 @@ class QdrantStore(PointStore):
 
     def _clean_traces(self, keys: list[str]) -> list[str]:
         """Overwrite the deleted points in the SQLite file of local mode."""
-        folder = self.client.init_options.get("path")
-        if folder and exists(file := f"{folder}/collection/{self._collection}/storage.sqlite"):
-            with self._client_lock, closing(sqlite3.connect(file)) as connection:
-                connection.execute("VACUUM")
+        if not (folder := self.client.init_options.get("path")):
+            return []
+        with self._client_lock:
+            names = {it.alias_name: it.collection_name for it in self.client.get_aliases().aliases}
+            name = names.get(self._collection, self._collection)
+            if exists(file := f"{folder}/collection/{name}/storage.sqlite"):
+                with closing(sqlite3.connect(file)) as connection:
+                    connection.execute("VACUUM")
         return []
 
     def _area_name(self) -> str:
