@@ -22,17 +22,13 @@ from .links import Links, LinkTable
 
 LOCATION = "MemoryFact.id"
 GraphStore = FalkorStore | LadybugStore
+"""A store that can hold the graph of a memory."""
 
 _Statement = tuple[str, dict[str, Any]]
 _INTEGER_MAX = 2**31 - 1
 # Counting scans both stores, and in doubt, the table gives the same results.
 _RECOUNT_SECONDS = 60
 _FACT = "(f:MemoryFact {id: $id})"
-
-
-def is_graph_store(store: object) -> bool:
-    """Whether the store can hold the graph of a memory."""
-    return isinstance(store, GraphStore)
 
 
 def index_key(text: str) -> str:

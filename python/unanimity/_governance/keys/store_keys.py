@@ -29,12 +29,10 @@ from ..._base.workflow_names import INBOX_STORE
 from ..._engine import Change, values_to_json
 from ..._exceptions import InvalidRequest, StoreError
 from ..._stores import own_method
-from ..._stores.clients.falkor import FalkorStore
-from ..._stores.clients.ladybug import LadybugStore
 from ..._stores.key_pattern import KeyPattern
 from ..._tables import Table
 from ...stores import MySqlStore, SqliteStore, SqlStore
-from ..facts.graph import LOCATION, is_graph_store
+from ..facts.graph import LOCATION, GraphStore
 
 _ROWS_PER_PAGE = 10_000
 # The number of keys per read. This is below SQLite's limit on parameters.
@@ -427,7 +425,7 @@ def syntaxes_of(stores: Mapping[str, Any]) -> dict[str, str]:
     return {
         name: store._dialects[0] if isinstance(store, SqlStore) else "cypher"
         for name, store in stores.items()
-        if isinstance(store, SqlStore) or is_graph_store(store)
+        if isinstance(store, SqlStore | GraphStore)
     }
 
 
@@ -448,9 +446,9 @@ def keys_of(
     def kind_of(store: Any, location: str) -> Callable[[str, Any, str, str | None], StoreKeys]:
         if isinstance(store, SqlStore):
             return TableKeys
-        if is_graph_store(store) and location == LOCATION:
+        if isinstance(store, GraphStore) and location == LOCATION:
             return FactKeys
-        return GraphKeys if isinstance(store, (FalkorStore, LadybugStore)) else KeyValueKeys
+        return GraphKeys if isinstance(store, GraphStore) else KeyValueKeys
 
     return [
         kind_of(stores[name], location)(name, stores[name], location, contents.get(name))

@@ -12,7 +12,7 @@ from ..._coordination.internals import Internals
 from ..._coordination.transactions.block import Transaction
 from ..._exceptions import InvalidRequest, TransactionAborted
 from ..._governance.facts.change_log import ChangeLog
-from ..._governance.facts.graph import LOCATION, FactGraph, is_graph_store
+from ..._governance.facts.graph import LOCATION, FactGraph, GraphStore
 from ..._governance.facts.links import LinkTable
 from ..._governance.facts.marks import add_private
 from ..._governance.facts.owners import OwnerTable
@@ -256,7 +256,7 @@ def check_stores(stores: Mapping[str, Any], keys: Mapping[str, str]) -> None:
                 f"keys= refers to the store {name!r}, but the memory's only stores are "
                 f"{', '.join(stores)}"
             )
-    if "graph" in stores and not is_graph_store(stores["graph"]):
+    if "graph" in stores and not isinstance(stores["graph"], GraphStore):
         raise InvalidRequest(
             "graph must be True (to use the rows store), a FalkorStore or a LadybugStore, got "
             f"{type(stores['graph']).__name__}"
