@@ -314,17 +314,6 @@ class Run:
             self.last_hash = crc32(seed["run"].encode())
         return arguments if origin["arguments"] is None else origin["arguments"]
 
-    def time_slept(self, message: Message, at: int, due: float | None) -> int:
-        """Return the microseconds by which to backdate a message, if it resumes this rerun.
-
-        A function that only a timer can wake has slept on until that timer was `due`. The earlier
-        time shortens the shift in `_resume`, and is recorded, so replays and later reruns agree.
-        """
-        is_own = self.origin and message.id == f"{RESUMPTION_TOPIC} {self.id} {self._began_at}"
-        if not is_own or due is None or self.open_calls or self.awaited_topics():
-            return 0
-        return int(max(0, min(at, due * 1e6) - max(self.now * 1e6, message.value[2])))
-
     def _resume(self, at: int, run_id: str, number: int, elapsed_until: int) -> None:
         """Move a rerun to the present. Its timers keep the time that they had left."""
         if self.used_timers is not None:

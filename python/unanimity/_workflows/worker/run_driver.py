@@ -281,7 +281,6 @@ class Driver:
                     self.targets.pop(job[2], None)
         elif kind == "message":
             message, at = Message(*job[2][:3]), max(job[1], self._now)
-            at -= run.time_slept(message, at, due)
             self._commands.append(("message", at, message.id))
             run.deliver_message(message, at)
 
