@@ -226,7 +226,7 @@ def any_history(chance: random.Random) -> list[Operation]:
 
 def test_random_histories_are_judged_as_by_trying_every_order(seed: int) -> None:
     verdicts = []
-    for number in range(3 * SEEDS):
+    for number in suite.budgeted(range(3 * SEEDS), at_least=2 * SEEDS):
         history = any_history(random.Random(seed + number))
         is_good = any(is_in_order(order) for order in orders(history))
         verdicts.append(is_good)

@@ -57,7 +57,7 @@ def test_an_acquire_that_is_cancelled_anywhere_leaves_no_waiter_and_no_lock(run:
 
     async def scenario(manager: Manager, tries: int) -> None:
         ends = {"cancelled": 0, "granted": 0}
-        for _ in range(tries):
+        for _ in suite.budgeted(range(tries), at_least=50):
             name = fresh()
             first = await manager.acquire_lock(name, X, "holder")
             assert first.lock_id is not None

@@ -45,12 +45,15 @@ def rotated(cases: Sequence[_Size], *, every: int) -> Sequence[_Size]:
     return cases if EXHAUSTIVE else cases[ROTATION % min(every, len(cases) or 1) :: every]
 
 
-def budgeted(rounds: Iterable[_Size], seconds: float = 20) -> Iterator[_Size]:
-    """Yield the rounds of a random test. In the long suite, none starts after `seconds`."""
+def budgeted(rounds: Iterable[_Size], seconds: float = 20, *, at_least: int = 1) -> Iterator[_Size]:
+    """Yield the rounds of a random test. In the long suite, none starts after `seconds`.
+
+    The first `at_least` rounds always run, for a test that asserts what its rounds have covered.
+    """
     deadline = time.monotonic() + seconds
     for count, round in enumerate(rounds, 1):
         yield round
-        if LONG and not EXHAUSTIVE and time.monotonic() > deadline:
+        if LONG and not EXHAUSTIVE and count >= at_least and time.monotonic() > deadline:
             print(f"the time budget has allowed {count} rounds")
             return
 
