@@ -197,3 +197,25 @@ def _check_repetitions(lines: list[list[str]]) -> int:
             latest[step] = number, words[2]
             begun[step] += 1
     return sum(begun.values()) - len(begun)
+
+
+@pytest.mark.parametrize(
+    ("planted", "finding"),
+    [
+        ("begin send a 2", "two attempts at once"),
+        ("begin make b 1", "max_per_process"),
+        ("begin make b 2, begin make c 3", "max_running"),
+        ("end make a 1, begin make a 2", "^line 10"),
+    ],
+)
+def test_the_checkers_detect_a_planted_step(planted: str, finding: str) -> None:
+    def check(log: str) -> int:
+        lines = [line.split() for line in log.split(",")]
+        _check_limits(lines)
+        return _check_repetitions(lines)
+
+    log = "limits 2 1, ordered a, ordered b, ordered c, outage, recovered, "
+    log += "begin make a 0, killed 0, begin make a 1"
+    assert check(log) == 1
+    with pytest.raises(AssertionError, match=finding):
+        check(f"{log}, {planted}")

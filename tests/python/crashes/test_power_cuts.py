@@ -17,7 +17,7 @@ from programs.power_cut_program import opened
 from servers.server_places import free_port
 from unanimity import JournalError
 from unanimity.testing._fork_server import ForkServer
-from waiting import until
+from waiting import PATIENCE, until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="platform: it needs LD_PRELOAD")
 KINDS = ["file", "outbox", pytest.param("cluster", marks=pytest.mark.long)]
@@ -50,7 +50,7 @@ class Machine(VolatileDisk):
     def moment(self):
         return self.image(), self.output.read_text().split()
 
-    async def check(self, image, acknowledged, journal=None):
+    async def check(self, image, acknowledged, journal=None, seconds=PATIENCE):
         async def is_consistent():
             rows = sorted(it["id"] for it in await stores["rows"].fetch("SELECT id FROM done"))
             files = [id for id in "abcd" if await stores["files"].get_text(id) == id * 3000]
@@ -59,7 +59,7 @@ class Machine(VolatileDisk):
         self.boot(image)
         async with opened(self.root, self.kind, self.port, journal) as service:
             stores = service.stores
-            await until(is_consistent, f"equal stores that have {acknowledged}")
+            await until(is_consistent, f"equal stores that have {acknowledged}", seconds)
             for id in acknowledged:
                 assert (await service.wait_for(id)).success
 
@@ -102,6 +102,19 @@ async def test_the_power_may_be_cut_before_any_sync(machine, kind):
     first_segment = [it for it in moments if it[0].get("journal.db-log")][:1]
     for moment in suite.sized(gate=[*first_segment, *moments[::-12]], long=moments):
         await machine.check(*moment)
+
+
+@pytest.mark.long
+async def test_the_checker_detects_a_planted_loss_and_a_planted_split(machine):
+    assert machine.work("a") == 0
+    image = machine.image()
+    await machine.check(image, ["a"])
+    # Nothing has written "b", so a longer wait cannot change these results.
+    with pytest.raises(AssertionError, match="equal stores"):
+        await machine.check(image, ["a", "b"], seconds=0.5)
+    image["new"]["parents"]["files"]["b"] = b"b" * 3000
+    with pytest.raises(AssertionError, match="equal stores"):
+        await machine.check(image, ["a"], seconds=0.5)
 
 
 @pytest.mark.parametrize(

@@ -75,9 +75,28 @@ def test_a_history_with_faults_has_no_overlap_and_leaves_no_lock(kind, request, 
         for worker in workers.values():
             worker.kill()
             worker.wait()
-    spans = sorted(map(json.loads, history.read_text().splitlines()))
-    for _, of_resource in itertools.groupby(spans, lambda span: span[0]):
+    check_history(map(json.loads, history.read_text().splitlines()))
+
+
+def check_history(spans):
+    """Each span has a resource, a token, a mode, a start and an end."""
+    for _, of_resource in itertools.groupby(sorted(spans), lambda span: span[0]):
         # In the order of their tokens, conflicting locks must follow each other.
         for one, later in itertools.combinations(of_resource, 2):
-            assert one[1] < later[1]
-            assert one[2] == later[2] == "shared" or one[4] <= later[3], (one, later)
+            assert one[1] < later[1], f"repeated token: {one}, {later}"
+            assert one[2] == later[2] == "shared" or one[4] <= later[3], f"overlap: {one}, {later}"
+
+
+@pytest.mark.parametrize(
+    ("span", "finding"),
+    [
+        (["x", 3, "exclusive", 4, 7], "overlap"),
+        (["y", 2, "shared", 8, 10], "overlap"),
+        (["x", 2, "shared", 6, 7], "repeated token"),
+    ],
+)
+def test_the_checker_detects_a_planted_grant(span, finding):
+    spans = [["x", 1, "shared", 0, 5], ["y", 1, "exclusive", 0, 9], ["x", 2, "shared", 1, 2]]
+    check_history(spans)
+    with pytest.raises(AssertionError, match=finding):
+        check_history([*spans, span])

@@ -16,7 +16,15 @@ from llama_index.core.vector_stores import MetadataFilter, MetadataFilters, Vect
 
 import suite
 from oracles.memory_parts import Database
-from oracles.search_model import FILTERS, SUBJECTS, SearchModel, embed, random_item, random_text
+from oracles.search_model import (
+    FILTERS,
+    SUBJECTS,
+    Item,
+    SearchModel,
+    embed,
+    random_item,
+    random_text,
+)
 from servers.client_stores import make_chroma, pgvector_cluster
 from unanimity import CoordinationService, InvalidRequest, MemoryStore, PostgresStore, SqliteStore
 from unanimity._memory.storage.vectors import RESULTS_MAX
@@ -120,6 +128,28 @@ def close_to(similarities, ids):
     return pytest.approx([similarities[id] for id in ids], abs=2e-6)
 
 
+async def check_recall(memory, model, query, where, accepts, subject=None):
+    among, similarities = model.matching(accepts, subject), model.similarities(query)
+    for how, rank in (
+        ({}, lambda _, among: sorted(among)),
+        ({"embedding": query}, model.by_meaning),
+        ({"words": query}, model.by_words),
+        ({"embedding": query, "words": True}, model.hybrid),
+    ):
+        how |= {"where": where, "subject": subject}
+        expected = rank(query, among)
+        found = await pages(lambda how=how, **page: memory.recall(**how, **page), 19)
+        assert ids(found) == expected, how
+        if "embedding" in how:
+            assert [it.similarity for it in found] == close_to(similarities, expected)
+        if len(how) > 2:
+            first, further = expected[:3], model.neighbours(expected[:3], among)
+            best = [id for id in expected if id in further][:3]
+            found = await memory.recall(**how, limit=3, hops=1)
+            assert ids(found)[: len(first + best)] == first + best, how
+            assert len(found) == len(first) + min(3, len(further))
+
+
 @pytest.mark.sampled(every=3)
 async def test_recall_agrees_with_the_model(memory, random):
     model = new_model(random)
@@ -131,30 +161,26 @@ async def test_recall_agrees_with_the_model(memory, random):
     await asyncio.gather(*map(put, model.items))
     for where, accepts in FILTERS:
         query, subject = random_text(random, 3), random.choice(SUBJECTS) if where else None
-        among, similarities = model.matching(accepts, subject), model.similarities(query)
-        for how, rank in (
-            ({}, lambda _, among: sorted(among)),
-            ({"embedding": query}, model.by_meaning),
-            ({"words": query}, model.by_words),
-            ({"embedding": query, "words": True}, model.hybrid),
-        ):
-            how |= {"where": where, "subject": subject}
-            expected = rank(query, among)
-            found = await pages(lambda how=how, **page: memory.recall(**how, **page), 19)
-            assert ids(found) == expected, how
-            if "embedding" in how:
-                assert [it.similarity for it in found] == close_to(similarities, expected)
-            if len(how) > 2:
-                first, further = expected[:3], model.neighbours(expected[:3], among)
-                best = [id for id in expected if id in further][:3]
-                found = await memory.recall(**how, limit=3, hops=1)
-                assert ids(found)[: len(first + best)] == first + best, how
-                assert len(found) == len(first) + min(3, len(further))
+        await check_recall(memory, model, query, where, accepts, subject)
         # The next searches find some texts in the keyword index, and others still pending.
         gone, *changed = random.sample(sorted(model.items), 6)
         del model.items[gone]
         model.items |= {id: random_item(random, model.items[id].subject) for id in changed}
         await asyncio.gather(memory.forget(gone), *map(put, changed))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("memory", [("sqlite", "keys")], indirect=True)
+async def test_the_checker_detects_a_planted_text_or_embedding(memory):
+    model = SearchModel()
+    for text in ("tea", "boat"):
+        model.items[text] = Item(text, {}, None, ())
+        await memory.put(text, text)
+    await check_recall(memory, model, "tea", *FILTERS[0])
+    for text, embedded, search in (("tea", "boat", "words"), ("boat", "tea", "embedding")):
+        await memory.put("boat", text, *embed([embedded]))
+        with pytest.raises(AssertionError, match=f"'{search}': 'tea'"):
+            await check_recall(memory, model, "tea", *FILTERS[0])
 
 
 async def test_one_long_or_zero_vector_among_normalized_ones_keeps_its_rank(memory):

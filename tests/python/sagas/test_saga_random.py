@@ -11,6 +11,8 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 import suite
 from unanimity import (
     CoordinationService,
@@ -126,12 +128,12 @@ class Drawn:
         undone = self.told("undo", "ok")
         may_be_there = {*done, *unknown} - self.nothing_to_undo
         assert len(set(undone)) == len(undone), "a step was undone twice"
-        assert set(undone) == may_be_there
+        assert set(undone) == may_be_there, "the wrong steps were undone"
         first = next((at for at, event in enumerate(self.events) if event[0] == "undo"), None)
         if first is not None:
             assert all(event[0] == "undo" for event in self.events[first:]), "forward again"
         in_order = [name for name in undone if name in done]
-        assert in_order == [name for name in reversed(done) if name in undone]
+        assert in_order == [name for name in reversed(done) if name in undone], "wrong order"
         assert undone[: len(undone) - len(in_order)] == [n for n in undone if n not in done]
 
 
@@ -188,3 +190,26 @@ def test_random_sagas_complete_or_are_compensated(make_service: Make) -> None:
             assert outcomes == {Outcome.COMMITTED, Outcome.ABORTED}
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("planted", "finding"),
+    [
+        ("do b, do a, undo a, undo b", "before what it needs"),
+        ("do a, do a, undo a", "done twice"),
+        ("do a, undo a, undo a", "undone twice"),
+        ("do a, undo a, do b, undo b", "forward again"),
+        ("do a, do b, undo b", "wrong steps"),
+        ("do a, do b, undo a, undo b", "wrong order"),
+    ],
+)
+def test_the_checker_detects_a_planted_fault(planted: str, finding: str) -> None:
+    def check(calls: str) -> None:
+        saga = Drawn(1)
+        saga.needed = {"a": [], "b": ["a"]}
+        saga.events = [(kind, step, "ok") for kind, step in map(str.split, calls.split(","))]
+        saga.check(Outcome.ABORTED)
+
+    check("do a, do b, undo b, undo a")
+    with pytest.raises(AssertionError, match=finding):
+        check(planted)

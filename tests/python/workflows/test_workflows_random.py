@@ -156,6 +156,13 @@ def plain_function() -> list[str]:
     return sorted(perform_plainly(_running[0].worlds[durable.run_id()].deployed))
 
 
+def check_outcomes(outcomes: dict[str, object], worlds: dict[str, World]) -> None:
+    for id, outcome in outcomes.items():
+        assert isinstance(outcome, (list, NothingFree)), f"{id} has ended by mistake"
+        held = outcome if isinstance(outcome, list) else []
+        assert sorted(worlds[id].holds) == held, (id, worlds[id].code)
+
+
 @pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("edits", [False, True])
 @pytest.mark.parametrize("workflow", [async_function, plain_function], ids=["async", "plain"])
@@ -171,9 +178,22 @@ def test_random_functions_end_as_their_code_says(
         worlds = {f"run-{number}": World(program(chance)) for number in range(FUNCTIONS)}
         _running[:] = [Simulation(seed, folder, workflow, worlds)]
         edited = partial(changed, chance=chance) if edits else lambda code: code
-        for id, outcome in asyncio.run(_running[0].run(LIVES, edited)).items():
-            assert isinstance(outcome, (list, NothingFree)), f"{id} has ended by mistake"
-            held = outcome if isinstance(outcome, list) else []
-            assert sorted(worlds[id].holds) == held, (id, worlds[id].code)
+        check_outcomes(asyncio.run(_running[0].run(LIVES, edited)), worlds)
         misfits += _running[0].misfits
     assert (misfits > 0) == edits
+
+
+@pytest.mark.long
+def test_the_checkers_detect_a_planted_leak_and_a_planted_repetition(tmp_path: Path) -> None:
+    def check(name: str, world: World) -> None:
+        (folder := tmp_path / name).mkdir()
+        _running[:] = [Simulation(1, folder, async_function, {"run": world})]
+        check_outcomes(asyncio.run(_running[0].run(1, lambda code: code)), {"run": world})
+
+    code = Node("reserve", "a")
+    check("control", control := World(code))
+    assert control.holds == {"a"}
+    with pytest.raises(AssertionError, match="leaked"):
+        check("leak", World(code, holds={"leaked"}))
+    with pytest.raises(AssertionError, match="executed again"):
+        check("repetition", World(code, repeated=list(control.ended)))
