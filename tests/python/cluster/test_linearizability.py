@@ -67,7 +67,7 @@ def made_by_the_model(chance: random.Random, count: int, clients: int = 4) -> li
 
 
 def test_what_the_model_made_is_explained_by_an_order_that_holds(seed: int) -> None:
-    for number in range(SEEDS):
+    for number in suite.budgeted(range(SEEDS)):
         history = made_by_the_model(random.Random(seed + number), 24)
         order = explanation(history)
         assert order is not None, f"SEED={seed + number}\n{told({'k': history})}"
@@ -226,7 +226,7 @@ def any_history(chance: random.Random) -> list[Operation]:
 
 def test_random_histories_are_judged_as_by_trying_every_order(seed: int) -> None:
     verdicts = []
-    for number in range(3 * SEEDS):
+    for number in suite.budgeted(range(3 * SEEDS), at_least=2 * SEEDS):
         history = any_history(random.Random(seed + number))
         is_good = any(is_in_order(order) for order in orders(history))
         verdicts.append(is_good)

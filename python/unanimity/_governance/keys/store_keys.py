@@ -29,12 +29,10 @@ from ..._base.workflow_names import INBOX_STORE
 from ..._engine import Change, values_to_json
 from ..._exceptions import InvalidRequest, StoreError
 from ..._stores import own_method
-from ..._stores.clients.falkor import FalkorStore
-from ..._stores.clients.ladybug import LadybugStore
 from ..._stores.key_pattern import KeyPattern
 from ..._tables import Table
 from ...stores import MySqlStore, SqliteStore, SqlStore
-from ..facts.graph import LOCATION, is_graph_store
+from ..facts.graph import LOCATION, GraphStore
 
 _ROWS_PER_PAGE = 10_000
 # The number of keys per read. This is below SQLite's limit on parameters.
@@ -414,12 +412,20 @@ def as_text(table: Table, column: str) -> str:
     return f"CAST({column} AS {'CHAR' if table.store._dialects[0] == 'mysql' else 'TEXT'})"
 
 
+async def encoding_of(table: Table) -> str:
+    """Return the encoding of text that is read as bytes. A SQLite database may use UTF-16."""
+    if table.store._dialects[0] != "sqlite":
+        return "UTF-8"
+    [row] = await table.fetch("SELECT encoding FROM pragma_encoding")
+    return str(row["encoding"])
+
+
 def syntaxes_of(stores: Mapping[str, Any]) -> dict[str, str]:
     """Return the syntax of each store that runs statements."""
     return {
         name: store._dialects[0] if isinstance(store, SqlStore) else "cypher"
         for name, store in stores.items()
-        if isinstance(store, SqlStore) or is_graph_store(store)
+        if isinstance(store, SqlStore | GraphStore)
     }
 
 
@@ -440,9 +446,9 @@ def keys_of(
     def kind_of(store: Any, location: str) -> Callable[[str, Any, str, str | None], StoreKeys]:
         if isinstance(store, SqlStore):
             return TableKeys
-        if is_graph_store(store) and location == LOCATION:
+        if isinstance(store, GraphStore) and location == LOCATION:
             return FactKeys
-        return GraphKeys if isinstance(store, (FalkorStore, LadybugStore)) else KeyValueKeys
+        return GraphKeys if isinstance(store, GraphStore) else KeyValueKeys
 
     return [
         kind_of(stores[name], location)(name, stores[name], location, contents.get(name))
