@@ -68,7 +68,9 @@ def run_forked(
     *arguments: str, cwd: Path | None = None, environment: dict[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
     """Run the command in a forked process, which saves the import time of a new interpreter."""
-    command = [sys.executable, "-W", "error", "-m", "unanimity", *arguments]
+    # As in pyproject.toml: a free-threaded interpreter warns when it enables the GIL.
+    filters = ["-W", "error", "-W", "ignore:The global interpreter lock:RuntimeWarning"]
+    command = [sys.executable, *filters, "-m", "unanimity", *arguments]
     options = {"stdin": subprocess.DEVNULL, "capture_output": True, "timeout": 300}
     done = forked.run(command, env=environment, cwd=cwd, **options)
     # Text mode would hide carriage returns.
