@@ -208,7 +208,7 @@ impl Coordinator {
         });
     }
 
-    /// Durably records a request without operations as finished, unless its id is taken.
+    /// Durably records a request without operations as finished. Its id must be new.
     pub fn record_empty(&self, request: CoordinationRequest, reply: EngineReply<()>) {
         let core = Arc::clone(&self.core);
         self.core.ports.runtime.spawn_boxed(async move {

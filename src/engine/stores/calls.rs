@@ -39,6 +39,11 @@ impl EngineState {
     ) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let request = entry.machine.request();
+        if request.is_withdrawn() && call == TwoPhaseCall::Abort {
+            // It has reached no store, and the stores of a saga may have no `abort`.
+            let answer = Acknowledgement::Done;
+            return core.post_input(key, Input::Acknowledged { participant, answer });
+        }
         let store = request.stores[participant].clone();
         failpoint::hit("before_ask", &failpoint_subject(call.as_str(), store.as_str()));
         let Some(adapter) = core.ports.store(&store) else {

@@ -188,8 +188,10 @@ impl Coordinator {
             let id = same_run.to_string();
             // A run that still accepts messages has started after this one was rejected.
             let is_closed = |Found { stored, .. }: Found| {
-                stored.request.is_workflow_run()
-                    && (stored.completed_at.is_some() || stored.run.is_some_and(|it| it.is_sealed))
+                let is_sealed = stored.run.is_some_and(|it| it.is_sealed);
+                stored.request.is_withdrawn()
+                    || stored.request.is_workflow_run()
+                        && (stored.completed_at.is_some() || is_sealed)
             };
             let reply = reply.from_answer(move |found: Result<Option<Found>, EngineError>| {
                 found?.is_some_and(is_closed).then_some(false).ok_or(EngineError::NotFound { id })

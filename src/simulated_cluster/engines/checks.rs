@@ -48,6 +48,8 @@ impl Facts {
             owners: leader.owners.get(id).cloned().unwrap_or_default(),
             ..Self::default()
         };
+        // The begin record of a withdrawn request is its decision. `content` checks that it holds.
+        facts.decision = facts.decision.or(facts.is_withdrawn.then_some(Decision::Abort));
         for (_, record) in &found.records {
             match record {
                 Record::Decision { decision, .. } => facts.decision = Some(*decision),
@@ -196,5 +198,6 @@ pub(super) fn content(facts: Option<&Facts>, variant: Option<i64>) -> Verdict {
     let expected = facts.filter(|facts| facts.end == Some(TransactionState::Committed));
     let is_heuristic = facts.is_some_and(|facts| facts.end == Some(TransactionState::Failed));
     ensure(!is_heuristic, "it failed although no store contradicted a decision")?;
+    ensure(expected.is_none_or(|facts| !facts.is_withdrawn), "a withdrawn request committed")?;
     ensure(expected.map(|facts| facts.variant) == variant, "a store differs from the journal")
 }

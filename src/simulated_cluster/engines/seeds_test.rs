@@ -96,6 +96,13 @@ fn the_engine_tells_clients_only_what_the_journal_has() {
 }
 
 #[test]
+fn a_withdrawn_run_rejects_messages_and_is_recovered_without_its_store() {
+    for seed in [17_987_947_960_020, 17_987_947_960_036] {
+        assert_eq!(run(seed, None, false).failure, None, "SEED={seed}");
+    }
+}
+
+#[test]
 fn a_seed_always_gives_the_same_run() {
     for seed in 0..crate::base::seed::sized(1, 3) {
         let (one, two) = (run(seed, None, true).trace, run(seed, None, true).trace);

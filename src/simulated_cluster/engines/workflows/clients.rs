@@ -57,7 +57,9 @@ impl World {
             move |engine, run, reply| engine.send(run, id, body, reply),
             move |_, is_accepted| {
                 then(*is_accepted);
-                let is_closed = workflows.row(&same_run).is_some_and(|row| is_sealed(&row));
+                let row = workflows.row(&same_run);
+                let is_closed =
+                    row.is_some_and(|row| is_sealed(&row) || row.request.is_withdrawn());
                 ensure(*is_accepted || is_closed, "an open run rejects a message")
             },
         )
