@@ -258,6 +258,8 @@ pub(super) struct Node {
     pub(super) is_cut_off: Flag,
     /// The node's calls hang without an error.
     pub(super) is_stalled: Flag,
+    /// Only the node's reads hang.
+    pub(super) holds_reads: Flag,
 }
 
 impl Node {
@@ -267,7 +269,15 @@ impl Node {
         let state = Mutex::new(NodeState { applied: leader.entries.len(), ..NodeState::default() });
         drop(leader);
         let (is_cut_off, is_stalled) = (Flag::default(), Flag::default());
-        Arc::new(Self { cluster, host, replica, state, is_cut_off, is_stalled })
+        Arc::new(Self {
+            cluster,
+            host,
+            replica,
+            state,
+            is_cut_off,
+            is_stalled,
+            holds_reads: Flag::default(),
+        })
     }
 
     /// Forwards the proposals that have reached the leader. Runs even while the process is paused.
@@ -332,6 +342,9 @@ impl Node {
     }
 
     fn answer_reads(&self, applied: usize) {
+        if self.holds_reads.is_on() {
+            return;
+        }
         let is_due = |(index, _): &mut (usize, ReplicaReader)| *index <= applied;
         let due: Vec<_> = lock(&self.state).reads.extract_if(.., is_due).collect();
         for (_, look) in due {

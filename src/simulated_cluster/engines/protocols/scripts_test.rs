@@ -230,7 +230,7 @@ fn an_agreed_commit_is_not_applied_to_a_later_attempt_after_a_power_failure() {
 
 #[test]
 fn a_slip_does_not_turn_back_while_another_delivery_runs_its_hop() {
-    let run = |bug: Option<Bug>, stall_millis| {
+    let run = |bug: Option<Bug>, ticks: u32| {
         let play = move |world: &mut World, model: &Arc<Model>| {
             if let Some(bug) = bug {
                 bug.plant();
@@ -238,20 +238,22 @@ fn a_slip_does_not_turn_back_while_another_delivery_runs_its_hop() {
             submit(world, model, "one", Some("key"));
             world.run_until("a slip", |_| model.state().bus.waiting().is_some());
             // The first delivery gives up on its locks and asks the journal. After three seconds,
-            // the second one requests them. Both get their responses together.
+            // the second one requests them. It must begin before the first gets its response.
             world.stall(0, true);
-            world.run_for(Duration::from_millis(stall_millis));
+            world.run_for(Duration::from_millis(3_400));
+            world.process(0).node.holds_reads.set(true);
             world.stall(0, false);
+            world.run_for(TICK * ticks);
+            world.process(0).node.holds_reads.set(false);
         };
         script(Protocol::Route, |_| {}, play)
     };
-    let mut is_caught = false;
-    for stall_millis in [3_100, 3_400, 3_700] {
-        run(None, stall_millis).unwrap();
-        let flawed = run(Some(Bug::HopTurnsBackEarly), stall_millis);
-        is_caught |= flawed.is_err_and(|it| it.starts_with("a store differs from the outcome"));
-    }
-    assert!(is_caught);
+    let is_caught = |ticks| {
+        run(None, ticks).unwrap();
+        let flawed = run(Some(Bug::HopTurnsBackEarly), ticks);
+        flawed.is_err_and(|it| it.starts_with("a store differs from the outcome"))
+    };
+    assert!((0..30).any(is_caught));
 }
 
 /// Stalls a process until another has released its locks, at each moment around its begin record.
