@@ -459,7 +459,9 @@ impl Shared {
             }));
         }
         if answers.is_ok() {
-            late.extend(withdrawn.iter().flat_map(|wait| self.grants_of(*wait)));
+            // A request that is still pending will report its grant.
+            let failed = withdrawn.iter().filter(|it| self.state().client.wait(**it).is_none());
+            late.extend(failed.flat_map(|wait| self.grants_of(*wait)));
         }
         let (mut state, mut replies) = (self.state(), Vec::new());
         state.wire.is_sending = false;
