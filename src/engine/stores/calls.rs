@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::base::failpoint;
 use crate::consensus::Proposal;
+use crate::journal::removal::is_erasure_note;
 use crate::model::ids::CoordinationId;
 use crate::model::operation::Operation;
 use crate::model::outcome::{Acknowledgement, Vote};
@@ -25,6 +26,12 @@ use crate::engine::drive::EngineState;
 use crate::engine::monitoring::observing::two_phase_call;
 use crate::engine::table::{Entry, SlotKey};
 
+/// Whether the engine has written this request to the journal without calling its stores.
+fn is_journal_only(request: &CoordinationRequest) -> bool {
+    request.operations.is_empty()
+        && (request.is_withdrawn() || request.id.is_tombstone() || is_erasure_note(request))
+}
+
 /// The journal can store this many maximum-size results in addition to the request.
 pub(crate) const RESULTS_MIN: usize = 4;
 
@@ -39,8 +46,8 @@ impl EngineState {
     ) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let request = entry.machine.request();
-        if request.is_withdrawn() && call == TwoPhaseCall::Abort {
-            // It has reached no store, and the stores of a saga may have no `abort`.
+        if call == TwoPhaseCall::Abort && is_journal_only(request) {
+            // Nothing is prepared, and the stores of a saga may have no `abort`.
             let answer = Acknowledgement::Done;
             return core.post_input(key, Input::Acknowledged { participant, answer });
         }
