@@ -278,6 +278,27 @@ fn a_reported_grant_is_kept_if_the_response_to_its_request_is_lost() {
 }
 
 #[test]
+fn a_queued_cancellation_keeps_a_grant_that_is_about_to_be_reported() {
+    let world = World::new();
+    let (a, b) = (world.process("a"), world.process("b"));
+    let first = b.take("r", "two").unwrap();
+    world.cluster.hold_next_answer();
+    let waiting = a.acquire(LockRequest { lease: Some(LEASE), ..lock_request("r", "one", None) });
+    // The request stays pending, and its cancellation is queued for a retry.
+    world.cluster.cut_off("a", true);
+    a.manager.release_all(&requester("one"), Reply::new(drop));
+    world.cluster.send_held_answer();
+    world.cluster.cut_off("a", false);
+    // Hold the response to the lease renewal that confirms the grant until after that retry.
+    world.cluster.hold_next_answer();
+    assert!(b.release(&first, "two"));
+    sleep(super::shared::PAUSE * 2);
+    world.cluster.send_held_answer();
+    let held = receive(&waiting).unwrap();
+    assert!(a.release(&held, "one"));
+}
+
+#[test]
 fn a_release_with_a_lost_answer_is_repeated_and_succeeds() {
     let world = World::new();
     let (a, b) = (world.process("a"), world.process("b"));

@@ -151,9 +151,9 @@ impl SharedManager {
         });
     }
 
-    /// Starts a request. Its first message is sent before this returns, so that once there is a
-    /// session, consecutive requests are queued in order. A task does the rest, and its first poll
-    /// registers the wakers that this poll did not.
+    /// Starts a request. If there is a session and no stale claim, its first message is sent before
+    /// this returns, so that consecutive requests are queued in order. A task does the rest, and
+    /// its first poll registers the wakers that this poll did not.
     fn start(&self, acquisition: impl Future<Output = ()> + Send + 'static) {
         let _runtime = self.handle.enter();
         let mut acquisition = Box::pin(acquisition);

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import sqlite3
+import sys
 from contextlib import closing, suppress
 from datetime import datetime, timezone
 from pathlib import Path
@@ -11,12 +14,14 @@ from uuid import UUID, uuid4
 
 import pytest
 
+import forked
 from clusters.cluster_service import ClusterService
 from servers.server_places import free_ports
 from unanimity import (
     CoordinationService,
     InvalidRequest,
     MySqlStore,
+    Participant,
     PostgresStore,
     SqliteStore,
     durable,
@@ -147,6 +152,37 @@ async def test_a_tombstone_has_only_a_digest_and_stops_other_services(tmp_path):
         digest = "7f31faed1fb1b182c3ffae27654de0a7db122888c62996a9d3f4e70d0cbdb600"
         assert await later.describe(f".unanimity/erased/{digest}")
     assert b"chat-ann" not in (tmp_path / "j.db").read_bytes()
+
+
+# An erasure can write its begin and end records in one batch, which no failpoint splits. This
+# request leaves an equivalent begin record.
+KILLED = """
+import asyncio, sys
+from unanimity import CoordinationRequest, CoordinationService, CoordinationType, MemoryStore
+
+async def main(journal, id, *keys):
+    kind, metadata = CoordinationType.TWO_PHASE_COMMIT, {key: {"format": 1} for key in keys}
+    request = CoordinationRequest(id, kind, ["mail"], [], 30, "session", metadata)
+    async with CoordinationService({"mail": MemoryStore()}, journal=journal) as service:
+        print(await service.coordinate_transaction(request))
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("id", "keys"),
+    [(".unanimity/erased/0", []), ("note", ["unanimity_erasure"])],
+    ids=["tombstone", "note"],
+)
+async def test_an_interrupted_erasure_record_is_recovered_without_its_store(tmp_path, id, keys):
+    journal = tmp_path / "j.db"
+    program = [sys.executable, "-c", KILLED, journal, id, *keys]
+    killed = forked.run(program, env={**os.environ, "UNANIMITY_CRASH_AT": "before_ask"})
+    assert killed.returncode == -signal.SIGKILL
+    # A saga participant cannot abort a transaction.
+    async with CoordinationService({"mail": Participant("mail")}, journal=journal) as service:
+        assert (await service.recover()).aborted == [id]
 
 
 @pytest.mark.parametrize("is_resumed", [True, False])
