@@ -23,10 +23,13 @@ CHOSEN = suite.sized(gate=PROGRAMS, long=suite.rotated(PROGRAMS, every=2))
 def test_a_program_that_is_killed_at_any_record_ends_as_its_code_says(program) -> None:
     seed = suite.seed()
     chance = random.Random(seed)
-    points = ["before_record", "after_record"]
+    required = points = ["before_record", "after_record"]
     if not suite.LONG:
-        numbers = chance.randrange(1, RECORDS // 2), chance.randrange(RECORDS // 2, 3 * RECORDS)
-        points = [f"{chance.choice(points)}#{number}" for number in numbers]
+        early, late = chance.randrange(1, RECORDS // 2), chance.randrange(RECORDS // 2, 3 * RECORDS)
+        required = [f"{point}#{early}" for point in points]
+        # A short program finishes before the late point.
+        points = [*required, f"{chance.choice(points)}#{late}"]
     report = replay(make_service, program, program, points=points, occurrences=None, seconds=60)
     print(len(report.reached), "kills")
     assert len(report.reached) >= (RECORDS if suite.LONG else 1)
+    assert {it.removesuffix("#1") for it in required} <= set(report.reached), report
