@@ -55,11 +55,11 @@ async def test_typed_values_do_not_depend_on_the_styles_of_the_server(postgres, 
     store = PostgresStore(dsn)
     found = await store.fetch_typed(
         "SELECT date '2030-02-03' a, ARRAY[timestamp '2030-02-03 04:05'] b, "
-        "make_interval(months => -1, days => 2, hours => 1) c"
+        "make_interval(months => -1, days => 2, hours => 1) c, interval '-1.5 s' d"
     )
     await store.close()
     expected = [date(2030, 2, 3), [datetime(2030, 2, 3, 4, 5)], timedelta(days=-28, hours=1)]
-    assert list(found[0].values()) == expected
+    assert list(found[0].values()) == [*expected, timedelta(seconds=-1.5)]
 
 
 async def test_a_connection_that_breaks_during_a_query_is_an_outage(postgres):

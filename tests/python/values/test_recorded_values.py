@@ -16,6 +16,7 @@ from datetime import date, datetime, timezone
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import attrs
 import numpy
@@ -156,6 +157,16 @@ def test_the_stored_form_of_version_1_stays_readable() -> None:
 )
 def test_the_value_decides_its_type_and_not_the_annotation(value: Any, annotation: Any) -> None:
     assert fingerprint(round_trip(value, annotation)) == fingerprint(value)
+
+
+class Moment(datetime):
+    pass
+
+
+def test_a_subclass_of_datetime_keeps_the_second_of_two_equal_local_times() -> None:
+    value = Moment(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1)
+    found = round_trip(value, Moment)
+    assert (type(found), found.isoformat()) == (Moment, "2030-10-27T02:30:00+01:00")
 
 
 @pytest.mark.parametrize("codec", [WORKFLOWS, SAGAS, EVENTS], ids=["workflows", "sagas", "events"])
