@@ -111,12 +111,14 @@ def test_only_one_process_creates_a_fixture_of_a_module(tmp_path):
         ("pass", 0, "9 passed"),
         ("print(6 * 'ab'); assert False", 1, "abababababab.*1 failed, 8 passed"),
         ("import os; os._exit(0)", 1, "did not finish: test_last.py::test_it"),
+        ("cycle = [open(__file__)]; cycle.append(cycle)", 1, "unclosed file"),
     ],
 )
 def test_forked_workers_report_every_result(tmp_path, body, code, output):
     (tmp_path / "test_last.py").write_text(f"def test_it(): {body}")
-    done = run_pytest(tmp_path, SHARED_FIXTURE, "-p", "forked_workers", "--jobs=2")
-    assert done.returncode == code and re.search(output, done.stdout, re.DOTALL), done
+    done = run_pytest(tmp_path, SHARED_FIXTURE, "-p", "forked_workers", "--jobs=2", "-Werror")
+    assert done.returncode == code, done
+    assert re.search(output, done.stdout + done.stderr, re.DOTALL), done
 
 
 STOPS_EARLY = """

@@ -7,6 +7,7 @@ worker takes the next file. Invariant: the run fails unless every test has repor
 from __future__ import annotations
 
 import atexit
+import gc
 import os
 import sys
 import tempfile
@@ -18,6 +19,7 @@ from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
 
 import pytest
+from _pytest.unraisableexception import collect_unraisable
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -101,6 +103,9 @@ class _Worker:
                     self._config.hook.pytest_runtest_protocol(item=item, nextitem=following)
                     if session.shouldfail:
                         break
+            # Like pytest at its exit, report the warnings of objects that are still in cycles.
+            gc.collect()
+            collect_unraisable(self._config)
             os._exit(0)
         except Exception:
             traceback.print_exc(file=sys.__stderr__)
