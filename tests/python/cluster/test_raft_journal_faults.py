@@ -138,12 +138,37 @@ def judge(
     eventually(have_ended, "every coordination ends")
     prepared = "SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()"
     eventually(lambda: postgres.query(database, prepared) == [["0"]], "nothing is left prepared")
-    committed = {name for name, outcome in outcomes.items() if outcome == "committed"}
     rows = {row[0] for row in postgres.query(database, "SELECT name FROM facts")}
     files = {path.name for path in root.iterdir() if path.is_file()}
+    check_agreement(told, outcomes, rows, files)
+
+
+def check_agreement(
+    told: dict[str, str | None], outcomes: dict[str, Any], rows: set[str], files: set[str]
+) -> None:
+    """Check the responses and both stores against the journal's `outcomes`."""
+    committed = {name for name, outcome in outcomes.items() if outcome == "committed"}
     print(f"{len(told)} puts, {len(committed)} committed")
     assert rows == committed, f"rows: {sorted(rows ^ committed)}"
     assert files == committed, f"files: {sorted(files ^ committed)}"
     for name, outcome in told.items():
         assert outcome not in ENDED or outcome == outcomes[name], f"{name}: {outcome}"
     assert len(committed) > 5, "nearly nothing was done"
+
+
+@pytest.mark.parametrize(
+    ("planted", "finding"),
+    [
+        ({"rows": set("bcdef")}, r"rows: \['a'\]"),
+        ({"files": set("abcdefx")}, r"files: \['x'\]"),
+        ({"told": {"a": "aborted"}}, "a: aborted"),
+        ({"told": {"y": "committed"}}, "y: committed"),
+    ],
+)
+def test_the_checker_detects_a_planted_fault(planted: dict[str, Any], finding: str) -> None:
+    outcomes = {**dict.fromkeys("abcdef", "committed"), "x": "aborted", "y": None}
+    history: dict[str, Any] = {"outcomes": outcomes, "rows": set("abcdef"), "files": set("abcdef")}
+    history["told"] = {**outcomes, "b": None}
+    check_agreement(**history)
+    with pytest.raises(AssertionError, match=finding):
+        check_agreement(**history | planted)

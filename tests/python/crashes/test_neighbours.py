@@ -276,9 +276,16 @@ def test_stores_agree_after_random_kills(streets: Any) -> None:
         wait(running, chance.uniform(0, 0.2), return_when="FIRST_COMPLETED")
     wait([answer for _, answer in told.values()], 90)
     seen = {key: lanes[0].ask("look", f"last-{key}", key, timeout=90) for key in "ab"}
+    check_history(seen, told, seed)
+
+
+def check_history(
+    seen: dict[str, Any], told: dict[str, tuple[str, Future[Any]]], seed: int
+) -> None:
+    """`seen` has both stores' final lines by key; `told` has each request's key and response."""
     for key, (left, right) in seen.items():
         assert left == right, f"SEED={seed}: the stores differ in {key}"
-        assert len(left) == len(set(left))
+        assert len(left) == len(set(left)), f"SEED={seed}: a change of {key} is repeated"
     for name, (key, answer) in told.items():
         if isinstance(answer.exception(0), NodeDied):
             continue
@@ -287,3 +294,29 @@ def test_stores_agree_after_random_kills(streets: Any) -> None:
             assert left == right, f"SEED={seed}: {name} saw half of a change"
         elif answer.result(0) == "committed":
             assert name in seen[key][0], f"SEED={seed}: {name} is lost"
+
+
+@pytest.mark.parametrize(
+    ("left", "right", "read", "finding"),
+    [
+        ("xy", "x", "x", "the stores differ in a"),
+        ("xy", "yx", "x", "the stores differ in a"),
+        ("xyy", "xyy", "x", "a change of a is repeated"),
+        ("y", "y", "x", "x is lost"),
+        ("xy", "xy", "", "look saw half of a change"),
+    ],
+)
+def test_the_checker_detects_a_planted_fault(
+    left: str, right: str, read: str, finding: str
+) -> None:
+    def check(left: str, right: str, read: str) -> None:
+        told = {"x": ("a", Future[Any]()), "y": ("a", Future[Any]()), "look": ("", Future[Any]())}
+        told["x"][1].set_result("committed")
+        told["y"][1].set_exception(NodeDied("killed"))
+        told["look"][1].set_result([["x"], [*read]])
+        check_history({"a": [[*left], [*right]]}, told, 1)
+
+    check("x", "x", "x")
+    check("xy", "xy", "x")
+    with pytest.raises(AssertionError, match=finding):
+        check(left, right, read)

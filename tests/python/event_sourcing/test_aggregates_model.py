@@ -8,6 +8,7 @@ import random
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -22,6 +23,7 @@ from unanimity import (
     TransactionAborted,
 )
 from unanimity._stores import upcasting
+from unanimity._values.snapshots import read_attributes
 from unanimity.aggregates import Aggregates, event, new_events, upcast
 
 
@@ -77,6 +79,10 @@ class View:
 
 def state(shop: Model) -> Any:
     return fingerprint([shop.items, shop.payments, shop.stock, shop.sold])
+
+
+def check_state(shop: Shop, model: Model) -> None:
+    assert state(shop) == state(model), f"the aggregate differs from the model: {vars(shop)}"
 
 
 def command(chance: random.Random) -> tuple[str, Any]:
@@ -148,12 +154,41 @@ def test_random_commands_end_as_in_the_model(snapshot_every: int | None) -> None
             for _ in budgeted(range(sized(gate=20, long=400))):
                 name = chance.choice("ab")
                 await step(shops, name)
-                assert state(await shops.get(name)) == state(models[name])
+                check_state(await shops.get(name), models[name])
             for name, model in models.items():
-                assert state(await Aggregates(service, Shop, "view").get(name)) == state(model)
+                check_state(await Aggregates(service, Shop, "view").get(name), model)
                 assert (await service.load_snapshot(name) is None) == (snapshot_every is None)
 
     asyncio.run(run())
+
+
+async def test_the_checker_detects_a_planted_replay_and_a_planted_snapshot(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def without_counter(recorded: Any) -> dict[str, Any]:
+        attributes = read_attributes(recorded)
+        return {**attributes, "sold": dict(attributes["sold"])}
+
+    async with CoordinationService({"view": View()}, journal="memory:") as service:
+        replayed = Aggregates(service, Shop, "view")
+        restored = Aggregates(service, Shop, "view", snapshot_every=1)
+        shop, model = Shop([]), Model([])
+        for one in (shop, model):
+            one.pay(Voucher(1))
+            one.sell("lamp")
+        await restored.add("a", shop)
+        for shops in (replayed, restored):
+            check_state(await shops.get("a"), model)
+
+        # The snapshot's dict is equal to the model's Counter.
+        monkeypatch.setattr("unanimity.aggregates.read_attributes", without_counter)
+        with pytest.raises(AssertionError, match=r"differs from the model: .*'sold': \{'lamp'"):
+            check_state(await restored.get("a"), model)
+
+        events = await service.read_stream("a")
+        monkeypatch.setattr(service, "read_stream", AsyncMock(side_effect=[events[::2], []]))
+        with pytest.raises(AssertionError, match=r"differs from the model: .*'payments': \[\]"):
+            check_state(await replayed.get("a"), model)
 
 
 class Index:

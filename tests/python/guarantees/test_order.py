@@ -124,15 +124,47 @@ async def test_three_processes_end_with_the_last_committed_values(request, tmp_p
                 committed.setdefault(change["key"], []).append(value)
         for outage in tmp_path.glob("outage-*"):
             outage.unlink()
-        await until(lambda: all({*it} == {*committed[key]} for key, it in applied().items()))
-        for key, values in applied().items():
-            assert list(dict.fromkeys(values)) == committed[key]
-            # After a kill, a stream is repeated from its saved position.
-            assert values == sorted(values) or kind in ("projection", "handler")
-        await until(lambda: all(it[-1] == committed[key][-1] for key, it in applied().items()))
+        await check_order(applied, committed, kind)
     finally:
         for name in list(processes):
             await stop(name)
+
+
+async def check_order(applied, committed, kind, seconds=PATIENCE):
+    """`committed` has the values of each key, and `applied()` returns those applied so far."""
+
+    def is_complete():
+        return all({*it} == {*committed[key]} for key, it in applied().items())
+
+    def is_current():
+        return all(it[-1] == committed[key][-1] for key, it in applied().items())
+
+    await until(is_complete, "exactly the committed values", seconds)
+    for key, values in applied().items():
+        assert list(dict.fromkeys(values)) == committed[key], "wrong order"
+        # After a kill, a stream is repeated from its saved position.
+        assert values == sorted(values) or kind in ("projection", "handler"), "late repetition"
+    await until(is_current, "the last committed values", seconds)
+
+
+@pytest.mark.parametrize(
+    ("kind", "planted", "finding"),
+    [
+        ("eventual", [1, 3], "exactly the committed values"),
+        ("eventual", [1, 2, 3, 4], "exactly the committed values"),
+        ("projection", [2, 1, 3], "wrong order"),
+        ("eventual", [1, 2, 1, 2, 3], "late repetition"),
+        ("projection", [1, 2, 3, 2], "the last committed values"),
+    ],
+)
+async def test_the_checker_detects_a_planted_delivery(kind, planted, finding):
+    async def check(values):
+        # The history is complete, so a wait cannot change the result.
+        await check_order(lambda: {"a": [0], "b": values}, {"a": [0], "b": [1, 2, 3]}, kind, 0)
+
+    await check([1, 2, 2, 3] if kind == "eventual" else [1, 2, 1, 2, 3])
+    with pytest.raises(AssertionError, match=finding):
+        await check(planted)
 
 
 def recording(applied, rejected=()):

@@ -22,7 +22,7 @@ from psycopg.types.json import Jsonb
 
 from servers.sql_databases import DRIVER_ERRORS, KINDS, ROUTES, Database, Served
 from suite import budgeted, seed, sized
-from unanimity import StoreError, TransactionAborted
+from unanimity import SqliteStore, StoreError, TransactionAborted
 
 VALUES: dict[str, Callable[[random.Random], Any]] = {
     "none": lambda _: None,
@@ -211,7 +211,8 @@ class Run:
             if returns:
                 query = "SELECT * FROM t WHERE id >= ? ORDER BY id"
                 assert returned == await self.served.fetch(query, [rows[0][1]])
-        assert self.comparable(self.ours.sql(ALL)) == self.comparable(self.theirs.sql(ALL))
+        ours, theirs = self.ours.sql(ALL), self.theirs.sql(ALL)
+        assert self.comparable(ours) == self.comparable(theirs), "the databases differ"
 
     async def read(self) -> None:
         value, fits = self.draw()
@@ -222,11 +223,11 @@ class Run:
             assert not fits, error
         else:
             expected = self.reference(READ, value, self.number)
-            assert [row["id"] for row in found] == [row["id"] for row in expected]
+            assert [row["id"] for row in found] == [row["id"] for row in expected], "wrong rows"
         # sqlite3 does not convert by the declared type.
         found = await self.served.fetch(ALL, typed=self.kind != "sqlite")
         parsed = found if self.is_mysql else self.comparable(found)
-        assert parsed == self.comparable(self.theirs.sql(ALL))
+        assert parsed == self.comparable(self.theirs.sql(ALL)), "wrong values"
 
 
 def text_of(value: Any) -> str:
@@ -256,3 +257,42 @@ def test_a_store_does_what_the_driver_does(kind: str, request: pytest.FixtureReq
             assert run.committed > 3 * done
 
     asyncio.run(scenario())
+
+
+async def test_the_checker_detects_a_planted_conversion_or_rejection(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def binds_a_number(store: SqliteStore, query: str, values: Any) -> Any:
+        return await fetch(store, query, [int(it) for it in values])
+
+    async def returns_a_number(store: SqliteStore, query: str, values: Any) -> Any:
+        return [{**row, "a": int(row["a"])} for row in await fetch(store, query, values)]
+
+    ours, theirs, fetch = (
+        Database("sqlite", request),
+        Database("sqlite", request),
+        SqliteStore.fetch,
+    )
+    monkeypatch.setitem(globals(), "WRITES", WRITES[:1])
+    monkeypatch.setattr(Run, "draw", lambda *_: ("007", True))
+    async with ours.served() as served:
+        run = Run(served, theirs, random.Random(1))
+        run.column = "text"
+        run.both("CREATE TABLE t (id integer PRIMARY KEY, a text)")
+        await run.write()
+        await run.read()
+        for method, fault, finding in (
+            ("fetch_typed", binds_a_number, "wrong rows"),
+            ("fetch", returns_a_number, "wrong values"),
+        ):
+            with monkeypatch.context() as patch, pytest.raises(AssertionError, match=finding):
+                patch.setattr(SqliteStore, method, fault)
+                await run.read()
+        for effect, finding in (
+            ("SELECT RAISE(ABORT, 'a valid value')", "a valid value"),
+            ("UPDATE t SET a = a + 0 WHERE id = 0", "the databases differ"),
+        ):
+            ours.sql(f"CREATE TRIGGER planted AFTER INSERT ON t BEGIN {effect}; END")
+            with pytest.raises(AssertionError, match=finding):
+                await run.write()
+            ours.sql("DROP TRIGGER planted")

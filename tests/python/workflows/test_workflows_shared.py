@@ -2,7 +2,7 @@
 
 import random
 import sys
-from contextlib import aclosing
+from contextlib import ExitStack, aclosing
 from datetime import datetime
 from itertools import pairwise
 
@@ -55,7 +55,39 @@ async def test_kills_break_no_limit_and_lose_nothing(kind, tmp_path, postgres):
             for name in NAMES:
                 kill(name)
         ticks = [datetime.fromisoformat(it.id[5:-1]) async for it in service.list_workflows("tick")]
-    assert list(tmp_path.glob("exceeded*")) == []
+    check_history(tmp_path, echoed, ticks, count)
+
+
+def check_history(folder, echoed, ticks, count):
+    assert list(folder.glob("exceeded*")) == [], "a limit was exceeded"
     for name in NAMES:
-        assert [number for sender, number in echoed if sender == name] == list(range(count))
-    assert all((later - earlier).seconds == 1 for later, earlier in pairwise(ticks))
+        numbers = [number for sender, number in echoed if sender == name]
+        assert numbers == list(range(count)), f"wrong messages from {name}"
+    assert all((later - earlier).seconds == 1 for later, earlier in pairwise(ticks)), "wrong ticks"
+
+
+@pytest.mark.parametrize(
+    ("planted", "finding"),
+    [
+        ({"tenants": "xyz"}, "(?s)a limit was exceeded.*first"),
+        ({"tenants": "xx"}, "(?s)a limit was exceeded.*tenant x"),
+        ({"numbers": [0]}, "wrong messages from a"),
+        ({"numbers": [0, 0, 1]}, "wrong messages from a"),
+        ({"numbers": [1, 0]}, "wrong messages from a"),
+        ({"seconds": [2, 0]}, "wrong ticks"),
+        ({"seconds": [1, 1, 0]}, "wrong ticks"),
+    ],
+)
+def test_the_checker_detects_a_planted_fault(tmp_path, monkeypatch, planted, finding):
+    def check(tenants="xy", numbers=(0, 1), seconds=(2, 1, 0)):
+        with ExitStack() as running:
+            for tenant in tenants:
+                queue_worker.take(running, "first", "second")
+                queue_worker.take(running, f"tenant {tenant}")
+        echoed = [(name, number) for number in numbers for name in NAMES]
+        check_history(tmp_path, echoed, [datetime(2030, 1, 1, second=it) for it in seconds], 2)
+
+    monkeypatch.chdir(tmp_path)
+    check()
+    with pytest.raises(AssertionError, match=finding):
+        check(**planted)
