@@ -129,6 +129,12 @@ def in_order(lines: list[tuple[str, int]]) -> bool:
     return True
 
 
+def test_the_checker_detects_a_planted_reordering() -> None:
+    lines = [("a", 0), ("a", 2), ("b", 1), ("a", 0)]
+    assert in_order(lines)
+    assert not in_order([*lines, ("a", 1)])
+
+
 async def publish_all(bus: Any, numbers: range) -> None:
     """Publish to all streams concurrently, keeping each stream in order."""
 

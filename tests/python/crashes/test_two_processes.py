@@ -116,8 +116,39 @@ def check_equal(facts: dict[str, list[str]]) -> set[str]:
     """Check that all stores have the same facts, without duplicates."""
     first = facts["rows"]
     assert all(shown == first for shown in facts.values()), facts
-    assert len(set(first)) == len(first)
+    assert len(set(first)) == len(first), "a fact is repeated"
     return set(first)
+
+
+def check_round(facts: dict[str, list[str]], told: dict[str, str], victim: int) -> None:
+    """Check the stores against the responses, after the process `victim` was killed."""
+    shown = check_equal(facts)
+    committed = {name for name, outcome in told.items() if outcome == "committed"}
+    assert committed <= shown, "a commit is lost"
+    aborted = {name for name, outcome in told.items() if outcome == "aborted"}
+    assert not aborted & shown, "an aborted change is visible"
+    mine = {name for name in shown if name.startswith(f"{victim}-")}
+    assert len(mine - committed) <= 3, "more than one a lane was committed without being told"
+
+
+@pytest.mark.parametrize(
+    ("rows", "files", "finding"),
+    [
+        ("ab", "a", r"'files': \['7-a'\]"),
+        ("aa", "aa", "a fact is repeated"),
+        ("b", "b", "a commit is lost"),
+        ("ax", "ax", "an aborted change is visible"),
+        ("abcde", "abcde", "more than one a lane"),
+    ],
+)
+def test_the_checker_detects_a_planted_fault(rows: str, files: str, finding: str) -> None:
+    def check(**stores: str) -> None:
+        facts = {store: [f"7-{name}" for name in names] for store, names in stores.items()}
+        check_round(facts, {"7-a": "committed", "7-x": "aborted"}, 7)
+
+    check(rows="abcd", files="abcd")
+    with pytest.raises(AssertionError, match=finding):
+        check(rows=rows, files=files)
 
 
 @pytest.mark.sampled(every=2)
@@ -137,13 +168,7 @@ def test_a_survivor_adopts_and_finishes_what_a_killed_process_left(
         # Most rounds request recovery; the others rely on periodic recovery.
         found = survivor.ask("settle", recover=number % 5 != 0)
         assert found["left"] == {}, found
-        shown = check_equal(found["facts"])
-        told = acknowledged(world)
-        committed = {name for name, outcome in told.items() if outcome == "committed"}
-        assert committed <= shown
-        assert not {name for name, outcome in told.items() if outcome == "aborted"} & shown
-        mine = {name for name in shown if name.startswith(f"{victim.pid}-")}
-        assert len(mine - committed) <= 3, "more than one a lane was committed without being told"
+        check_round(found["facts"], acknowledged(world), victim.pid)
     assert any(name.startswith(f"{survivor.pid}-") for name in acknowledged(world))
     assert survivor.end() == 0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pytest
@@ -203,20 +203,47 @@ def test_random_readings_cause_no_redundant_alerts() -> None:
     seed = suite.seed()
     chance = random.Random(seed)
     clock = Clock()
-    stands: dict[str, str] = {}
-    sent: dict[str, float] = {}
-    for _ in suite.budgeted(range(suite.sized(gate=1_000, long=5_000))):
-        for name, state in clock.look(**_any_reading(chance)):
-            before = stands.get(name, "resolved")
-            if state == "resolved":
-                assert before == "firing", name
-            elif before == "firing":
-                assert clock.now - sent[name] >= SETTINGS.repeat_interval_seconds, name
-            stands[name] = state
-            sent[name] = clock.now
-    assert clock.rules.firing == {name for name, state in stands.items() if state == "firing"}
+    rounds = suite.budgeted(range(suite.sized(gate=1_000, long=5_000)))
+    check_alerts(clock, (_any_reading(chance) for _ in rounds))
     clock.for_seconds(2 * 3_600)
     assert clock.rules.firing == frozenset()
+
+
+def check_alerts(clock: Clock, readings: Iterable[dict[str, Any]]) -> None:
+    stands: dict[str, str] = {}
+    sent: dict[str, float] = {}
+    for reading in readings:
+        for name, state in clock.look(**reading):
+            before = stands.get(name, "resolved")
+            if state == "resolved":
+                assert before == "firing", f"{name} was not firing"
+            elif before == "firing":
+                waited = clock.now - sent[name]
+                assert waited >= SETTINGS.repeat_interval_seconds, f"{name} is repeated too early"
+            stands[name] = state
+            sent[name] = clock.now
+    firing = {name for name, state in stands.items() if state == "firing"}
+    assert clock.rules.firing == firing, "a change was not reported"
+
+
+@pytest.mark.parametrize(
+    ("sent", "planted", "finding"),
+    [
+        (FIRED, FIRED * 2, "repeated too early"),
+        (RESOLVED, RESOLVED * 2, "was not firing"),
+        (RESOLVED, [], "was not reported"),
+    ],
+)
+def test_the_checker_detects_a_planted_alert(sent: Any, planted: Any, finding: str) -> None:
+    class Faulty(Clock):
+        def look(self, **reading: Any) -> list[tuple[str, str]]:
+            alerts = super().look(**reading)
+            return planted if alerts == sent else alerts
+
+    readings = [{"ended": 20, "failed": 20}, *[{"ended": 10}] * 60]
+    check_alerts(Clock(), readings)
+    with pytest.raises(AssertionError, match=finding):
+        check_alerts(Faulty(), readings)
 
 
 def _any_reading(chance: random.Random) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import pytest
 import suite
 from oracles.sql_grammar import FAMILIES, Grammar
 from servers.sql_databases import DRIVER_ERRORS, ROUTES, Database
-from unanimity import StoreError, TransactionAborted
+from unanimity import SqliteStore, StoreError, TransactionAborted
 
 # Floats hold these exactly, and their text has a different order.
 DECIMALS = [Decimal(it) for it in ("-5", "2", "9", "9.50", "10", "20.00", "100.25")]
@@ -83,6 +83,22 @@ async def test_sqlite_treats_decimals_like_floats(request):
     grammar = Grammar(random.Random(suite.seed()), "sqlite", "a", values, ("<V> IS NOT <V>",))
     types = {"a": "decimal(10, 2)", "b": "text"}
     await compare(Database("sqlite", request), grammar, types, DECIMALS, float)
+
+
+@pytest.mark.long
+async def test_the_comparison_detects_a_planted_binding(request, monkeypatch):
+    def as_text(store, query, values):
+        return fetch(store, query, [*map(str, values)])
+
+    grammar, fetch = Grammar(random.Random(1), "sqlite", "a", ARITHMETIC), SqliteStore.fetch
+    # SQLite sorts every string after every number.
+    monkeypatch.setattr(grammar, "statement", lambda: "SELECT id FROM t WHERE ? < 1000 ORDER BY id")
+    monkeypatch.setattr(suite, "sized", lambda **_: 1)
+    types = {"a": "decimal(10, 2)", "b": "text"}
+    await compare(Database("sqlite", request), grammar, types, DECIMALS, float)
+    monkeypatch.setattr(SqliteStore, "fetch", as_text)
+    with pytest.raises(AssertionError, match=r"assert \(not \[.SELECT id FROM t"):
+        await compare(Database("sqlite", request), grammar, types, DECIMALS, float)
 
 
 async def test_mysql_treats_decimals_like_literals(request):

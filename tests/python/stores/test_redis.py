@@ -270,10 +270,28 @@ def test_both_stores_agree_after_kills_of_the_server(make_service: Make, tmp_pat
         told = asyncio.run(scenario(server))
         shown = {key.removeprefix("fact:") for key in server.values("fact:*")}
         held = server.ask("HLEN", "unanimity:held")
-    assert shown == {path.name for path in (tmp_path / "papers").iterdir() if path.is_file()}
-    assert {key for key, outcome in told.items() if outcome is Outcome.COMMITTED} <= shown
-    assert not {key for key, outcome in told.items() if outcome is Outcome.ABORTED} & shown
+    files = {path.name for path in (tmp_path / "papers").iterdir() if path.is_file()}
+    check_agreement(told, shown, files)
     assert held == ["0"]
+
+
+def check_agreement(told: dict[str, Outcome], shown: set[str], files: set[str]) -> None:
+    assert shown == files, "the stores differ"
+    committed = {key for key, outcome in told.items() if outcome is Outcome.COMMITTED}
+    assert committed <= shown, "a commit is lost"
+    aborted = {key for key, outcome in told.items() if outcome is Outcome.ABORTED}
+    assert not aborted & shown, "an aborted change is visible"
+
+
+@pytest.mark.parametrize(
+    ("shown", "files", "finding"),
+    [("a", "ab", "stores differ"), ("a", "a", "is lost"), ("abx", "abx", "an aborted change")],
+)
+def test_the_checker_detects_a_planted_fault(shown: str, files: str, finding: str) -> None:
+    told = {"a": Outcome.COMMITTED, "b": Outcome.COMMITTED, "x": Outcome.ABORTED}
+    check_agreement(told, set("ab"), set("ab"))
+    with pytest.raises(AssertionError, match=finding):
+        check_agreement(told, set(shown), set(files))
 
 
 def test_over_tls_the_servers_certificate_is_checked(tmp_path: Path) -> None:

@@ -394,6 +394,22 @@ class Readers:
         assert holds, f"SEED={self._seed}: {what}, after {self.counts}"
 
 
+@pytest.mark.long
+@on_a_loop
+async def test_the_readers_detect_a_planted_partial_commit(tmp_path: Path) -> None:
+    stores = {name: SqliteStore(tmp_path / f"{name}.db") for name in ("left", "right")}
+    async with CoordinationService(stores, journal="memory:") as service:
+        await page_writer.make_tables(service)
+        async with service.transaction() as tx:
+            for page in range(PAGES):
+                tx.on("left").execute("INSERT INTO pages VALUES (?, 'new')", [f"page-{page}"])
+        readers = Readers(service, 1)
+        with pytest.raises(AssertionError, match="SEED=1: a half of page"):
+            await readers.look_at_pages()
+        with pytest.raises(AssertionError, match="snapshots with a half of page 0"):
+            await readers.look_at_tables()
+
+
 async def disturb(place: page_writer.Place, servers: list[Any], chance: random.Random) -> None:
     """Kill and restart the writers, and occasionally a server."""
     until = time.monotonic() + SECONDS
