@@ -21,6 +21,7 @@ def test_hangs():
         with contextlib.suppress(BaseException):
             signal.pause()
 """
+KNOWN = "strict=True, reason='loses a row'"
 
 
 def run_pytest(folder, source, *options):
@@ -40,15 +41,26 @@ def test_a_test_that_suppresses_its_timeout_fails(tmp_path):
     assert done.returncode == 1 and "suppressed its timeout" in done.stdout, done.stdout
 
 
+@pytest.mark.long
+def test_a_timeout_is_not_a_known_fault(tmp_path):
+    # A timeout raises the same class as a `pytest.raises` block without an exception.
+    mark = f"@pytest.mark.xfail({KNOWN}, raises=pytest.fail.Exception)"
+    source = f"import signal\n{mark}\ndef test_hangs():\n    while True: signal.pause()"
+    done = run_pytest(tmp_path, source, "--timeout=1", "-o", "timeout_func_only=true")
+    assert done.returncode == 1 and "before its timeout" in done.stdout, done.stdout
+
+
 @pytest.mark.parametrize(
     ("mark", "code", "output"),
     [
         ("skip('no server')", 1, "unexpected skip"),
         ("skip('platform: needs root')", 0, "1 skipped"),
-        ("xfail(reason='loses a row')", 1, "a known fault needs"),
-        ("xfail(strict=True)", 1, "a known fault needs"),
-        ("xfail(strict=True, reason='loses a row', run=False)", 1, "a known fault needs"),
-        ("xfail(strict=True, reason='loses a row')", 0, "1 xfailed"),
+        ("xfail(raises=AssertionError, reason='loses a row')", 1, "a known fault needs"),
+        ("xfail(strict=True, raises=AssertionError)", 1, "a known fault needs"),
+        ("xfail(strict=True, reason='loses a row')", 1, "a known fault needs"),
+        (f"xfail({KNOWN}, raises=AssertionError, run=False)", 1, "a known fault needs"),
+        pytest.param(f"xfail({KNOWN}, raises=KeyError)", 1, "1 failed", marks=pytest.mark.long),
+        (f"xfail({KNOWN}, raises=AssertionError)", 0, "1 xfailed"),
         ("long", 5, "add --part=all"),
     ],
 )

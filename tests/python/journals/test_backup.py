@@ -363,6 +363,7 @@ async def across_restores(kind: str, postgres: PostgresCluster, folder: Path, st
             "postgresql",
             marks=pytest.mark.xfail(
                 strict=True,
+                raises=pytest.RaisesExc(AssertionError, match="a token has not increased"),
                 reason="tokens encode the server's timeline, so they cannot follow the clock",
             ),
         ),
@@ -375,7 +376,7 @@ async def test_fencing_tokens_increase_across_restores(kind, postgres, tmp_path)
 
     tokens: list[int] = []
     await across_restores(kind, postgres, tmp_path, dict, lock)
-    assert tokens == sorted(set(tokens))
+    assert tokens == sorted(set(tokens)), "a token has not increased"
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,17 @@ import shutil
 import pytest
 
 from ledger import Ledger
-from unanimity import CoordinationService, FileStore
+from unanimity import CoordinationService, FileStore, TransactionFailed
 from waiting import until
 
-UNAWARE = pytest.mark.xfail(strict=True, reason="an original does not know that it was copied")
+# The rollback is logged before it is sent, so the commit may still overtake it.
+UNAWARE = pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(
+        (TransactionFailed, AssertionError), match="never prepared|rolling back"
+    ),
+    reason="an original does not know that it was copied",
+)
 
 
 @pytest.mark.parametrize(

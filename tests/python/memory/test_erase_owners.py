@@ -119,7 +119,11 @@ async def test_recovery_does_not_abort_the_records_of_an_erasure(request, tmp_pa
             assert erasure.result().is_complete
 
 
-@pytest.mark.xfail(strict=True, reason="an id that the package generated leaves no tombstone")
+@pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(pytest.fail.Exception, match="DID NOT RAISE"),
+    reason="an id that the package generated leaves no tombstone",
+)
 async def test_an_erased_request_is_rejected_if_its_caller_saved_the_generated_id(tmp_path):
     async def write(id):
         async with service.transaction(id, metadata={"subject": "ann"}) as tx:

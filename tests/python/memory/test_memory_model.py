@@ -193,7 +193,11 @@ async def test_derived_texts_belong_to_an_owner_that_their_source_gets_later(sto
 
 SUMMARY = derive("fact1", 1, "fact0", subject="ann")
 SECOND, GAIN = derive("fact2", 2, "fact1"), put("fact0", text=text_of(0), subject="bob")
-ONLY_LOGGED = pytest.mark.xfail(strict=True, reason="a text that is only in the log gains no owner")
+ONLY_LOGGED = pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(AssertionError, match="unanimity_memory_changes"),
+    reason="a text that is only in the log gains no owner",
+)
 
 
 @pytest.mark.parametrize(

@@ -201,8 +201,21 @@ async def test_an_int_can_be_an_amount_or_seconds(request: pytest.FixtureRequest
         assert await served.fetch(query, [2] * 3) == [{"half": 2.5, "ok": True, "w": "00:00:03"}]
 
 
-@pytest.mark.xfail(strict=True, reason="a write with only ints is sent without asking for types")
-@pytest.mark.parametrize("expression", ["ids || ?", "price / ?"])
+def untyped(expression: str, error: type[Exception], message: str) -> object:
+    reason = "a write with only ints is sent without asking for types"
+    mark = pytest.mark.xfail(
+        strict=True, raises=pytest.RaisesExc(error, match=message), reason=reason
+    )
+    return pytest.param(expression, marks=mark)
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        untyped("ids || ?", TransactionAborted, "malformed array literal"),
+        untyped("price / ?", AssertionError, r"'2\.5'"),
+    ],
+)
 async def test_an_int_keeps_its_type_beside_an_array_or_money(
     expression: str, request: pytest.FixtureRequest
 ) -> None:

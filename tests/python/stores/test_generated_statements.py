@@ -208,7 +208,7 @@ async def test_mysql_matches_a_time_from_nullif_with_another_precision(digits, a
     database = Database("mysql", request)
     if "MariaDB" not in database.driver.get_server_info():
         reason = "MySQL's NULLIF returns a time as text, in which trailing zeros matter"
-        request.applymarker(pytest.mark.xfail(strict=True, reason=reason))
+        request.applymarker(pytest.mark.xfail(strict=True, raises=AssertionError, reason=reason))
     database.sql(f"CREATE TABLE t (a datetime({digits}), b datetime)")
     database.sql("INSERT INTO t VALUES (NULL, ?)", [at])
     query = "SELECT 1 FROM t WHERE TIMESTAMPDIFF(HOUR, ?, CASE NULLIF(?, a) WHEN b THEN b END) <= 1"

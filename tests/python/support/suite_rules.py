@@ -177,21 +177,22 @@ def pytest_runtest_makereport(
     is_late = monotonic() > item.stash.get(_DEADLINE, float("inf"))
     if is_late and report.passed and report.when == "call":
         report.outcome, report.longrepr = "failed", "the test suppressed its timeout"
-    if hasattr(report, "wasxfail") and not _is_known_fault(item, report):
+    if hasattr(report, "wasxfail") and (is_late or not _is_known_fault(item, report)):
         # pytest's exit code ignores a failed report that has this attribute.
         del report.wasxfail
         report.outcome = "failed"
         report.longrepr = (
-            "a known fault needs xfail(strict=True, reason=...), and must fail in the test's body"
-            f"\n{report.longreprtext}"
+            "a known fault needs xfail(strict=True, raises=..., reason=...), and must fail in the "
+            f"test's body before its timeout\n{report.longreprtext}"
         )
     return _without_unexpected_skip(report)
 
 
 def _is_known_fault(item: pytest.Item, report: pytest.TestReport) -> bool:
-    """Whether the test ran, and will fail the suite as soon as its fault is fixed."""
+    """Whether the test ran, and will fail the suite if it passes or raises another exception."""
     marks = [mark.kwargs for mark in item.iter_markers("xfail")]
-    is_declared = bool(marks) and all(it.get("strict") and it.get("reason") for it in marks)
+    required = ("strict", "raises", "reason")
+    is_declared = bool(marks) and all(it.get(name) for it in marks for name in required)
     return is_declared and report.when == "call"
 
 

@@ -374,7 +374,11 @@ def test_each_attempt_may_change_a_new_session_before_enlisting_it(shop):
         reader.commit()
 
 
-UNSEEN = pytest.mark.xfail(strict=True, reason="a session in an iterator looks like a new one")
+UNSEEN = pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(pytest.fail.Exception, match="DID NOT RAISE"),
+    reason="a session in an iterator looks like a new one",
+)
 
 
 @pytest.mark.parametrize("is_seen", [True, pytest.param(False, marks=UNSEEN)])

@@ -143,7 +143,9 @@ async def test_incidents_that_have_found_faults():
 
 
 @pytest.mark.xfail(
-    strict=True, reason="a call that a sibling's error cancelled counts as timed out"
+    strict=True,
+    raises=pytest.RaisesExc(AssertionError, match="a stop has changed something"),
+    reason="a call that a sibling's error cancelled counts as timed out",
 )
 async def test_a_stop_changes_nothing_after_a_cancelled_branch(monkeypatch):
     # One branch fails and cancels call 3. Another makes its first change after a timer.

@@ -1915,7 +1915,11 @@ async def test_a_wait_whose_timeout_has_ended_the_run_begins_again(is_reported):
     assert world.since_fix == ["notify"] and len(set(world.keys["notify"])) == 1 + is_reported
 
 
-RESTARTED = pytest.mark.xfail(strict=True, reason="a rerun restarts a sleep, like a timeout")
+RESTARTED = pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(AssertionError, match="days=7"),
+    reason="a rerun restarts a sleep, like a timeout",
+)
 
 
 @pytest.mark.parametrize("days", [1, pytest.param(10, marks=RESTARTED)])
