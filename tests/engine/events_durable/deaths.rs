@@ -5,6 +5,7 @@
 use std::collections::HashSet;
 use std::fs::{self, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -211,7 +212,13 @@ impl ProcessFixture {
 
 fn kill(mut child: Child) {
     child.kill().unwrap();
-    child.wait().unwrap();
+    expect_kill(child);
+}
+
+/// Waits for a child to exit. A panic must not pass for the kill that a test is waiting for.
+fn expect_kill(mut child: Child) {
+    let status = child.wait().unwrap();
+    assert_eq!(status.signal(), Some(libc::SIGKILL), "{status}");
 }
 
 /// Creates the group, so that events published from now on are retained for it.
@@ -279,7 +286,7 @@ fn a_handler_dies(storage: &BusStorage) {
     let mut child = fixture.start("die", None);
     // Keep stdin open, or the child would exit on EOF.
     let _input = child.stdin.take();
-    assert!(!child.wait().unwrap().success(), "it kills itself");
+    expect_kill(child);
     assert_eq!(fixture.lines("handled").last().unwrap(), "s/3");
     let (handler, deliveries) = listener();
     process.subscribe(subscription(Some("g"), handler));
@@ -296,7 +303,7 @@ fn an_event_is_deadly(storage: &BusStorage) {
     for _ in 0..3 {
         let mut child = fixture.start("die", None);
         let _input = child.stdin.take();
-        assert!(!child.wait().unwrap().success(), "it kills itself");
+        expect_kill(child);
     }
     let (handler, deliveries) = listener();
     process.subscribe(subscription(Some("g"), handler));
@@ -315,7 +322,7 @@ fn a_publisher_is_killed(storage: &BusStorage, crash_at: Option<&str>) {
         fixture.wait_for_lines("published", 200);
         child.kill().unwrap();
     }
-    assert!(!child.wait().unwrap().success(), "it was killed");
+    expect_kill(child);
     let published = fixture.lines("published");
     assert!(published.len() >= 30, "{crash_at:?}: {}", published.len());
     let (handler, deliveries) = listener();
