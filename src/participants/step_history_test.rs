@@ -88,17 +88,22 @@ impl Oracle {
 }
 
 fn run(kind: Kind) {
+    run_with_ids(kind, |history, _| format!("h{history}"));
+}
+
+/// `id_of` chooses the coordination id from the numbers of a history and of its call.
+fn run_with_ids(kind: Kind, id_of: fn(usize, usize) -> String) {
     let mut random = Random::new();
     let mut subject = Subject::new(kind);
     let mut oracle = Oracle::default();
     for history in budgeted(0..sized(HISTORIES / 10, HISTORIES)) {
         let number = i64::try_from(history).expect("a small number") + 1;
         let mut plans: Vec<Plan> = (0..2).map(|_| Plan::draw(&mut random, number)).collect();
-        for _ in 0..3 + random.below(6) {
+        for turn in 0..3 + random.below(6) {
             let index = random.below(plans.len());
             let work = [Work::Execute, Work::Execute, Work::Compensate][random.below(3)];
             let bodies = plans.iter().map(|plan| plan.body(&subject)).collect();
-            let mut call = step_call(&format!("h{history}"), work, bodies);
+            let mut call = step_call(&id_of(history, turn), work, bodies);
             call.step = index;
             let got = answer(|reply| subject.participant().execute(call, reply));
             let told = format!("history {history}, {work:?} of {index}: {:?}", plans[index]);
@@ -117,6 +122,13 @@ fn run(kind: Kind) {
             assert_eq!(subject.get(key), oracle.0.get(key).copied(), "history {history}, {key}");
         }
     }
+}
+
+/// With a new id for each call, the store behaves as if it had no barrier.
+#[test]
+#[should_panic(expected = "history ")]
+fn the_oracle_detects_a_store_that_forgets_its_steps() {
+    run_with_ids(Kind::Memory, |history, turn| format!("h{history}-{turn}"));
 }
 
 #[test]

@@ -57,6 +57,12 @@ enum Flaw {
     EffectForgotten(usize),
     /// Likewise, it gives the compensated calls their old keys.
     CompensatedKeyKept(usize),
+    /// The worker schedules a job's steps without their queue.
+    StepNotQueued,
+    /// The worker reports each value of a job's stream twice.
+    PublishedTwice,
+    /// The worker resolves a remote start without its key.
+    KeyForgotten,
 }
 
 /// What has really happened to a call, whatever the journal says.

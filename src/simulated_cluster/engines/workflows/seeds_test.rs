@@ -12,6 +12,8 @@ use crate::base::seed::{first_seed, from_environment, sized};
 
 /// The number of seeds for the gate and for the long suite.
 const SEEDS: (u64, u64) = (24, 500);
+/// Each flaw must be detected within this many seeds.
+const SEEDS_FOR_A_FLAW: u64 = 40;
 /// Events that must occur in at least one run for the runs to have the intended coverage.
 const HAPPENS: &[&str] = &[
     "aborted runs",
@@ -42,6 +44,20 @@ fn run(seed: u64, flaw: Option<Flaw>, is_traced: bool) -> Report {
     simulate(seed, (None, is_traced), move |world| play(world, flaw))
 }
 
+/// Checks that each flaw violates its invariant, in a run that keeps it without the flaw.
+pub(super) fn check_flaws(flaws: &[(Flaw, &str)], run: fn(u64, Option<Flaw>, bool) -> Report) {
+    let is_missed = |(flaw, invariant): &&(Flaw, &str)| {
+        let is_broken =
+            |seed, flaw| run(seed, flaw, false).failure.is_some_and(|it| it.contains(invariant));
+        let mut seeds = 0..SEEDS_FOR_A_FLAW;
+        let seed = seeds.find(|seed| is_broken(*seed, Some(*flaw)) && !is_broken(*seed, None));
+        println!("{flaw:?}: seed {seed:?}");
+        seed.is_none()
+    };
+    let missed: Vec<_> = flaws.iter().filter(is_missed).collect();
+    assert!(missed.is_empty(), "not caught in {SEEDS_FOR_A_FLAW} seeds: {missed:?}");
+}
+
 #[test]
 fn every_run_is_completed_or_compensated() {
     let (first, count) = (first_seed(), from_environment("SEEDS"));
@@ -52,8 +68,6 @@ fn every_run_is_completed_or_compensated() {
 mod long {
     use super::*;
 
-    /// Each flaw must be detected within this many seeds.
-    const SEEDS_FOR_A_FLAW: u64 = 40;
     /// Each flaw, and the invariant that it violates.
     const FLAWS: [(Flaw, &str); 11] = [
         (Flaw::Unwritten("history"), "before its call is recorded"),
@@ -78,16 +92,6 @@ mod long {
 
     #[test]
     fn every_planted_flaw_is_caught_by_the_expected_check() {
-        let is_missed = |(flaw, invariant): &&(Flaw, &str)| {
-            let is_broken = |seed, flaw| {
-                run(seed, flaw, false).failure.is_some_and(|it| it.contains(invariant))
-            };
-            let mut seeds = 0..SEEDS_FOR_A_FLAW;
-            let seed = seeds.find(|seed| is_broken(*seed, Some(*flaw)) && !is_broken(*seed, None));
-            println!("{flaw:?}: seed {seed:?}");
-            seed.is_none()
-        };
-        let missed: Vec<_> = FLAWS.iter().filter(is_missed).collect();
-        assert!(missed.is_empty(), "not caught in {SEEDS_FOR_A_FLAW} seeds: {missed:?}");
+        check_flaws(&FLAWS, run);
     }
 }

@@ -11,7 +11,7 @@ use super::super::super::network::Network;
 use super::super::super::world::{SETTLE_MAX, World};
 use super::super::function::TOPIC;
 use super::super::play::with_faults;
-use super::super::request;
+use super::super::{Flaw, request};
 use super::checks::{check_controls, check_without_workers, rows, unfinished};
 use super::{INTERVAL, Jobs, Kind, MESSAGES, SCHEDULE, STORE, WORKFLOW};
 use crate::base::reply::Reply;
@@ -157,7 +157,7 @@ impl Client {
 }
 
 /// Starts jobs during faults, lets them finish, and checks them.
-pub(super) fn play(world: &mut World) {
+pub(super) fn play(world: &mut World, flaw: Option<Flaw>) {
     let (network, workflows) = (Arc::clone(&world.network), Arc::clone(&world.workflows));
     let (runs, steps) = (queue(&network, "runs"), queue(&network, "steps"));
     let missed = network.pick(&[Missed::All, Missed::Last, Missed::None]);
@@ -173,7 +173,7 @@ pub(super) fn play(world: &mut World) {
     });
     let every = |millis| network.now().as_millis().is_multiple_of(millis);
     let (mut clients, has_operator) = (Vec::new(), jobs.steps.limits.max_running.is_none());
-    with_faults(world, None, |world, schedule| {
+    with_faults(world, flaw, |world, schedule| {
         // A randomly timed fault rarely hits an attempt that has a slot.
         let holder = jobs.slot_holder().and_then(|it| world.index_of(&it));
         if let Some(index) = holder.filter(|_| network.below(1_000) < 4) {

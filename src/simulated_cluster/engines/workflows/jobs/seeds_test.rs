@@ -1,7 +1,9 @@
 //! Runs jobs over many seeds. `SEED` and `SEEDS` work as for generated workflows.
 
+use super::super::super::network::Report;
 use super::super::super::seeds_test::check;
 use super::super::super::world::simulate;
+use super::super::Flaw;
 use super::clients::play;
 use crate::base::seed::{first_seed, from_environment, sized};
 
@@ -45,15 +47,37 @@ const HAPPENS: &[&str] = &[
     "waits during a pause",
 ];
 
+fn run(seed: u64, flaw: Option<Flaw>, is_traced: bool) -> Report {
+    simulate(seed, (None, is_traced), move |world| play(world, flaw))
+}
+
 #[test]
 fn limits_hold_and_no_slot_start_message_or_value_is_lost() {
     let (first, count) = (first_seed(), from_environment("SEEDS"));
     let seeds = first..first + count.unwrap_or(sized(SEEDS.0, SEEDS.1));
-    check(seeds, HAPPENS, |seed, is_traced| simulate(seed, (None, is_traced), play));
+    check(seeds, HAPPENS, |seed, is_traced| run(seed, None, is_traced));
 }
 
 #[test]
 fn a_cancellation_that_a_closing_process_has_begun_ends_without_workers() {
     const SEED: u64 = 111_202_659;
-    check(SEED..SEED + 1, &[], |seed, is_traced| simulate(seed, (None, is_traced), play));
+    check(SEED..SEED + 1, &[], |seed, is_traced| run(seed, None, is_traced));
+}
+
+mod long {
+    use super::super::super::seeds_test::check_flaws;
+    use super::*;
+
+    /// Each flaw, and the invariant that it violates.
+    const FLAWS: [(Flaw, &str); 4] = [
+        (Flaw::StepNotQueued, "steps is exceeded"),
+        (Flaw::PublishedTwice, "does not appear exactly once"),
+        (Flaw::KeyForgotten, "the runs of a key or a schedule overlap"),
+        (Flaw::Unwritten("message"), "does not end without faults"),
+    ];
+
+    #[test]
+    fn every_planted_flaw_is_caught_by_the_expected_check() {
+        check_flaws(&FLAWS, run);
+    }
 }

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 
 use super::super::super::log::EPOCH;
 use super::super::super::network::Host;
-use super::super::Workflows;
 use super::super::worker::{Store, failure};
+use super::super::{Flaw, Workflows};
 use super::clients::request_of;
 use super::function::Function;
 use super::{Jobs, STORE};
@@ -21,7 +21,7 @@ use crate::model::workflow::history::{CallKind, CallNumber, Completion};
 use crate::model::workflow::queue::{QueueSpec, RunOptions};
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
 use crate::protocol::workflow::{
-    Activation, ActivationReply, History, Job, Purpose, Task, TaskAnswer,
+    Activation, ActivationReply, Command, History, Job, Purpose, Task, TaskAnswer,
 };
 
 pub(super) const TOKENS: &str = "tokens";
@@ -92,6 +92,32 @@ impl Worker {
         reply
     }
 
+    fn distort(&self, reply: &mut ActivationReply) {
+        match (self.workflows.state().flaw, reply) {
+            (Some(Flaw::StepNotQueued), ActivationReply::Waiting(commands, _)) => {
+                for command in commands {
+                    if let Command::Schedule(call) = command {
+                        Arc::make_mut(&mut call.policy).queue = None;
+                    }
+                }
+            }
+            (Some(Flaw::PublishedTwice), ActivationReply::Waiting(commands, _)) => {
+                let copy = |command: &Command| match command {
+                    Command::Publish(stream, value) => {
+                        Some(Command::Publish(stream.clone(), value.clone()))
+                    }
+                    _ => None,
+                };
+                let copies: Vec<_> = commands.iter().filter_map(copy).collect();
+                commands.extend(copies);
+            }
+            (Some(Flaw::KeyForgotten), ActivationReply::Resolved(options)) => {
+                Arc::make_mut(options).key = Text::default();
+            }
+            _ => {}
+        }
+    }
+
     fn start_child(&self, parent: &DrivenRun, task: &Task, reply: Reply<TaskAnswer>) {
         let (workflows, id) = (Arc::clone(&self.workflows), task.id.clone());
         workflows.network.count("queued children");
@@ -121,7 +147,8 @@ impl WorkflowWorker for Worker {
 
     fn activate(&self, run: DrivenRun, activation: Activation, reply: Reply<ActivationReply>) {
         if !self.host.is_dead.is_on() {
-            let answer = self.reply_to(&run, &activation);
+            let mut answer = self.reply_to(&run, &activation);
+            self.distort(&mut answer);
             self.host.inbox.add(self.workflows.network.arrival(), move || reply.send(answer));
         }
     }
