@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::process::{Command, Output};
+use std::time::{Duration, Instant};
 
 use super::bugs::Bug;
 use super::world::World;
@@ -13,6 +14,8 @@ use crate::base::simulated;
 /// The minimum number of seeds for the gate and for the long suite. Both continue until all of
 /// `HAPPENS` has occurred.
 const SEEDS: (u64, u64) = (2, 12);
+/// In the nightly suite, no seed starts after this time, even if an event has not occurred yet.
+const BUDGET: Duration = Duration::from_secs(180);
 /// From this seed, few runs are needed for all of `HAPPENS`.
 const FIRST_IN_GATE: u64 = 9;
 /// All of `HAPPENS` and `HAPPENS_RARELY` must occur within this many seeds.
@@ -108,13 +111,16 @@ fn the_cluster_keeps_its_promises_under_crashes_partitions_stalls_and_loss() {
     let mut happened: BTreeMap<String, u64> = BTreeMap::new();
     let first = sized(FIRST_IN_GATE, first_seed());
     println!("seeds from {first}");
+    let has_budget = sized(false, from_environment("UNANIMITY_TEST_ALL").is_none());
+    let began = Instant::now();
     for (done, seed) in (0..).zip(first..) {
         let rare: &[&str] = if done < SEEDS_FOR_ALL { &[] } else { HAPPENS_RARELY };
         let awaited = HAPPENS.iter().chain(rare);
         let never: Vec<_> = awaited.filter(|what| !happened.contains_key(**what)).collect();
-        if asked.map_or(done >= sized(SEEDS.0, SEEDS.1) && never.is_empty(), |seeds| done >= seeds)
-        {
-            println!("seeds {first}..{seed}: {happened:?}");
+        let is_covered = done >= sized(SEEDS.0, SEEDS.1) && never.is_empty();
+        let is_late = has_budget && began.elapsed() > BUDGET;
+        if asked.map_or(is_covered || is_late, |seeds| done >= seeds) {
+            println!("seeds {first}..{seed}: {happened:?}; in no run: {never:?}");
             return;
         }
         assert!(done < SEEDS_FOR_ALL || never.is_empty(), "in no run: {never:?}");

@@ -4,6 +4,7 @@
 //! fresh seeds.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -88,6 +89,20 @@ pub(super) fn check(seeds: Range<u64>, happens: &[&str], run: impl Fn(u64, bool)
     }
 }
 
+/// Whether a planted flaw violates the invariant with a seed that keeps it without the flaw.
+pub(super) fn is_caught<F: Copy + Debug>(
+    flaw: F,
+    invariant: &str,
+    mut seeds: impl Iterator<Item = u64>,
+    run: impl Fn(u64, Option<F>, bool) -> Report,
+) -> bool {
+    let is_broken =
+        |seed, flaw| run(seed, flaw, false).failure.is_some_and(|it| it.contains(invariant));
+    let seed = seeds.find(|seed| is_broken(*seed, Some(flaw)) && !is_broken(*seed, None));
+    println!("{flaw:?} ({invariant}): seed {seed:?}");
+    seed.is_some()
+}
+
 #[test]
 fn the_engine_tells_clients_only_what_the_journal_has() {
     check(0..number("SEEDS").unwrap_or(SEEDS.0), HAPPENS, |seed, is_traced| {
@@ -113,18 +128,10 @@ fn a_seed_always_gives_the_same_run() {
 
 #[test]
 fn every_planted_bug_is_caught_by_the_expected_check() {
-    let mut missed = Vec::new();
-    for (bug, invariant, first) in BUGS {
-        let began = Instant::now();
-        let is_broken =
-            |seed, bug| run(seed, bug, false).failure.is_some_and(|it| it.contains(invariant));
-        let mut seeds =
-            std::iter::once(first).chain((0..SEEDS_FOR_A_BUG).filter(|it| *it != first));
-        match seeds.find(|seed| is_broken(*seed, Some(bug)) && !is_broken(*seed, None)) {
-            Some(seed) => println!("{bug:?}: seed {seed}, after {:.1?}", began.elapsed()),
-            None => missed.push(bug),
-        }
-    }
+    let is_missed = |(bug, invariant, first): &&(Bug, &str, u64)| {
+        !is_caught(*bug, invariant, std::iter::once(*first).chain(0..SEEDS_FOR_A_BUG), run)
+    };
+    let missed: Vec<_> = BUGS.iter().filter(is_missed).collect();
     assert!(missed.is_empty(), "not caught in {SEEDS_FOR_A_BUG} seeds: {missed:?}");
 }
 

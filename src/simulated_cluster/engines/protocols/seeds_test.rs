@@ -4,7 +4,7 @@
 //! seeds.
 
 use super::super::network::Report;
-use super::super::seeds_test::check;
+use super::super::seeds_test::{check, is_caught};
 use super::super::world::simulate;
 use super::model::{Flaw, Protocol};
 use super::play::play;
@@ -142,13 +142,8 @@ mod long {
     #[test]
     fn every_planted_flaw_is_caught_by_the_expected_check() {
         let is_missed = |(flaw, protocol, invariant): &&(Flaw, Protocol, &str)| {
-            let is_broken = |seed, flaw| {
-                run(*protocol, seed, flaw, false).failure.is_some_and(|it| it.contains(invariant))
-            };
-            let mut seeds = 0..SEEDS_FOR_A_FLAW;
-            let seed = seeds.find(|seed| is_broken(*seed, Some(*flaw)) && !is_broken(*seed, None));
-            println!("{flaw:?} in {protocol:?}: seed {seed:?}");
-            seed.is_none()
+            let run = |seed, flaw, is_traced| run(*protocol, seed, flaw, is_traced);
+            !is_caught(*flaw, invariant, 0..SEEDS_FOR_A_FLAW, run)
         };
         let missed: Vec<_> = FLAWS.iter().filter(is_missed).collect();
         assert!(missed.is_empty(), "not caught in {SEEDS_FOR_A_FLAW} seeds: {missed:?}");

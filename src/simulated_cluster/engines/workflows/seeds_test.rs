@@ -4,7 +4,7 @@
 //! seeds.
 
 use super::super::network::Report;
-use super::super::seeds_test::check;
+use super::super::seeds_test::{check, is_caught};
 use super::super::world::simulate;
 use super::Flaw;
 use super::play::play;
@@ -46,14 +46,8 @@ fn run(seed: u64, flaw: Option<Flaw>, is_traced: bool) -> Report {
 
 /// Checks that each flaw violates its invariant, in a run that keeps it without the flaw.
 pub(super) fn check_flaws(flaws: &[(Flaw, &str)], run: fn(u64, Option<Flaw>, bool) -> Report) {
-    let is_missed = |(flaw, invariant): &&(Flaw, &str)| {
-        let is_broken =
-            |seed, flaw| run(seed, flaw, false).failure.is_some_and(|it| it.contains(invariant));
-        let mut seeds = 0..SEEDS_FOR_A_FLAW;
-        let seed = seeds.find(|seed| is_broken(*seed, Some(*flaw)) && !is_broken(*seed, None));
-        println!("{flaw:?}: seed {seed:?}");
-        seed.is_none()
-    };
+    let is_missed =
+        |(flaw, invariant): &&(Flaw, &str)| !is_caught(*flaw, invariant, 0..SEEDS_FOR_A_FLAW, run);
     let missed: Vec<_> = flaws.iter().filter(is_missed).collect();
     assert!(missed.is_empty(), "not caught in {SEEDS_FOR_A_FLAW} seeds: {missed:?}");
 }
