@@ -507,11 +507,12 @@ async def test_the_runs_that_a_debounced_run_has_joined_are_listed(service):
     assert (await service.erase("x", KEYS, confirmed=locations)).is_complete
 
 
-async def test_deleted_keys_leave_the_log_and_the_folders_of_a_file_store(service, tmp_path):
+@pytest.mark.parametrize("key", ["ann/diagnosis", "ann/2030/diagnosis"])
+async def test_deleted_keys_leave_the_log_and_the_folders_of_a_file_store(service, tmp_path, key):
     async with service.transaction() as tx:
         tx.on("rows").execute("CREATE TABLE doc (id TEXT PRIMARY KEY, subject) WITHOUT ROWID")
-        tx.on("rows").execute("INSERT INTO doc VALUES (?, 'ann')", ["ann/2030/diagnosis"])
-        tx.on("files").put("docs/ann/2030/diagnosis", "a text")
+        tx.on("rows").execute("INSERT INTO doc VALUES (?, 'ann')", [key])
+        tx.on("files").put(f"docs/{key}", "a text")
     assert (await service.erase("ann", {"rows": "doc.id", "files": "docs/{}"})).is_complete
     files = list((tmp_path / "files").rglob("*"))
     assert not any(it.name == "ann" for it in files)

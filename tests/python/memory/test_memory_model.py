@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -377,3 +378,34 @@ async def test_the_checker_detects_a_planted_change(stores):
         await driver.run(forget("fact0"))
         with pytest.raises(AssertionError, match=r"memory: \('fact0', None\)"):
             await checker.step(driver, put("fact1"))
+
+
+async def test_the_checker_detects_results_that_no_serial_order_explains(stores, monkeypatch):
+    class Overwriting(Driver):
+        """Deletes an existing fact, where `remember` should report a conflict."""
+
+        async def run_concurrently(self, operations):
+            results = []
+            for operation in operations:
+                async with turn:
+                    await self.run(forget("fact0"))
+                    results.append(await self.run(operation))
+            return results
+
+    checker, driver, turn = Checker(1), Overwriting(stores), asyncio.Lock()
+    calls = (Call("remember", "fact0", {"text": text_of(it)}) for it in range(4))
+    monkeypatch.setattr(checker.generator, "operation", lambda *_, **__: next(calls))
+    async with driver.memory:
+        with pytest.raises(AssertionError, match="result of Call"):
+            await checker.round(driver)
+
+
+async def test_the_checker_detects_half_of_a_killed_operation(stores, server):
+    checker, driver = Checker(1), Driver(stores)
+    async with driver.memory:
+        await checker.step(driver, put("fact0"))
+        with Worker(server, stores, "after_ask:prepare:vectors") as worker:
+            await checker.run_until_killed(worker, repeat(Together([put("fact1"), put("fact2")])))
+        await driver.run(put("fact1"))
+        with pytest.raises(AssertionError, match=r"memory: \('fact2', None\)"):
+            await checker.recover(driver)

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from suite import seed
+from suite import budgeted, seed
 from unanimity import (
     ConfigError,
     CoordinationService,
@@ -84,7 +84,7 @@ def test_reads_and_searches_agree_with_a_dict(rows: int, tmp_path: Path) -> None
     assert asyncio.run(reader.nearest([0, 0])) == []
     assert list(reader.read_keys("")) == []
     store.write_many(model)
-    for _ in range(80):
+    for _ in budgeted(range(80)):
         key = chance.choice(keys)
         if chance.random() < 0.25:
             model.pop(key, None)
