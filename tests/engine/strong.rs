@@ -334,7 +334,8 @@ fn a_refused_lock_aborts_with_the_owner_calls_no_store_and_leaves_the_id_free() 
 
 #[test]
 fn the_retry_of_a_deadlock_victim_keeps_its_age() {
-    let fixture = Fixture::new();
+    let shared = Arc::new(SharedManager::default());
+    let fixture = Fixture::with_port(&[], shared.inner.clone(), shared.clone());
     let long_ago = Some(Timestamp(0));
     fixture.acquire("client", "right/k", long_ago).answer().unwrap();
     let victim = fixture.submit("c1", "strong", 30.0);
@@ -348,8 +349,11 @@ fn the_retry_of_a_deadlock_victim_keeps_its_age() {
     fixture.release_all("client");
     assert!(fixture.left.calls().is_empty());
 
-    // A client that began after the first attempt of c1 and before the second.
-    let between = fixture.acquire("younger", "right/k", None).answer().unwrap().acquired_at;
+    // A client that began after the first attempt of c1 and before the second, by the engine's
+    // clock. The manager's clock may differ from it by more than the time between the attempts.
+    let first = shared.requests.lock().unwrap()[0].working_since.unwrap();
+    let between = first + Duration::from_micros(1);
+    fixture.acquire("younger", "right/k", Some(between)).answer().unwrap();
     let retried = fixture.submit("c1", "strong", 30.0);
     fixture.wait_for_waiter();
     let refused = fixture.acquire("younger", "left/k", Some(between)).answer();
@@ -448,6 +452,8 @@ fn a_decided_coordination_does_not_wait_for_one_that_waits_for_an_operator() {
 struct SharedManager {
     inner: Arc<LocalLockManager>,
     listeners: Mutex<Vec<Arc<dyn LockListener>>>,
+    /// The engine's requests, in order.
+    requests: Mutex<Vec<LockRequest>>,
 }
 
 impl SharedManager {
@@ -478,6 +484,7 @@ impl LockManager for SharedManager {
         calls: Vec<LockRequest>,
         reply: Reply<Result<Vec<Grant>, LockError>>,
     ) -> WaitId {
+        self.requests.lock().unwrap().extend_from_slice(&calls);
         self.inner.acquire_many(calls, reply)
     }
 
