@@ -52,7 +52,8 @@ def memory(request: pytest.FixtureRequest, tmp_path: Any) -> Iterator[sync.Memor
     if request.param == "postgres":
         postgres = request.getfixturevalue("postgres")
         address = postgres.dsn(postgres.create_database())
-        stores = PostgresStore(address, "rows"), PostgresStore(address, "vectors")
+        # A batch of documents fills the pool, and each connection costs a server process.
+        stores = [PostgresStore(address, it, max_connections=3) for it in ("rows", "vectors")]
     with sync.Memory(*stores, journal="memory:", embed=Model()) as opened:
         yield opened
 
