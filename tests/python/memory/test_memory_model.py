@@ -23,7 +23,6 @@ from servers.client_stores import FalkorServer, pgvector_cluster
 from suite import EXHAUSTIVE, budgeted, rotated, seed, sized
 from unanimity.stores import SqliteStore
 from unanimity.testing import replay
-from unanimity.testing._fork_server import ForkServer
 
 SITUATIONS = {
     *("remember", "put", "revise", "forget", "put_document", "revert", "erase"),
@@ -77,14 +76,6 @@ def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stores]:
 
         kinds = getattr(request, "param", ())
         yield Stores(tmp_path, *map(address, kinds[:3]), has_files="files" in kinds)
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[ForkServer]:
-    with ForkServer(
-        "oracles.memory_model_driver", *sized(gate=[], long=["qdrant_client"])
-    ) as started:
-        yield started
 
 
 @pytest.mark.long
@@ -293,14 +284,12 @@ async def test_a_serial_order_explains_concurrent_operations(stores: Stores) -> 
     [pytest.param((), id="sqlite"), combination("postgres", "postgres", "table", "files")],
     indirect=True,
 )
-async def test_a_survivor_sees_all_or_nothing_of_a_killed_operation(
-    stores: Stores, server: ForkServer
-) -> None:
+async def test_a_survivor_sees_all_or_nothing_of_a_killed_operation(stores: Stores) -> None:
     checker, survivor = Checker(seed()), Driver(stores)
     async with survivor.memory:
         await checker.step(survivor, workflow.FILL)
         for point in sized(gate=POINTS[:1], long=POINTS):
-            with Worker(server, stores, f"{point}#{checker.generator.random.randint(1, 4)}") as it:
+            with Worker(stores, f"{point}#{checker.generator.random.randint(1, 4)}") as it:
                 await checker.run_until_killed(it)
             before, seen = checker.model.shown(), await survivor.facts()
             await checker.recover(survivor)
@@ -311,11 +300,9 @@ async def test_a_survivor_sees_all_or_nothing_of_a_killed_operation(
 @pytest.mark.parametrize(
     "stores", [("postgres", "sqlite", "table")], ids=["postgres"], indirect=True
 )
-async def test_a_serial_order_explains_the_operations_of_several_processes(
-    stores: Stores, server: ForkServer
-) -> None:
+async def test_a_serial_order_explains_the_operations_of_several_processes(stores: Stores) -> None:
     checker = Checker(seed())
-    with Worker(server, stores) as first, Worker(server, stores) as second:
+    with Worker(stores) as first, Worker(stores) as second:
         for _ in budgeted(range(30)):
             await checker.step(first)
             await checker.round(second, first)
@@ -325,14 +312,14 @@ async def test_a_serial_order_explains_the_operations_of_several_processes(
 @pytest.mark.sampled(every=len(POINTS))
 @pytest.mark.parametrize("point", POINTS)
 async def test_an_approval_that_is_killed_and_repeated_applies_once(
-    stores: Stores, server: ForkServer, point: str
+    stores: Stores, point: str
 ) -> None:
     checker, driver = Checker(seed()), Driver(stores)
     async with driver.memory:
         await checker.step(driver, workflow.FILL)
         await checker.step(driver, Propose(workflow.MERGE))
     approve = Review("approve", checker.model.drafts[0].id)
-    with Worker(server, stores, point) as worker:
+    with Worker(stores, point) as worker:
         await checker.run_until_killed(worker, repeat(approve))
     driver = Driver(stores)
     async with driver.memory:
@@ -343,13 +330,13 @@ async def test_an_approval_that_is_killed_and_repeated_applies_once(
 @pytest.mark.filterwarnings("ignore:XDG_RUNTIME_DIR is not set")
 @pytest.mark.parametrize("stores", rotated(COMBINATIONS, every=4), indirect=True)
 async def test_every_combination_of_stores_agrees_with_the_model(
-    stores: Stores, server: ForkServer, request: pytest.FixtureRequest
+    stores: Stores, request: pytest.FixtureRequest
 ) -> None:
     checker = Checker(f"{seed()}/{request.node.name}")
     random = checker.generator.random
     # Only one process at a time can open an embedded store, so this one opens the memory last.
     points = POINTS if stores.graph == "table" else POINTS + GRAPH_POINTS * 2
-    with Worker(server, stores, f"{random.choice(points)}#{random.randint(8, 16)}") as worker:
+    with Worker(stores, f"{random.choice(points)}#{random.randint(8, 16)}") as worker:
         await checker.run_until_killed(worker)
     driver = Driver(stores)
     async with driver.memory:
@@ -400,11 +387,11 @@ async def test_the_checker_detects_results_that_no_serial_order_explains(stores,
             await checker.round(driver)
 
 
-async def test_the_checker_detects_half_of_a_killed_operation(stores, server):
+async def test_the_checker_detects_half_of_a_killed_operation(stores):
     checker, driver = Checker(1), Driver(stores)
     async with driver.memory:
         await checker.step(driver, put("fact0"))
-        with Worker(server, stores, "after_ask:prepare:vectors") as worker:
+        with Worker(stores, "after_ask:prepare:vectors") as worker:
             await checker.run_until_killed(worker, repeat(Together([put("fact1"), put("fact2")])))
         await driver.run(put("fact1"))
         with pytest.raises(AssertionError, match=r"memory: \('fact2', None\)"):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 from functools import partial
 from multiprocessing.connection import Connection, Pipe
 from typing import Any
 
+import forked
 from oracles.memory_model_driver import Driver, Stores
-from unanimity.testing._fork_server import ForkServer
 
 SECONDS = 120
 
@@ -22,12 +23,12 @@ class Killed(Exception):
 class Worker:
     """Has the methods of `Driver`."""
 
-    def __init__(self, server: ForkServer, stores: Stores, point: str = "") -> None:
+    def __init__(self, stores: Stores, point: str = "") -> None:
         environment = {**os.environ, **({"UNANIMITY_CRASH_AT": point} if point else {})}
         self._pipe, other = Pipe()
         with other:
-            arguments = ["-m", __name__]
-            self._process = server.start(arguments, stdin=other.fileno(), environment=environment)
+            command = [sys.executable, "-m", __name__]
+            self._process = forked.Popen(command, stdin=other.fileno(), env=environment)
         self._pipe.send(stores)
 
     def __enter__(self) -> Worker:
