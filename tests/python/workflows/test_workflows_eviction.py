@@ -109,6 +109,15 @@ FUNCTIONS = {
 }
 
 
+@pytest.fixture
+def young_objects() -> Iterator[None]:
+    """Keep new objects in generation 0, which is far cheaper to collect than the suite's heap."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("young_objects")
 @pytest.mark.parametrize("name", FUNCTIONS)
 @pytest.mark.sampled(every=2)
 def test_cleanup_steps_run_once_and_not_on_eviction(name: str, tmp_path: Path) -> None:
@@ -118,12 +127,13 @@ def test_cleanup_steps_run_once_and_not_on_eviction(name: str, tmp_path: Path) -
         async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[booking]) as here:
             started = await here.start_workflow(booking)
             await until(lambda: not here._coordinator.active())
-            gc.collect()
+            gc.collect(0)
             await started.status()
             assert done == []
             await started.send("end")
             await started.result()
-        gc.collect()
+        # The survivors of the first collection have moved up.
+        gc.collect(1)
 
     asyncio.run(asyncio.wait_for(main(), 60))
     assert done == ["inner", "outer"]
