@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import atexit
+import os
 import re
-from functools import cache
+import sys
 
 import pytest
+from _pytest.config import default_plugins
 
+import forked
 import suite
 from server_matrix import ENTRIES
 from suite import ROOT
-from unanimity.testing._fork_server import ForkServer
 
 HANGS = """
 import contextlib, signal
@@ -22,18 +23,28 @@ def test_hangs():
             signal.pause()
 """
 KNOWN = "strict=True, reason='loses a row'"
+PLUGINS = ("pytest_timeout", "suite_rules", "forked_workers")
+PRELOADED = (*PLUGINS, *(f"_pytest.{it}" for it in default_plugins), "pdb", "unittest")
+# For each plugin, `-p` and `pytest_plugins` search the entry points of all installed packages.
+CONFTEST = f"""
+def pytest_addoption(pluginmanager):
+    for name in {PLUGINS}:
+        pluginmanager.import_plugin(name)
+"""
 
 
 def run_pytest(folder, source, *options):
     (folder / "test_it.py").write_text(f"import pytest\n{source}")
-    plugins = ["--disable-plugin-autoload", "--assert=plain", "-p", "timeout", "-p", "suite_rules"]
-    return pytest_server().run(["-m", "pytest", *plugins, *options], folder=folder, timeout=120)
-
-
-@cache
-def pytest_server():
-    atexit.register((server := ForkServer("pytest")).close)
-    return server
+    (folder / "conftest.py").write_text(CONFTEST)
+    return forked.run(
+        [sys.executable, "-m", "pytest", "--assert=plain", *options],
+        preload=PRELOADED,
+        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
 
 
 def test_a_test_that_suppresses_its_timeout_fails(tmp_path):
@@ -128,7 +139,7 @@ def test_only_one_process_creates_a_fixture_of_a_module(tmp_path):
 )
 def test_forked_workers_report_every_result(tmp_path, body, code, output):
     (tmp_path / "test_last.py").write_text(f"def test_it(): {body}")
-    done = run_pytest(tmp_path, SHARED_FIXTURE, "-p", "forked_workers", "--jobs=2", "-Werror")
+    done = run_pytest(tmp_path, SHARED_FIXTURE, "--jobs=2", "-Werror")
     assert done.returncode == code, done
     assert re.search(output, done.stdout + done.stderr, re.DOTALL), done
 
@@ -149,7 +160,7 @@ def test_second():
 
 @pytest.mark.parametrize("error", ["KeyboardInterrupt", "AssertionError"])
 def test_a_forked_worker_that_stops_early_tears_down_its_fixtures(tmp_path, error):
-    done = run_pytest(tmp_path, STOPS_EARLY.format(error), "-p", "forked_workers", "--jobs=2", "-x")
+    done = run_pytest(tmp_path, STOPS_EARLY.format(error), "--jobs=2", "-x")
     assert done.returncode == 1, done
     assert (tmp_path / "stopped").exists() and not (tmp_path / "continued").exists()
 
