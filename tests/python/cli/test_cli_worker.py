@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from operating.cli_process import run
+from operating.cli_journals import run
 from operating.deployment import Site, request
 from servers.server_places import free_port
 from unanimity import sync
@@ -173,8 +173,10 @@ def test_check_workflows_checks_schedules_and_queued_runs(site, web, tmp_path: P
     web.schedule(tidy, id="narrow", cron="@daily")
     web.start_workflow(tidy, datetime.now(), id="queued")
     web.start_workflow(INGEST, "gate")
-    assert site.run(tmp_path, "-m", "unanimity", "check-workflows", "worker:service", "--json") == 1
-    found = json.loads(site.output.read_text())
+    journal = str(tmp_path / "journal.db")
+    done = run("check-workflows", "worker:service", "--json", cwd=tmp_path, JOURNAL=journal)
+    assert (done.returncode, done.stderr) == (1, "")
+    found = json.loads(done.stdout)
     assert (found["checked"], list(found["misfits"])) == (2, ["queued"])
     assert sorted(found["schedule_misfits"]) == ["narrow", "renamed"]
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import shutil
-import subprocess
 import sys
 from functools import partial
 
@@ -10,6 +9,7 @@ import psycopg
 import pymysql
 import pytest
 
+import forked
 from servers.outbox_databases import make_database
 from servers.pgbouncer_server import PgBouncer, find_pgbouncer
 from unanimity import (
@@ -183,7 +183,7 @@ asyncio.run(main())
 def test_after_a_clock_was_ahead_a_rate_limit_continues_and_a_schedule_is_reported(tmp_path):
     for clock in (["faketime", "--exclude-monotonic", "-f", "+8h"], []):
         command = [*clock, sys.executable, "-c", CLOCK_PROGRAM]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        done = forked.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
     assert done.stdout.count("s ahead") == done.stderr.count("s ahead") == 1
     assert "coordination_stalled_waits 1" in done.stdout

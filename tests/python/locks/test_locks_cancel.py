@@ -13,6 +13,7 @@ import pytest
 
 import suite
 from boundary.programs import run as run_program
+from boundary.programs import run_forked
 from servers.lock_backends import KINDS, Manager, fresh, make_manager, until
 from unanimity import LocalLockManager, LockType, ServiceElsewhere
 
@@ -259,7 +260,7 @@ def test_a_manager_of_one_thread_is_refused_in_another() -> None:
 
 
 def test_a_forked_child_is_told_and_makes_a_manager_of_its_own(tmp_path: Path) -> None:
-    code, output, complaints = run_program(
+    code, output, complaints = run_forked(
         """
         from unanimity import LocalLockManager, LockType
 

@@ -97,7 +97,7 @@ def test_a_child_that_ends_in_order_closes_nothing_of_its_parents(tmp_path: Path
 
 
 def test_a_child_that_drops_its_parents_event_bus_leaves_it_open(tmp_path: Path) -> None:
-    code, output, complaints = run(
+    code, output, complaints = run_forked(
         """
         from unanimity import JournalEventBus
 
@@ -120,7 +120,7 @@ def test_a_child_that_drops_its_parents_event_bus_leaves_it_open(tmp_path: Path)
 
 
 def test_a_child_has_no_file_open_on_which_its_parent_can_have_a_lock(tmp_path: Path) -> None:
-    code, output, complaints = run(
+    code, output, complaints = run_forked(
         """
         def of_the_folder():
             folder = os.getcwd()

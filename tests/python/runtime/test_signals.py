@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from boundary.programs import DEVELOPMENT, line_of, run, run_forked, start
+from boundary.programs import DEVELOPMENT, line_of, run, run_forked, start, start_forked
 from suite import sized
 
 PATIENCE = 60.0
@@ -142,7 +142,7 @@ def test_a_sigterm_without_a_handler_kills_and_recovery_finishes(tmp_path: Path)
         await asyncio.gather(*tasks)
     asyncio.run(main())
     """
-    with start(source, tmp_path) as process:
+    with start_forked(source, tmp_path) as process:
         line_of(process, "pending")
         process.send_signal(signal.SIGTERM)
         _, complaints = process.communicate(timeout=PATIENCE)
@@ -183,7 +183,7 @@ def test_the_first_sigterm_closes_by_the_programs_handler_and_the_second_kills(
     assert (process.returncode, complaints) == (0, "")
     assert output.split() == ["ending", "committed", "committed"]
 
-    with start(source, tmp_path / "second") as process:
+    with start_forked(source, tmp_path / "second") as process:
         line_of(process, "pending")
         process.send_signal(signal.SIGTERM)
         line_of(process, "ending")

@@ -71,7 +71,7 @@ def test_a_panic_is_an_internal_error_now_and_later_and_recovery_finishes(tmp_pa
     )
     assert any("has stopped making decisions" in line for line in told), output
 
-    code, output, complaints = run(
+    code, output, complaints = run_forked(
         """
         async def main():
             stores = {"left": Ledger("left"), "right": Ledger("right")}

@@ -1,6 +1,7 @@
 """Prepares a server of `forked`: imports what each of its processes would import again."""
 
 import gc
+import inspect
 from importlib import import_module
 from pathlib import Path
 
@@ -21,6 +22,8 @@ for name in (
 ):
     import_module(name)
 import_module("unanimity.cli")._parser()
+# Reading the source of a workflow compiles the large pattern of the tokenizer.
+inspect.getblock(["pass\n"])
 # Most objects of a short program come from its imports, and are not garbage.
 gc.set_threshold(50_000)
 gc.enable()
