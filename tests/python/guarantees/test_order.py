@@ -5,7 +5,7 @@ import json
 import random
 import socket
 import sys
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 
 import pytest
 
@@ -71,6 +71,8 @@ async def test_three_processes_end_with_the_last_committed_values(request, tmp_p
     chance, processes, committed = random.Random(seed()), {}, {}
     database = make_database(kind[7:], request, tmp_path) if "outbox" in kind else None
     outbox = database and [database.kind.__name__, database.place]
+    if database:
+        request.addfinalizer((connection := database.connect()).close)
     (tmp_path / "applied").touch()
 
     async def start(name):
@@ -85,6 +87,11 @@ async def test_three_processes_end_with_the_last_committed_values(request, tmp_p
         _, reader, writer = processes[name]
         writer.write(json.dumps(changes).encode() + b"\n")
         assert await asyncio.wait_for(reader.readline(), PATIENCE)
+
+    def commit_to_outbox(changes):
+        with closing(connection.cursor()) as cursor:
+            cursor.execute(insert(changes))
+        connection.commit()
 
     async def stop(name, is_killed=True):
         child, _, writer = processes.pop(name)
@@ -117,7 +124,7 @@ async def test_three_processes_end_with_the_last_committed_values(request, tmp_p
                 outage.unlink() if outage.exists() else outage.touch()
             changes = [put(key, value) for key in chance.sample("abcdef", chance.randint(1, 2))]
             if database:
-                await asyncio.to_thread(database.run, insert(changes))
+                commit_to_outbox(changes)
             else:
                 await send(name, changes)
             for change in changes:

@@ -35,7 +35,7 @@ from waiting import until
 HOUR = 3_600
 charges: list[str] = []
 ALERTS = {
-    "evaluation_interval_seconds": 0.1,
+    "evaluation_interval_seconds": 0.5,
     "parked_age_threshold_seconds": 0.01,
     "backlog_age_threshold_seconds": 0.01,
 }

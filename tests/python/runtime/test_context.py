@@ -306,7 +306,13 @@ def test_what_a_store_raises_is_the_cause_with_its_traceback(make_service: Make)
 def test_whatever_a_store_raises_the_next_calls_are_served(
     error: BaseException, make_service: Make
 ) -> None:
-    left = Ledger("left")
+    class Raising(Ledger):
+        async def prepare_transaction(self, request: Any) -> Any:
+            # Otherwise each call extends the traceback, which the service formats every time.
+            error.__traceback__ = None
+            return await super().prepare_transaction(request)
+
+    left = Raising("left")
     left.answer = error
 
     async def scenario() -> None:
