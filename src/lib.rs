@@ -17,7 +17,7 @@
 //! [`model`] and [`protocol`] are the crate `unanimity-core`, which has no I/O.
 //!
 //! The Python bindings (`python/bindings`, layer 4) and the public package (`python/unanimity`,
-//! layer 5) are built on top. `tests/engine/tidy.rs` defines and enforces the layers.
+//! layer 5) are built on top. `unanimity-core/tests/rules/tidy.rs` enforces the layers.
 
 /// Lets files that are shared between unit and integration tests refer to this crate by name.
 #[cfg(test)]

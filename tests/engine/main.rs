@@ -55,4 +55,3 @@ mod redis_restart;
 mod secured;
 mod strong;
 mod support;
-mod tidy;

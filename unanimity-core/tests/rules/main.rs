@@ -1,4 +1,5 @@
-//! Tests of the rules through their public interface. They need no driver and no server.
+//! Tests of the rules through their public interface, and of the project's house rules. They need
+//! no driver and no server.
 
 #![allow(missing_docs)]
 
@@ -13,3 +14,4 @@ mod scenarios;
 #[allow(dead_code, reason = "shared with the engine's tests")]
 #[path = "../../../tests/engine/support/seed.rs"]
 mod seed;
+mod tidy;

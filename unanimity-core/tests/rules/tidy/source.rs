@@ -88,7 +88,7 @@ impl Source {
 
 /// The root of the project.
 pub(super) fn root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in a workspace").to_owned()
 }
 
 fn relative(root: &Path, path: &Path) -> String {
