@@ -18,7 +18,7 @@ use unanimity::model::request::RequestParts;
 use unanimity::model::value::{Text, Value};
 use unanimity::participants::{FileStore, MySqlStore, Participant};
 
-use crate::mysql::{execute, list, runtime};
+use crate::mysql::{execute, runtime};
 use crate::support::fenced::PATIENCE;
 use crate::support::mariadb::MariaDbServer;
 
@@ -138,7 +138,7 @@ fn two_databases_and_a_folder_agree_after_their_server_was_killed_under_load() {
     assert!(committed.len() > COORDINATIONS / 4, "only {} were committed", committed.len());
     let until = Instant::now() + PATIENCE;
     while databases.iter().any(|database| rows(&server, database) != committed)
-        || stores.iter().any(|store| !list(store).is_empty())
+        || !server.run("mysql", "XA RECOVER").is_empty()
         || files_in(&folder.path().join("files")) != committed
     {
         assert!(Instant::now() < until, "the stores do not say what the callers were told");
