@@ -239,7 +239,7 @@ fn kept(location: &StoreLocation) -> u64 {
             .into(),
         Kind::Postgres => {
             let database = location.address.rsplit('/').next().unwrap();
-            let rows = PostgresCluster::shared().run(database, text);
+            let rows = PostgresCluster::shared().query(database, text);
             rows[0][0].as_ref().unwrap().parse().unwrap()
         }
         Kind::MySql => {

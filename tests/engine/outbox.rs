@@ -116,11 +116,11 @@ impl Database for InPostgres<'_> {
     }
 
     fn run(&self, text: &str) {
-        self.cluster.run(&self.name, text);
+        self.cluster.query(&self.name, text);
     }
 
     fn read(&self, query: &str) -> Vec<Vec<Option<String>>> {
-        self.cluster.run(&self.name, query)
+        self.cluster.query(&self.name, query)
     }
 }
 
@@ -384,7 +384,7 @@ fn a_postgres_server_that_dies_loses_nothing_and_what_was_not_deleted_comes_agai
         InPostgres { cluster: &cluster, name: name.clone() }.serve(accepting());
     for round in 0..3 {
         for number in 0..20 {
-            cluster.run(&name, &insert(&format!("r{round}-{number}")));
+            cluster.query(&name, &insert(&format!("r{round}-{number}")));
         }
         cluster.crash();
         cluster.resume();

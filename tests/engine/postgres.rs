@@ -59,11 +59,11 @@ impl<'c> Bank<'c> {
 
     pub(super) fn balance(&self, id: i64) -> String {
         let text = format!("SELECT balance FROM account WHERE id = {id}");
-        self.cluster.run(&self.database, &text)[0][0].clone().unwrap()
+        self.cluster.query(&self.database, &text)[0][0].clone().unwrap()
     }
 
     pub(super) fn count(&self, from: &str) -> u32 {
-        let rows = self.cluster.run(&self.database, &format!("SELECT count(*) FROM {from}"));
+        let rows = self.cluster.query(&self.database, &format!("SELECT count(*) FROM {from}"));
         rows[0][0].as_ref().unwrap().parse().unwrap()
     }
 

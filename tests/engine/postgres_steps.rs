@@ -56,7 +56,7 @@ impl<'c> Bank<'c> {
     }
 
     fn number(&self, query: &str) -> i64 {
-        let rows = self.cluster.run(&self.database, query);
+        let rows = self.cluster.query(&self.database, query);
         rows[0][0].as_ref().unwrap().parse().unwrap()
     }
 

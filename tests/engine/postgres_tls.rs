@@ -107,12 +107,12 @@ impl TlsServer {
             "ssl_key_file = 'tls.key'",
             "ssl_ca_file = 'clients.crt'",
         ] {
-            self.cluster.run("postgres", &format!("ALTER SYSTEM SET {setting}"));
+            self.cluster.query("postgres", &format!("ALTER SYSTEM SET {setting}"));
         }
         // Once a new session shows this setting, the files have been reloaded too.
         let round = format!("round {}", ROUND.fetch_add(1, Ordering::Relaxed));
-        self.cluster.run("postgres", &format!("ALTER SYSTEM SET log_line_prefix = '{round}'"));
-        self.cluster.run("postgres", "SELECT pg_reload_conf()");
+        self.cluster.query("postgres", &format!("ALTER SYSTEM SET log_line_prefix = '{round}'"));
+        self.cluster.query("postgres", "SELECT pg_reload_conf()");
         while self.cluster.run("postgres", "SHOW log_line_prefix")[0][0].as_deref() != Some(&*round)
         {
             std::thread::yield_now();

@@ -74,7 +74,7 @@ impl BusStorage {
             }
             Self::Postgres(dsn) => {
                 let database = dsn.rsplit_once('/').unwrap().1;
-                let rows = PostgresCluster::shared().run(database, &text);
+                let rows = PostgresCluster::shared().query(database, &text);
                 rows[0][0].as_ref().unwrap().parse().unwrap()
             }
         }

@@ -155,11 +155,11 @@ fn a_session_that_others_ended_begins_anew() {
     let ((handler, deliveries), (own, own_deliveries)) = (listener(), listener());
     process.subscribe(subscription(Some("g"), handler));
     process.subscribe(subscription(None, own));
-    let before = cluster.run(&database, "SELECT max(session_id) FROM bus_sessions");
-    cluster.run(&database, "SELECT unanimity_bus_end(session_id, true) FROM bus_sessions");
+    let before = cluster.query(&database, "SELECT max(session_id) FROM bus_sessions");
+    cluster.query(&database, "SELECT unanimity_bus_end(session_id, true) FROM bus_sessions");
     eventually("a new session", || {
-        let now = cluster.run(&database, "SELECT max(session_id) FROM bus_sessions");
-        let groups = cluster.run(&database, "SELECT FROM bus_groups WHERE owner IS NOT NULL");
+        let now = cluster.query(&database, "SELECT max(session_id) FROM bus_sessions");
+        let groups = cluster.query(&database, "SELECT FROM bus_groups WHERE owner IS NOT NULL");
         (now[0][0].is_some() && now != before && groups.len() == 1).then_some(())
     });
     process.publish(event("s", 0)).unwrap();
@@ -252,7 +252,7 @@ fn the_cost_of_an_event_does_not_grow_with_those_that_are_kept() {
          FROM pg_stat_user_indexes WHERE relname = 'bus_lines' AND idx_scan > 0";
     // The server updates its statistics with a delay.
     let found = eventually("the lines were looked up", || {
-        let found = PostgresCluster::shared().run(&database, reads);
+        let found = PostgresCluster::shared().query(&database, reads);
         let number = |row: &Vec<Option<String>>, at: usize| {
             row[at].as_ref().unwrap().parse::<u64>().unwrap()
         };

@@ -263,7 +263,7 @@ fn events_whose_answer_is_lost_are_neither_refused_nor_appended_twice() {
         let waiting = "SELECT 1 FROM pg_stat_activity \
                        WHERE datname = current_database() AND wait_event_type = 'Lock'";
         let deadline = std::time::Instant::now() + PATIENCE;
-        while cluster.run(&database, waiting).is_empty() {
+        while cluster.query(&database, waiting).is_empty() {
             assert!(std::time::Instant::now() < deadline, "the server never got it");
         }
         proxy.close();

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use unanimity::journal::{PostgresJournal, PostgresJournalOptions};
@@ -30,7 +30,7 @@ fn adopt_some(client: &Client) -> Vec<OpenCoordination> {
             return adopted;
         }
         assert!(Instant::now() < until, "nothing was adopted");
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(10));
     }
 }
 

@@ -83,7 +83,7 @@ impl TestDatabase {
 }
 
 fn count(cluster: &PostgresCluster, database: &str, from: &str) -> u32 {
-    let rows = cluster.run(database, &format!("SELECT count(*) FROM {from}"));
+    let rows = cluster.query(database, &format!("SELECT count(*) FROM {from}"));
     rows[0][0].as_ref().unwrap().parse().unwrap()
 }
 

@@ -10,6 +10,7 @@ use unanimity::locks::LockMode::Exclusive;
 use unanimity::locks::postgres::PostgresLockOptions;
 
 use super::{PATIENCE, Process, TestDatabase, request};
+use crate::support::postgres::OBSERVER;
 use crate::support::proxy::Proxy;
 
 impl Process {
@@ -32,8 +33,11 @@ struct Stopped(Vec<String>);
 
 impl Stopped {
     fn of(database: &TestDatabase) -> Self {
-        let pids = format!("pid FROM pg_stat_activity WHERE datname = '{}'", database.database);
-        let rows = database.cluster.run("postgres", &format!("SELECT {pids}"));
+        let pids = format!(
+            "pid FROM pg_stat_activity WHERE datname = '{}' AND application_name <> '{OBSERVER}'",
+            database.database
+        );
+        let rows = database.cluster.query("postgres", &format!("SELECT {pids}"));
         let stopped = Self(rows.into_iter().filter_map(|mut row| row.remove(0)).collect());
         stopped.tell("-STOP");
         stopped

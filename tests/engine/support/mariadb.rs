@@ -33,6 +33,13 @@ kill -KILL $pid; wait $pid; rm -rf "$folder"
 /// Creates a user with all privileges from any host.
 const USER: &str = "CREATE USER IF NOT EXISTS 'app'@'%' IDENTIFIED BY 'secret';\n\
                     GRANT ALL ON *.* TO 'app'@'%' WITH GRANT OPTION;\n";
+/// Much of a server's start is the initialization of these buffers.
+const SMALL: &[&str] = &[
+    "--innodb-buffer-pool-size=32M",
+    "--innodb-log-buffer-size=2M",
+    "--aria-pagecache-buffer-size=4M",
+    "--key-buffer-size=1M",
+];
 
 /// A server.
 pub(crate) struct MariaDbServer {
@@ -116,7 +123,7 @@ impl MariaDbServer {
         let mut server = as_server("mariadbd");
         let path = |name: &str| self.folder.join(name).display().to_string();
         server.args(["--no-defaults", "--bind-address=127.0.0.1", "--skip-name-resolve"]);
-        server.args(["--innodb-buffer-pool-size=32M", "--max-connections=300"]);
+        server.args(SMALL).arg("--max-connections=300");
         server.arg(format!("--datadir={}", path("data")));
         server.arg(format!("--socket={}", path("socket")));
         server.arg(format!("--tmpdir={}", path("tmp")));
@@ -217,6 +224,7 @@ fn install(folder: &Path) {
         .arg(temporary)
         .args(["--no-defaults", "--auth-root-authentication-method=normal", "--skip-test-db"])
         .args(["--skip-name-resolve", "--skip-log-bin"])
+        .args(SMALL)
         .arg(format!("--datadir={}", folder.join("data").display()))
         .current_dir("/")
         .output()

@@ -5,20 +5,23 @@
 //! stops the server and removes the folder. A server of the pool stops when nextest exits instead.
 //! Invariant: one shared server per test process, and a fresh database for each test.
 
+use std::collections::HashMap;
 use std::io::Write;
-
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use tokio::runtime::Builder;
-use tokio_postgres::{NoTls, SimpleQueryMessage};
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinHandle;
+use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 use super::pool::Lease;
 use super::{empty_data, port};
 
+/// The `application_name` of the sessions that `query` keeps.
+pub(crate) const OBSERVER: &str = "observer";
 const PREPARED_MAX: u32 = 64;
 const SETTINGS: &[&str] =
     &["fsync=on", "listen_addresses=127.0.0.1", "shared_buffers=32MB", "max_connections=300"];
@@ -41,6 +44,8 @@ pub(crate) struct PostgresCluster {
     prepared_max: u32,
     watch: Option<Child>,
     lease: Option<Lease>,
+    /// The sessions of `query`, by database.
+    sessions: Mutex<HashMap<String, Session>>,
 }
 
 impl PostgresCluster {
@@ -52,6 +57,8 @@ impl PostgresCluster {
             let Some(lease) = Lease::take("pg") else { return Self::start(PREPARED_MAX) };
             let Some(port) = lease.port else {
                 let mut cluster = Self::start(PREPARED_MAX);
+                // This removes a quarter of the files that each new database copies.
+                cluster.run("template1", "VACUUM FULL");
                 // Writes the template's catalog cache, which its copies then need not build.
                 cluster.run("template1", "SELECT");
                 lease.keep(cluster.port, cluster.watch.take().expect("the server runs"));
@@ -59,7 +66,14 @@ impl PostgresCluster {
                 return cluster;
             };
             let (folder, lease) = (PathBuf::new(), Some(lease));
-            let cluster = Self { folder, port, prepared_max: PREPARED_MAX, watch: None, lease };
+            let cluster = Self {
+                folder,
+                port,
+                prepared_max: PREPARED_MAX,
+                watch: None,
+                lease,
+                sessions: Mutex::default(),
+            };
             cluster.clear();
             cluster
         })
@@ -71,18 +85,13 @@ impl PostgresCluster {
                         WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
         let databases = "SELECT datname, datname IN (SELECT database FROM pg_prepared_xacts) \
                          FROM pg_database WHERE NOT datistemplate";
-        // A connection costs more than both queries. Only the rows of `databases` have two columns.
-        let databases = loop {
-            let rows = self.run("postgres", &format!("{sessions}; {databases}"));
-            if rows.iter().all(|row| row.len() == 2) {
-                break rows;
-            }
+        while !self.query("postgres", sessions).is_empty() {
             std::thread::sleep(Duration::from_millis(10));
-        };
+        }
         // A gid may have any encoding, so it is only read in its own database.
         let rollbacks = "SELECT format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts \
                          WHERE database = current_database()";
-        for row in databases {
+        for row in self.query("postgres", databases) {
             let [Some(database), Some(has_prepared)] = &row[..] else { panic!("{row:?}") };
             if has_prepared == "t" {
                 for rollback in self.run(database, rollbacks).iter().flatten().flatten() {
@@ -90,7 +99,7 @@ impl PostgresCluster {
                 }
             }
             if database != "postgres" {
-                self.run("postgres", &format!("DROP DATABASE \"{database}\" WITH (FORCE)"));
+                self.query("postgres", &format!("DROP DATABASE \"{database}\" WITH (FORCE)"));
             }
         }
     }
@@ -114,7 +123,14 @@ impl PostgresCluster {
             assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         });
         let port = port::reserve();
-        let mut cluster = Self { folder, port, prepared_max, watch: None, lease: None };
+        let mut cluster = Self {
+            folder,
+            port,
+            prepared_max,
+            watch: None,
+            lease: None,
+            sessions: Mutex::default(),
+        };
         cluster.resume();
         cluster
     }
@@ -187,27 +203,68 @@ impl PostgresCluster {
         let has_option = binary("postgres").ancestors().nth(2).is_some_and(|it| version(it) >= 15);
         let is_in_memory = std::env::temp_dir().starts_with("/dev/shm");
         let strategy = if has_option && is_in_memory { "STRATEGY file_copy" } else { "" };
-        self.run("postgres", &format!("CREATE DATABASE {name} {strategy}"));
+        self.query("postgres", &format!("CREATE DATABASE {name} {strategy}"));
         name
     }
 
     /// Runs statements in a database, and returns all rows as text.
     pub(crate) fn run(&self, database: &str, text: &str) -> Vec<Vec<Option<String>>> {
-        let dsn = self.dsn(database);
-        let text = text.to_owned();
-        // Use a separate thread, because the test may already be inside a runtime.
-        let work = std::thread::spawn(move || {
-            Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-                let (client, connection) = tokio_postgres::connect(&dsn, NoTls).await.unwrap();
-                let carried = tokio::spawn(connection);
-                let answers = client.simple_query(&text).await.unwrap();
-                drop(client);
-                carried.await.unwrap().unwrap();
-                answers.iter().filter_map(row).collect()
-            })
-        });
-        work.join().unwrap()
+        outside_runtimes(|| {
+            let session = Session::open(&self.dsn(database));
+            let rows = session.run(text);
+            session.close();
+            rows
+        })
     }
+
+    /// Like `run`, but keeps the session, because each costs the server a new process. For
+    /// statements that neither block nor change the session.
+    pub(crate) fn query(&self, database: &str, text: &str) -> Vec<Vec<Option<String>>> {
+        outside_runtimes(|| {
+            let kept = self.sessions.lock().unwrap().remove(database).filter(Session::is_alive);
+            let dsn = format!("{}?application_name={OBSERVER}", self.dsn(database));
+            let session = kept.unwrap_or_else(|| Session::open(&dsn));
+            let rows = session.run(text);
+            self.sessions.lock().unwrap().insert(database.to_owned(), session);
+            rows
+        })
+    }
+}
+
+/// A blocking connection.
+struct Session {
+    runtime: Runtime,
+    client: Client,
+    driver: JoinHandle<Result<(), tokio_postgres::Error>>,
+}
+
+impl Session {
+    fn open(dsn: &str) -> Self {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let (client, connection) = runtime.block_on(tokio_postgres::connect(dsn, NoTls)).unwrap();
+        let driver = runtime.spawn(connection);
+        Self { runtime, client, driver }
+    }
+
+    fn run(&self, text: &str) -> Vec<Vec<Option<String>>> {
+        let messages = self.runtime.block_on(self.client.simple_query(text)).unwrap();
+        messages.iter().filter_map(row).collect()
+    }
+
+    /// Tests terminate sessions and restart servers.
+    fn is_alive(&self) -> bool {
+        self.runtime.block_on(self.client.simple_query("")).is_ok()
+    }
+
+    fn close(self) {
+        drop(self.client);
+        self.runtime.block_on(self.driver).unwrap().unwrap();
+    }
+}
+
+/// Uses a separate thread, because the test may already be inside a runtime.
+fn outside_runtimes<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| scope.spawn(work).join().unwrap())
 }
 
 impl Drop for PostgresCluster {
