@@ -1,9 +1,8 @@
 """A real MariaDB server for tests, with helpers to query it.
 
-`watched_server` supervises it, and statements go through the `mariadb` program. The server cannot
-run as root, so root starts it as an unprivileged user. Invariant: all its data is in its own
-folder, and every commit is durable unless a test's settings say otherwise. If
-`UNANIMITY_TEST_MYSQL` names a `mysqld` program, MySQL is used instead.
+`watched_server` supervises it. The server cannot run as root, so root starts it as an unprivileged
+user. Invariant: all its data is in its own folder, and every commit is durable unless a test's
+settings say otherwise. If `UNANIMITY_TEST_MYSQL` names a `mysqld` program, MySQL is used instead.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from servers.watched_server import WatchedServer
 
 _DURABLE = ("--innodb-flush-log-at-trx-commit=1", "--sync-binlog=1")
 _SMALL = ("--innodb-buffer-pool-size=32M", "--innodb-log-file-size=32M", "--performance-schema=off")
+_SMALL_MARIADB = (*_SMALL, "--aria-pagecache-buffer-size=4M", "--key-buffer-size=1M")
 _MYSQL = os.environ.get("UNANIMITY_TEST_MYSQL")
 _SMALL_MYSQL = (_SMALL[0], "--innodb-redo-log-capacity=16M", _SMALL[2], "--mysqlx=off")
 
@@ -78,12 +78,30 @@ class MariaDbServer(WatchedServer):
 
     def query(self, database: str, text: str) -> list[list[str]]:
         """Run statements, and return all rows with their columns as strings."""
-        address = ["--host=127.0.0.1", f"--port={self.port}", "--user=root", "--protocol=tcp"]
-        options = ["--no-defaults", "--batch", "--skip-column-names", f"--execute={text}"]
-        program = find_mariadb("mariadb")
-        assert program is not None, "the program mariadb is not installed"
-        out = self._run(program, options[0], *address, *options[1:], database or "mysql")
-        return [line.split("\t") for line in out.splitlines()]
+        # Tests without a server also run where the driver is not installed.
+        import pymysql
+        from pymysql.constants.CLIENT import MULTI_STATEMENTS
+
+        try:
+            with pymysql.connect(
+                host="127.0.0.1",
+                port=self.port,
+                user="root",
+                database=database or "mysql",
+                autocommit=None,
+                client_flag=MULTI_STATEMENTS,
+                conv={},
+                use_unicode=False,
+                ssl_disabled=True,
+            ) as connection:
+                cursor = connection.cursor()
+                cursor.execute(text)
+                rows = list(cursor.fetchall())
+                while cursor.nextset():
+                    rows += cursor.fetchall()
+        except pymysql.Error as error:
+            raise RuntimeError(f"the query failed:\n{error}") from None
+        return [["NULL" if it is None else it.decode() for it in row] for row in rows]
 
     def prepared(self) -> list[str]:
         """Return the ids of the prepared transactions in all databases, in SQL syntax."""
@@ -121,7 +139,7 @@ class MariaDbServer(WatchedServer):
             *place,
             *address,
             *_DURABLE,
-            *(_SMALL_MYSQL if _MYSQL else _SMALL),
+            *(_SMALL_MYSQL if _MYSQL else _SMALL_MARIADB),
             *self._settings,
         )
         # Like many servers, use a time zone other than UTC, with daylight saving time.

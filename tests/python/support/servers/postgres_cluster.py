@@ -64,10 +64,10 @@ class PostgresCluster:
         self.port = free_port()
         if self._user is not None:
             os.chown(self.folder, self._user.pw_uid, self._user.pw_gid)
-        data = self.folder / "data"
-        initdb = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale=C", "--no-sync"]
-        program = self._command("initdb")[-1]
-        make_data(program, data, lambda: self._run("initdb", *initdb, "-D", str(data)))
+        if is_in_memory(self.folder):
+            # A larger cache would only hold second copies of pages.
+            self._settings.setdefault("shared_buffers", "16MB")
+        make_data(self._command("initdb")[-1], self.folder / "data", self._initialize)
 
     def __enter__(self) -> PostgresCluster:
         self.start()
@@ -147,13 +147,13 @@ class PostgresCluster:
         """Return the DSN of a database."""
         return f"postgresql://postgres@127.0.0.1:{self.port}/{database}"
 
-    def create_database(self, name: str | None = None) -> str:
+    def create_database(self, name: str | None = None, template: str = "template1") -> str:
         """Create a database, with a generated name by default, and return its name."""
         chosen = name if name is not None else next(self._names)
         # Copying files needs checkpoints, but in memory it takes less than half as long.
         version = int((self.folder / "data" / "PG_VERSION").read_text())
         strategy = "STRATEGY file_copy" if version >= 15 and is_in_memory(self.folder) else ""
-        self._administer(f'CREATE DATABASE "{chosen}" {strategy}')
+        self._administer(f'CREATE DATABASE "{chosen}" TEMPLATE "{template}" {strategy}')
         return chosen
 
     def database_with(self, statement: str) -> str:
@@ -192,6 +192,13 @@ class PostgresCluster:
         """Return the server's log."""
         path = self.folder / "log"
         return path.read_text(errors="replace") if path.exists() else ""
+
+    def _initialize(self) -> None:
+        data = ("-D", str(self.folder / "data"))
+        options = ("-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale=C", "--no-sync")
+        self._run("initdb", *options, *data)
+        # This removes a quarter of the files that each new database copies.
+        self._run("postgres", "--single", "-F", *data, "template1", input="VACUUM FULL\n")
 
     def _administer(self, statement: str) -> list[Any]:
         return self.query("postgres", statement)
@@ -245,9 +252,10 @@ class PostgresCluster:
         user = [f"--reuid={self._user.pw_uid}", f"--regid={self._user.pw_gid}", "--clear-groups"]
         return ["setpriv", *user, *command]
 
-    def _run(self, program: str, *arguments: str) -> str:
+    def _run(self, program: str, *arguments: str, input: str = "") -> str:
+        command = self._command(program, *arguments)
         done = subprocess.run(
-            self._command(program, *arguments), capture_output=True, text=True, cwd="/", check=False
+            command, input=input, capture_output=True, text=True, cwd="/", check=False
         )
         if done.returncode != 0:
             raise RuntimeError(f"{program} failed:\n{done.stderr}")
