@@ -47,6 +47,9 @@ DISTRIBUTION := loadfile
 PYTEST_OPTIONS = -q -n $(JOBS) --dist $(DISTRIBUTION) --no-loadscope-reorder --durations=15
 GATE_OPTIONS = -q --jobs=$(JOBS) --durations=15
 STAGES = MAKE="$(MAKE)" .ci/stages
+# Under this Linux policy, a thread that wakes up does not preempt a running one, which saves a
+# quarter of the context switches. The long suite keeps the default policy.
+BATCH = $(shell chrt --batch 0 echo chrt --batch 0 env 2>/dev/null)
 
 .PHONY: help test test-long test-costs lint lint-rust lint-python test-rust test-python
 .PHONY: build-tests build-rust-tests build-python-tests check-types
@@ -65,7 +68,7 @@ test:
 	.ci/install gate
 	$(MAKE) build-tests
 	@NEXTEST_TEST_THREADS=$$((($(JOBS) + 2) / 3)) NEXTEST_STATUS_LEVEL=slow \
-		$(STAGES) test-python+test-rust+lint-rust+lint-python
+		$(BATCH) $(STAGES) test-python+test-rust+lint-rust+lint-python
 
 # make test-long        full matrices, fresh seeds, soak tests, browsers and more servers; PARTS="rust faults" selects, ALL=1 for a release
 test-long: export UNANIMITY_TEST_LONG := 1
@@ -96,9 +99,11 @@ build-rust-tests:
 	$(AS_MATURIN) cargo clippy --workspace --all-targets -- -D warnings
 
 # Collecting the tests once writes the bytecode that each test process would otherwise compile.
+# So does importing the large packages that tests import later.
 # Errors of the collection are reported when the tests run.
 build-python-tests: check-types
 	-$(BIN)/pytest -q --collect-only >/dev/null
+	$(BIN)/python -c 'import agents, moto.s3.urls, moto.server'
 
 lint:
 	$(MAKE) --jobs=2 --no-print-directory check-types lint-python lint-rust

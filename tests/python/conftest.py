@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Generator, Iterator
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -30,10 +31,12 @@ pytest_plugins = ["costs", "forked_workers", "suite_rules"]
 _LONGEST = (
     *sized(gate=(), long=("test_erase_canary", "test_workflows_random")),
     *sized(gate=(), long=("test_memory_model", "test_langgraph_random")),
-    *("test_crash_matrix", "test_workflows_processes", "test_move", "test_every_journal"),
-    *("test_crash_steps", "test_refusals", "test_config_keys", "test_testing_kit"),
+    *("test_guarantees", "test_crash_matrix", "test_workflows_processes", "test_move"),
+    *("test_every_journal", "test_crash_steps", "test_refusals", "test_config_keys"),
+    *("test_testing_kit", "test_workflows_reruns", "test_workflows_workers", "test_agreement"),
+    *("test_suite_rules", "test_sync", "test_alerting", "test_tracing"),
 )
-# These subjects have only short files.
+# The other files of these subjects are short.
 _LAST = ("monitoring", "configuration", "api")
 
 
@@ -83,8 +86,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda it: (rank.get(it.path.stem, len(rank)), it.path.parent.name in _LAST))
 
 
-def pytest_collection_finish() -> None:
+def pytest_collection_finish(session: pytest.Session) -> None:
     """Hide imported objects from the garbage collector, whose pauses would cause timeouts."""
+    config = session.config
+    if config.args_source == config.ArgsSource.TESTPATHS and not config.getoption("--part"):
+        # Each worker of the gate would spend over a second on this import.
+        import_module("qdrant_client")
     gc.freeze()
     # The long suite keeps the default, as most programs do.
     if not LONG:
