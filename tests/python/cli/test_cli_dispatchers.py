@@ -15,6 +15,7 @@ import pytest
 import forked
 from operating.cli_process import run, run_json
 from operating.console_client import Outline, console
+from servers.journal_databases import journal_dsn
 from servers.server_places import free_port
 from suite import SUPPORT
 from unanimity import CoordinationService, SqliteStore
@@ -128,7 +129,7 @@ async def test_queues_and_schedules_are_never_reported_as_open_work(
     journal = str(tmp_path / "journal.db")
     if kind == "postgres":
         postgres = request.getfixturevalue("postgres")
-        journal = postgres.dsn(postgres.create_database())
+        journal = journal_dsn(postgres)
     if ending == "kill":
         program = [sys.executable, str(SUPPORT / "workflow_features.py"), journal]
         killed = await asyncio.to_thread(forked.run, program, check=False)

@@ -15,6 +15,7 @@ import pytest
 import forked
 from clusters.cluster_service import ClusterService
 from operating.page_programs import programs_of, run_program
+from servers.journal_databases import journal_dsn
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_port
 from suite import ROOT
@@ -46,7 +47,7 @@ def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     if request.param == "file":
         return str(tmp_path / "journal.db")
     postgres: PostgresCluster = request.getfixturevalue("postgres")
-    return postgres.dsn(postgres.create_database())
+    return journal_dsn(postgres)
 
 
 @pytest.fixture(params=["file", "postgres", "cluster"])
@@ -58,7 +59,7 @@ def make_service(request: pytest.FixtureRequest, tmp_path: Path) -> MakeService:
     journal = str(tmp_path / "journal.db")
     if request.param == "postgres":
         postgres: PostgresCluster = request.getfixturevalue("postgres")
-        journal = postgres.dsn(postgres.create_database())
+        journal = journal_dsn(postgres)
     return lambda stores: CoordinationService(stores, journal=journal)
 
 

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, closing
 import pytest
 
 import forked
+from servers.journal_databases import journal_dsn
 from servers.outbox_databases import NAMES, make_database
 from servers.server_places import free_ports
 from suite import budgeted, seed, sized
@@ -41,7 +42,7 @@ async def journal(request, tmp_path):
         yield str(tmp_path / "journal.db")
     elif request.param == "postgres":
         postgres = request.getfixturevalue("postgres")
-        yield postgres.dsn(postgres.create_database())
+        yield journal_dsn(postgres)
     else:
         places = zip("abxyz", free_ports(5), strict=True)
         peers = [f"{name}=127.0.0.1:{port}" for name, port in places]

@@ -20,6 +20,7 @@ from oracles.counted_requests import (
     request_until_done,
     seen,
 )
+from servers.journal_databases import journal_database
 from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     CoordinationService,
@@ -71,7 +72,7 @@ def faults(request):
 )
 async def test_a_request_takes_effect_once(faults, kind, situation):
     server, proxy = faults
-    database = server.create_database()
+    database = journal_database(server)
     async with contextlib.AsyncExitStack() as stack:
         await stack.enter_async_context(proxy)
         first = service = await stack.enter_async_context(counting_service(proxy.dsn(database)))
@@ -100,7 +101,7 @@ async def test_a_request_takes_effect_once(faults, kind, situation):
 @pytest.mark.long
 async def test_a_lost_adoption_is_repeated(faults):
     server, proxy = faults
-    database = server.create_database()
+    database = journal_database(server)
     async with proxy, counting_service(proxy.dsn(database)) as service:
         # The test decides when the other service's run is adopted.
         async for id, failing in proxy.sweep():
@@ -126,7 +127,7 @@ async def test_a_message_whose_confirmation_is_lost_counts_as_delivered(faults, 
 
     server, proxy = faults
     proxy.is_pooler = is_pooler
-    database = server.create_database()
+    database = journal_database(server)
     async with (
         proxy,
         CoordinationService({}, journal=server.dsn(database), workflows=[listener]) as worker,
@@ -163,7 +164,7 @@ async def test_a_queued_run_takes_effect_once_and_frees_its_slots(faults, failin
         await work(id)
 
     server, proxy = faults
-    database = server.create_database()
+    database = journal_database(server)
     if failing_process == "a suspending one":
         request.getfixturevalue("quick_suspension")
     async with contextlib.AsyncExitStack() as stack:
@@ -252,7 +253,7 @@ async def test_the_outbox_runs_each_row_once(faults, tmp_path):
 
 async def test_a_lock_has_one_holder_and_is_released(faults):
     server, proxy = faults
-    database = server.create_database()
+    database = journal_database(server)
 
     def service_on(dsn):
         return CoordinationService({}, journal="memory:", lock_manager=PostgresLockManager(dsn))
@@ -276,7 +277,7 @@ async def test_a_lock_has_one_holder_and_is_released(faults):
 
 async def test_the_bus_delivers_each_published_event_in_order(faults):
     server, proxy = faults
-    database, published, received = server.create_database(), [], []
+    database, published, received = journal_database(server), [], []
 
     async def handle(event):
         received.append(event["name"])

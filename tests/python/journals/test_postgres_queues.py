@@ -8,6 +8,7 @@ import psycopg
 import pytest
 
 from operating.cli_process import run as command
+from servers.journal_databases import journal_database
 from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, InvalidRequest, durable
 from unanimity._engine import COMPACT_TOPIC
@@ -38,7 +39,7 @@ queued = durable.workflow(name="queued", queue=work, key="key")(three_steps)
 @pytest.fixture
 def database(postgres):
     calls.clear()
-    return postgres.create_database()
+    return journal_database(postgres)
 
 
 def service_on(server, database):
@@ -225,7 +226,8 @@ async def test_a_queue_is_adopted_although_senders_keep_its_row_locked(postgres,
     await new.close()
 
 
-async def test_doctor_reports_a_snapshot_whose_age_its_role_cannot_see(postgres, database):
+async def test_doctor_reports_a_snapshot_whose_age_its_role_cannot_see(postgres):
+    database = postgres.create_database()
     postgres.query(database, f"CREATE ROLE {database} LOGIN")
     postgres.query(database, f"ALTER DATABASE {database} OWNER TO {database}")
     journal = postgres.dsn(database).replace("//postgres", f"//{database}")

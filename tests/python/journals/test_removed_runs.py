@@ -14,6 +14,7 @@ import pytest
 
 from clusters.cluster_service import ClusterService
 from operating.cli_journals import run, wait_until_recorded
+from servers.journal_databases import journal_database
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
 from suite import sized
@@ -72,7 +73,7 @@ class Journal:
 
     def __init__(self, kind: str, folder: Path, postgres: PostgresCluster | None) -> None:
         self.kind, self._folder, self._postgres = kind, folder, postgres
-        self._database = postgres.create_database() if postgres else ""
+        self._database = journal_database(postgres) if postgres else ""
         self.address = postgres.dsn(self._database) if postgres else str(folder / "journal.db")
         with closing(sqlite3.connect(folder / "rows.db")) as rows:
             rows.execute("CREATE TABLE facts (id TEXT PRIMARY KEY, subject) WITHOUT ROWID")

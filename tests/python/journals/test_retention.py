@@ -14,6 +14,7 @@ import pytest
 
 from ledger import Ledger, request
 from operating.cli_journals import run as run_command
+from servers.journal_databases import journal_dsn
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_port
 from suite import ROOT
@@ -90,7 +91,7 @@ def test_an_invalid_setting_is_named(settings: dict[str, Any], words: str) -> No
 def test_every_kind_of_journal_removes_what_is_old_and_never_what_is_open(
     kind: str, postgres: PostgresCluster, tmp_path: Path
 ) -> None:
-    dsn = postgres.dsn(postgres.create_database()) if kind == "postgresql" else ""
+    dsn = journal_dsn(postgres) if kind == "postgresql" else ""
     journal = {"file": str(tmp_path / "journal.db"), "memory": "memory:"}.get(kind, dsn)
     ledgers = {"left": Ledger("left"), "right": Ledger("right")}
 

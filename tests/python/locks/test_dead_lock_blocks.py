@@ -8,6 +8,7 @@ import sys
 import pytest
 
 import forked
+from servers.journal_databases import journal_dsn
 from unanimity import CoordinationService, FileStore, LockTimeout, Participant, Permanent, Saga
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="platform: it needs SIGKILL")
@@ -44,9 +45,7 @@ async def test_the_next_block_waits_for_recovery(
     tmp_path, monkeypatch, postgres, place, kind, mode
 ):
     monkeypatch.setattr("unanimity._coordination.service_locks._GUARD_SECONDS_MIN", 0.2)
-    journal = (
-        tmp_path / "journal.db" if place == "file" else postgres.dsn(postgres.create_database())
-    )
+    journal = tmp_path / "journal.db" if place == "file" else journal_dsn(postgres)
     # The survivor lacks the store, so it cannot finish the work.
     async with CoordinationService({}, journal=journal) as survivor:
         point = "before_ask:execute:pay" if kind == "saga" else "before_ask:commit:files"

@@ -16,6 +16,7 @@ from operating.alert_recorder import Heard
 from operating.cli_journals import run
 from operating.console_client import Outline, console
 from operating.metric_readings import Reading, reading_when
+from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import (
     CoordinationRequest,
@@ -104,7 +105,7 @@ async def journal(request, tmp_path):
         where, nodes = str(tmp_path / "journal.db"), []
         if request.param == "postgres":
             postgres = request.getfixturevalue("postgres")
-            where = postgres.dsn(postgres.create_database())
+            where = journal_dsn(postgres)
         elif request.param == "cluster":
             members = [f"{it}=127.0.0.1:{n}" for it, n in zip("abc", free_ports(3), strict=True)]
             for name in "abc":

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import forked
+from servers.journal_databases import journal_dsn
 from servers.postgres_cluster import PostgresCluster
 from suite import python_path
 from unanimity import CoordinationService, OperationRequest, Outcome, Participant, Saga
@@ -58,7 +59,7 @@ def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     journal = str(tmp_path / "journal.db")
     if request.param == "postgres":
         postgres: PostgresCluster = request.getfixturevalue("postgres")
-        journal = postgres.dsn(postgres.create_database())
+        journal = journal_dsn(postgres)
     script = "import sys, asyncio, test_resumed_sagas as t; asyncio.run(t.die(sys.argv[1]))"
     command = [sys.executable, "-c", script, journal, "dies"]
     ended = forked.run(command, env=os.environ | {"PYTHONPATH": python_path(Path(__file__).parent)})

@@ -9,6 +9,7 @@ import pytest
 
 from clusters.cluster_service import ClusterService
 from operating.console_client import Outline, console
+from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import (
     CoordinationRequest,
@@ -67,7 +68,7 @@ async def test_a_failed_saga_leads_to_its_line_in_any_process(
     journal, (port,) = str(tmp_path / "journal.db"), free_ports(1)
     if kind == "postgres":
         postgres = request.getfixturevalue("postgres")
-        journal = postgres.dsn(postgres.create_database())
+        journal = journal_dsn(postgres)
 
     def service_with(stores):
         if kind == "cluster":

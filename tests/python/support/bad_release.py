@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from clusters.cluster_service import ClusterService
+from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import CoordinationService, durable
 from waiting import until
@@ -119,4 +120,4 @@ def incident(request: Any, tmp_path: Path) -> Incident:
     if request.param == "file":
         return Incident(str(tmp_path / "journal.db"), None)
     postgres = request.getfixturevalue("postgres")
-    return Incident(postgres.dsn(postgres.create_database()), None)
+    return Incident(journal_dsn(postgres), None)

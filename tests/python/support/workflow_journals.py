@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from clusters.cluster_service import ClusterService
+from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import CoordinationService, durable
 from unanimity._values.masking import credentials, frame_secrets
@@ -38,7 +39,7 @@ def on_journal(request: Any, tmp_path: Path) -> NewService:
     journal = str(tmp_path / "journal.db")
     if request.param == "postgres":
         postgres = request.getfixturevalue("postgres")
-        journal = postgres.dsn(postgres.create_database())
+        journal = journal_dsn(postgres)
     return partial(CoordinationService, {}, journal=journal)
 
 

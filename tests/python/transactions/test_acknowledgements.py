@@ -20,6 +20,7 @@ import pytest
 
 import forked
 from deadlines import expire_heartbeat
+from servers.journal_databases import journal_dsn
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
 from unanimity import (
@@ -180,7 +181,7 @@ asyncio.run(main())
 async def test_a_replaced_process_unlocks_its_sqlite_file_when_it_continues(
     tmp_path: Path, postgres: PostgresCluster
 ) -> None:
-    journal, file = postgres.dsn(postgres.create_database()), tmp_path / "rows.db"
+    journal, file = journal_dsn(postgres), tmp_path / "rows.db"
     with closing(sqlite3.connect(file)) as connection:
         connection.execute("CREATE TABLE sold (item TEXT)")
     rows = SqliteStore(file)

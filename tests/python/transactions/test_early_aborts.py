@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from servers.journal_databases import journal_dsn
 from servers.server_places import free_port
 from unanimity import (
     CoordinationRequest,
@@ -30,7 +31,7 @@ async def test_an_abort_during_the_wait_for_locks_is_recorded(journal, request, 
         places = [{"journal": tmp_path / "journal.db"}] * 2
         if journal == "postgres":
             server = request.getfixturevalue("postgres")
-            places = [{"journal": server.dsn(server.create_database())}] * 2
+            places = [{"journal": journal_dsn(server)}] * 2
         elif journal == "cluster":
             node = RaftConsensusService("a", [f"a=127.0.0.1:{free_port()}"], data_dir="memory:")
             places = [{"consensus_service": await stack.enter_async_context(node)}]

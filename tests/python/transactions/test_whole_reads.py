@@ -19,6 +19,7 @@ import pytest
 import forked
 import suite
 from programs import page_writer
+from servers.journal_databases import journal_dsn
 from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
 from servers.redis_server import RedisServer
@@ -140,7 +141,7 @@ async def test_a_read_waits_for_a_transaction_that_reuses_an_id() -> None:
 
 @pytest.mark.parametrize("kind", ["file", "postgres"])
 async def test_a_read_waits_if_another_service_reuses_an_id(kind, tmp_path, postgres) -> None:
-    journal = str(tmp_path / "j.db") if kind == "file" else postgres.dsn(postgres.create_database())
+    journal = str(tmp_path / "j.db") if kind == "file" else journal_dsn(postgres)
     world, stores = World(journal), {name: MemoryStore(name) for name in ("free", "held")}
     async with CoordinationService(stores, journal=journal) as reader:
         await reader.read(world.look)

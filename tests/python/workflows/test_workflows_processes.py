@@ -24,6 +24,7 @@ from clusters.raft_cluster import RaftCluster
 from deadlines import expire_heartbeat
 from operating.cli_journals import run as run_command
 from operating.console_client import Outline, console
+from servers.journal_databases import journal_dsn
 from servers.postgres_cluster import PostgresCluster
 from suite import SUPPORT
 from unanimity import CoordinationService, durable
@@ -38,7 +39,7 @@ SHOP = SUPPORT / "workflow_shop.py"
 
 def journal_of(kind: str, tmp_path: Path, postgres: PostgresCluster) -> str:
     if kind == "postgres":
-        return postgres.dsn(postgres.create_database())
+        return journal_dsn(postgres)
     return str(tmp_path / "journal.db")
 
 

@@ -14,6 +14,7 @@ from itertools import starmap
 import pytest
 
 from clusters.cluster_service import ClusterService
+from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import (
     ConfigError,
@@ -65,9 +66,7 @@ async def process(request, tmp_path):
             make = await stack.enter_async_context(_cluster(tmp_path))
         elif request.param == "postgres":
             postgres = request.getfixturevalue("postgres")
-            make = partial(
-                CoordinationService, {}, journal=postgres.dsn(postgres.create_database())
-            )
+            make = partial(CoordinationService, {}, journal=journal_dsn(postgres))
         else:
             make = partial(CoordinationService, {}, journal=tmp_path / "journal.db")
         yield lambda *workflows: stack.enter_async_context(make(workflows=workflows))
