@@ -168,15 +168,19 @@ def test_check_workflows_checks_schedules_and_queued_runs(site, web, tmp_path: P
     @sync.durable.workflow(queue=sync.durable.Queue("old"))
     def tidy(at: datetime) -> None: ...
 
+    def failed_check():
+        journal = str(tmp_path / "journal.db")
+        done = run("check-workflows", "worker:service", "--json", cwd=tmp_path, JOURNAL=journal)
+        assert (done.returncode, done.stderr) == (1, "")
+        return json.loads(done.stdout)
+
     web.schedule(sync.durable.remote("tidy"), "ann", id="fits", cron="@daily")
     web.schedule(sync.durable.remote("clean"), id="renamed", cron="@daily")
     web.schedule(tidy, id="narrow", cron="@daily")
+    assert failed_check()["misfits"] == {}, "the schedules alone fail the check"
     web.start_workflow(tidy, datetime.now(), id="queued")
     web.start_workflow(INGEST, "gate")
-    journal = str(tmp_path / "journal.db")
-    done = run("check-workflows", "worker:service", "--json", cwd=tmp_path, JOURNAL=journal)
-    assert (done.returncode, done.stderr) == (1, "")
-    found = json.loads(done.stdout)
+    found = failed_check()
     assert (found["checked"], list(found["misfits"])) == (2, ["queued"])
     assert sorted(found["schedule_misfits"]) == ["narrow", "renamed"]
 
