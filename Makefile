@@ -85,8 +85,8 @@ test-long:
 test-costs: export UNANIMITY_TEST_COSTS := $(TARGET)/test-costs.tsv
 test-costs: build-tests
 	rm -f $(UNANIMITY_TEST_COSTS)
-	$(IN_MEMORY) $(NEXTEST) $(ENGINE) --config "target.'cfg(unix)'.runner='$(CURDIR)/.ci/timed'"
-	$(BIN)/pytest $(GATE_OPTIONS)
+	$(IN_MEMORY) $(BATCH) $(NEXTEST) $(ENGINE) --config "target.'cfg(unix)'.runner='$(CURDIR)/.ci/timed'"
+	$(BATCH) $(BIN)/pytest $(GATE_OPTIONS)
 	$(BIN)/python tests/python/support/costs.py $(UNANIMITY_TEST_COSTS)
 
 # Everything that compiles, so that the times of the stages are those of the tests.

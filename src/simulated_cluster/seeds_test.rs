@@ -12,7 +12,7 @@ use crate::base::seed::{first_seed, from_environment, sized};
 use crate::base::simulated;
 
 /// The minimum number of seeds for the gate and for the long suite. Both continue until all of
-/// `HAPPENS` has occurred.
+/// `HAPPENS` has occurred, the nightly suite only within `BUDGET`.
 const SEEDS: (u64, u64) = (2, 12);
 /// In the nightly suite, no seed starts after this time, even if an event has not occurred yet.
 const BUDGET: Duration = Duration::from_secs(180);
@@ -39,7 +39,7 @@ const HAPPENS: &[&str] = &[
     "stalls",
     "waits",
 ];
-/// An event that is only required in long runs, because it occurs in one run out of forty.
+/// Only required if `SEEDS` exceeds `SEEDS_FOR_ALL`, because it occurs in one run out of forty.
 const HAPPENS_RARELY: &[&str] = &["deposed"];
 /// The environment variable with the arguments of a run.
 const RUN: &str = "UNANIMITY_SIMULATED_RUN";
