@@ -361,6 +361,25 @@ fn a_store_ends_what_a_dead_process_prepared_and_writes_nothing_before() {
 }
 
 #[test]
+fn a_request_that_expires_before_its_first_attempt_names_the_current_blocker() {
+    let file = TestFile::new();
+    let (store, other) = (file.store(), file.store());
+    let expect = |milliseconds, blocker: &str| {
+        let call = within("u", milliseconds, vec![insert("u", 9)]);
+        let reason = refused(answer(|reply| store.prepare(call, reply)));
+        assert!(reason.contains(blocker), "{reason}");
+    };
+    drop_prepared(&file, "t");
+    for milliseconds in [0, 20] {
+        expect(milliseconds, "'t' of the journal cluster-1 is prepared");
+    }
+    assert_eq!(abort(&store, "t"), Acknowledgement::Done);
+    expect(0, "timed out while it was queued");
+    assert_eq!(prepare(&other, "v", vec![insert("b", 1)]), Vote::Commit);
+    expect(0, "the writer lock is held by another");
+}
+
+#[test]
 fn a_recovered_transaction_is_let_go_to_the_store_that_must_end_it() {
     for is_commit in [true, false] {
         let file = TestFile::new();

@@ -25,7 +25,7 @@ use super::fence;
 use super::foreign_keys;
 use super::lock::WriterLock;
 use super::queue::{Interrupter, Job, QueuedJob, Request};
-use super::schema::{self as schema, Owner, StagedRow};
+use super::schema::{self as schema, Owner};
 use super::statement::{self as statement, Statement, WorkError};
 use crate::base::failpoint;
 use crate::base::reply::{Lost, Reply};
@@ -72,8 +72,8 @@ pub(super) struct Writer {
     pub(super) forgotten: Vec<CoordinationId>,
     /// When `forgotten` gets a separate commit.
     forget_at: Option<Instant>,
-    /// Why the last job had to wait, for use in messages.
-    pub(super) blocker: String,
+    /// Why the last attempt had to wait, if it did, for use in messages.
+    blocker: Option<String>,
     /// The number of steps since the barrier rows were last purged.
     pub(super) steps: u32,
 }
@@ -101,7 +101,7 @@ impl Writer {
             waiting: VecDeque::new(),
             forgotten: Vec::new(),
             forget_at: None,
-            blocker: String::new(),
+            blocker: None,
             steps: 0,
         }
     }
@@ -256,23 +256,21 @@ impl Writer {
 
     /// Runs queued jobs for as long as the writer lock is available.
     fn advance(&mut self) {
+        self.blocker = None;
         while self.held.is_none() && !self.waiting.is_empty() {
-            let wants_to_end = self.waiting.iter().any(|it| matches!(it.job, Job::Deliver { .. }));
+            let wants_to_end = self.has_queued_decision();
             if !wants_to_end && self.must_pause() {
-                "the store is pausing to let other programs write".clone_into(&mut self.blocker);
+                self.blocker = Some("the store is pausing to let other programs write".to_owned());
                 return;
             }
             match self.lock.try_take() {
                 Ok(true) => self.fair_share.taken(Instant::now()),
                 Ok(false) => {
                     self.lock.set_wanted(wants_to_end);
-                    "the writer lock is held by another process, or by another store in this \
-                     process"
-                        .clone_into(&mut self.blocker);
                     return self.reject_second_store();
                 }
                 Err(error) => {
-                    self.blocker = format!("cannot lock the lock file: {error}");
+                    self.blocker = Some(format!("cannot lock the lock file: {error}"));
                     return;
                 }
             }
@@ -284,6 +282,10 @@ impl Writer {
                 return self.waiting.push_front(waiting);
             }
         }
+    }
+
+    fn has_queued_decision(&self) -> bool {
+        self.waiting.iter().any(|it| matches!(it.job, Job::Deliver { .. }))
     }
 
     /// Rejects a transaction that another store has prepared in this file, as it would deadlock.
@@ -366,10 +368,7 @@ impl Writer {
         match schema::any_staged(&self.connection) {
             Err(error) => return Some(Vote::Abort { reason: self.describe(&error) }),
             Ok(Some(row)) if row.is(&self.owner, id) => return Some(call.already_prepared()),
-            Ok(Some(row)) => {
-                self.blocked_by_staged(&row);
-                return None;
-            }
+            Ok(Some(_)) => return None,
             Ok(None) => {}
         }
         match self.is_applied(id) {
@@ -462,12 +461,8 @@ impl Writer {
 
     /// Whether nothing is staged, so that a transaction may write immediately. Requires the writer
     /// lock.
-    pub(super) fn is_unblocked(&mut self) -> rusqlite::Result<bool> {
-        if let Some(row) = schema::any_staged(&self.connection)? {
-            self.blocked_by_staged(&row);
-            return Ok(false);
-        }
-        Ok(true)
+    pub(super) fn is_unblocked(&self) -> rusqlite::Result<bool> {
+        Ok(schema::any_staged(&self.connection)?.is_none())
     }
 
     /// Runs work that commits at once, and rolls back what it leaves open. Requires the writer
@@ -489,17 +484,9 @@ impl Writer {
         Some(done)
     }
 
-    fn blocked_by_staged(&mut self, row: &StagedRow) {
-        self.blocker = format!(
-            "the transaction '{}' of the journal {} is prepared, but its process has exited; \
-             start a service with that journal to finish the transaction",
-            row.transaction, row.cluster
-        );
-    }
-
     pub(super) fn blocked_by_other_program(&mut self) {
         self.fair_share.found_locked();
-        "another program has locked the file for writing".clone_into(&mut self.blocker);
+        self.blocker = Some("another program has locked the file for writing".to_owned());
     }
 
     pub(super) fn apply(
@@ -565,15 +552,7 @@ impl Writer {
         if self.waiting.iter().all(|waiting| waiting.deadline > now) {
             return;
         }
-        let blocker = match &self.held {
-            Some(held) => {
-                format!("the writer lock is held by the prepared transaction '{}'", held.id)
-            }
-            None => match self.lock.other_holder() {
-                Some(holder) => format!("the writer lock is held by {holder}"),
-                None => self.blocker.clone(),
-            },
-        };
+        let blocker = self.describe_blocker();
         let why = format!("{} is busy: {blocker}", self.path.display());
         for waiting in mem::take(&mut self.waiting) {
             if waiting.deadline > now {
@@ -584,6 +563,39 @@ impl Writer {
         }
         if self.waiting.is_empty() {
             self.lock.set_wanted(false);
+        }
+    }
+
+    /// Says what the queued jobs wait for. It inspects the file, because a job can expire before
+    /// its first attempt.
+    fn describe_blocker(&mut self) -> String {
+        if let Some(held) = &self.held {
+            return format!("the writer lock is held by the prepared transaction '{}'", held.id);
+        }
+        match self.lock.try_take() {
+            Ok(true) => {}
+            Ok(false) => {
+                let holder = self.lock.other_holder();
+                let unknown = "another process, or by another store in this process";
+                return format!(
+                    "the writer lock is held by {}",
+                    holder.as_deref().unwrap_or(unknown)
+                );
+            }
+            Err(error) => return format!("cannot lock the lock file: {error}"),
+        }
+        let staged = schema::any_staged(&self.connection);
+        self.lock.release();
+        match (staged, &self.blocker) {
+            // A queued decision is for the staged transaction, so it waits for something else.
+            (Ok(Some(row)), _) if !self.has_queued_decision() => format!(
+                "the transaction '{}' of the journal {} is prepared, but its process has exited; \
+                 start a service with that journal to finish the transaction",
+                row.transaction, row.cluster
+            ),
+            (_, Some(blocker)) => blocker.clone(),
+            (Err(error), None) => error.to_string(),
+            (Ok(_), None) => "the request timed out while it was queued".to_owned(),
         }
     }
 
@@ -661,7 +673,7 @@ impl Writer {
                 Some(Acknowledgement::Failed { message })
             }
             Err(ReapplyError::Retryable(what)) => {
-                self.blocker = what;
+                self.blocker = Some(what);
                 None
             }
         }
@@ -671,7 +683,7 @@ impl Writer {
         match self.unstage(id) {
             Ok(()) => Some(Acknowledgement::Done),
             Err(error) => {
-                self.blocker = self.describe(&error);
+                self.blocker = Some(self.describe(&error));
                 None
             }
         }
