@@ -375,6 +375,10 @@ fn a_request_that_expires_before_its_first_attempt_names_the_current_blocker() {
     }
     assert_eq!(abort(&store, "t"), Acknowledgement::Done);
     expect(0, "timed out while it was queued");
+    let outsider = file.outsider();
+    outsider.execute_batch("BEGIN IMMEDIATE").unwrap();
+    expect(0, "another program has locked");
+    drop(outsider);
     assert_eq!(prepare(&other, "v", vec![insert("b", 1)]), Vote::Commit);
     expect(0, "the writer lock is held by another");
 }

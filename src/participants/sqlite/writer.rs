@@ -72,7 +72,7 @@ pub(super) struct Writer {
     pub(super) forgotten: Vec<CoordinationId>,
     /// When `forgotten` gets a separate commit.
     forget_at: Option<Instant>,
-    /// Why the last attempt had to wait, if it did, for use in messages.
+    /// Why the last attempt had to wait, if the state of the file does not show it.
     blocker: Option<String>,
     /// The number of steps since the barrier rows were last purged.
     pub(super) steps: u32,
@@ -486,7 +486,6 @@ impl Writer {
 
     pub(super) fn blocked_by_other_program(&mut self) {
         self.fair_share.found_locked();
-        self.blocker = Some("another program has locked the file for writing".to_owned());
     }
 
     pub(super) fn apply(
@@ -585,6 +584,7 @@ impl Writer {
             Err(error) => return format!("cannot lock the lock file: {error}"),
         }
         let staged = schema::any_staged(&self.connection);
+        let is_locked = self.probe_write_lock().is_err_and(|error| is_busy(&error));
         self.lock.release();
         match (staged, &self.blocker) {
             // A queued decision is for the staged transaction, so it waits for something else.
@@ -593,10 +593,19 @@ impl Writer {
                  start a service with that journal to finish the transaction",
                 row.transaction, row.cluster
             ),
+            _ if is_locked => "another program has locked the file for writing".to_owned(),
             (_, Some(blocker)) => blocker.clone(),
             (Err(error), None) => error.to_string(),
             (Ok(_), None) => "the request timed out while it was queued".to_owned(),
         }
+    }
+
+    /// Takes and releases SQLite's write lock without waiting. Requires the writer lock.
+    fn probe_write_lock(&self) -> rusqlite::Result<()> {
+        self.connection.busy_timeout(Duration::ZERO)?;
+        let begun = self.connection.execute_batch("BEGIN IMMEDIATE");
+        self.roll_back();
+        self.connection.busy_timeout(BUSY).and(begun)
     }
 
     /// Turns foreign key enforcement on or off. SQLite ignores this inside a transaction.
