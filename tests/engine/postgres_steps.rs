@@ -282,7 +282,8 @@ fn a_step_waits_for_what_is_prepared_and_gives_up_in_time() {
     let bank = Bank::open();
     bank.hold("held", 1);
     let mut call = step_call("c", Execute, vec![add(5)]);
-    call.timeout = Duration::from_millis(200);
+    // The lock timeout precedes the statement timeout by a tenth, which must outlast a stall.
+    call.timeout = Duration::from_secs(5);
     let reason = passing(wait(&begin(&bank.store, call.clone())));
     assert!(reason.contains("55P03") || reason.contains("in time"), "{reason}");
     call.timeout = PATIENCE;

@@ -195,11 +195,14 @@ async def _gives_up_on_anyio(work):
 @pytest.mark.parametrize("wait", [_fails_beside, _gives_up, _gives_up_on_anyio])
 async def test_nothing_follows_a_thread_that_its_step_has_stopped_waiting_for(make_service, wait):
     shop, log, may_end, has_left = Participant("shop"), [], threading.Event(), asyncio.Event()
+    once = threading.Lock()
 
     def work():
-        log.append("begin")
-        may_end.wait(PATIENCE)
-        log.append("end")
+        # The step starts another thread if the first is slow to begin.
+        if once.acquire(blocking=False):
+            log.append("begin")
+            may_end.wait(PATIENCE)
+            log.append("end")
 
     @shop.operation("book")
     async def book(_):
