@@ -101,7 +101,7 @@ def test_a_taken_port_is_named_and_the_start_can_be_tried_again(tmp_path: Path) 
     async def scenario() -> None:
         with _taken() as port:
             raft = RaftConsensusService(
-                "a", [f"a=127.0.0.1:{port}"], 200, 40, data_dir=tmp_path / "a"
+                "a", [f"a=127.0.0.1:{port}"], 5_000, 40, data_dir=tmp_path / "a"
             )
             with pytest.raises(ConfigError) as caught:
                 await raft.start()

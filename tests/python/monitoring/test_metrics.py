@@ -510,7 +510,7 @@ def test_a_cluster_node_reports_its_state() -> None:
     async def scenario() -> Reading:
         [port] = free_ports(1)
         node = RaftConsensusService(
-            "a", [f"a=127.0.0.1:{port}"], 200, 40, data_dir="memory:", insecure=True
+            "a", [f"a=127.0.0.1:{port}"], 5_000, 40, data_dir="memory:", insecure=True
         )
         stores = {"left": MemoryStore("left"), "right": MemoryStore("right")}
         async with node, CoordinationService(stores, node) as service:

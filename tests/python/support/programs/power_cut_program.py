@@ -21,7 +21,7 @@ async def opened(root, kind, port=0, journal=None):
     }
     place, node = {"journal": journal or root / "journal.db"}, nullcontext()
     if kind == "cluster":
-        node = RaftConsensusService("a", [f"a=127.0.0.1:{port}"], 150, 30, data_dir=root / "of/a")
+        node = RaftConsensusService("a", [f"a=127.0.0.1:{port}"], 1500, 30, data_dir=root / "of/a")
         place = {"consensus_service": node}
     async with node, CoordinationService(stores, **place) as service:
         async with service.transaction(timeout_seconds=30) as tx:

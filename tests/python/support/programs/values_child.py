@@ -46,7 +46,7 @@ async def live(place: str, folder: Path, kind: str) -> None:
     """Coordinate, or finish the first run's work, and record the stored values."""
     stores = {"taker": Taker(folder)}
     if kind == "raft":
-        raft = RaftConsensusService("a", [f"a={place}"], 200, 40, data_dir=folder / "raft")
+        raft = RaftConsensusService("a", [f"a={place}"], 1_500, 40, data_dir=folder / "raft")
         service = CoordinationService(stores, raft)
     else:
         service = CoordinationService(stores, journal=place)
