@@ -10,6 +10,7 @@ Debian has as a package.
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import shutil
 import subprocess
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import frameworks
+import zopfli
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILT = ROOT / "target" / "wheels"
@@ -114,6 +116,18 @@ def build_wheel(target: Target, profile: str = "wheel", into: Path = BUILT) -> P
         return Path(shutil.copy(built, into))
 
 
+def recompress(wheel: Path) -> None:
+    """Make a wheel about 5 % smaller. Zopfli writes ordinary Deflate data, but takes minutes."""
+    packed = io.BytesIO()
+    with zipfile.ZipFile(wheel) as old, zopfli.ZipFile(packed, "w", iterations=1) as new:
+        for member in old.infolist():
+            new.writestr(member, old.read(member))
+    with zipfile.ZipFile(packed) as written:
+        if damaged := written.testzip():
+            raise SystemExit(f"recompressing {wheel.name} has damaged {damaged}")
+    wheel.write_bytes(packed.getvalue())
+
+
 def main() -> None:
     """Run the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -133,6 +147,7 @@ def main() -> None:
         if name != "native" and not target.tag:
             raise SystemExit(f"a wheel for {name} is built there: `{sys.argv[0]} wheels native`")
         wheel = build_wheel(target)
+        recompress(wheel)
         size = wheel.stat().st_size
         print(f"{wheel.relative_to(ROOT)}: {size / 2**20:.1f} MiB")
         if size > WHEEL_BYTES_MAX:
