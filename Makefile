@@ -245,7 +245,7 @@ $(VENV)/ready: requirements-dev.txt | $(BIN)/python
 python: $(VENV)/ready
 	$(BIN)/maturin develop --quiet $(if $(RELEASE),--release)
 
-# make wheel            the wheel that users install, into target/wheels
+# make wheel            a wheel for this system, optimized for speed, into target/wheels
 wheel: $(VENV)/ready
 	$(BIN)/maturin build --quiet --release --interpreter $(BIN)/python --out $(CURDIR)/target/wheels
 
