@@ -98,6 +98,12 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         gc.set_threshold(20_000)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _isolate_nested_runs(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Otherwise a pytest started by a test deletes earlier runs' files, which can take minutes."""
+    os.environ["PYTEST_DEBUG_TEMPROOT"] = str(tmp_path_factory.getbasetemp())
+
+
 @pytest.fixture
 def ledgers() -> dict[str, Ledger]:
     """Two Python stores."""

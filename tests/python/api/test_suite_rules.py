@@ -47,6 +47,12 @@ def run_pytest(folder, source, *options):
     )
 
 
+def test_a_nested_run_cannot_clean_up_after_other_runs(tmp_path, tmp_path_factory):
+    ours = str(tmp_path_factory.getbasetemp())
+    done = run_pytest(tmp_path, f"def test_it(tmp_path): assert tmp_path.is_relative_to({ours!r})")
+    assert done.returncode == 0, done.stdout
+
+
 def test_a_test_that_suppresses_its_timeout_fails(tmp_path):
     done = run_pytest(tmp_path, HANGS, "--timeout=1", "-o", "timeout_func_only=true")
     assert done.returncode == 1 and "suppressed its timeout" in done.stdout, done.stdout

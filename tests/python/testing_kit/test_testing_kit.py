@@ -441,6 +441,7 @@ def run_session(tmp_path: Path) -> Iterator[Callable[..., tuple[int, str]]]:
                 "--disable-plugin-autoload",
                 "-punanimity",
                 "--strict-markers",
+                f"--basetemp={tmp_path / 'temp'}",
                 "test_it.py",
                 *options,
             ],
