@@ -117,7 +117,7 @@ def build_wheel(target: Target, profile: str = "wheel", into: Path = BUILT) -> P
 
 
 def recompress(wheel: Path) -> None:
-    """Make a wheel about 5 % smaller. Zopfli writes ordinary Deflate data, but takes minutes."""
+    """Shrink a wheel by a few percent. Zopfli writes ordinary Deflate data, but takes minutes."""
     packed = io.BytesIO()
     with zipfile.ZipFile(wheel) as old, zopfli.ZipFile(packed, "w", iterations=1) as new:
         for member in old.infolist():
