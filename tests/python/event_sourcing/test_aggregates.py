@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from ledger import Ledger, request
 from servers.postgres_cluster import PostgresCluster
 from unanimity import (
     ConfigError,
@@ -20,6 +21,7 @@ from unanimity import (
 )
 from unanimity._stores import upcasting
 from unanimity.aggregates import Aggregates, event, new_events, upcast
+from waiting import until
 
 
 class Account:
@@ -98,6 +100,27 @@ def test_an_aggregate_reflects_the_events_of_all_writers(journal: str) -> None:
             assert types == ["opened", "moved", "moved", "moved", "moved", "closed"]
 
     asyncio.run(run())
+
+
+async def test_change_does_not_retry_after_a_requested_abort(make_service):
+    store = Ledger("view")
+    store.gate, store.apply_event = asyncio.Event(), View().apply_event
+    config = {"performance": {"max_concurrent_coordinations": 1}}
+    async with make_service({"view": store}, config=config) as service:
+        accounts = Aggregates(service, Account, "view")
+        await accounts.add("ada", Account("Ada"))
+        blocker = asyncio.create_task(service.coordinate_transaction(request("blocker", "view")))
+        await until(lambda: ("prepare", "blocker") in store.calls)
+        earlier = set(service.active_coordinations)
+        change = asyncio.create_task(accounts.change("ada", Account.move, 1))
+        await until(lambda: set(service.active_coordinations) - earlier)
+        (queued,) = set(service.active_coordinations) - earlier
+        assert await service.abort_coordination(queued, "not needed")
+        store.gate.set()
+        await blocker
+        with pytest.raises(TransactionAborted, match="not needed"):
+            await change
+        assert (await accounts.get("ada")).balance == 0
 
 
 @pytest.mark.sampled(every=2)
