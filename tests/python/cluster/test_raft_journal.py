@@ -6,6 +6,7 @@ The nodes are real processes on loopback that share a PostgreSQL database and a 
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -119,7 +120,7 @@ def test_the_leader_is_killed_and_another_node_finishes(
     services.restart_armed(leader, point)
     services.cluster.make_leader(leader)
     name = _put_until_it_dies(leader)
-    leader.kill()
+    assert leader.ended() == -signal.SIGKILL, leader.log()[-2000:]
     other = services.cluster.others(leader)[0]
     eventually(lambda: _outcome(other, name) == outcome, f"{name} is {outcome}")
     services.wait_for_agreement(name, outcome == "committed")
