@@ -36,6 +36,8 @@ def pytest_addoption(pluginmanager):
 def run_pytest(folder, source, *options):
     (folder / "test_it.py").write_text(f"import pytest\n{source}")
     (folder / "conftest.py").write_text(CONFTEST)
+    # Otherwise pytest searches the parent folders for its configuration.
+    (folder / "pytest.ini").touch()
     return forked.run(
         [sys.executable, "-m", "pytest", "--assert=plain", *options],
         preload=PRELOADED,
