@@ -132,7 +132,7 @@ test-python:
 
 # Nightly: what the gate leaves out, and the modules that take a seed or a size from `support::seed`.
 VARYING := test(/seeds_test::/) - test(/the_engine_tells_clients|a_cancellation_that/) \
-	| test(/::(chaos|frame|handshake|duties|power_loss|store|memory|step_history)_test::/) \
+	| test(/::(chaos|frame|handshake|duties|power_loss|store|memory|step_history|segments::model)_test::/) \
 	| test(/^journal::sqlite::tests::(kill|long_records|random)::|::files::fence::|::random_history::/) \
 	| test(/^(events_durable|fencing|journal_duties|outbox|mysql_restart|mysql_steps|postgres_steps)::/) \
 	| test(/^locks_postgres::|^locks_zookeeper|^locks::zookeeper::queue::/)

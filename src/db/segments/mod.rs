@@ -17,13 +17,18 @@
 //!   second call would succeed without writing them.
 //! - For the same reason, what a process merely finds is not known to be on disk. It writes such
 //!   records again before its next sync, and syncs the name of such a segment.
+//! - An empty segment that is too small gets an end marker like any other, and is then replaced by
+//!   its successor, which has the same name. Until then, it is the end of the log.
 //! - The log's path is durable before its first segment exists.
 //! - An unreadable record with nothing after it is treated as a torn write, and ends the log. If a
 //!   later segment exists, the log is corrupt and cannot be opened.
 
 mod error;
+mod faults;
 mod frame;
 mod lock;
+#[cfg(test)]
+mod model_test;
 mod prepared;
 mod segment;
 mod spare;
@@ -48,7 +53,7 @@ use segment::Segment;
 use spare::SpareSegments;
 
 use crate::base::failpoint;
-use crate::base::system::{sync_folder, sync_parents};
+use crate::base::system::sync_parents;
 
 /// The factor by which each segment is larger than the previous one.
 const GROWTH: u64 = 4;
@@ -282,6 +287,9 @@ impl SegmentLog {
     /// Advances from a full segment to the next one. Returns false if that does not exist yet.
     fn enter_next(&mut self) -> Result<bool, LogError> {
         match Segment::open(&self.folder, self.tail + 1, &self.tag) {
+            Ok(next) if next.first() == self.segment.first() && next.awaits_replacement()? => {
+                Ok(false)
+            }
             Ok(next) => {
                 self.enter(next);
                 Ok(true)
@@ -343,7 +351,7 @@ impl SegmentLog {
         if self.is_full {
             return self.roll(0);
         }
-        if self.is_dirty || !self.is_next_frame_zeroed()? {
+        if self.has_partial_write()? {
             return self.wipe();
         }
         let room = usize::try_from(self.segment.bytes() - self.offset).unwrap_or(FRAME_BYTES);
@@ -375,7 +383,7 @@ impl SegmentLog {
         if batch.is_empty() {
             return Ok(());
         }
-        if self.is_dirty || !self.is_full && !self.is_next_frame_zeroed()? {
+        if self.has_partial_write()? {
             self.wipe()?;
         }
         let needed = (batch.bytes().len() + FRAME_BYTES) as u64;
@@ -396,6 +404,12 @@ impl SegmentLog {
         }
         failpoint::hit("segment", "written");
         Ok(())
+    }
+
+    /// Whether the space after the last record must be zeroed. An end marker is never zeroed, even
+    /// if it is where a write of this process has failed.
+    fn has_partial_write(&mut self) -> Result<bool, LogError> {
+        Ok(!self.is_full && (self.is_dirty || !self.is_next_frame_zeroed()?))
     }
 
     /// Whether the space for the next frame header is all zeros. A process that was killed during a
@@ -424,7 +438,7 @@ impl SegmentLog {
             // The current segment is empty, so the next one would get the same name.
             return Ok(None);
         }
-        if self.is_dirty || !self.is_full && !self.is_next_frame_zeroed()? {
+        if self.has_partial_write()? {
             self.wipe()?;
         }
         self.end_segment()?;
@@ -563,7 +577,7 @@ impl SegmentLog {
                 segment::remove(&self.folder, first)?;
             }
         }
-        sync_folder(&self.folder)
+        segment::sync_folder(&self.folder)
     }
 
     /// Removes every segment. All records must be durable elsewhere, and the caller must hold the
@@ -572,6 +586,6 @@ impl SegmentLog {
         for first in segment::list(&self.folder)? {
             segment::remove(&self.folder, first)?;
         }
-        sync_folder(&self.folder)
+        segment::sync_folder(&self.folder)
     }
 }

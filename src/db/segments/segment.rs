@@ -7,11 +7,12 @@ use std::io;
 use std::path::Path;
 
 use super::error::LogError;
+use super::faults;
 use super::frame::{self, Decoded, FRAME_BYTES, HEADER_BYTES, Tag};
 use super::lock::FolderLock;
 use super::spare::{self, SpareSegments, ZeroedFile};
 use crate::base::failpoint;
-use crate::base::system::{FileExt as _, sync_folder, unless_missing};
+use crate::base::system::{self, FileExt as _, unless_missing};
 
 /// The size of each read.
 pub(super) const READ_BYTES: usize = 64 << 10;
@@ -37,6 +38,7 @@ pub(super) struct Segment {
 
 impl Segment {
     pub(super) fn open(folder: &Path, first: i64, tag: &Tag) -> Result<Self, LogError> {
+        faults::check()?;
         let path = folder.join(name(first));
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let bytes = file.metadata()?.len();
@@ -79,8 +81,17 @@ impl Segment {
         self.bytes
     }
 
+    /// Whether the segment has an end marker but no record.
+    pub(super) fn awaits_replacement(&self) -> io::Result<bool> {
+        let mut head = Vec::new();
+        self.read(HEADER_BYTES as u64, FRAME_BYTES, &mut head)?;
+        Ok(frame::decode(&head) == Decoded::Continued(self.first))
+    }
+
     /// Reads `bytes` bytes into `buffer`, or fewer at the end of the file.
     pub(super) fn read(&self, at: u64, bytes: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
+        faults::check()?;
+        let bytes = bytes.min(usize::try_from(self.bytes.saturating_sub(at)).unwrap_or(bytes));
         buffer.resize(bytes, 0);
         let mut done = 0;
         while done < bytes {
@@ -97,6 +108,8 @@ impl Segment {
 
     pub(super) fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
         #[cfg(test)]
+        faults::injected::tear(&self.file, at, bytes)?;
+        #[cfg(test)]
         if let Some(written) = crate::base::simulated::write(&self.file, at, bytes) {
             return written;
         }
@@ -104,6 +117,7 @@ impl Segment {
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
+        faults::check()?;
         #[cfg(test)]
         if let Some(synced) = crate::base::simulated::sync(&self.file) {
             return synced;
@@ -173,7 +187,9 @@ pub(super) fn publish(
     zeroed: ZeroedFile,
 ) -> io::Result<Segment> {
     let ZeroedFile { file, name: temporary, bytes } = zeroed;
+    faults::check()?;
     file.write_all_at(&frame::header(first, tag), 0)?;
+    faults::check()?;
     file.sync_data()?;
     failpoint::hit("segment", "headed");
     // If the folder was replaced, the rename below normally fails anyway, but a just-created log
@@ -181,10 +197,17 @@ pub(super) fn publish(
     if lock.is_replaced() {
         return Err(io::Error::other("this log has been replaced by another"));
     }
+    faults::check()?;
     temporary.rename(&folder.join(name(first)))?;
     failpoint::hit("segment", "named");
     sync_folder(folder)?;
     Ok(Segment { file, first, bytes, is_name_synced: true })
+}
+
+/// Makes the names of the segments durable.
+pub(super) fn sync_folder(folder: &Path) -> io::Result<()> {
+    faults::check()?;
+    system::sync_folder(folder)
 }
 
 /// The file name of the segment that starts at `first`. Names sort in position order.
@@ -194,6 +217,7 @@ pub(super) fn name(first: i64) -> String {
 
 /// The first positions of all segments, in ascending order.
 pub(super) fn list(folder: &Path) -> io::Result<Vec<i64>> {
+    faults::check()?;
     let mut firsts = Vec::new();
     for entry in fs::read_dir(folder)? {
         let file_name = entry?.file_name();
@@ -222,6 +246,7 @@ pub(super) fn containing(
 
 /// Removes a segment. Succeeds if another process has already removed it.
 pub(super) fn remove(folder: &Path, first: i64) -> io::Result<()> {
+    faults::check()?;
     match fs::remove_file(folder.join(name(first))) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => {

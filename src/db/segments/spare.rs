@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use super::faults;
 use crate::base::sync::lock;
 use crate::base::system;
 use crate::db::private;
@@ -111,8 +112,10 @@ pub(super) fn create_with(
     let path = folder.join(format!("{PREFIX}{}-{number}", std::process::id()));
     let mut options = File::options();
     options.read(true).write(true).create(true).truncate(true);
+    faults::check()?;
     let mut file = private::open(&path, Some(folder), &options)?;
     let name = TemporaryName(Some(path));
+    faults::check()?;
     fill(&mut file)?;
     Ok(ZeroedFile { file, name, bytes })
 }
