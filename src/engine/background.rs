@@ -73,7 +73,7 @@ async fn run_maintenance(core: Weak<Core>) {
             recoveries = recoveries.wrapping_add(1);
             core.recover(Collector::new(None));
             if recoveries.is_multiple_of(SWEEP_EVERY) {
-                core.sweep();
+                core.sweep(None);
             }
         }
     }

@@ -166,7 +166,8 @@ impl Coordinator {
             locks.listen(Arc::new(locks::locking::LockEventListener(Arc::downgrade(&core))));
         }
         let coordinator = Self { core };
-        coordinator.recover_into(Collector::for_start(coordinator.core.once_registered(reply)));
+        let reply = coordinator.core.once_caught_up(coordinator.core.once_registered(reply));
+        coordinator.recover_into(Collector::for_start(reply));
         let wait = coordinator.core.ports.options.recovery_wait;
         // Admit new coordinations even if the journal cannot report which ones were left open.
         coordinator.core.after(wait, |core| core.post_work(EngineState::open_admission));
@@ -251,8 +252,9 @@ impl Coordinator {
     }
 
     fn recover_into(&self, report: Collector) {
+        let sweep = report.await_sweep();
         self.core.recover(report.clone());
-        self.core.sweep();
+        self.core.sweep(Some(sweep));
         let wait = self.core.ports.options.recovery_wait;
         self.core.ports.runtime.spawn_boxed(async move {
             tokio::time::sleep(wait).await;

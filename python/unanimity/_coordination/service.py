@@ -186,6 +186,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._tracing: Tracing | None = None
         self._endpoint: ControlEndpoint | None = None
         self._started: asyncio.Future[None] | None = None
+        self._opened: asyncio.Future[None] | None = None
         self._shutdown: Shutdown | None = None
         watched = Watched(
             lambda it: it._coordinator,
@@ -231,7 +232,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     # ---- start and close -------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Open the journal and the stores, and run recovery. This method is idempotent."""
+        """Open the journal and the stores, and run recovery. This method is idempotent.
+
+        It waits while the stores apply the decided transactions of dead processes, up to the
+        commit timeout. If a store is failing, it logs a warning and returns.
+        """
         await self._ready()
 
     async def close(self, timeout: float | None = None) -> None:
@@ -319,6 +324,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         started, coordinator = self._started, self._coordinator
         assert started is not None and coordinator is not None
         if not started.done():
+            if self._opened is not None and self._attempts.is_awaited_by_start(CURRENT.get()):
+                await asyncio.shield(self._opened)
+                return coordinator
             # Shielded, because several callers may be waiting for the same startup.
             await asyncio.shield(started)
         elif started.exception() is not None:
@@ -388,7 +396,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         started: asyncio.Future[None] = loop.create_future()
         self._started = started
         self._start_has_begun(started)
-        self._coordinator.start(started)
+        self._opened = loop.create_future()
+        # `started` reports a failure.
+        self._opened.add_done_callback(lambda it: it.cancelled() or it.exception())
+        self._coordinator.start(started, self._opened)
         if self._watch is not None:
             self._watch.start()
 

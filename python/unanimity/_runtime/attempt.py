@@ -59,6 +59,10 @@ class UserCode:
         watch_threads(_note_thread)
 
 
+class RecoveryCode(UserCode):
+    """A function that a starting service waits for, and which therefore cannot wait for it."""
+
+
 class AttemptGroup:
     """The attempts of one service, or of one event handler."""
 
@@ -74,6 +78,14 @@ class AttemptGroup:
     def has(self, attempt: Attempt | None) -> bool:
         """Whether this is one of the group's attempts, and has not ended."""
         return attempt is not None and attempt.group is self and not attempt.is_over
+
+    def is_awaited_by_start(self, attempt: Attempt | None) -> bool:
+        """Whether this attempt, or one that has requested it, runs the group's `RecoveryCode`."""
+        while attempt is not None:
+            if self.has(attempt) and attempt.code_type is RecoveryCode:
+                return True
+            attempt = attempt.parent
+        return False
 
     def stop(self, when_idle: Callable[[], None]) -> None:
         """Interrupt the attempts and start no more, except those that a running one requests."""
@@ -109,6 +121,7 @@ class Attempt:
     # Most calls never suspend, and set few of these.
     task: asyncio.Task[Any]
     group: AttemptGroup | None = None
+    code_type: type[UserCode] = UserCode
     parent: Attempt | None = None
     """The attempt that has requested this one's coordination."""
     queue: tuple[str, int] | None = None
@@ -139,6 +152,7 @@ class Attempt:
         if group.is_stopped and not group.has(parent):
             raise Interrupted
         self.group, self.parent, self._name = group, parent, code.__qualname__
+        self.code_type = type(code)
         context.run(CURRENT.set, self)
         return code.function
 

@@ -340,6 +340,7 @@ class IStorageStore(ABC):
 
 
 _METHODS = tuple(name for name, own in vars(IStorageStore).items() if hasattr(own, _MISSING))
+_RECOVERY_METHODS = ("commit_transaction", "abort_transaction", "list_prepared_transactions")
 
 
 @dataclass(frozen=True)
@@ -370,7 +371,7 @@ class PythonStore:
     ) -> PythonStore:
         """Discover the methods that the object implements. Their calls are attempts of `group`."""
         from .._base.barriers import tracking_barriers
-        from .._runtime.attempt import AttemptGroup, UserCode
+        from .._runtime.attempt import AttemptGroup, RecoveryCode, UserCode
         from .._runtime.bridge import in_step_thread
         from .projection_check import with_position_check
         from .running_steps import RunningSteps
@@ -390,12 +391,13 @@ class PythonStore:
         if "execute_operation" in found:
             found["execute_operation"] = partial(steps.execute, found["execute_operation"])
         group = group or AttemptGroup()
+        methods: dict[str, tuple[object, bool]] = {}
+        for own, call in found.items():
+            code = RecoveryCode if own in _RECOVERY_METHODS else UserCode
+            methods[own] = (code(call, group, f"store '{name}': {own}()"), is_async(call))
         return cls(
             name,
-            {
-                own: (UserCode(call, group, f"store '{name}': {own}()"), is_async(call))
-                for own, call in found.items()
-            },
+            methods,
             steps.cancel,
             compensable=_types_in(store, "compensable_operations") or set(),
             compensation_types=_types_in(store, "compensation_types"),

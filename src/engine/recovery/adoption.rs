@@ -3,7 +3,7 @@
 //! Recovery uses the same state machines as normal operation, and only their first input differs.
 //! Invariant: a coordination is resumed only after the journal has made this process its owner.
 //!
-//! Startup waits up to ten seconds for two-phase decisions to be delivered, but never for a step,
+//! Startup waits for two-phase decisions to be delivered (see `startup`), but never for a step,
 //! which may take an hour or need the started service.
 //!
 //! Recovery reacquires its locks before anything else and is never a deadlock victim. New requests

@@ -5,3 +5,4 @@ pub(super) mod followers;
 pub(super) mod handover;
 pub(super) mod orphans;
 pub(super) mod reports;
+mod startup;

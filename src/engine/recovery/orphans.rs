@@ -27,10 +27,14 @@ use crate::model::time::Timestamp;
 use crate::participants::{DeliveryCall, Participant};
 use crate::protocol::retry::{Backoff, Delays};
 
+use super::reports::PendingSweep;
 use crate::engine::Found;
 use crate::engine::core::Core;
 use crate::engine::planted::Bug;
 use crate::engine::table::Table;
+
+/// Kept by every step of a sweep that a caller waits for.
+type Awaited = Option<Arc<PendingSweep>>;
 
 /// When each unknown prepared transaction was first seen, keyed by store index and id.
 #[derive(Default)]
@@ -44,6 +48,7 @@ impl Orphans {
         table: &Table,
         store: usize,
         ids: Vec<CoordinationId>,
+        awaited: Awaited,
     ) {
         let listed: HashSet<&CoordinationId> = ids.iter().collect();
         self.0.retain(|(at, id), _| *at != store || listed.contains(id));
@@ -63,22 +68,23 @@ impl Orphans {
                     Unrecorded::Doubtful => has_waited,
                     Unrecorded::Foreign => false,
                 };
-            core.check_orphan(store, id, is_unrecorded, has_waited);
+            core.check_orphan(store, id, is_unrecorded, has_waited, awaited.clone());
         }
     }
 }
 
 impl Core {
     /// Lists the prepared transactions of every store that supports it.
-    pub(crate) fn sweep(&self) {
-        for (store, (name, participant, _)) in self.ports.stores.iter().enumerate() {
+    pub(crate) fn sweep(&self, awaited: Awaited) {
+        for (store, (name, participant, is_ours)) in self.ports.stores.iter().enumerate() {
             if !participant.abilities().lists_prepared {
                 continue;
             }
             let name = name.clone();
+            let awaited = awaited.clone().filter(|_| *is_ours);
             let reply = self.reply(move |core, ids: Result<Vec<CoordinationId>, _>| match ids {
                 Ok(ids) => core.post_work(move |state, core| {
-                    state.orphans.listed(core, &state.table, store, ids);
+                    state.orphans.listed(core, &state.table, store, ids, awaited);
                 }),
                 Err(_) if core.is_stopped() => {}
                 Err(error) => tracing::warn!(
@@ -100,6 +106,7 @@ impl Core {
         id: CoordinationId,
         is_unrecorded: bool,
         has_waited: bool,
+        awaited: Awaited,
     ) {
         let (same_id, name) = (id.clone(), self.ports.stores[store].0.clone());
         let reply = self.reply(move |core, found: Result<Option<Found>, _>| {
@@ -154,7 +161,7 @@ impl Core {
                 _ => return,
             };
             core.post_work(move |state, core| {
-                core.end_orphan(&state.table, store, same_id, decision);
+                core.end_orphan(&state.table, store, same_id, decision, awaited);
             });
         });
         self.find_stored(&id, reply);
@@ -162,20 +169,34 @@ impl Core {
 
     /// Resolves a prepared transaction that no other process will finish, unless this process has
     /// started driving it.
-    fn end_orphan(&self, table: &Table, store: usize, id: CoordinationId, decision: Decision) {
+    fn end_orphan(
+        &self,
+        table: &Table,
+        store: usize,
+        id: CoordinationId,
+        decision: Decision,
+        awaited: Awaited,
+    ) {
         if table.slot_of(&id).is_none() {
             // If this fails, the next sweep retries it.
-            self.deliver_unawaited(&*self.ports.stores[store].1, id, decision);
+            self.deliver_unchecked(&*self.ports.stores[store].1, id, decision, awaited);
         }
     }
 
     /// Delivers a decision to a store, and ignores the response.
-    fn deliver_unawaited(&self, store: &dyn Participant, id: CoordinationId, decision: Decision) {
+    fn deliver_unchecked(
+        &self,
+        store: &dyn Participant,
+        id: CoordinationId,
+        decision: Decision,
+        awaited: Awaited,
+    ) {
+        let reply = Reply::new(move |_| drop(awaited));
         let timeout = self.ports.options.commit_timeout;
         let call = DeliveryCall { id, timeout, attachment: None, receipt: None };
         match decision {
-            Decision::Commit => store.commit(call, Reply::new(drop)),
-            Decision::Abort => store.abort(call, Reply::new(drop)),
+            Decision::Commit => store.commit(call, reply),
+            Decision::Abort => store.abort(call, reply),
         }
     }
 
@@ -192,7 +213,7 @@ impl Core {
         for (_, name) in prepared.filter(|(_, name)| self.pauses.of(name).is_none()) {
             let Some(store) = self.ports.store(name) else { continue };
             // Only the new owner's deliveries count.
-            self.deliver_unawaited(&**store, request.id.clone(), decision);
+            self.deliver_unchecked(&**store, request.id.clone(), decision, None);
         }
     }
 }

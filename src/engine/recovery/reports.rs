@@ -45,6 +45,7 @@ impl Reports {
                 report.with_state(|collecting| collecting.update(key, table.get(key)));
             }
         }
+        report.with_state(|collecting| collecting.is_adopting = false);
         if !report.send_if_complete(false) {
             self.open.push(report);
         }
@@ -73,18 +74,38 @@ struct Collecting {
     reply: Option<EngineReply<RecoveryReport>>,
     /// Whether service startup is waiting for the report.
     is_start: bool,
+    /// Whether `waiting` is not known yet.
+    is_adopting: bool,
+    sweeps: usize,
+}
+
+/// Delays a report until it is dropped, while a store's orphans are being resolved.
+pub(crate) struct PendingSweep(Collector);
+
+impl Drop for PendingSweep {
+    fn drop(&mut self) {
+        self.0.with_state(|collecting| collecting.sweeps -= 1);
+        self.0.send_if_complete(false);
+    }
 }
 
 impl Collector {
     pub(crate) fn new(reply: Option<EngineReply<RecoveryReport>>) -> Self {
-        Self(Arc::new(Mutex::new(Collecting { reply, ..Collecting::default() })))
+        let is_adopting = reply.is_some();
+        Self(Arc::new(Mutex::new(Collecting { reply, is_adopting, ..Collecting::default() })))
     }
 
     /// The collector for the first recovery, which service startup waits for. It excludes
     /// step-based coordinations, because a step may take an hour or depend on the started service.
     pub(crate) fn for_start(reply: EngineReply<RecoveryReport>) -> Self {
-        let collecting = Collecting { reply: Some(reply), is_start: true, ..Collecting::default() };
-        Self(Arc::new(Mutex::new(collecting)))
+        let collector = Self::new(Some(reply));
+        collector.with_state(|collecting| collecting.is_start = true);
+        collector
+    }
+
+    pub(crate) fn await_sweep(&self) -> Arc<PendingSweep> {
+        self.with_state(|collecting| collecting.sweeps += 1);
+        Arc::new(PendingSweep(self.clone()))
     }
 
     fn with_state<T>(&self, change: impl FnOnce(&mut Collecting) -> T) -> T {
@@ -94,7 +115,9 @@ impl Collector {
     /// Sends the report if it is complete or `is_due` is set. Returns whether it was sent.
     pub(crate) fn send_if_complete(&self, is_due: bool) -> bool {
         let mut collecting = lock(&self.0);
-        if !is_due && !collecting.waiting.is_empty() {
+        let is_complete =
+            !collecting.is_adopting && collecting.sweeps == 0 && collecting.waiting.is_empty();
+        if !is_due && !is_complete {
             return false;
         }
         // Without a caller, the report is kept for `take_over`.

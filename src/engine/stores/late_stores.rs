@@ -37,7 +37,7 @@ const TRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct LateStores(Mutex<BTreeMap<StoreName, String>>);
 
 impl LateStores {
-    fn has(&self, store: &StoreName) -> bool {
+    pub(crate) fn has(&self, store: &StoreName) -> bool {
         lock(&self.0).contains_key(store)
     }
 }
@@ -103,7 +103,7 @@ fn attach(core: &Arc<Core>, index: usize) -> bool {
     lock(&core.late_stores.0).remove(name);
     tracing::info!(store = %name, "this store is now available");
     outbox::open(core, &**store);
-    core.sweep();
+    core.sweep(None);
     true
 }
 

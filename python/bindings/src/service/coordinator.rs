@@ -188,16 +188,20 @@ impl Coordinator {
 
     /// Opens the journal and the stores on a separate thread, runs recovery, then completes the
     /// future.
-    fn start(&self, future: Py<PyAny>) -> PyResult<()> {
+    /// `opened` completes earlier, as soon as the engine accepts calls or has failed to start.
+    fn start(&self, future: Py<PyAny>, opened: Py<PyAny>) -> PyResult<()> {
         let arguments = lock(&self.start_arguments).take();
         let Some(arguments) = arguments else { return Ok(()) };
         let runtime = runtime::handle(self.workers)?;
         let EngineHandle { bridge, started: engine } = self.engine.clone();
         let reply = reply_to_future(&bridge, future, none);
+        let opened: Reply<Result<(), EngineError>> = reply_to_future(&bridge, opened, none);
         let recovered = Arc::clone(&self.recovered_at_start);
         let cancelled = Arc::clone(&self.is_start_cancelled);
         runtime::spawn("unanimity-start", move || {
-            let start = || start::start_engine(arguments, runtime, &bridge, (&engine, &cancelled));
+            let opened = || opened.send(Ok(()));
+            let start =
+                || start::start_engine(arguments, runtime, &bridge, (&engine, &cancelled), opened);
             let started = errors::catch_panic(start)
                 .unwrap_or_else(|message| Err(EngineError::Internal { message }));
             reply.send(started.map(|report| *lock(&recovered) = report));

@@ -5,6 +5,7 @@
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -36,6 +37,8 @@ use crate::threading::step_threads::StepThreads;
 /// The default for `lock_acquisition_timeout_seconds`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The arguments for starting an engine.
 pub(crate) struct StartArguments {
     /// The journal's location. Unused if the journal is in a cluster.
@@ -59,7 +62,9 @@ pub(crate) fn start_engine(
     runtime: tokio::runtime::Handle,
     bridge: &Shared,
     (slot, is_cancelled): (&OnceLock<Arc<Engine>>, &AtomicBool),
+    opened: impl FnOnce(),
 ) -> Result<RecoveryReport, EngineError> {
+    let mut patience = arguments.options.recovery_wait;
     let leases = arguments.native_stores.into_iter().map(StoreLease::take).collect();
     let (location, settings) = (arguments.journal, arguments.journal_options);
     let open = || journal::open(&location, settings, false);
@@ -117,7 +122,16 @@ pub(crate) fn start_engine(
     if !bridge.remember(Arc::downgrade(&engine)) {
         engine.shut_down();
     }
-    recovered.recv().unwrap_or(Err(EngineError::Closed))
+    opened();
+    loop {
+        match recovered.recv_timeout(patience) {
+            Ok(report) => return report,
+            Err(RecvTimeoutError::Disconnected) => return Err(EngineError::Closed),
+            // A slow store must not delay `close()` for the entire commit timeout.
+            Err(_) if is_cancelled.load(Ordering::Relaxed) => return Ok(RecoveryReport::default()),
+            Err(_) => patience = CANCEL_POLL_INTERVAL,
+        }
+    }
 }
 
 /// A service's default bus. An in-memory journal has none, because no other process can use it.

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ..._base.arguments import checked_text
 from ..._base.forks import cached_property
+from ..._base.log import logger
 from ..._base.module_names import keep_module_name
 from ..._engine import READ_LOCKS_KEY
 from ..._exceptions import InvalidUse, LockError, LockTimeout, TransactionError, UnanimityError
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from ..service import ServiceCore
     from .enlist import EnlistedTransaction
 
+_LOG = logger("unanimity")
 _Offered = TypeVar("_Offered")
 # How long a cancelled caller waits for the outcome.
 _PATIENCE_SECONDS = 5.0
@@ -61,6 +63,7 @@ class Transaction:
         self._is_new = is_new
         self._has_begun = False
         self._has_ended = False
+        self._start_error: UnanimityError | None = None
         self._enlisted: EnlistedTransaction | None = None
         self._locks: KeyLocks | None = None
         # Calls to methods that must be awaited.
@@ -217,6 +220,11 @@ class Transaction:
                     f"{call.__name__}() had no effect on the transaction {self.coordination_id}, "
                     "because its `await` is missing; no changes were made"
                 )
+        if self._start_error is not None:
+            # Even if a start would succeed by now, the block may have read before recovery.
+            if self._enlisted or self._request.operations or self._request.participating_stores:
+                raise self._start_error
+            _LOG.warning("an empty transaction block ran without recovery: %s", self._start_error)
         if self._locks is not None:
             try:
                 await self._locks.check()
@@ -259,7 +267,16 @@ class Transaction:
                 "a restart; use `async with durable.transaction() as tx:` instead"
             )
         self._has_begun = True
+        if self._service._coordinator_if_ready() is None:
+            await self._start_service()
         return self
+
+    async def _start_service(self) -> None:
+        """Run recovery before the block reads. A failure is raised at the exit, like any other."""
+        try:
+            await self._service._ready()
+        except UnanimityError as error:
+            self._start_error = error
 
     async def __aexit__(
         self,
@@ -271,7 +288,7 @@ class Transaction:
         try:
             if kind is not None:
                 return await self._roll_back()
-            if self._calls:
+            if self._calls or self._start_error is not None:
                 try:
                     await self._check_before_end()
                 except BaseException:
