@@ -28,7 +28,6 @@
 //! can write.
 
 pub mod changes;
-mod fold;
 mod meter;
 pub mod moving;
 pub mod postgres;
@@ -63,13 +62,15 @@ pub use self::texts::Texts;
 use crate::base::reply::{LOST, Lost, Reply};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
 use crate::model::notes::{ERASURE_NOTE_KEY, ORIGINAL_KEY, RUN_KEY};
-use crate::model::outcome::{Decision, Outcome, StoreSummary, TransactionState};
+use crate::model::outcome::{Decision, TransactionState};
 pub use crate::model::record::Durability;
-use crate::model::record::{Reason, Record};
+use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
-use crate::model::workflow::run::{Message, RunSummary};
+use crate::model::workflow::run::Message;
+use crate::protocol::fold;
+pub use crate::protocol::stored::StoredCoordination;
 use crate::protocol::whole_reads::{Conflict, ReadSet};
 
 use self::changes::NewChanges;
@@ -227,40 +228,6 @@ pub trait AnswerSink: Send + Sync {
 
     /// Called with `Some` when the journal can no longer write, and with `None` when it recovers.
     fn health_changed(&self, error: Option<JournalError>);
-}
-
-/// The current state of a coordination.
-#[derive(Clone, Debug, PartialEq)]
-pub struct StoredCoordination {
-    /// The request.
-    pub request: Arc<CoordinationRequest>,
-    /// The current or last owner process.
-    pub owner: InstanceId,
-    /// The ownership epoch.
-    pub epoch: u32,
-    /// The public state.
-    pub state: TransactionState,
-    /// The decision, if there is one.
-    pub decision: Option<Decision>,
-    /// The reason for the state.
-    pub reason: Option<Reason>,
-    /// The outcome, once finished.
-    pub outcome: Option<Outcome>,
-    /// The result of each store, once finished.
-    pub stores: Vec<StoreSummary>,
-    /// The progress of each operation, if the coordination has steps.
-    pub steps: Vec<StepSummary>,
-    /// When it began.
-    pub created_at: Timestamp,
-    /// When its last record was written.
-    pub updated_at: Timestamp,
-    /// When it finished.
-    pub completed_at: Option<Timestamp>,
-    /// The fencing tokens of its locks, from the begin record. Empty if that record has been
-    /// removed.
-    pub locks: Vec<u64>,
-    /// The state of a workflow run, once it has a history or a message.
-    pub run: Option<Box<RunSummary>>,
 }
 
 /// A coordination that is neither finished nor parked, with its epoch if it is suspended.

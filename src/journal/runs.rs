@@ -24,12 +24,10 @@ use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
-use crate::model::workflow::census::{CensusQuery, RunCount, RunFacts};
+use crate::model::workflow::census::{CensusQuery, RunCount};
 use crate::model::workflow::dispatcher;
-use crate::model::workflow::older_texts;
 use crate::model::workflow::queue::QueueLoad;
-use crate::model::workflow::run::{Kept, RunLog, RunState, Trouble};
-use crate::protocol::workflow::Outline;
+use crate::model::workflow::run::{Kept, RunLog, RunState};
 
 /// Whether a journal accepts the records of runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -265,43 +263,6 @@ pub(super) const DUE_WORKFLOWS: &str = "WITH RECURSIVE names(workflow) AS (\
      SELECT workflow FROM names WHERE (SELECT min(r.wake_at) FROM workflow_runs r \
          WHERE r.wake_at IS NOT NULL AND r.workflow = names.workflow) <= $1";
 
-impl StoredCoordination {
-    /// The records that a workflow run keeps.
-    pub(super) fn kept(&self) -> Kept {
-        self.run.as_ref().map(|run| run.status.kept).unwrap_or_default()
-    }
-
-    /// The run that a debounced run has joined.
-    pub fn joined(&self) -> Option<&CoordinationId> {
-        self.run.as_ref().filter(|run| run.is_sealed)?.status.joined.as_ref()
-    }
-
-    /// The state of a workflow run.
-    pub fn run_state(&self) -> RunState {
-        let reported = self.run.as_ref().map_or(RunState::Running, |run| run.status.state);
-        let facts = RunFacts {
-            reported,
-            end: self.completed_at.map(|_| self.state),
-            is_joined: self.joined().is_some(),
-            is_aborted: self.decision == Some(Decision::Abort),
-            is_asleep: self.is_asleep(),
-        };
-        facts.state()
-    }
-
-    /// The cause of the message of an open run, or of its note if it has no history.
-    pub fn trouble(&self) -> Trouble {
-        match &self.run {
-            _ if self.completed_at.is_some() => Trouble::default(),
-            Some(run) if run.batches > 0 => run.status.trouble(),
-            _ => {
-                let note = self.steps.iter().find_map(|step| step.note.as_deref());
-                older_texts::trouble(note.unwrap_or_default(), &[])
-            }
-        }
-    }
-}
-
 /// Builds the result of a read. `records` must be in order within each kind. A record beyond the
 /// summary's counts is ignored, and so is a repeat.
 pub(super) fn log_of(
@@ -367,13 +328,5 @@ pub(super) fn is_kept(kept: Kept, (kind, number): (&str, i64)) -> bool {
 pub(super) fn number_message(stored: &StoredCoordination, record: &mut Record) {
     if let Record::Message { number, .. } = record {
         *number = stored.run.as_ref().map_or(0, |run| run.messages);
-    }
-}
-
-impl StoredCoordination {
-    /// What the search for deadlocks needs to know about an open run.
-    pub fn outline(&self) -> Option<Outline> {
-        let summary = (**self.run.as_ref().filter(|_| self.completed_at.is_none())?).clone();
-        Some(Outline { created_at: self.created_at, parent: self.request.parent(), summary })
     }
 }

@@ -9,20 +9,6 @@ use super::StoredCoordination;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 
-impl StoredCoordination {
-    /// Whether this is a suspended run, which has no owner process.
-    pub fn is_asleep(&self) -> bool {
-        self.completed_at.is_none() && self.owner.is_asleep()
-    }
-
-    /// When a suspended run is due, in RFC 3339.
-    pub(super) fn wake_time(&self) -> Option<String> {
-        let wake_at = self.run.as_ref().and_then(|run| run.wake_at).map(Timestamp::to_rfc3339);
-        let encoded = || self.owner.encoded_wake_time().map(str::to_owned);
-        wake_at.or_else(encoded).filter(|_| self.is_asleep())
-    }
-}
-
 /// Rebuilds a coordination's begin record from its row.
 pub(super) fn begin_record_of(stored: &StoredCoordination) -> Record {
     Record::begin(

@@ -58,6 +58,7 @@ pub mod eventual;
 pub mod fence;
 #[cfg(test)]
 mod fence_test;
+pub mod fold;
 pub mod footprint;
 mod input;
 pub mod key_order;
@@ -71,6 +72,7 @@ pub mod retry;
 pub mod saga;
 pub mod snapshot;
 mod steps;
+pub mod stored;
 pub mod table;
 pub mod two_phase;
 pub mod whole_reads;

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::StoredCoordination;
+use super::stored::StoredCoordination;
 use crate::model::ids::InstanceId;
 use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, TransactionState};
@@ -19,7 +19,7 @@ use crate::model::workflow::sleep::WOKEN;
 use crate::model::workflow::traceback::StepTraceback;
 
 /// Returns the initial state for a begin record, or `None` for any other record.
-pub(super) fn from_begin(at: Timestamp, record: &Record) -> Option<StoredCoordination> {
+pub fn from_begin(at: Timestamp, record: &Record) -> Option<StoredCoordination> {
     let Record::Begin { request, owner, epoch, locks, .. } = record else { return None };
     // A begin record that appends events is also the decision to commit.
     let appends = request.kind == CoordinationType::EventSourcing;
@@ -46,7 +46,7 @@ pub(super) fn from_begin(at: Timestamp, record: &Record) -> Option<StoredCoordin
 }
 
 /// Applies a record that follows the begin record.
-pub(super) fn apply(stored: &mut StoredCoordination, at: Timestamp, record: &Record) {
+pub fn apply(stored: &mut StoredCoordination, at: Timestamp, record: &Record) {
     match record {
         Record::Begin { .. } => return,
         Record::Adopted { owner, epoch } => {
