@@ -42,6 +42,14 @@ pub enum EngineError {
         /// The cause.
         reason: String,
     },
+    /// An abort is rejected.
+    #[error("coordination '{id}' cannot be aborted: {reason}")]
+    CannotAbort {
+        /// The coordination id.
+        id: String,
+        /// The cause.
+        reason: String,
+    },
     /// A step cannot be redriven.
     #[error("operation '{operation}' cannot be redriven: {reason}")]
     CannotRedrive {

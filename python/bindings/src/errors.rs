@@ -101,7 +101,7 @@ impl Raise for EngineError {
                 let details = [("code", "request.not_found"), ("coordination_id", id.as_str())];
                 exception(py, "InvalidRequest", &message, &details)
             }
-            EngineError::CannotResolve { id, .. } => {
+            EngineError::CannotResolve { id, .. } | EngineError::CannotAbort { id, .. } => {
                 let details =
                     [("code", "request.cannot_resolve"), ("coordination_id", id.as_str())];
                 exception(py, "InvalidRequest", &message, &details)

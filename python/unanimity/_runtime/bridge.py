@@ -275,7 +275,7 @@ class Runners:
         # Each call gets its own copy, so that variables set by one store do not leak to the
         # coordination's other stores or to the caller. After recovery there is no caller context.
         context = Context() if context is None else context.copy()
-        if type(method) is UserCode:
+        if isinstance(method, UserCode):
             method = attempt.enter(method, context)
         if not is_async:
             started = self.in_thread(method, arguments, keywords)

@@ -356,7 +356,8 @@ def _record_abort(reader: Reader, arguments: Namespace) -> dict[str, Any] | None
     row = reader.describe(arguments.id)
     if row is None or row["decision"] is not None or row["completed_at"] is not None:
         return row
-    return reader.resolve(arguments.id, "abort", signed_reason(arguments.reason))
+    reader.abort(arguments.id, signed_reason(arguments.reason))
+    return reader.describe(arguments.id)
 
 
 def print_record(row: dict[str, Any], arguments: Namespace) -> int:

@@ -30,11 +30,11 @@ use crate::journal::{Append, StoredCoordination};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Reason, Record};
-use crate::model::request::{CoordinationRequest, CoordinationType};
+use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
+use crate::protocol::operator::{self, Rejection, redrive_reason};
 use crate::protocol::{Input, ProtocolError};
 
-use super::offline::redrive_reason;
 use super::queries::found_result;
 use crate::engine::admission::intake::refuse;
 use crate::engine::core::{Core, Message, Submission};
@@ -172,7 +172,7 @@ impl EngineState {
                 let Some(step) = entry.machine.parked_step(&operation_id) else {
                     return reply.send(Ok(false));
                 };
-                let input = Input::Redriven { step, reason: reason.clone().map(redrive_reason) };
+                let input = Input::Redriven { step, reason: reason.as_deref().map(redrive_reason) };
                 let effects = entry.machine.step(now, input).unwrap_or_default();
                 if effects.is_empty() && !Bug::LosesRedrive.is_planted() {
                     return reply.send(Err(not_resumed(entry.id(), operation_id)));
@@ -217,14 +217,11 @@ impl EngineState {
         let (input, reason) = match command {
             Command::Abort { ref reason, .. } => (
                 Input::AbortRequested { is_for_step: false, reason: reason.clone() },
-                Reason::new(
-                    "transaction.aborted.requested",
-                    format!("aborted on request: {reason}"),
-                ),
+                operator::Command::Abort.reason(reason),
             ),
             Command::Resolve { decision: decision @ Decision::Abort, ref reason, .. } => (
                 Input::Resolved { decision, reason: reason.clone() },
-                Reason::new("transaction.resolved", format!("resolved by an operator: {reason}")),
+                operator::Command::Resolve(decision).reason(reason),
             ),
             Command::Resolve { decision, reason, waiter } => {
                 let if_unknown = cannot_resolve(&id, &NOT_WAITING);
@@ -287,8 +284,8 @@ impl Core {
                 Some(core) if is_open_run(&stored) => {
                     core.command_run(same_id, Command::Abort { reason, reply });
                 }
-                Some(core) if core.may_abort(&stored) => core.decide_abort(&stored, reason, reply),
-                _ => reply.send(Ok(is_aborting(&stored))),
+                Some(core) => core.decide_abort(&stored, &reason, reply),
+                None => reply.send(Ok(is_aborting(&stored))),
             }
         });
         self.find_stored(id, found);
@@ -323,21 +320,12 @@ impl Core {
         self.find_stored(&id, reply);
     }
 
-    /// Whether the journal can abort it directly. It cannot if a consensus service or a last
-    /// resource must decide first.
-    fn may_abort(&self, stored: &StoredCoordination) -> bool {
-        self.ports.consensus.is_none()
-            && stored.request.kind == CoordinationType::TwoPhaseCommit
-            && stored.request.last_resource().is_none()
-            && stored.decision.is_none()
-            && stored.completed_at.is_none()
-    }
-
     /// Records the decision and reads it back, because another process may have decided first.
-    fn decide_abort(&self, stored: &StoredCoordination, reason: String, reply: EngineReply<bool>) {
-        let message = format!("aborted on request: {reason}");
-        let recorded = Some(Reason::new("transaction.aborted.requested", message));
-        let record = Record::decision(Decision::Abort, recorded);
+    fn decide_abort(&self, stored: &StoredCoordination, reason: &str, reply: EngineReply<bool>) {
+        let has_consensus = self.ports.consensus.is_some();
+        let Some(record) = operator::abort_next_to_owner(stored, has_consensus, reason) else {
+            return reply.send(Ok(is_aborting(stored)));
+        };
         let append =
             Append::forced(stored.request.id.clone(), stored.epoch, self.clock.now(), record);
         self.ports.journal.append(&mut vec![append]);
@@ -377,7 +365,7 @@ pub(crate) fn cannot_resolve(id: &CoordinationId, reason: &impl ToString) -> Eng
 }
 
 pub(crate) fn already_finished(id: &CoordinationId, outcome: &Outcome) -> EngineError {
-    cannot_resolve(id, &format!("it has already finished as {}", outcome.state.as_str()))
+    cannot_resolve(id, &Rejection::Finished(outcome.state))
 }
 
 /// Explains why a state machine has rejected an operator's decision.

@@ -12,7 +12,7 @@ use crate::journal::runs::{RunFilter, RunQuery};
 use crate::journal::{HistoryFilter, Journal, JournalError, JournalReply, StoredCoordination};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::TransactionState;
-use crate::model::step::{StepState, StepSummary, Work};
+use crate::model::step::{StepState, Work};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 use crate::model::workflow::history::CallNumber;
@@ -59,10 +59,6 @@ impl DeadLetter {
     }
 }
 
-pub(crate) fn work_of(step: &StepSummary) -> Work {
-    if step.compensation_started_at.is_some() { Work::Compensate } else { Work::Execute }
-}
-
 /// The parked steps of one coordination.
 fn letters_of(stored: &StoredCoordination) -> impl Iterator<Item = DeadLetter> {
     let steps = stored.steps.iter().zip(&stored.request.operations);
@@ -82,7 +78,7 @@ fn letters_of(stored: &StoredCoordination) -> impl Iterator<Item = DeadLetter> {
         }
     });
     let steps = parked.map(|(step, operation)| {
-        let work = work_of(step);
+        let work = step.work();
         DeadLetter {
             coordination: stored.request.id.clone(),
             operation_id: operation.id.clone(),

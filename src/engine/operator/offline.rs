@@ -1,9 +1,8 @@
-//! Resolves or redrives a coordination that no live process drives. This is for programs that have
-//! no service.
+//! Aborts, resolves or redrives a coordination that no live process drives. This is for programs
+//! that have no service.
 //!
-//! It writes the records that the state machine would have written, and the process that adopts the
-//! coordination follows them. Invariants: a live process's coordination is left to that process. An
-//! existing decision is never contradicted, unless a store has already contradicted it.
+//! It writes what `protocol::operator` decides, and the process that adopts the coordination
+//! follows that. Invariant: a live process's coordination is left to that process.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -15,19 +14,18 @@ use crate::journal::{
     Answer, AnswerSink, Append, Journal, JournalError, JournalStatus, StoredCoordination,
 };
 use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
-use crate::model::record::{Reason, Record};
-use crate::model::request::CoordinationType;
-use crate::model::step::{StepState, StepSummary};
+use crate::model::outcome::Decision;
+use crate::model::record::Record;
+use crate::model::step::StepSummary;
 use crate::model::value::Text;
 use crate::model::workflow::run::{Message, MessageBody};
-use crate::protocol::two_phase::{contradicted_outcome, is_held};
+use crate::protocol::operator::{self, Action, Command};
 
-use super::commands::{already_finished, cannot_resolve};
-use super::dead_letters::{choose, dead_letters, work_of};
+use super::commands::cannot_resolve;
+use super::dead_letters::{choose, dead_letters};
 use crate::engine::error::EngineError;
 use crate::engine::projections::is_projection;
-use crate::engine::workflows::messages::{ONLY_ABORT, append_of, unavailable, unconfirmed};
+use crate::engine::workflows::messages::{append_of, unavailable, unconfirmed};
 use crate::engine::workflows::runs::no_runs;
 
 /// How long the journal may take to write an operator's record.
@@ -35,38 +33,45 @@ const WRITE_WAIT: Duration = Duration::from_secs(30);
 /// The number of parked steps redriven per write.
 const BATCH: usize = 500;
 
-/// Resolves a coordination and returns its new state. This call blocks. The caller must have opened
-/// the journal itself, and nothing else may be attached to it.
-pub fn resolve(
+/// Executes a command and returns the coordination's new state. This call blocks. The caller must
+/// have opened the journal itself, and nothing else may be attached to it.
+pub fn execute(
     journal: &Arc<dyn Journal>,
     id: &CoordinationId,
-    decision: Decision,
+    command: Command,
     reason: &str,
 ) -> Result<StoredCoordination, EngineError> {
     let stored = find(journal, id)?;
-    let refuse = |reason: &str| cannot_resolve(id, &reason);
-    if let Some(outcome) = stored.outcome.as_ref().filter(|_| stored.completed_at.is_some()) {
-        if stored.decision == Some(decision) {
-            return Ok(stored);
+    let reject = |reason: &str| match command {
+        Command::Abort => EngineError::CannotAbort { id: id.to_string(), reason: reason.into() },
+        Command::Resolve(_) => cannot_resolve(id, &reason),
+    };
+    match operator::decide(&stored, command, reason) {
+        Ok(Action::Nothing) => return Ok(stored),
+        Ok(Action::Send(body)) => {
+            if !send(journal, id, Text::default(), body)? {
+                return Err(reject("the run has finished in the meantime"));
+            }
         }
-        return Err(already_finished(id, outcome));
-    }
-    if stored.run.is_some() {
-        let body = MessageBody::Abort { reason: format!("resolved by an operator: {reason}") };
-        if decision == Decision::Commit || !send(journal, id, Text::default(), body)? {
-            return Err(refuse(ONLY_ABORT));
+        _ if stored.run.is_none() && is_driven(journal, &stored)? => {
+            return Err(reject(match command {
+                Command::Abort => {
+                    "a live process is running it; abort it there with service.abort_coordination()"
+                }
+                Command::Resolve(_) => {
+                    "a live process is running it; resolve it there with service.resolve()"
+                }
+            }));
         }
-        return find(journal, id);
+        Ok(Action::Record(records)) => append(journal, &stored, records)?,
+        Err(rejection) => return Err(reject(&rejection.to_string())),
     }
-    let status: JournalStatus = query(|reply| journal.status(reply))?;
-    if status.instances_alive.contains(&stored.owner) {
-        return Err(refuse(
-            "a live process is running it; resolve it there with service.resolve()",
-        ));
-    }
-    let records = records_of(&stored, decision, reason).map_err(|reason| refuse(&reason))?;
-    append(journal, &stored, records)?;
     find(journal, id)
+}
+
+fn is_driven(journal: &Arc<dyn Journal>, stored: &StoredCoordination) -> Result<bool, EngineError> {
+    let status: JournalStatus = query(|reply| journal.status(reply))?;
+    Ok(stored.completed_at.is_none() && status.instances_alive.contains(&stored.owner))
 }
 
 /// Sends a message to a workflow run. Returns false if there is no open run with this id. This call
@@ -90,7 +95,7 @@ fn message_for(run: &CoordinationId, id: Text, body: MessageBody) -> Append {
     append_of(run.clone(), now(), Arc::new(Message { id, sent_at: now(), body }))
 }
 
-/// Describes what [`resolve`], or the process that drives the coordination, would record. This call
+/// Describes what [`execute`], or the process that drives the coordination, would record. This call
 /// writes nothing, and blocks.
 pub fn preview(
     journal: &Arc<dyn Journal>,
@@ -98,10 +103,11 @@ pub fn preview(
     decision: Decision,
 ) -> Result<Vec<String>, EngineError> {
     let stored = find(journal, id)?;
-    let records = match stored.outcome.as_ref().filter(|_| stored.completed_at.is_some()) {
-        Some(_) if stored.decision == Some(decision) => Vec::new(),
-        Some(outcome) => return Err(already_finished(id, outcome)),
-        None => records_of(&stored, decision, "").map_err(|reason| cannot_resolve(id, &reason))?,
+    let action = operator::decide(&stored, Command::Resolve(decision), "");
+    let records = match action.map_err(|rejection| cannot_resolve(id, &rejection))? {
+        Action::Nothing => Vec::new(),
+        Action::Record(records) => records,
+        Action::Send(_) => vec![Record::decision(decision, None)],
     };
     Ok(records.iter().filter_map(|record| describe(&stored.steps, record)).collect())
 }
@@ -129,123 +135,6 @@ pub(crate) fn describe(steps: &[StepSummary], record: &Record) -> Option<String>
     }
 }
 
-fn records_of(
-    stored: &StoredCoordination,
-    decision: Decision,
-    reason: &str,
-) -> Result<Vec<Record>, String> {
-    if has_resolvable_steps(stored) {
-        records_for_steps(stored, decision, reason)
-    } else {
-        records_for_votes(stored, decision, reason)
-    }
-}
-
-/// Whether the process that adopts the coordination continues its operations individually.
-fn has_resolvable_steps(stored: &StoredCoordination) -> bool {
-    let kind = stored.request.kind;
-    matches!(kind, CoordinationType::SagaOrchestration | CoordinationType::EventualConsistency)
-}
-
-/// The records that resolve a two-phase commit: either the decision, or an end record for which the
-/// operator takes responsibility.
-fn records_for_votes(
-    stored: &StoredCoordination,
-    decision: Decision,
-    reason: &str,
-) -> Result<Vec<Record>, String> {
-    let contradicts = stored.decision.is_some_and(|existing| existing != decision);
-    if contradicts && stored.state != TransactionState::Failed {
-        return Err("the opposite decision is already recorded and will be delivered".to_owned());
-    }
-    if let (None, Some(last)) = (stored.decision, stored.request.last_resource()) {
-        return Err(format!(
-            "its last resource '{}' records the outcome in the table unanimity_decisions; start a \
-             service with this journal and that store to finish the coordination. If the store \
-             is lost, call service.resolve() on that service",
-            stored.request.stores[last]
-        ));
-    }
-    if stored.decision.is_none() && decision == Decision::Commit {
-        return Err(UNDECIDED.to_owned());
-    }
-    let is_held = || stored.reason.as_ref().is_some_and(|reason| is_held(&reason.message));
-    if decision == Decision::Commit && !contradicts && is_held() {
-        return Err(HELD.to_owned());
-    }
-    Ok(vec![operator_record(stored, decision, reason)])
-}
-
-const UNDECIDED: &str = "it has no decision, so a caller may already have seen it as aborted; the \
-    next service that opens the journal will roll it back";
-
-const HELD: &str = "a store rejected its change but still holds it; to retry the change, fix the \
-    cause and start a service with that store, or to discard the change, resolve the \
-    coordination as abort";
-
-/// The records that resolve a step-based coordination. The operator has either performed the failed
-/// steps manually or abandons them, and the next service continues with the rest. A running state
-/// machine writes the same records.
-fn records_for_steps(
-    stored: &StoredCoordination,
-    decision: Decision,
-    reason: &str,
-) -> Result<Vec<Record>, String> {
-    let is_saga = stored.request.kind == CoordinationType::SagaOrchestration;
-    if is_saga && stored.decision.is_some_and(|existing| existing != decision) {
-        return Err("the opposite decision is already recorded and is being applied".to_owned());
-    }
-    let is_parked = |step: &StepSummary| step.state == StepState::Parked;
-    let is_undecided = is_saga && stored.decision.is_none();
-    let is_retrying = |step: &StepSummary| {
-        let is_open = matches!(step.state, StepState::Executing | StepState::Compensating);
-        !is_undecided && is_open && step.note.is_some()
-    };
-    // For an in-doubt pivot, the operator states whether it ran. In all other cases, an abort
-    // abandons the failed operations.
-    let gives_up = decision == Decision::Abort && (is_undecided || !is_saga);
-    let mut records = Vec::new();
-    for (index, step) in stored.steps.iter().enumerate() {
-        if !is_parked(step) && !is_retrying(step) {
-            continue;
-        }
-        let (index, work) = (u32::try_from(index).unwrap_or(u32::MAX), work_of(step));
-        if is_parked(step) {
-            records.push(Record::Redriven { step: index, reason: None });
-        }
-        let action = if gives_up { "gave it up" } else { "did it by hand" };
-        records.push(Record::StepFailed {
-            step: index,
-            work,
-            message: format!("an operator {action}: {reason}"),
-            is_unknown: false,
-            is_final: gives_up,
-            is_passing: false,
-            traceback: None,
-        });
-        if !gives_up {
-            records.push(Record::StepDone { step: index, work, result: Arc::default() });
-        }
-    }
-    if is_undecided && decision == Decision::Abort {
-        records.push(operator_record(stored, decision, reason));
-    }
-    match records.is_empty() {
-        false => Ok(records),
-        true if is_undecided => Err(UNDECIDED.to_owned()),
-        true => {
-            Err("none of its operations is waiting for an operator; the next service that opens \
-             the journal will resume the coordination"
-                .to_owned())
-        }
-    }
-}
-
-/// The reason that the journal stores for a redriven step.
-pub(crate) fn redrive_reason(reason: String) -> String {
-    format!("redriven by an operator: {reason}")
-}
-
 /// Redrives a parked step, so that the process that adopts its coordination retries it. Returns
 /// false if no step with this id is parked. This call blocks. The caller must have opened the
 /// journal itself, and nothing else may be attached to it.
@@ -267,17 +156,15 @@ pub fn redrive(
         return Ok(restarted.is_some());
     }
     let stored = find(journal, &letter.coordination)?;
-    let status: JournalStatus = query(|reply| journal.status(reply))?;
-    if status.instances_alive.contains(&stored.owner) {
+    if is_driven(journal, &stored)? {
         return Err(EngineError::CannotRedrive {
             operation: operation_id.to_owned(),
             reason: "a live process is running it; redrive it there with service.redrive()".into(),
         });
     }
-    let matches = |step: &StepSummary| step.operation_id == operation_id;
-    let step = stored.steps.iter().position(matches).unwrap_or_default();
-    let step = u32::try_from(step).unwrap_or(u32::MAX);
-    let record = Record::Redriven { step, reason: reason.map(redrive_reason) };
+    let Some(record) = operator::redrive(&stored, operation_id, reason.as_deref()) else {
+        return Ok(false);
+    };
     append(journal, &stored, vec![record])?;
     Ok(true)
 }
@@ -308,43 +195,13 @@ pub fn redrive_all(
             else {
                 continue;
             };
-            let is_parked = |step: &StepSummary| {
-                step.state == StepState::Parked && step.operation_id == *operation_id
-            };
-            if let Some(step) = stored.steps.iter().position(is_parked) {
-                let step = u32::try_from(step).unwrap_or(u32::MAX);
-                let reason = reason.map(|reason| redrive_reason(reason.to_owned()));
-                batch.push(forced(&stored, Record::Redriven { step, reason }));
-            }
+            let record = operator::redrive(&stored, operation_id, reason);
+            batch.extend(record.map(|record| forced(&stored, record)));
         }
         let answers = writer.write(batch)?;
         redriven += answers.iter().filter(|it| matches!(it, Answer::Recorded)).count();
     }
     Ok(redriven)
-}
-
-/// The record for an operator's decision. This is a decision record if the coordination is
-/// undecided. Otherwise it is an end record, for which the operator takes responsibility.
-fn operator_record(stored: &StoredCoordination, decision: Decision, stated_reason: &str) -> Record {
-    let message = format!("resolved by an operator: {stated_reason}");
-    let reason = Reason::new("transaction.resolved", message.clone());
-    let Some(standing) = stored.decision else {
-        return Record::decision(decision, Some(reason));
-    };
-    let (kind, state) = match decision {
-        Decision::Commit => (OutcomeKind::Committed, TransactionState::Committed),
-        Decision::Abort => (OutcomeKind::Aborted, TransactionState::Aborted),
-    };
-    let outcome = if standing == decision {
-        Outcome {
-            code: Some(reason.code),
-            message: Some(message),
-            ..Outcome::for_all_operations(kind, state, stored.request.operations.len())
-        }
-    } else {
-        contradicted_outcome(standing, decision, stated_reason)
-    };
-    Record::End { outcome, stores: stored.stores.clone(), steps: stored.steps.clone() }
 }
 
 pub(crate) fn find(

@@ -12,12 +12,12 @@ use crate::journal::runs::RunSupport;
 use crate::journal::{Answer, Append, JournalError};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::notes::SCHEDULE_KEY;
-use crate::model::outcome::Decision;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 use crate::model::workflow::dispatcher;
 use crate::model::workflow::run::{Message as RunMessage, MessageBody};
+use crate::protocol::operator::{self, Rejection};
 
 use super::runs::no_runs;
 use crate::engine::core::{Core, Message};
@@ -129,10 +129,10 @@ impl Core {
 
     /// Executes a command for a workflow run.
     pub(crate) fn command_run(&self, id: CoordinationId, command: Command) {
-        let (reason, is_valid) = match &command {
-            Command::Abort { reason, .. } => (format!("aborted on request: {reason}"), true),
+        let message = match &command {
+            Command::Abort { reason, .. } => operator::Command::Abort.message(reason),
             Command::Resolve { decision, reason, .. } => {
-                (format!("resolved by an operator: {reason}"), *decision == Decision::Abort)
+                operator::Command::Resolve(*decision).message(reason)
             }
             Command::Redrive { .. } => return self.command_elsewhere(id, command),
         };
@@ -143,8 +143,10 @@ impl Core {
                 (Ok(true), Command::Abort { reply, .. }) => reply.send(Ok(true)),
                 (Ok(_), command) => core.respond_about_run(run, command),
             });
-        if is_valid && dispatcher::kind_of(&id).is_none() {
-            self.send(id, Text::default(), MessageBody::Abort { reason }, respond);
+        if let Ok(body) = message
+            && dispatcher::kind_of(&id).is_none()
+        {
+            self.send(id, Text::default(), body, respond);
         } else {
             respond.send(Ok(false));
         }
@@ -163,7 +165,7 @@ impl Core {
                 Command::Resolve { decision, waiter, .. } => waiter.send(match &stored.outcome {
                     _ if stored.decision == Some(decision) => Ok(found_result(&stored)),
                     Some(end) => Err(already_finished(&run, end)),
-                    None => Err(cannot_resolve(&run, &ONLY_ABORT)),
+                    None => Err(cannot_resolve(&run, &Rejection::CompletesRun)),
                 }),
                 Command::Abort { reply, .. } | Command::Redrive { reply, .. } => {
                     reply.send(Ok(is_aborting(&stored)));
@@ -173,9 +175,6 @@ impl Core {
         self.find_stored(&id, respond);
     }
 }
-
-pub(crate) const ONLY_ABORT: &str =
-    "only its function can complete a workflow run; resolve one of its steps, or abort the run";
 
 impl Coordinator {
     /// Sends a message to a workflow run. Responds with false if the run has finished.

@@ -220,3 +220,10 @@ pub struct StepSummary {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tracebacks: Vec<StepTraceback>,
 }
+
+impl StepSummary {
+    /// The work of the latest attempt.
+    pub fn work(&self) -> Work {
+        if self.compensation_started_at.is_some() { Work::Compensate } else { Work::Execute }
+    }
+}

@@ -66,6 +66,7 @@ mod lifecycle;
 pub mod lock_client;
 pub mod lock_plan;
 pub mod lock_table;
+pub mod operator;
 pub mod replica;
 pub mod restore;
 pub mod retry;

@@ -24,6 +24,7 @@ use unanimity::journal::{
 };
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::workflow::run::MessageBody;
+use unanimity::protocol::operator::Command;
 
 use crate::errors::Raise;
 use crate::service::{coordinator, streams};
@@ -260,8 +261,17 @@ impl JournalReader {
         let decision = coordinator::decision(py, outcome)?;
         let id = CoordinationId::new(id).map_err(|error| errors::invalid(py, error))?;
         let journal = self.for_change(py)?;
-        let stored = errors::detached(py, || offline::resolve(journal, &id, decision, &reason))?;
+        let command = Command::Resolve(decision);
+        let stored = errors::detached(py, || offline::execute(journal, &id, command, &reason))?;
         records::stored(py, &stored)
+    }
+
+    /// Aborts a coordination that no live process drives. Raises if that is not possible.
+    fn abort(&self, py: Python<'_>, id: &str, reason: &str) -> PyResult<bool> {
+        let id = coordinator::checked_id(py, id)?;
+        let journal = self.for_change(py)?;
+        errors::detached(py, || offline::execute(journal, &id, Command::Abort, reason))?;
+        Ok(true)
     }
 
     /// Describes what `resolve` would record.

@@ -65,18 +65,18 @@ class Source:
         return row if service is None else service.describe_live(coordination_id) or row
 
     @contextmanager
-    def _driver_of(self, coordination_id: str) -> Iterator[tuple[Reader, Service | None]]:
-        """Yield the reader that can change a coordination, and its service if one is running."""
+    def _driver_of(self, coordination_id: str) -> Iterator[Reader]:
+        """Yield the reader that can change a coordination: its service, if that is running."""
         reject_dispatcher(coordination_id)
         row = self.reader.describe(coordination_id)
         if row is None:
             raise InvalidRequest(f"the journal has no coordination {coordination_id}")
         service = self.services().get(row["owner"])
         if service is not None:
-            yield service, service
+            yield service
             return
         with self.open_for_writing() as reader:
-            yield reader, None
+            yield reader
 
     def redrive(self, coordination_id: str, operation_id: str, reason: str) -> None:
         """Retry a parked step or a parked projection."""
@@ -88,7 +88,7 @@ class Source:
                 id = None if is_projection else coordination_id
                 redriven = reader.redrive(operation_id, id, reason)
         else:
-            with self._driver_of(coordination_id) as (driver, _):
+            with self._driver_of(coordination_id) as driver:
                 redriven = driver.redrive(operation_id, coordination_id, reason)
         if not redriven:
             raise InvalidRequest(f"the step {operation_id} is no longer parked")
@@ -114,12 +114,12 @@ class Source:
         """Record an operator's decision about a coordination, or about a step of a run."""
         call = self._call_of(coordination_id)
         if call is None:
-            with self._driver_of(coordination_id) as (driver, _):
+            with self._driver_of(coordination_id) as driver:
                 driver.resolve(coordination_id, outcome, reason)
             return
         if not self.reader.dead_letters(None, coordination_id):
             raise InvalidRequest(f"the step {coordination_id} is no longer parked")
-        with self._driver_of(call[0]) as (driver, _):
+        with self._driver_of(call[0]) as driver:
             if not driver.resolve_call(*call, outcome, reason):
                 raise _finished(call[0])
 
@@ -185,19 +185,24 @@ class Source:
 
     def _send(self, run_id: str, topic: str, value: Any, id: str) -> None:
         topic, id = checked_text(topic, "topic", NAME_MAX), checked_text(id, "id", NAME_MAX)
-        with self._driver_of(run_id) as (driver, _):
+        with self._driver_of(run_id) as driver:
             if not driver.send(run_id, topic, value, id):
                 raise _finished(run_id)
 
     def abort(self, coordination_id: str, reason: str) -> None:
         """Abort an undecided coordination."""
-        with self._driver_of(coordination_id) as (driver, service):
-            if service is None:
-                driver.resolve(coordination_id, "abort", reason)
-            elif not service.abort(coordination_id, reason):
-                raise InvalidRequest(
-                    f"coordination {coordination_id} is committed and cannot be aborted"
-                )
+        with self._driver_of(coordination_id) as driver:
+            if driver.abort(coordination_id, reason):
+                return
+        row = self.reader.describe(coordination_id)
+        if row is not None and row["decision"] == "COMMIT":
+            raise InvalidRequest(
+                f"coordination {coordination_id} is committed and cannot be aborted"
+            )
+        raise InvalidRequest(
+            f"coordination {coordination_id} was not aborted: it has finished, or its outcome "
+            "depends on work that has already started"
+        )
 
     def release(self, holder: str, reason: str) -> int:
         """Release all locks of a holder without notifying it, and return how many there were."""

@@ -47,6 +47,7 @@ use crate::model::value::Value;
 
 use super::key_order::OrderingKey;
 use super::lifecycle::{self, Assignment, Header, Lifecycle};
+use super::operator::Settlement;
 use super::retry::Backoff;
 use super::steps::{Failure, Progress, Retries, StepPhase, StepProgress, listed, number, tries};
 use super::{Effect, Input, Machine, ProtocolError, View};
@@ -521,8 +522,8 @@ impl Eventual {
         effects: &mut Vec<Effect>,
     ) {
         let (progress, work) = (&mut self.progress[step], Work::Execute);
-        let verb = if is_done { "did it by hand" } else { "gave it up" };
-        let message = format!("an operator {verb}: {reason}");
+        let settlement = if is_done { Settlement::Done } else { Settlement::Abandoned };
+        let message = settlement.note(work, reason);
         progress.record_operator_note(step, (work, !is_done), message, effects);
         if is_done {
             let result = Arc::new(Value::Null);

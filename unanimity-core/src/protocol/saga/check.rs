@@ -95,7 +95,7 @@ pub fn past_pivot(operations: &[Operation]) -> Result<Vec<usize>, CheckError> {
     pivot_and_dependents(operations, &steps_of(operations, |_| true)?)
 }
 
-fn steps_of(
+pub(in crate::protocol) fn steps_of(
     operations: &[Operation],
     can_compensate: impl Fn(&Operation) -> bool,
 ) -> Result<Vec<Step>, CheckError> {

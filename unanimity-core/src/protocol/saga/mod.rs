@@ -44,7 +44,7 @@ mod outcome;
 mod rules;
 mod stepping;
 
-pub(in crate::protocol) use check::{retries, timeout};
+pub(in crate::protocol) use check::{retries, steps_of, timeout};
 
 pub use check::{CheckError, check, past_pivot};
 pub use rules::{Rule, State, TRANSITIONS, Transition};

@@ -16,6 +16,7 @@ use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
 use crate::protocol::lifecycle;
+use crate::protocol::operator::Settlement;
 use crate::protocol::steps;
 use crate::protocol::steps::{Failure, Retries, StepPhase};
 
@@ -456,8 +457,7 @@ impl Saga {
             if self.lifecycle.decision.is_none() && !self.steps.progress[step].is_parked() {
                 continue;
             }
-            let verb = if work == Work::Execute { "did" } else { "undid" };
-            let message = format!("an operator {verb} it by hand: {reason}");
+            let message = Settlement::Done.note(work, reason);
             self.steps.progress[step].record_operator_note(
                 step,
                 (work, false),
@@ -476,8 +476,7 @@ impl Saga {
         let mut effects = Vec::new();
         for (step, work) in self.failing_steps() {
             if self.steps.progress[step].is_parked() {
-                let message =
-                    format!("an operator says that it was not done: {}", stated_reason.message);
+                let message = Settlement::NotDone.note(work, &stated_reason.message);
                 self.steps.progress[step].record_operator_note(
                     step,
                     (work, true),

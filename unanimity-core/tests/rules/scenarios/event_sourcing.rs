@@ -222,6 +222,14 @@ fn shown(effect: &Effect) -> String {
 }
 
 impl Runner for EventSourcingRunner {
+    fn records(&self) -> &[(Timestamp, Record)] {
+        &self.records
+    }
+
+    fn rebuilt(&self, records: &[(Timestamp, Record)]) -> Box<dyn Machine> {
+        Box::new(EventSourcing::from_records(self.assignment(), records))
+    }
+
     fn run(&mut self, command: &str) -> String {
         let words = split(command);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();

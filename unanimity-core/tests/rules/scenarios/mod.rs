@@ -6,6 +6,7 @@
 
 mod event_sourcing;
 mod lock_table;
+mod operator;
 mod runs;
 mod steps;
 mod two_phase;

@@ -506,6 +506,22 @@ impl StepsRunner {
 }
 
 impl Runner for StepsRunner {
+    fn records(&self) -> &[(Timestamp, Record)] {
+        &self.records
+    }
+
+    fn rebuilt(&self, records: &[(Timestamp, Record)]) -> Box<dyn Machine> {
+        let assignment = self.assignment();
+        match self.kind {
+            Kind::Saga => {
+                Box::new(Saga::from_records(assignment, self.saga_plan().unwrap(), records))
+            }
+            Kind::Eventual => {
+                Box::new(Eventual::from_records(assignment, self.eventual_plan().unwrap(), records))
+            }
+        }
+    }
+
     fn run(&mut self, command: &str) -> String {
         let words = split(command);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();

@@ -38,6 +38,16 @@ pub(super) trait Runner {
 
     /// The numbers of the applied rules.
     fn rules(&self) -> Vec<u8>;
+
+    /// The records so far. Empty if only the machine itself decides an operator's commands.
+    fn records(&self) -> &[(Timestamp, Record)] {
+        &[]
+    }
+
+    /// The machine that recovery would build from some of these records.
+    fn rebuilt(&self, _records: &[(Timestamp, Record)]) -> Box<dyn Machine> {
+        unreachable!("there are no records")
+    }
 }
 
 /// A running scenario of two-phase commit.
@@ -341,6 +351,14 @@ impl TwoPhaseRunner {
 }
 
 impl Runner for TwoPhaseRunner {
+    fn records(&self) -> &[(Timestamp, Record)] {
+        &self.records
+    }
+
+    fn rebuilt(&self, records: &[(Timestamp, Record)]) -> Box<dyn Machine> {
+        Box::new(TwoPhase::from_records(self.assignment(), self.plan(), records))
+    }
+
     fn run(&mut self, command: &str) -> String {
         let words = split(command);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();

@@ -1,0 +1,328 @@
+//! Decides an operator's commands for a coordination whose state machine is not at hand.
+//!
+//! Invariant: a command yields what the rebuilt machine would record, or is rejected. The journal's
+//! summary has less than the records, so whatever it leaves open is rejected. The scenarios check
+//! this after each of their records.
+
+use std::sync::Arc;
+
+use super::lifecycle::{requested_reason, resolved_reason};
+use super::saga::{self, Undo};
+use super::steps::number;
+use super::stored::StoredCoordination;
+use super::two_phase::{contradicted_outcome, is_held};
+use crate::model::ids::StoreName;
+use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
+use crate::model::record::{Reason, Record};
+use crate::model::request::CoordinationType;
+use crate::model::step::{StepState, StepSummary, Work};
+use crate::model::workflow::run::MessageBody;
+
+/// What an operator asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// Undo the coordination if that is still possible. It states nothing about the stores.
+    Abort,
+    /// The operator states how the work that cannot proceed has ended.
+    Resolve(Decision),
+}
+
+impl Command {
+    /// The decision that the command asks for.
+    pub fn decision(self) -> Decision {
+        match self {
+            Self::Abort => Decision::Abort,
+            Self::Resolve(decision) => decision,
+        }
+    }
+
+    /// The reason that is recorded with the decision.
+    pub fn reason(self, stated: &str) -> Reason {
+        match self {
+            Self::Abort => requested_reason(stated),
+            Self::Resolve(_) => resolved_reason(stated),
+        }
+    }
+
+    /// The message that takes the command to a workflow run, whose machine then decides.
+    pub fn message(self, stated: &str) -> Result<MessageBody, Rejection> {
+        match self.decision() {
+            Decision::Abort => Ok(MessageBody::Abort { reason: self.reason(stated).message }),
+            Decision::Commit => Err(Rejection::CompletesRun),
+        }
+    }
+}
+
+/// Why a command is rejected, and what to do instead.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "each variant has its message")]
+pub enum Rejection {
+    #[error("it has already finished as {}", .0.as_str())]
+    Finished(TransactionState),
+    #[error("the opposite decision is already recorded and will be delivered")]
+    Contradicts,
+    #[error(
+        "it has no decision, so a caller may already have seen it as aborted; the next service \
+         that opens the journal will roll it back"
+    )]
+    Undecided,
+    #[error(
+        "its last resource '{0}' records the outcome in the table unanimity_decisions; start a \
+         service with this journal and that store to finish the coordination. If the store is \
+         lost, call service.resolve() on that service"
+    )]
+    LastResourceDecides(StoreName),
+    #[error(
+        "a store rejected its change but still holds it; to retry the change, fix the cause and \
+         start a service with that store, or to discard the change, resolve the coordination as \
+         abort"
+    )]
+    Held,
+    #[error(
+        "none of its operations is waiting for an operator; the next service that opens the \
+         journal will resume the coordination"
+    )]
+    NotWaiting,
+    #[error(
+        "its pivot '{0}' may have taken effect; start a service to get the pivot's response. If \
+         the pivot keeps failing, check whether it took effect, and resolve the coordination"
+    )]
+    PivotInDoubt(String),
+    #[error("it is past its point of no return; the next service will commit it")]
+    PastPivot,
+    #[error("its operations were accepted, and are never undone; resolve it if one keeps failing")]
+    Accepted,
+    #[error(
+        "only its steps decide a choreographed saga; start their services, or resolve a step \
+         that is parked"
+    )]
+    Choreographed,
+    #[error(
+        "only its function can complete a workflow run; resolve one of its steps, or abort the run"
+    )]
+    CompletesRun,
+    #[error("its steps are invalid: {0}")]
+    InvalidSteps(#[from] saga::CheckError),
+}
+
+/// How a command takes effect.
+#[derive(Clone, Debug)]
+pub enum Action {
+    /// The coordination already is as requested.
+    Nothing,
+    /// Write these records. No live process may own the coordination.
+    Record(Vec<Record>),
+    /// Send this message to the workflow run.
+    Send(MessageBody),
+}
+
+/// Decides a command.
+pub fn decide(
+    stored: &StoredCoordination,
+    command: Command,
+    reason: &str,
+) -> Result<Action, Rejection> {
+    let agrees = stored.decision == Some(command.decision());
+    if stored.completed_at.is_some() {
+        return if agrees { Ok(Action::Nothing) } else { Err(Rejection::Finished(stored.state)) };
+    }
+    if command == Command::Abort && stored.decision.is_some() {
+        return if agrees { Ok(Action::Nothing) } else { Err(Rejection::Contradicts) };
+    }
+    if stored.run.is_some() {
+        return command.message(reason).map(Action::Send);
+    }
+    let records = match stored.request.kind {
+        CoordinationType::TwoPhaseCommit | CoordinationType::EventSourcing => {
+            vec![for_commit(stored, command, reason)?]
+        }
+        CoordinationType::SagaOrchestration => for_saga(stored, command, reason)?,
+        CoordinationType::EventualConsistency => for_deliveries(stored, command, reason)?,
+        CoordinationType::SagaChoreography => return Err(Rejection::Choreographed),
+    };
+    if records.is_empty() { Err(Rejection::NotWaiting) } else { Ok(Action::Record(records)) }
+}
+
+/// The record that aborts a coordination whose owner may be alive, if there is one. Only a
+/// two-phase commit qualifies, because it changes nothing before the journal accepts its decision.
+pub fn abort_next_to_owner(
+    stored: &StoredCoordination,
+    has_consensus: bool,
+    reason: &str,
+) -> Option<Record> {
+    let is_safe = !has_consensus && stored.request.kind == CoordinationType::TwoPhaseCommit;
+    match decide(stored, Command::Abort, reason) {
+        Ok(Action::Record(mut records)) if is_safe => records.pop(),
+        _ => None,
+    }
+}
+
+/// The record that retries a step, unless the step is not parked.
+pub fn redrive(
+    stored: &StoredCoordination,
+    operation_id: &str,
+    reason: Option<&str>,
+) -> Option<Record> {
+    let is_it =
+        |step: &StepSummary| step.state == StepState::Parked && step.operation_id == operation_id;
+    let step = number(stored.steps.iter().position(is_it)?);
+    Some(Record::Redriven { step, reason: reason.map(redrive_reason) })
+}
+
+/// The reason that the journal stores for a redriven step.
+pub fn redrive_reason(reason: &str) -> String {
+    format!("redriven by an operator: {reason}")
+}
+
+/// Either the decision, or an end record for which the operator takes responsibility.
+fn for_commit(
+    stored: &StoredCoordination,
+    command: Command,
+    stated: &str,
+) -> Result<Record, Rejection> {
+    let decision = command.decision();
+    let reason = command.reason(stated);
+    let request = &stored.request;
+    let Some(standing) = stored.decision else {
+        return match (request.last_resource(), decision) {
+            (Some(last), _) => Err(Rejection::LastResourceDecides(request.stores[last].clone())),
+            (None, Decision::Commit) => Err(Rejection::Undecided),
+            (None, Decision::Abort) => Ok(Record::decision(decision, Some(reason))),
+        };
+    };
+    let outcome = if standing == decision {
+        let (kind, state) = match decision {
+            Decision::Commit if stored.reason.as_ref().is_some_and(|it| is_held(&it.message)) => {
+                return Err(Rejection::Held);
+            }
+            Decision::Commit => (OutcomeKind::Committed, TransactionState::Committed),
+            Decision::Abort => (OutcomeKind::Aborted, TransactionState::Aborted),
+        };
+        Outcome::for_all_operations(kind, state, request.operations.len())
+            .because(&reason.code, reason.message)
+    } else if stored.state == TransactionState::Failed {
+        // A store has already contradicted the decision.
+        contradicted_outcome(standing, decision, stated)
+    } else {
+        return Err(Rejection::Contradicts);
+    };
+    Ok(Record::End { outcome, stores: stored.stores.clone(), steps: stored.steps.clone() })
+}
+
+fn for_saga(
+    stored: &StoredCoordination,
+    command: Command,
+    reason: &str,
+) -> Result<Vec<Record>, Rejection> {
+    let is_parked = |step: &StepSummary| step.state == StepState::Parked;
+    match (stored.decision, command.decision()) {
+        (Some(standing), asked) if standing != asked => Err(Rejection::Contradicts),
+        (Some(standing), _) => {
+            let work = if standing == Decision::Commit { Work::Execute } else { Work::Compensate };
+            let is_due = |step: &StepSummary| is_failing(step) && step.work() == work;
+            Ok(settle(stored, is_due, Settlement::Done, reason))
+        }
+        (None, Decision::Commit) => Ok(settle(stored, is_parked, Settlement::Done, reason)),
+        (None, Decision::Abort) => {
+            check_reversible(stored, command)?;
+            let reason = command.reason(reason);
+            let mut records = settle(stored, is_parked, Settlement::NotDone, &reason.message);
+            records.push(Record::decision(Decision::Abort, Some(reason)));
+            Ok(records)
+        }
+    }
+}
+
+/// Rejects the abort of an undecided saga whose pivot has, or may have, taken effect.
+fn check_reversible(stored: &StoredCoordination, command: Command) -> Result<(), Rejection> {
+    let is_done = |step: &StepSummary| step.state == StepState::Completed;
+    // Without the stores, only a compensation in the request is known.
+    let plan = saga::steps_of(&stored.request.operations, |_| false)?;
+    let Some((pivot, step)) = plan.iter().zip(&stored.steps).find(|(it, _)| it.is_pivot) else {
+        return if stored.steps.iter().all(is_done) { Err(Rejection::PastPivot) } else { Ok(()) };
+    };
+    if is_done(step) {
+        return Err(Rejection::PastPivot);
+    }
+    // The begin record starts the steps that have no dependencies.
+    let has_started = step.attempts > 0 || pivot.depends_on.is_empty();
+    // A failure says nothing about earlier attempts.
+    let is_refuted = step.state == StepState::Failed && step.attempts == 1;
+    let is_answered_by_operator = command != Command::Abort && is_failing(step);
+    if pivot.undo == Undo::Impossible && has_started && !is_refuted && !is_answered_by_operator {
+        return Err(Rejection::PivotInDoubt(step.operation_id.clone()));
+    }
+    Ok(())
+}
+
+fn for_deliveries(
+    stored: &StoredCoordination,
+    command: Command,
+    reason: &str,
+) -> Result<Vec<Record>, Rejection> {
+    let settlement = match command {
+        Command::Abort => return Err(Rejection::Accepted),
+        Command::Resolve(Decision::Commit) => Settlement::Done,
+        Command::Resolve(Decision::Abort) => Settlement::Abandoned,
+    };
+    Ok(settle(stored, is_failing, settlement, reason))
+}
+
+/// Whether a step is parked, or has failed and is being retried.
+fn is_failing(step: &StepSummary) -> bool {
+    match step.state {
+        StepState::Parked => true,
+        StepState::Pending | StepState::Executing | StepState::Compensating => step.note.is_some(),
+        StepState::Completed | StepState::Failed | StepState::Compensated => false,
+    }
+}
+
+/// What an operator states about a failing step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Settlement {
+    Done,
+    NotDone,
+    Abandoned,
+}
+
+impl Settlement {
+    /// The note that the step gets.
+    pub(super) fn note(self, work: Work, reason: &str) -> String {
+        let action = match (self, work) {
+            (Self::Done, Work::Execute) => "did it by hand",
+            (Self::Done, Work::Compensate) => "undid it by hand",
+            (Self::NotDone, _) => "says that it was not done",
+            (Self::Abandoned, _) => "gave it up",
+        };
+        format!("an operator {action}: {reason}")
+    }
+}
+
+fn settle(
+    stored: &StoredCoordination,
+    is_selected: impl Fn(&StepSummary) -> bool,
+    settlement: Settlement,
+    reason: &str,
+) -> Vec<Record> {
+    let mut records = Vec::new();
+    for (index, summary) in stored.steps.iter().enumerate().filter(|(_, it)| is_selected(it)) {
+        let step = number(index);
+        let work = summary.work();
+        if summary.state == StepState::Parked {
+            records.push(Record::Redriven { step, reason: None });
+        }
+        records.push(Record::StepFailed {
+            step,
+            work,
+            message: settlement.note(work, reason),
+            is_unknown: false,
+            is_final: settlement != Settlement::Done,
+            is_passing: false,
+            traceback: None,
+        });
+        if settlement == Settlement::Done {
+            records.push(Record::StepDone { step, work, result: Arc::default() });
+        }
+    }
+    records
+}
