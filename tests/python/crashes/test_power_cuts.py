@@ -20,7 +20,11 @@ from unanimity.testing._fork_server import ForkServer
 from waiting import PATIENCE, until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="platform: it needs LD_PRELOAD")
-KINDS = ["file", "outbox", pytest.param("cluster", marks=pytest.mark.long)]
+KINDS = [
+    "file",
+    "outbox",
+    *(pytest.param(it, marks=pytest.mark.long) for it in ("cluster", "embeddings")),
+]
 
 
 class Machine(VolatileDisk):

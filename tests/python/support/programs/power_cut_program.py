@@ -1,7 +1,9 @@
 """Writes a row and a file for each id, and prints the ids that are acknowledged. Never closes."""
 
 import asyncio
+import json
 import os
+import random
 import sqlite3
 import sys
 from contextlib import asynccontextmanager, nullcontext
@@ -11,6 +13,12 @@ from unanimity import CoordinationService, FileStore, RaftConsensusService, Sqli
 from waiting import until
 
 INSERT = "INSERT INTO done VALUES (?, zeroblob(9000))"
+MANUAL = Path(__file__).parents[4] / "docs/reference/workflows.md"
+
+
+def embeddings():
+    chance = random.Random(0)
+    return [[chance.random() for _ in range(1536)] for _ in range(12)]
 
 
 @asynccontextmanager
@@ -26,6 +34,10 @@ async def opened(root, kind, port=0, journal=None):
     async with node, CoordinationService(stores, **place) as service:
         async with service.transaction(timeout_seconds=30) as tx:
             tx.on("rows").execute("CREATE TABLE IF NOT EXISTS done (id, filling)")
+            if kind == "embeddings":
+                # The first record after the start is larger than a segment of the log.
+                tx.on("files").put("manual.md", MANUAL.read_text())
+                tx.on("files").put("embeddings.json", json.dumps(embeddings()))
         yield service
 
 
