@@ -58,7 +58,7 @@ async def test_only_an_abort_that_happens_is_reported(
         result = await service.wait_for("trip", 30)
     if rejection is None:
         assert (done.returncode, seats) == (0, set())
-        assert result.error_code == "transaction.aborted.requested"
+        assert result.code == "transaction.aborted.requested"
     else:
         assert (done.returncode, seats, result.success) == (1, {"12A"}, True)
         assert is_running or rejection in done.stderr

@@ -12,9 +12,12 @@ from clusters.cluster_service import ClusterService
 from servers.journal_databases import journal_dsn
 from servers.server_places import free_port
 from unanimity import (
+    AbortResult,
+    CommitResult,
     CoordinationService,
     FileStore,
     MemoryStore,
+    PrepareResult,
     StoreError,
     durable,
     sync,
@@ -36,7 +39,7 @@ class Index:
 
     async def prepare_transaction(self, request):
         self.prepared.add(request.transaction_id)
-        return True
+        return PrepareResult("index", "COMMIT")
 
     async def commit_transaction(self, transaction_id):
         if self.is_down:
@@ -49,12 +52,12 @@ class Index:
         if transaction_id in self.prepared:
             self.prepared.remove(transaction_id)
             self.committed.append(transaction_id)
-        return True
+        return CommitResult("index", "SUCCESS")
 
     async def abort_transaction(self, transaction_id):
         await self.work()
         self.prepared.discard(transaction_id)
-        return True
+        return AbortResult("index", "SUCCESS")
 
     async def list_prepared_transactions(self):
         return list(self.prepared)

@@ -246,10 +246,8 @@ fn check_reversible(stored: &StoredCoordination, command: Command) -> Result<(),
     }
     // The begin record starts the steps that have no dependencies.
     let has_started = step.attempts > 0 || pivot.depends_on.is_empty();
-    // A failure says nothing about earlier attempts.
-    let is_refuted = step.state == StepState::Failed && step.attempts == 1;
     let is_answered_by_operator = command != Command::Abort && is_failing(step);
-    if pivot.undo == Undo::Impossible && has_started && !is_refuted && !is_answered_by_operator {
+    if pivot.undo == Undo::Impossible && has_started && !is_answered_by_operator {
         return Err(Rejection::PivotInDoubt(step.operation_id.clone()));
     }
     Ok(())
