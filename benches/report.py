@@ -116,7 +116,7 @@ _PREFACE = """\
 
 ## Method
 
-The engine is optimized for speed, as by `pip install .`; `make wheels` optimizes it for size.
+The engine is a release build.
 Each run is a separate process. Within a table, the systems take turns on one machine, and clients
 and servers share its cores. Callers are tasks on one asyncio loop, each running one operation at a
 time. Journals and databases are on disk with fsync, and unanimity uses a file journal unless noted.

@@ -10,7 +10,6 @@ Debian has as a package.
 from __future__ import annotations
 
 import argparse
-import io
 import os
 import shutil
 import subprocess
@@ -21,13 +20,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 import frameworks
-import zopfli
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILT = ROOT / "target" / "wheels"
 FRAMEWORKS = ROOT / "target" / "frameworks"
 # Larger wheels are rejected, so that installation takes only seconds.
-WHEEL_BYTES_MAX = 12 << 20
+WHEEL_BYTES_MAX = 25 << 20
 DEBIAN_RUSTC = Path("/usr/bin/rustc")
 DEBIAN_SOURCE = Path("/usr/lib/rustlib/src/rust/library")
 
@@ -116,18 +114,6 @@ def build_wheel(target: Target, profile: str = "wheel", into: Path = BUILT) -> P
         return Path(shutil.copy(built, into))
 
 
-def recompress(wheel: Path) -> None:
-    """Shrink a wheel by a few percent. Zopfli writes ordinary Deflate data, but takes minutes."""
-    packed = io.BytesIO()
-    with zipfile.ZipFile(wheel) as old, zopfli.ZipFile(packed, "w", iterations=1) as new:
-        for member in old.infolist():
-            new.writestr(member, old.read(member))
-    with zipfile.ZipFile(packed) as written:
-        if damaged := written.testzip():
-            raise SystemExit(f"recompressing {wheel.name} has damaged {damaged}")
-    wheel.write_bytes(packed.getvalue())
-
-
 def main() -> None:
     """Run the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -147,7 +133,6 @@ def main() -> None:
         if name != "native" and not target.tag:
             raise SystemExit(f"a wheel for {name} is built there: `{sys.argv[0]} wheels native`")
         wheel = build_wheel(target)
-        recompress(wheel)
         size = wheel.stat().st_size
         print(f"{wheel.relative_to(ROOT)}: {size / 2**20:.1f} MiB")
         if size > WHEEL_BYTES_MAX:
