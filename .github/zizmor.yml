@@ -5,4 +5,5 @@ rules:
       policies:
         "actions/*": ref-pin
         "pypa/gh-action-pypi-publish": ref-pin
+        "Swatinem/rust-cache": ref-pin
         "mamba-org/setup-micromamba": ref-pin

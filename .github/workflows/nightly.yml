@@ -26,6 +26,10 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
+      - uses: $/.github/actions/rust
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.part }}
       - if: contains(fromJSON('["servers", "windows", "free-threaded"]'), matrix.part)
         uses: mamba-org/setup-micromamba@v2
       - if: matrix.part == 'windows'
@@ -41,4 +45,6 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.14"
+      - uses: $/.github/actions/rust
+      - uses: Swatinem/rust-cache@v2
       - run: make test PYTHON=python3.14

@@ -17,6 +17,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: $/.github/actions/rust
       - run: python3 packaging/address.py "$URL" "$GITHUB_REF_NAME"
       - run: >
           rustup target add aarch64-unknown-linux-gnu x86_64-unknown-linux-musl
@@ -42,6 +43,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.12"
+      - uses: $/.github/actions/rust
       - run: python packaging/address.py "$URL" "$GITHUB_REF_NAME"
         shell: bash
       - run: python -m pip install -r packaging/requirements.txt
@@ -69,6 +71,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.14t"
+      - uses: $/.github/actions/rust
       - run: python packaging/address.py "$URL" "$GITHUB_REF_NAME"
         shell: bash
       - run: python -m pip install -r packaging/requirements.txt

@@ -17,6 +17,8 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: $/.github/actions/rust
+      - uses: Swatinem/rust-cache@v2
       - run: bash .ci/run
   elsewhere:
     strategy:
@@ -32,6 +34,8 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.12"
+      - uses: $/.github/actions/rust
+      - uses: Swatinem/rust-cache@v2
       - run: python -m pip install .
       - if: runner.os != 'Windows'
         run: python examples/killed.py
