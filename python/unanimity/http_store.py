@@ -34,8 +34,8 @@ from ._stores import (
     PrepareResult,
 )
 from ._stores.http_app import StoreApp, store_app
+from ._stores.http_connections import Connections
 from ._stores.http_protocol import (
-    BODY_BYTES_MAX,
     KEY_HEADER,
     checked_tokens,
     from_wire,
@@ -107,6 +107,7 @@ class HttpStore(IStorageStore):
             self._headers["authorization"] = authorization
         self._max_connections = max_connections
         self._threads: Threads | None = None
+        self._connections = Connections(self._host, self._port, self._context)
         self._process = os.getpid()
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
@@ -134,15 +135,17 @@ class HttpStore(IStorageStore):
         return await self._call("compensate", step_body(request), request.timeout_seconds)
 
     async def close(self) -> None:
-        """Shut down the thread pool. Prepared transactions stay prepared."""
+        """Close the threads and the connections. Prepared transactions stay prepared."""
         threads, self._threads = self._threads, None
         if threads is not None and self._process == os.getpid():
             threads.shutdown(wait=False, cancel_futures=True)
+            self._connections.close()
 
     def _executor(self) -> Threads:
-        """Return the thread pool. A forked process creates its own."""
+        """Return the thread pool. A forked process creates its own, with new connections."""
         if self._threads is None or self._process != os.getpid():
             self._threads = Threads(self._max_connections, "unanimity-http")
+            self._connections = Connections(self._host, self._port, self._context)
             self._process = os.getpid()
         return self._threads
 
@@ -196,20 +199,10 @@ class HttpStore(IStorageStore):
         )
 
     def _send(self, method: str, body: bytes, key: str, seconds: float) -> tuple[int, bytes]:
-        connection: http.client.HTTPConnection
-        if self._context is None:
-            connection = http.client.HTTPConnection(self._host, self._port, timeout=seconds)
-        else:
-            connection = http.client.HTTPSConnection(
-                self._host, self._port, timeout=seconds, context=self._context
-            )
-        try:
-            headers = {**self._headers, KEY_HEADER: key}
-            connection.request("POST", f"{self._path}/{method}{self._query}", body, headers)
-            answer = connection.getresponse()
-            return answer.status, answer.read(BODY_BYTES_MAX)
-        finally:
-            connection.close()
+        headers = {**self._headers, KEY_HEADER: key}
+        target = f"{self._path}/{method}{self._query}"
+        response = self._connections.post(target, body, headers, seconds)
+        return response.status, response.body
 
     def _read(self, method: str, text: bytes) -> Any:
         try:
