@@ -173,6 +173,7 @@ class NativeStore(IStorageStore):
 
     _kind: ClassVar[StoreKind]
     _numbers_operations = True
+    _needs_type = True
     _native: _engine.NativeStore
 
     def __init__(self, native: _engine.NativeStore, name: str) -> None:

@@ -434,6 +434,11 @@ pub trait Participant: Send + Sync {
         }
     }
 
+    /// Whether every operation must have a `type`.
+    fn needs_type(&self) -> bool {
+        true
+    }
+
     /// Whether this operation can be compensated. An explicit `compensation` of `None` means that
     /// there is nothing to undo.
     fn can_compensate(&self, operation: &Operation) -> bool {

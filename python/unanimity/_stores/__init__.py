@@ -358,6 +358,7 @@ class PythonStore:
     """Whether the store's messages number the operations that it receives from 0."""
     is_native_subclass: bool = False
     """Whether it overrides methods of a durable native store, and so has other transaction ids."""
+    needs_type: bool = False
     worker: object | None = None
     """If the store stands for a workflow: the object that runs its code."""
 
@@ -403,12 +404,18 @@ class PythonStore:
             compensation_types=_types_in(store, "compensation_types"),
             list_is_exclusive=getattr(store, "prepared_list_is_exclusive", False) is True,
             numbers_operations=getattr(store, "_numbers_operations", False) is True,
+            needs_type=needs_type(store),
             is_native_subclass=(
                 isinstance(store, IStorageStore)
                 and isinstance(getattr(store, "_native", None), NativeStore)
                 and not store.is_volatile
             ),
         )
+
+
+def needs_type(store: object) -> bool:
+    """Whether the store is one of the package's that choose their action by "type"."""
+    return getattr(store, "_needs_type", False) is True
 
 
 def _types_in(store: object, attribute: str) -> set[str] | None:

@@ -112,6 +112,8 @@ class Participant(IStorageStore):
         <Outcome.COMMITTED: 'committed'>
     """
 
+    _needs_type = True
+
     def __init__(self, name: str) -> None:
         """Create a participant with no operations. `name` is used in messages."""
         self.store_name = _checked_name(name, "name")

@@ -161,7 +161,7 @@ def _step(operation: Operation, recorded: Any, is_over: bool) -> _StepView:
     )
     return _StepView(
         operation["operation_id"],
-        f"{operation['store']}.{operation['type']}",
+        ".".join(str(operation[key]) for key in ("store", "type") if key in operation),
         undo,
         state if state in _MARKS else None,
         () if state is None else _state_words(state, recorded, is_over),

@@ -51,6 +51,7 @@ impl Core {
         epoch: u32,
     ) -> Result<Coordination, Refusal> {
         self.check_stores(request)?;
+        self.check_types(request)?;
         let assignment = self.assignment(request, self.ports.journal.instance().clone(), epoch);
         let now = self.clock.now();
         Ok(match request.kind {
@@ -193,6 +194,21 @@ impl Core {
                     request.kind.as_str()
                 );
                 return Err(Refusal { code: "request.missing_method", message });
+            }
+        }
+        Ok(())
+    }
+
+    fn check_types(&self, request: &CoordinationRequest) -> Result<(), Refusal> {
+        for (index, operation) in request.operations.iter().enumerate() {
+            if let Err(problem) = operation.check_type()
+                && self.ports.store(&operation.store).is_some_and(|store| store.needs_type())
+            {
+                return Err(invalid(format!(
+                    "operations[{index}] {problem}; store '{}' requires the name of one of its \
+                     operations under that key",
+                    operation.store
+                )));
             }
         }
         Ok(())

@@ -71,8 +71,6 @@ REFUSED: dict[str, tuple[dict[str, Any], list[str]]] = {
     "operations as a dict": ({"operations": {"store": "left"}}, ["operations", "dict"]),
     "operation as text": ({"operations": ["put"]}, ["operations[0]", "str", "dict"]),
     "operation without store": (with_operation(store=...), ["operations[0]", "store"]),
-    "operation without type": (with_operation(type=...), ["operations[0]", "type"]),
-    "operation with an empty type": (with_operation(type=""), ["operations[0]", "type"]),
     "operation for a store outside": (
         with_operation(store="nowhere"),
         ["operations[0]", "nowhere", "participating_stores"],

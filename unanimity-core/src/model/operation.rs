@@ -21,7 +21,7 @@ pub struct Operation {
     pub id: String,
     /// The store that executes the operation.
     pub store: StoreName,
-    /// `type`: the kind of operation, defined by the store.
+    /// `type`: the kind of operation, defined by the store. Empty if there is no such string.
     pub kind: String,
     /// The entire map that the caller supplied.
     pub body: Value,
@@ -91,7 +91,7 @@ impl Operation {
     ) -> Result<Self, Invalid> {
         if !matches!(body, Value::Map(_)) {
             return Err(Invalid(format!(
-                "must be a dict with the keys 'store' and 'type', got {}",
+                "must be a dict with the key 'store', got {}",
                 body.kind()
             )));
         }
@@ -100,16 +100,22 @@ impl Operation {
             Some(known) => known.clone(),
             None => StoreName::new(store).map_err(|error| bad_value("store", error))?,
         };
-        let kind = required_text(&body, "type")?.to_owned();
-        if kind.is_empty() {
-            return Err(bad_value("type", IdError::Empty));
-        }
+        let kind = body.get("type").and_then(Value::as_text).unwrap_or_default().to_owned();
         let id = match body.get("operation_id") {
             None | Some(Value::Null) => generated_id(coordination, index),
             Some(_) => checked_id(required_text(&body, "operation_id")?)?,
         };
         check_optional(&body)?;
         Ok(Self { id, store, kind, body })
+    }
+
+    /// Rejects an operation without a type, on behalf of a store that needs one.
+    pub fn check_type(&self) -> Result<(), Invalid> {
+        if !self.kind.is_empty() {
+            return Ok(());
+        }
+        required_text(&self.body, "type")?;
+        Err(bad_value("type", IdError::Empty))
     }
 
     /// The resource within the store that a strong coordination locks, if the operation specifies
@@ -146,9 +152,7 @@ pub(crate) fn wrong_type(key: &str, value: &Value, expected: &str) -> Invalid {
 
 fn required_text<'a>(body: &'a Value, key: &'static str) -> Result<&'a str, Invalid> {
     match body.get(key) {
-        None => {
-            Err(Invalid(format!("has no '{key}'; every operation requires 'store' and 'type'")))
-        }
+        None => Err(Invalid(format!("has no '{key}'"))),
         Some(Value::Text(text)) => Ok(text),
         Some(other) => Err(wrong_type(key, other, "a str")),
     }

@@ -122,6 +122,7 @@ impl<'a> EventDraft<'a> {
             Some(other) => return Err(wrong_type("stream", other, "a str")),
         };
         StreamId::new(stream).map_err(|error| bad_value("stream", error))?;
+        operation.check_type()?;
         super::ids::check(&operation.kind, super::ids::ID_CHARACTERS_MAX)
             .map_err(|error| bad_value("type", error))?;
         for key in ["data", "metadata"] {

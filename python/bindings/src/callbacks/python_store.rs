@@ -53,6 +53,7 @@ pub(crate) struct PythonStore {
     numbers_operations: bool,
     /// Whether it overrides methods of a durable native store.
     is_native_subclass: bool,
+    needs_type: bool,
     /// Set if the store stands for a workflow.
     worker: Option<PythonWorker>,
 }
@@ -91,6 +92,7 @@ impl PythonStore {
             compensation_types: adapter.getattr("compensation_types")?.extract()?,
             numbers_operations: adapter.getattr("numbers_operations")?.extract()?,
             is_native_subclass: adapter.getattr("is_native_subclass")?.extract()?,
+            needs_type: adapter.getattr("needs_type")?.extract()?,
             worker: worker.map(|it| PythonWorker::adapt(bridge, it, &owner)).transpose()?,
             name,
         })
@@ -182,6 +184,10 @@ impl Participant for PythonStore {
         needed.iter().find(|(method, _)| method.is_none()).map(|(_, name)| *name)
     }
 
+    fn needs_type(&self) -> bool {
+        self.needs_type || self.worker.is_some()
+    }
+
     fn can_compensate(&self, operation: &Operation) -> bool {
         match operation.body.get("compensation") {
             Some(Value::Null) => true,
@@ -191,7 +197,9 @@ impl Participant for PythonStore {
             Some(Value::Bool(true)) => {
                 let has_list = !self.compensable.is_empty() || self.compensation_types.is_some();
                 self.compensate.is_some()
-                    && (!has_list || self.compensable.contains(&operation.kind))
+                    && (!has_list
+                        || operation.kind.is_empty()
+                        || self.compensable.contains(&operation.kind))
             }
             Some(undoing) => {
                 let kind = undoing.get("type").and_then(Value::as_text);

@@ -16,6 +16,7 @@ from ..._engine import check_request
 from ..._exceptions import InvalidRequest
 from ..._types import CoordinationRequest, CoordinationType
 from ..leases import live_services
+from .. import needs_type
 from ..operations import types_of
 from ..step_functions import mistake_in_arguments
 
@@ -53,6 +54,8 @@ def _listed(values: Any) -> Any:
 
 def _mistake_in(store: Any, operation: dict[str, Any]) -> str | None:
     """Return why a store would reject an operation regardless of its data, or None."""
+    if not isinstance(operation.get("type"), str):
+        return "requires a 'type' in every operation, as a str" if needs_type(store) else None
     types = types_of(store)
     if types is not None and operation["type"] not in types:
         return f"has no operation {operation['type']!r}; it has {', '.join(sorted(types))}"

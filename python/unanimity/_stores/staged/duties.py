@@ -92,6 +92,7 @@ def note_nothing(changes: list[Change]) -> None:
 class StagedDuties(IStorageStore):
     """Implements two-phase commit and saga steps on top of a staging area."""
 
+    _needs_type = True
     _prepares_once = False
     """Whether `_changes` writes to the store, or returns different changes each time.
 

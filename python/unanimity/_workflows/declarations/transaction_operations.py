@@ -42,6 +42,7 @@ _RIVAL_MICROS = 16
 class Inbox(IStorageStore):
     """The participant that sends messages and starts runs when a transaction commits."""
 
+    _needs_type = True
     store_name = INBOX_STORE
 
     def __init__(self, workflows: Workflows) -> None:

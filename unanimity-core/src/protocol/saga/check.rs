@@ -186,6 +186,8 @@ fn undo(
 ) -> Result<Undo, CheckError> {
     match operation.body.get("compensation") {
         Some(Value::Null) => Ok(Undo::NotNeeded),
+        // Its store does not use types.
+        Some(Value::Map(_)) if operation.kind.is_empty() => Ok(Undo::Compensate),
         Some(map @ Value::Map(_)) => match map.get("type") {
             Some(Value::Text(kind)) if !kind.is_empty() => Ok(Undo::Compensate),
             _ => {
