@@ -94,3 +94,20 @@ impl Waits {
         self.list().iter().filter(|wait| wait.is_logged).count() as u64
     }
 }
+
+/// The error of the latest call to a dependency. It expires, because no call may follow.
+#[derive(Default)]
+pub struct LatestError(Mutex<Option<(String, Instant)>>);
+
+impl LatestError {
+    /// Notes the error of a call, or its success.
+    pub fn set(&self, error: Option<String>) {
+        *lock(&self.0) = error.map(|message| (message, Instant::now() + UNTIL_RETRY));
+    }
+
+    /// The error, unless it has expired.
+    pub fn get(&self) -> Option<String> {
+        let (message, expires) = lock(&self.0).clone()?;
+        (Instant::now() < expires).then_some(message)
+    }
+}

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock, TryLockError, Weak};
 use std::time::Duration;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
@@ -39,10 +39,12 @@ use super::choreography::Subscriptions;
 use super::clock::Clock;
 use super::drive::EngineState;
 use super::error::{EngineError, EngineReply};
+use super::monitoring::dependencies::Dependencies;
 use super::monitoring::journal_health::JournalHealth;
 use super::operator::commands::Command;
 use super::projections::Signals;
 use super::recovery::followers::Follower;
+use super::stores::decision_copies::RETRIES_MAX;
 use super::stores::late_stores::LateStores;
 use super::stores::pauses::Pauses;
 use super::stores::whole_reads::ReadMarks;
@@ -156,6 +158,9 @@ pub(crate) struct Core {
     /// The number of deadlocks that the lock manager has reported.
     pub(crate) deadlocks: AtomicU64,
     pub(crate) journal_health: Arc<JournalHealth>,
+    pub(crate) dependencies: Dependencies,
+    /// Limits the decisions that are waiting to be copied to the consensus service.
+    pub(crate) copy_retries: Arc<Semaphore>,
     pub(crate) read_marks: ReadMarks,
     /// The stores that an operator has paused.
     pub(crate) pauses: Pauses,
@@ -189,6 +194,8 @@ impl Core {
             no_locks: Arc::default(),
             deadlocks: AtomicU64::new(0),
             journal_health: Arc::default(),
+            dependencies: Dependencies::default(),
+            copy_retries: Arc::new(Semaphore::new(RETRIES_MAX)),
             read_marks: ReadMarks::default(),
             pauses: Pauses::default(),
             late_stores,

@@ -327,10 +327,9 @@ impl EngineState {
                 self.release_left_behind(core, key);
             }
             Effect::Publish(event) => {
-                if let Some(bus) = &core.ports.bus {
-                    bus.emit(event);
-                }
+                core.publish(event, self.table.get(key).map(|entry| &**entry.machine.request()));
             }
+            Effect::CopyDecision(decision) => self.copy_decision(core, key, decision),
             Effect::Run(effect) => self.run_effect(core, key, effect),
             Effect::Alert { message } => self.alert(core, key, message),
             Effect::SendSlip { attempt } => self.send_slip(core, key, attempt),

@@ -57,6 +57,7 @@ use crate::locks::LockManager;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::{CoordinationResult, Decision, Outcome};
 use crate::model::request::{CoordinationRequest, RequestParts};
+use crate::model::value::Text;
 use crate::model::workflow::dispatcher::{OTHER_WORKFLOWS, workflow_of};
 use crate::observe::{Alerting, Observer};
 use crate::participants::last_resource::Enlisted;
@@ -201,13 +202,22 @@ impl Coordinator {
                 if let Some(store) = &store {
                     request.set_last_resource(store);
                 }
-                self.core.submit(Arc::new(request), (attachment, enlisted), waiter, is_nested);
+                let request = Arc::new(request);
+                let waiter = self.core.reporting(&request, waiter);
+                self.core.submit(request, (attachment, enlisted), waiter, is_nested);
             }
             Err(error) => {
                 let outcome = Outcome::refused("request.invalid", error.to_string(), count);
-                waiter.send(Ok(refused_result(&parts, outcome)));
+                self.reject(&parts.id, &parts.stores, outcome, waiter);
             }
         }
+    }
+
+    /// Rejects a malformed request, and reports that.
+    pub fn reject(&self, id: &str, stores: &[Text], outcome: Outcome, waiter: Waiter) {
+        let result = refused_result(id, stores, outcome);
+        self.core.report_result(None, &result);
+        waiter.send(Ok(result));
     }
 
     /// The journal's id and this process's instance id.
@@ -275,14 +285,15 @@ impl Coordinator {
 }
 
 /// Builds a result for request parts that may not even have a valid id.
-fn refused_result(parts: &RequestParts, outcome: Outcome) -> CoordinationResult {
-    let shown: String = parts.id.chars().filter(|c| *c != '\0').take(128).collect();
+fn refused_result(id: &str, stores: &[Text], outcome: Outcome) -> CoordinationResult {
+    let shown: String = id.chars().filter(|c| *c != '\0').take(128).collect();
     let placeholder = || CoordinationId::new("(no id)").expect("the placeholder is a valid id");
     CoordinationResult {
         id: CoordinationId::new(&shown).unwrap_or_else(|_| placeholder()),
         outcome,
         duration_ms: 0,
-        stores: parts.stores.iter().filter_map(|name| StoreName::new(name).ok()).collect(),
+        stores: stores.iter().filter_map(|name| StoreName::new(name).ok()).collect(),
         is_repeated: false,
+        is_unreported: true,
     }
 }

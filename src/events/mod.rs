@@ -41,13 +41,17 @@ use std::time::Duration;
 
 use crate::base::reply::{Lost, Reply};
 use crate::model::event::CoordinationEvent;
+use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
 /// Receives the events of coordinations.
 pub trait EventSink: Send + Sync {
-    /// Accepts an event.
-    fn emit(&self, event: CoordinationEvent);
+    /// Accepts an event, with the request that it is about.
+    fn emit(&self, event: CoordinationEvent, request: Option<&CoordinationRequest>);
+
+    /// Why events cannot be published at present.
+    fn error(&self) -> Option<String>;
 }
 
 /// An event on a bus.

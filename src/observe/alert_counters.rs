@@ -67,18 +67,14 @@ impl AlertCounters {
     pub fn note(&self, event: &CoordinationEvent) {
         match event {
             CoordinationEvent::Completed { is_expected: true, .. }
-            | CoordinationEvent::Started { .. } => {}
+            | CoordinationEvent::Started { .. }
+            | CoordinationEvent::Rejected { .. } => {}
             CoordinationEvent::Completed {
-                id,
-                success,
-                state,
-                duration_ms,
-                is_workflow_run,
-                ..
+                id, success, state, duration, is_workflow_run, ..
             } => {
                 // A run may wait for days by design. Its steps are measured separately.
-                let duration_ms = if *is_workflow_run { 0 } else { *duration_ms };
-                self.note_end(id, *success, state, duration_ms);
+                let duration_ms = if *is_workflow_run { 0 } else { duration.as_millis() };
+                self.note_end(id, *success, state, u64::try_from(duration_ms).unwrap_or(u64::MAX));
             }
             CoordinationEvent::Failed { id, message, .. } => self.change(|counts| {
                 counts.ended += 1;
@@ -144,7 +140,8 @@ mod tests {
             id,
             success,
             state,
-            duration_ms,
+            duration: std::time::Duration::from_millis(duration_ms),
+            code: None,
             is_workflow_run: false,
             is_expected: false,
         }

@@ -142,7 +142,7 @@ metrics! {
         "Aborted coordinations, by the error code of their result.";
     EXPECTED_ABORTS = "coordination_transactions_expected_aborts_total", Kind::Counter, "", [], Sum,
         "Aborted coordinations that are not failures: cancelled or replaced workflow runs, their \
-         transactions, and outdated drafts.";
+         transactions, outdated drafts, and version conflicts.";
     REFUSED = "coordination_transactions_refused_total", Kind::Counter, "", ["code"], Sum,
         "Requests that were rejected before they started, by error code.";
     RUNNING = "coordination_transactions_running", Kind::Gauge, "", [], Sum,
@@ -164,6 +164,8 @@ metrics! {
         "Operations whose retries are exhausted (dead letters), and parked projections.";
     STALLED_WAITS = "coordination_stalled_waits", Kind::Gauge, "", [], Sum,
         "Stores, keys, outbox rows, projections, events and schedules that have stalled for 30 s.";
+    UNAVAILABLE = "coordination_dependency_unavailable", Kind::Gauge, "", ["dependency"], Highest,
+        "1 if the latest call to the `lock_manager`, `consensus` or `event_bus` failed.";
 "Workflows":
     RUNS_STARTED = "coordination_workflow_runs_started_total", Kind::Counter, "", [], Sum,
         "Workflow runs that started, including child workflows.";

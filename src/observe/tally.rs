@@ -12,7 +12,7 @@ use crate::base::histogram::{DURATIONS, Histogram, LONG_DURATIONS, Reading};
 use crate::base::sync::lock;
 use crate::model::event::CoordinationEvent;
 use crate::model::ids::StoreName;
-use crate::model::outcome::{Outcome, TransactionState};
+use crate::model::outcome::TransactionState;
 use crate::model::request::CoordinationType;
 
 use super::metrics::{self, Metric, Sample};
@@ -224,10 +224,25 @@ impl Tally {
         self.runs.note(event);
         match event {
             CoordinationEvent::Started { kind, .. } => increment(&self.started[*kind as usize]),
-            CoordinationEvent::Completed { success: true, .. } => increment(&self.committed),
-            CoordinationEvent::Completed { is_expected, .. } => {
-                increment(&self.aborted);
-                if *is_expected {
+            CoordinationEvent::Rejected { code, .. } => self.note_refused(code),
+            CoordinationEvent::Completed {
+                success,
+                state,
+                duration,
+                code,
+                is_workflow_run,
+                is_expected,
+                ..
+            } => {
+                increment(if *success { &self.committed } else { &self.aborted });
+                if *state == TransactionState::Aborted.as_str() {
+                    self.aborted_by.add(code.as_deref().unwrap_or("transaction.aborted"));
+                }
+                // A workflow run has no meaningful duration.
+                if !is_workflow_run {
+                    self.durations.add_duration(*duration);
+                }
+                if *is_expected && !success {
                     increment(&self.expected_aborts);
                 }
             }
@@ -239,7 +254,7 @@ impl Tally {
     }
 
     /// Counts a rejected request under its error code.
-    pub fn note_refused(&self, code: &str) {
+    pub(super) fn note_refused(&self, code: &str) {
         self.refused.add(code);
     }
 
@@ -250,20 +265,6 @@ impl Tally {
         calls.durations.add(phase, took);
         if has_failed && let Some(index) = PHASES.iter().position(|known| *known == phase) {
             increment(&calls.failures[index]);
-        }
-    }
-
-    /// Counts a coordination that left this process. A workflow run has no meaningful duration.
-    fn note_end(&self, outcome: &Outcome, took: Option<Duration>) {
-        match outcome.state {
-            TransactionState::Committed => {}
-            TransactionState::Aborted => {
-                self.aborted_by.add(outcome.code.as_deref().unwrap_or("transaction.aborted"));
-            }
-            _ => return,
-        }
-        if let Some(took) = took {
-            self.durations.add_duration(took);
         }
     }
 
@@ -353,11 +354,8 @@ impl Observer for Tally {
             }
             Activity::Propose { .. } => self.consensus.add(QUESTIONS[0], took),
             Activity::ReadDecision => self.consensus.add(QUESTIONS[1], took),
-            Activity::Ended { outcome, is_workflow_run, .. } => {
-                self.note_end(outcome, (!is_workflow_run).then_some(took));
-            }
             Activity::AttemptFailed { cause } => self.runs.note_failed_attempt(cause),
-            Activity::Began { .. } => {}
+            Activity::Began { .. } | Activity::Ended { .. } => {}
         }
     }
 }

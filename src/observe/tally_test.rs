@@ -87,42 +87,18 @@ fn waits_for_records_locks_and_consensus_are_measured_apart() {
     assert_eq!(count(&tally, &metrics::CONSENSUS_WAIT, &["read"]), Some(1));
 }
 
-fn ended(tally: &Tally, kind: OutcomeKind, state: TransactionState, code: Option<&str>) {
-    let outcome = Outcome {
-        kind,
-        state,
-        code: code.map(str::to_owned),
-        message: None,
-        operations_completed: 0,
-        operations_failed: 0,
-    };
-    let act = Activity::Ended { outcome: &outcome, is_resumed: false, is_workflow_run: false };
-    observe(tally, act, Ending::from(&outcome));
-}
-
-#[test]
-fn ends_are_measured_where_they_are_ends() {
-    let tally = tally();
-    ended(&tally, OutcomeKind::Committed, TransactionState::Committed, None);
-    let code = Some("transaction.aborted.vote");
-    ended(&tally, OutcomeKind::Aborted, TransactionState::Aborted, code);
-    // Another process resumes this coordination.
-    ended(&tally, OutcomeKind::Unknown, TransactionState::Preparing, None);
-    assert_eq!(count(&tally, &metrics::DURATION, &[]), Some(2));
-    assert_eq!(count(&tally, &metrics::ABORTED, &["transaction.aborted.vote"]), Some(1));
-}
-
 #[test]
 fn events_are_counted_by_their_kind() {
     let tally = tally();
     let id = CoordinationId::new("c1").unwrap();
-    let completed = |success| CoordinationEvent::Completed {
+    let completed = |success: bool| CoordinationEvent::Completed {
         is_workflow_run: false,
         is_expected: false,
         id: id.clone(),
         success,
-        state: "",
-        duration_ms: 1,
+        state: if success { "committed" } else { "aborted" },
+        duration: Duration::from_millis(1),
+        code: (!success).then(|| "transaction.aborted.vote".to_owned()),
     };
     for success in [true, true, false] {
         tally.note(&completed(success));
@@ -135,6 +111,8 @@ fn events_are_counted_by_their_kind() {
     assert_eq!(count(&tally, &metrics::COMPLETED, &["False"]), Some(1));
     assert_eq!(count(&tally, &metrics::STARTED, &["event_sourcing"]), Some(1));
     assert_eq!(count(&tally, &metrics::STARTED, &["two_phase_commit"]), Some(0));
+    assert_eq!(count(&tally, &metrics::DURATION, &[]), Some(3));
+    assert_eq!(count(&tally, &metrics::ABORTED, &["transaction.aborted.vote"]), Some(1));
     assert_eq!(count(&tally, &metrics::FAILED, &[]), Some(1));
     assert_eq!(count(&tally, &metrics::RUNS_STARTED, &[]), Some(0));
     assert_eq!(count(&tally, &metrics::RUNS_FINISHED, &["completed"]), Some(0));
@@ -145,14 +123,15 @@ fn workflow_runs_have_their_own_counters_and_no_duration() {
     let (tally, id) = (tally(), || CoordinationId::new("c1").unwrap());
     let (kind, at, is_workflow_run) = (CoordinationType::SagaOrchestration, Timestamp(0), true);
     for success in [true, true, false] {
-        let (stores, state, duration_ms) = (Vec::new(), "", 1);
+        let (stores, state, duration) = (Vec::new(), "", Duration::from_millis(1));
         tally.note(&CoordinationEvent::Started { id: id(), kind, stores, at, is_workflow_run });
         let id = id();
         tally.note(&CoordinationEvent::Completed {
             id,
             success,
             state,
-            duration_ms,
+            duration,
+            code: None,
             is_workflow_run,
             is_expected: false,
         });

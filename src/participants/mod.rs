@@ -434,6 +434,12 @@ pub trait Participant: Send + Sync {
         }
     }
 
+    /// The outage that the latest prepare met, for a store that cannot vote [`Vote::Unreachable`]
+    /// because it may have prepared something.
+    fn prepare_outage(&self) -> Option<String> {
+        None
+    }
+
     /// Whether every operation must have a `type`.
     fn needs_type(&self) -> bool {
         true

@@ -142,6 +142,15 @@ groups:
           summary: "The journal on {{ $labels.instance }} cannot be written"
           description: "New requests are rejected, and decisions that are being written are in doubt. Check the journal's disk or database with `unanimity doctor`."
           runbook: docs/operate/alerting.md#journal
+      - alert: CoordinationDependencyUnavailable
+        expr: max by (job, instance, dependency) (coordination_dependency_unavailable) == 1
+        for: 30s
+        labels:
+          severity: high
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its {{ $labels.dependency }}"
+          description: "The latest call failed. The console shows the error."
+          runbook: docs/operate/alerting.md#dependency
       - alert: CoordinationEngineStopped
         expr: coordination_engine_running == 0
         for: 1m

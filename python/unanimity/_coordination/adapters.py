@@ -93,6 +93,11 @@ def _check_methods(given: object, what: str, methods: Iterable[str]) -> None:
             raise ConfigError(f"the {what} {given!r} has no method {name}()")
 
 
+def is_built_in_manager(manager: object) -> bool:
+    """Whether this is one of the package's lock managers, which can be probed cheaply."""
+    return isinstance(manager, NativeLockManager)
+
+
 def lock_manager_for_engine(manager: object) -> object:
     """Return the native object of a built-in lock manager, or a custom manager unchanged."""
     _check_methods(manager, "lock manager", _LOCK_METHODS)

@@ -70,6 +70,7 @@ from .adapters import (
     checked_stores,
     consensus_for_engine,
     converted_request,
+    is_built_in_manager,
     lock_manager_for_engine,
     native_node,
     start_nodes,
@@ -89,7 +90,6 @@ from .lock_holders import showing_wait
 from .outcome_lookup import add_recorded_cause, end_for_caller, note_free_id, status_for_caller
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
 from .refusals import Refusals
-from .rejections import RejectionEvents
 from .service_locks import ServiceLock
 from .shutdown import ServiceState, Shutdown
 from .streams import EventStreams
@@ -194,6 +194,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             lambda it: Internals(it).participants(),
             lambda it, seconds: it._workflows and it._workflows.count_repaired(seconds),
             lambda it: it._workflows and it._workflows.check_schedules(),
+            # The default manager uses the journal, which has a separate probe.
+            lambda it: is_built_in_manager(it.lock_manager),
         )
         self._watch: AlertWatch | None = None
         if (alerts := self.config.monitoring.alerts).enabled:
@@ -202,7 +204,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._in_flight: dict[str, tuple[CoordinationRequest, float]] = {}
         self._refusals = Refusals()
         self._draft_layers: dict[str, Any] = {}
-        self._rejections = RejectionEvents()
         take_leases(self)
 
     def _build_from_config(self, node_id: str | None) -> None:
@@ -544,7 +545,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
     async def _note_failure(self, result: CoordinationResult) -> None:
         self._refusals.note(result)
-        self._rejections.publish(self.event_bus, result)
         await add_recorded_cause(self, result)
         await note_free_id(self, result)
 

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 _LOG = logger("unanimity")
 # How long `close` waits for cancelled attempts after the deadline.
 _CLEANUP_SECONDS = 1.0
+_EVENTS_SECONDS = 1.0
 # The timeout for closing one store.
 _CLOSE_TIMEOUT_SECONDS = 30.0
 # The shutdowns that are waiting for the current task to close a store.
@@ -161,10 +162,19 @@ class Shutdown:
             # If the loop ends first, the stores stay open, because a thread is still using them.
             await asyncio.wait([self._journal_closed])
             stack.push_async_callback(_close_stores, service)
-            for part in (*service._owned_parts, service._rejections, service._workflows):
+            for part in (*service._owned_parts, service._workflows):
                 if part is not None:
                     stack.push_async_callback(part.close)
+            stack.push_async_callback(self._wait_for_events)
             self._journal_closed.result()
+
+    async def _wait_for_events(self) -> None:
+        """Give the bus a moment to accept the events of the last requests."""
+        until = self._loop.time() + _EVENTS_SECONDS
+        while self._coordinator is not None and self._coordinator.events_in_flight():
+            if self._loop.time() >= until:
+                return
+            await asyncio.sleep(0.005)
 
 
 def _close_observers(service: ServiceCore) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 
 from .._base.formatting import command
 from .._config import ConfigSection
+from . import dependencies
 from .history.census import Census, Count
 
 _HOUR = 3_600.0
@@ -58,6 +59,8 @@ class Reading:
     """The stores that are not responding, each with its latest error."""
     uncalled: tuple[str, ...] = ()
     """Those of them that are not called, because a store has been replaced."""
+    unavailable: tuple[tuple[str, str], ...] = ()
+    """The dependencies whose latest call failed, each with its error."""
     members_gone: tuple[str, ...] = ()
     """If this node is the leader, the cluster members that are not responding to it."""
     certificates: tuple[tuple[str, float], ...] = ()
@@ -111,6 +114,8 @@ class Finding:
 
     message: str
     details: dict[str, Any]
+    subjects: frozenset[str] = frozenset()
+    """A firing alert is repeated immediately for a subject that it has not named yet."""
 
 
 @dataclass
@@ -168,6 +173,8 @@ class _RuleInput:
     parked_seconds: float
     gone: dict[str, float]
     """The members that are not responding, each with the duration in seconds."""
+    unavailable: dict[str, str]
+    """The errors of the dependencies that were also unavailable in the previous reading."""
 
     def command(self, verb: str, *words: str, **options: str) -> str:
         """Return a command line that works from any directory on the service's machine."""
@@ -349,6 +356,12 @@ def _journal(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     )
 
 
+def _dependency(evidence: _RuleInput, is_firing: bool) -> Finding | None:
+    if not (errors := evidence.unavailable):
+        return None
+    return Finding(dependencies.describe(errors), {"errors": errors}, frozenset(errors))
+
+
 def _lost_majority(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     if evidence.reading.lost_majority is None:
         return None
@@ -403,6 +416,7 @@ RULES = (
     Rule("parked", "medium", "Parked work", _parked),
     Rule("backlog", "medium", "Queue backlog", _queue_backlog),
     Rule("journal", "high", "Journal cannot be written", _journal),
+    Rule("dependency", "high", dependencies.TITLE, _dependency),
     Rule("lost_majority", "high", "Majority unreachable", _lost_majority),
     Rule("member_gone", "high", "Cluster node not responding", _member_unresponsive),
     Rule("certificate_expiry", "medium", "Certificate expiring", _certificate),
@@ -417,6 +431,7 @@ class _FiringAlert:
     seen_at: float
     sent_at: float
     message: str
+    subjects: frozenset[str] = frozenset()
 
 
 class AlertRules:
@@ -429,6 +444,7 @@ class AlertRules:
         self._hour = Window(_HOUR)
         self._parked_since: float | None = None
         self._unresponsive_since: dict[str, float] = {}
+        self._unavailable: dict[str, str] = {}
         self._firing: dict[str, _FiringAlert] = {}
 
     @property
@@ -466,9 +482,11 @@ class AlertRules:
             name: self._unresponsive_since.get(name, now) for name in reading.members_gone
         }
         gone = {name: now - since for name, since in self._unresponsive_since.items()}
+        unavailable = {name: it for name, it in reading.unavailable if name in self._unavailable}
+        self._unavailable = dict(reading.unavailable)
         recent, hour = self._recent.sums(), self._hour.sums()
         return _RuleInput(
-            self._settings, self._journal, recent, hour, reading, parked_seconds, gone
+            self._settings, self._journal, recent, hour, reading, parked_seconds, gone, unavailable
         )
 
     def _update(
@@ -487,7 +505,9 @@ class AlertRules:
         if firing is None:
             firing = self._firing[rule.name] = _FiringAlert(now, now, -inf, finding.message)
         firing.seen_at, firing.message = now, finding.message
-        if now - firing.sent_at < self._settings.repeat_interval_seconds:
+        is_known = finding.subjects <= firing.subjects
+        firing.subjects |= finding.subjects
+        if is_known and now - firing.sent_at < self._settings.repeat_interval_seconds:
             return None
         firing.sent_at, lasts = now, float(now - firing.since)
         still = f" It has persisted for {lasts:.0f} s." if lasts else ""

@@ -46,6 +46,7 @@ class Watched(NamedTuple):
     participants: Callable[[Any], Collection[str]]
     repaired: Callable[[Any, float], Awaitable[int] | None] = lambda service, seconds: None
     note_stalls: Callable[[Any], object] = lambda service: None
+    probes_locks: Callable[[Any], bool] = lambda service: False
 
 
 class AlertWatch:
@@ -124,6 +125,11 @@ class AlertWatch:
             return
         if (service := self._service()) is not None:
             self._read.note_stalls(service)
+            if self._read.probes_locks(service):
+                # A later reading has the result.
+                probe = asyncio.Future[str | None]()
+                probe.add_done_callback(lambda it: it.cancelled() or it.exception())
+                coordinator.probe_locks(probe)
         if not self._has_searched_journal:
             self._has_searched_journal = True
             self._find_missing_stores(coordinator)
@@ -202,11 +208,15 @@ class AlertWatch:
         if self._is_stopped or future.cancelled():
             return
         from .alert_rules import Reading
+        from .dependencies import unavailable_parts, unavailable_stores
 
         try:
             now = asyncio.get_running_loop().time()
             engine = self._coordinator()
             reading = Reading.from_engine(future.result(), engine.outages() if engine else ())
+            if engine is not None:
+                errors = unavailable_parts(self._service(), engine) | unavailable_stores(engine)
+                reading = replace(reading, unavailable=tuple(errors.items()))
             if self._runs is not None:
                 reading = replace(reading.with_runs(*self._runs), repaired=self._repaired)
             for alert in self._rules.evaluate(now, reading):

@@ -71,14 +71,17 @@ class CoordinationEventHandler:
 
     async def _handle_coordination_started(self, event: Mapping[str, Any]) -> None:
         kind = str(event.get("coordination_type", "unknown"))
-        self._count("coordination_transactions_started_total", {"type": kind})
+        if "hop_of" not in event:
+            self._count("coordination_transactions_started_total", {"type": kind})
         logger.debug("coordination %s started (%s)", event.get("coordination_id"), kind)
 
     async def _handle_coordination_completed(self, event: Mapping[str, Any]) -> None:
         success = str(event.get("success", False))
-        self._count("coordination_transactions_completed_total", {"success": success})
+        is_request = "hop_of" not in event
+        if is_request:
+            self._count("coordination_transactions_completed_total", {"success": success})
         duration_ms = event.get("execution_duration_ms")
-        if self._counts() and isinstance(duration_ms, (int, float)):
+        if is_request and self._counts() and isinstance(duration_ms, (int, float)):
             name = "coordination_transaction_duration_seconds"
             self.metrics.record_histogram(name, duration_ms / 1000.0)
         logger.debug(
@@ -91,6 +94,8 @@ class CoordinationEventHandler:
     async def _handle_coordination_failed(self, event: Mapping[str, Any]) -> None:
         coordination_id, message = event.get("coordination_id"), event.get("error_message")
         if event.get("rejected"):
+            code = str(event.get("code", "request.refused"))
+            self._count("coordination_transactions_refused_total", {"code": code})
             # Nothing began, and the caller has received the error, so there is no need for an
             # alert.
             logger.info("coordination %s was rejected: %s", coordination_id, message)

@@ -39,6 +39,7 @@ pub(crate) fn refuse(request: &CoordinationRequest, waiter: Waiter, code: &str, 
         duration_ms: 0,
         stores: request.stores.clone(),
         is_repeated: false,
+        is_unreported: true,
     }));
 }
 

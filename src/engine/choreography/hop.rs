@@ -17,7 +17,7 @@ use crate::model::operation::Operation;
 use crate::model::outcome::{CoordinationResult, OutcomeKind, TransactionState};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, HOP_KEY};
 use crate::model::step::Work;
-use crate::model::trace::trace_entries;
+use crate::model::trace::{event_trace, trace_entries};
 use crate::model::value::{Entry, Value};
 use crate::model::workflow::traceback::StepTraceback;
 use crate::protocol::choreography::Route;
@@ -190,15 +190,16 @@ impl Core {
 fn emitted(hop: &Hop, operation: &str, result: &Value) -> BusEvent {
     let kind = hop.route.event_of(hop.operation).to_owned();
     let id = &hop.slip.request.id;
-    let body = Value::Map(vec![
+    let mut entries = vec![
         ("type".into(), kind.as_str().into()),
         ("coordination_id".into(), id.as_str().into()),
         ("operation_id".into(), operation.into()),
         ("result".into(), result.clone()),
-    ]);
+    ];
+    entries.extend(event_trace(&hop.slip.request.metadata));
     // Use the operation's index, because its name may contain the separator.
     let event_id = format!("{id}/{}/emitted", hop.operation);
-    BusEvent { id: event_id, kind, stream: id.to_string(), body }
+    BusEvent { id: event_id, kind, stream: id.to_string(), body: Value::Map(entries) }
 }
 
 /// The key in a hop's metadata that says the store can compensate the operation itself.

@@ -27,7 +27,7 @@ use crate::locks::{
 use crate::model::event::CoordinationEvent;
 use crate::model::ids::{ClusterId, CoordinationId};
 use crate::model::lock::{Fence, LockMode, RequesterId, ResourceId};
-use crate::model::outcome::{Decision, Outcome, OutcomeKind, Vote};
+use crate::model::outcome::{Decision, Outcome, Vote};
 use crate::model::record::Reason;
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::{StepAnswer, TransientCause, Work};
@@ -40,7 +40,6 @@ use crate::engine::admission::intake::{refuse, respond_from_journal};
 use crate::engine::admission::permits::Permit;
 use crate::engine::core::{Core, Message};
 use crate::engine::drive::EngineState;
-use crate::engine::error::EngineError;
 use crate::engine::planted::Bug;
 use crate::engine::recovery::followers::Follower;
 use crate::engine::table::{Entry, SlotKey};
@@ -124,7 +123,7 @@ impl LockListener for LockEventListener {
             let code = "transaction.aborted.deadlock";
             tracing::warn!(%victim, %resource, code, found, "deadlock detected");
             if let Some(bus) = &core.ports.bus {
-                bus.emit(CoordinationEvent::Deadlock(Box::new(deadlock.clone())));
+                bus.emit(CoordinationEvent::Deadlock(Box::new(deadlock.clone())), None);
             }
         }
     }
@@ -553,16 +552,10 @@ impl Core {
                     respond_from_journal(&request, callers, &stored).into_iter().for_each(follow);
                 }
                 Ok(Ok(None)) => {
-                    let is_rejection = outcome.kind == OutcomeKind::Refused;
-                    let result = core.result_of(&request, outcome, began_at);
-                    for caller in callers {
-                        // A rejection applies to a request, and `wait_for` has submitted none.
-                        caller.waiter.send(if is_rejection && caller.until.is_none() {
-                            Err(EngineError::NotFound { id: request.id.to_string() })
-                        } else {
-                            Ok(result.clone())
-                        });
-                    }
+                    Follower::respond_unstarted(
+                        callers,
+                        core.result_of(&request, outcome, began_at),
+                    );
                 }
                 Ok(Err(_)) | Err(_) => {
                     let message = format!(

@@ -182,6 +182,9 @@ impl Coordinator {
         let mut all = journal_samples(core.ports.journal.as_ref());
         let stalled = core.waits.count_long() + core.store_waits.count_long();
         all.push(Sample::count(&metrics::STALLED_WAITS, stalled));
+        for (name, error) in self.dependencies() {
+            all.push(Sample::boolean(&metrics::UNAVAILABLE, error.is_some()).labelled([name]));
+        }
         let is_writable = self.journal_error().is_none();
         all.push(Sample::boolean(&metrics::JOURNAL_WRITABLE, is_writable));
         let reply = Reply::new(move |gauges: Result<Vec<Sample>, EngineError>| {

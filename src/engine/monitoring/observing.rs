@@ -115,6 +115,7 @@ impl Core {
         count: usize,
         result: &Result<Vec<Grant>, LockError>,
     ) {
+        self.note_locks(result.as_ref().err());
         let error = stopwatch.and(result.as_ref().err());
         let refusal = error.map(|error| (code_of(error), error.to_string()));
         let ending = match &refusal {

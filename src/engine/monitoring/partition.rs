@@ -48,7 +48,7 @@ impl ReplicaListener for ClusterListener {
         // start.
         let mut published = lock(&self.published);
         if let Some(event) = next_event(&mut published, lost, core.clock.now()) {
-            bus.emit(event);
+            bus.emit(event, None);
         }
     }
 }

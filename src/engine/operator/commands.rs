@@ -244,9 +244,7 @@ impl EngineState {
             let recorded = this.record_withdrawal(&request, epoch, reason, outcome.clone()).await;
             let result = this.result_of(&request, outcome.clone(), began_at);
             if matches!(recorded, Ok(true)) {
-                for caller in callers {
-                    caller.waiter.send(Ok(result.clone()));
-                }
+                Follower::respond_unstarted(callers, result.clone());
             } else {
                 this.respond_unless_stored(request, callers, outcome, began_at);
             }

@@ -40,6 +40,7 @@ pub(crate) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> Co
         duration_ms: u64::try_from(duration).unwrap_or(u64::MAX),
         stores: stored.request.stores.clone(),
         is_repeated: false,
+        is_unreported: false,
     }
 }
 
@@ -102,6 +103,7 @@ impl Core {
             duration_ms: u64::try_from(duration).unwrap_or(u64::MAX),
             stores: request.stores.clone(),
             is_repeated: false,
+            is_unreported: false,
         }
     }
 }

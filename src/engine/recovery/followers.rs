@@ -50,6 +50,21 @@ impl Follower {
         waiters.into_iter().map(move |waiter| Self { waiter, until })
     }
 
+    /// Responds to the callers of a request that never began. Only one of them reports the result.
+    pub(crate) fn respond_unstarted(callers: Vec<Self>, mut result: CoordinationResult) {
+        result.is_unreported = true;
+        for caller in callers {
+            let is_submitter = caller.until.is_some();
+            // A rejection applies to a request, and `wait_for` has submitted none.
+            caller.waiter.send(if result.outcome.kind == OutcomeKind::Refused && !is_submitter {
+                Err(EngineError::NotFound { id: result.id.to_string() })
+            } else {
+                Ok(result.clone())
+            });
+            result.is_unreported &= !is_submitter;
+        }
+    }
+
     /// Takes all callers that are waiting for an entry that another process now drives.
     pub(crate) fn of_entry(entry: &mut Entry) -> Vec<Self> {
         let until_end = std::mem::take(&mut entry.end_waiters);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::failpoint;
-use crate::consensus::Proposal;
+use crate::consensus::{DecisionStatus, Proposal};
 use crate::journal::removal::is_erasure_note;
 use crate::model::ids::CoordinationId;
 use crate::model::operation::Operation;
@@ -179,12 +179,16 @@ impl EngineState {
             let evidence = evidence(entry);
             let reply = core.reply(move |core, answer| {
                 let taken = answer == Proposal::Taken;
+                core.note_consensus(taken);
                 core.observe_proposal(stopwatch.as_ref(), decision, taken);
                 core.post_input(key, Input::Proposed { taken });
             });
             consensus.propose(entry.id(), decision, evidence, reply);
         } else {
             let reply = core.reply(move |core, status| {
+                if status != DecisionStatus::Open {
+                    core.note_consensus(status != DecisionStatus::Unknown);
+                }
                 core.observe_decision_read(stopwatch.as_ref(), &status);
                 core.post_input(key, Input::DecisionRead(status));
             });
@@ -300,7 +304,7 @@ pub(crate) fn failpoint_subject(call: &str, store: &str) -> String {
 }
 
 /// The votes, which are sent to the consensus service with a proposed decision.
-fn evidence(entry: &Entry) -> Value {
+pub(super) fn evidence(entry: &Entry) -> Value {
     let view = entry.machine.view();
     let votes = view.stores.iter().map(|store| {
         let vote = store.vote.as_deref().map_or(Value::Null, Value::from);

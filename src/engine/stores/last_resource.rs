@@ -1,8 +1,8 @@
 //! Chooses and calls the last resource, the store whose commit is the decision.
 //!
-//! Invariants: a request has at most one last resource, and none if a consensus service decides.
-//! Its name is stored in the request before the begin record is written, and recovery uses only
-//! that name.
+//! Invariants: a request has at most one last resource. Next to a consensus service, it has one
+//! only if that store does not prepare. Its name is stored in the request before the begin record
+//! is written, and recovery uses only that name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,9 +111,6 @@ impl Core {
         if request.kind != CoordinationType::TwoPhaseCommit {
             return refuse("only two-phase commit supports a last resource");
         }
-        if self.ports.consensus.is_some() {
-            return refuse("this service uses a consensus service for decisions");
-        }
         if found.is_none_or(|last| last.usage() == LastResourceUse::Never) {
             return refuse(
                 "the store is not a last resource; configure it with last_resource=\"auto\" or \
@@ -143,17 +140,13 @@ impl Core {
         let stores_with = |wanted| self.candidates(request, wanted);
         match stores_with(LastResourceUse::Always).as_slice() {
             [] => Ok(self.choose_automatic(request, &stores_with(LastResourceUse::Auto))),
-            [only] if self.ports.consensus.is_none() => Ok(Choice::of(
+            [only] => Ok(Choice::of(
                 *only,
                 format!("'{}' is always the last resource", request.stores[*only]),
             )),
-            [only, ..] if self.ports.consensus.is_some() => {
-                Err(last_resource_with_consensus(&request.stores[*only]))
-            }
             [first, second, ..] => {
                 Err(two_last_resources(&request.stores[*first], &request.stores[*second]))
             }
-            [_] => unreachable!("the guards above cover both cases of `consensus`"),
         }
     }
 
@@ -211,15 +204,6 @@ fn two_last_resources(first: &StoreName, second: &StoreName) -> Refusal {
          with last_resource=\"auto\" or False so that it is prepared {POSTGRES_PREPARE_HINT}"
     );
     Refusal { code: "request.two_last_resources", message }
-}
-
-fn last_resource_with_consensus(store: &StoreName) -> Refusal {
-    let message = format!(
-        "store '{store}' is always the last resource (the store whose commit is the decision), \
-         but this service uses a consensus service for decisions; configure the store with \
-         last_resource=\"auto\" or False so that it is prepared {POSTGRES_PREPARE_HINT}"
-    );
-    Refusal { code: "request.last_resource_with_consensus", message }
 }
 
 impl EngineState {

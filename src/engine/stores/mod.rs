@@ -1,6 +1,7 @@
 //! Calls the stores, and handles their outages, pauses, identities and outboxes.
 
 pub(super) mod calls;
+pub(super) mod decision_copies;
 pub(super) mod last_resource;
 pub(super) mod late_stores;
 pub mod outages;

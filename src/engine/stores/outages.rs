@@ -211,10 +211,14 @@ impl EngineState {
                 }
                 _ => None,
             },
-            Input::Voted { vote: Vote::Unreachable { reason }, .. } => Some(reason),
+            Input::Voted { vote: Vote::Unreachable { reason }, .. }
+            | Input::ProposalRefused { vote: Vote::Unreachable { reason } } => Some(reason),
             // This does not reveal whether the store has an outage.
             Input::Voted { vote: Vote::Unknown { .. }, .. } => return None,
-            Input::Acknowledged { .. } | Input::Voted { .. } => None,
+            Input::Acknowledged { .. }
+            | Input::Voted { .. }
+            | Input::ProposalRefused { .. }
+            | Input::Proposed { taken: true } => None,
             _ => return None,
         };
         if error.is_none() && self.outages.0.is_empty() {
@@ -226,7 +230,7 @@ impl EngineState {
                 request.stores.get(*participant)?
             }
             Input::StepAnswered { step, .. } => &request.operations.get(*step)?.store,
-            _ => return None,
+            _ => request.stores.get(request.last_resource()?)?,
         };
         let store = store.clone();
         let is_back = error.is_none() && self.outages.answered(&store, key);

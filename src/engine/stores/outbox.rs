@@ -55,19 +55,26 @@ impl OutboxSink for Sink {
 
     fn accept(&self, request: CoordinationRequest, reply: Reply<Acceptance>) {
         let Some(core) = self.0.upgrade() else { return reply.send(service_gone()) };
-        let waiter = acceptance_waiter(Weak::clone(&self.0), request.id.clone(), reply);
         let request = Arc::new(request);
+        let waiter = acceptance_waiter(Weak::clone(&self.0), Arc::clone(&request), reply);
         core.submit(request, (None, None), waiter, false);
     }
 }
 
 /// Returns a waiter that accepts or rejects the request based on its first certain result.
-fn acceptance_waiter(core: Weak<Core>, id: CoordinationId, reply: Reply<Acceptance>) -> Waiter {
+fn acceptance_waiter(
+    core: Weak<Core>,
+    request: Arc<CoordinationRequest>,
+    reply: Reply<Acceptance>,
+) -> Waiter {
     Reply::new(move |answer: Result<CoordinationResult, EngineError>| {
-        let outcome = match answer {
-            Ok(result) => result.outcome,
+        let result = match answer {
+            Ok(result) => result,
             Err(error) => return reply.send(Acceptance::Later(error.to_string())),
         };
+        let id = request.id.clone();
+        let outcome = result.outcome.clone();
+        let reply = reporting_rejection(Weak::clone(&core), Arc::clone(&request), result, reply);
         let reason = outcome.message.unwrap_or_default();
         let code = outcome.code.as_deref().unwrap_or_default();
         let is_caused_by_service = CAUSED_BY_SERVICE.contains(&code);
@@ -80,10 +87,28 @@ fn acceptance_waiter(core: Weak<Core>, id: CoordinationId, reply: Reply<Acceptan
             OutcomeKind::Aborted => defer_or_reject(&core, id, reason, reply),
             OutcomeKind::Unknown => {
                 let Some(engine) = core.upgrade() else { return reply.send(service_gone()) };
-                let waiter = acceptance_waiter(core, id.clone(), reply);
+                let waiter = acceptance_waiter(core, request, reply);
                 engine.post(Message::Wait { id, waiter });
             }
         }
+    })
+}
+
+/// Reports a result once the outbox is told not to submit the request again.
+fn reporting_rejection(
+    core: Weak<Core>,
+    request: Arc<CoordinationRequest>,
+    result: CoordinationResult,
+    reply: Reply<Acceptance>,
+) -> Reply<Acceptance> {
+    if !result.is_unreported {
+        return reply;
+    }
+    reply.from_answer(move |acceptance: Acceptance| {
+        if let (Acceptance::Refused(_), Some(core)) = (&acceptance, core.upgrade()) {
+            core.report_result(Some(&request), &result);
+        }
+        acceptance
     })
 }
 

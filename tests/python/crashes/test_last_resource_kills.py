@@ -22,11 +22,14 @@ import pytest
 
 import forked
 from crash.armed import run_armed
-from crash.last_child import COUNT
+from crash.last_child import COUNT, LastWorld
 from faulty.postgres_proxy import PostgresProxy
 from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
+from servers.server_places import free_port
 from suite import SUPPORT, rotated, sized
+from unanimity import CoordinationService
+from user_code.own_consensus import Agreement
 
 BOUND = 60.0
 PLACES = ["postgres", "mariadb", "sqlite"]
@@ -145,6 +148,40 @@ def test_killed_around_the_deciding_commit(point: str, place: str, tmp_path: Pat
     found = recover(tmp_path, place)
     later = FORWARD.index(point) >= FORWARD.index("store_decided:rows")
     assert (2 in found["rows"]) == later
+
+
+@pytest.mark.sampled(every=18)
+@pytest.mark.parametrize("point", FORWARD)
+def test_the_row_decides_after_a_kill_next_to_raft(
+    point: str, unprepared: PostgresCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("LAST_CHILD_RAFT", f"127.0.0.1:{free_port()}")
+    test_killed_around_the_deciding_commit(point, table_in(unprepared), tmp_path)
+    assert (tmp_path / "raft").exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("place", ["sqlite"], indirect=True)
+async def test_a_node_with_another_file_leaves_the_decision_to_the_row(
+    place: str, tmp_path: Path
+) -> None:
+    consensus = Agreement()
+
+    def node(file: str) -> CoordinationService:
+        world = LastWorld(tmp_path, file)
+        stores = {"rows": world.rows, "files": world.files, "looks": world.looks}
+        return CoordinationService(stores, consensus, journal=tmp_path / "journal.db")
+
+    elsewhere = str(tmp_path / "elsewhere.db")
+    async with node(elsewhere):
+        pass
+    die("work", tmp_path, place, "store_decided:rows#3")
+    async with node(elsewhere) as other:
+        assert not await other.abort_coordination("c2", "its machine is down")
+        assert "c2" not in consensus.standing and not (tmp_path / "files" / "2").exists()
+        async with node(place) as returned:
+            assert await returned.wait_for("c2", timeout=BOUND)
+    assert consensus.standing["c2"] == "COMMIT" and (tmp_path / "files" / "2").exists()
 
 
 @pytest.mark.sampled(every=10)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 
 from ledger import Ledger, request
+from servers.event_bus_backends import KINDS, bus_source, make_bus
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -34,6 +36,7 @@ from unanimity import (
 )
 from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.stores import MemoryStore, SqliteStore
+from user_code.own_listeners import Bus
 from waiting import until
 
 Make = Callable[..., CoordinationService]
@@ -688,3 +691,76 @@ async def test_exceptions_are_recorded_in_the_spans_of_steps_runs_and_sagas(
         assert (event.name, event.attributes["exception.type"]) == ("exception", "ValueError")
         assert "in connect" in event.attributes["exception.stacktrace"]
         assert "shop:hunter2" not in spans.one(name).to_json()
+
+
+def current_trace() -> int:
+    return trace.get_current_span().get_span_context().trace_id
+
+
+async def test_the_outbox_continues_the_trace_unless_the_request_names_one(
+    spans: Spans, make_service: Make, tmp_path: Path
+) -> None:
+    seen: dict[str, int] = {}
+    mails = Participant("mails")
+    mails.operation("put")(lambda request: seen.update({request.transaction_id: current_trace()}))
+    rows = SqliteStore(tmp_path / "rows.db", serves_outbox=True)
+    kind = CoordinationType.EVENTUAL_CONSISTENCY
+    named = {"traceparent": f"00-{42:032x}-{1:016x}-01"}
+    async with make_service({"rows": rows, "mails": mails}, config=NEVER):
+        with (
+            trace.get_tracer("shop").start_as_current_span("POST"),
+            closing(sqlite3.connect(tmp_path / "rows.db")) as connection,
+            connection,
+        ):
+            expected = {"own": current_trace(), "named": 42}
+            for id, metadata in (("own", {}), ("named", named)):
+                sent = request(id, "mails", coordination_type=kind, metadata=metadata)
+                await rows.outbox(connection, sent)
+        await until(lambda: len(seen) == 2)
+    assert seen == expected
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_handlers_continue_the_trace_and_receive_the_event_unchanged(
+    kind: str, spans: Spans, request: pytest.FixtureRequest
+) -> None:
+    traced, plain = ({"type": "PAID", "event_id": id} for id in ("traced", "plain"))
+    in_thread: list[object] = []
+    on_loop: list[object] = []
+
+    async def fail(event: dict[str, Any]) -> None:
+        on_loop.append((event, current_trace()))
+        raise ValueError("no template")
+
+    async def parked() -> bool:
+        return [it.event for it in await bus.parked()] == [traced, plain]
+
+    async with make_bus(bus_source(kind, request)) as bus:
+        await bus.subscribe("PAID", lambda event: in_thread.append((event, current_trace())))
+        await bus.subscribe("PAID", fail, group="mail", attempts=1)
+        with trace.get_tracer("shop").start_as_current_span("POST"):
+            expected = [(dict(traced), current_trace()), (plain, 0)]
+            await bus.publish_event(traced)
+        await bus.publish_event(plain)
+        await until(lambda: len(in_thread) == 2)
+        await until(parked)
+    assert in_thread == on_loop == expected
+
+
+async def test_the_events_of_a_request_continue_its_trace_only_on_a_built_in_bus(
+    spans: Spans, make_service: Make, tmp_path: Path
+) -> None:
+    seen: list[int] = []
+    custom = Bus()
+    sent = request("saga", "left", coordination_type=CoordinationType.SAGA_CHOREOGRAPHY)
+    sent.operations[0].update(emits="STORED", compensation=None)
+    async with JournalEventBus(tmp_path / "journal.db") as bus:
+        for kind in ("STORED", "COORDINATION_COMPLETED"):
+            await bus.subscribe(kind, lambda event: seen.append(current_trace()))
+        with trace.get_tracer("shop").start_as_current_span("POST"):
+            for given, work in ((bus, sent), (custom, request("other", "left"))):
+                async with make_service({"left": MemoryStore()}, event_bus=given) as service:
+                    assert await service.coordinate_transaction(work)
+            await until(lambda: len(seen) == 3)
+            assert set(seen) == {current_trace()}
+    assert "unanimity.trace" not in await custom.next()

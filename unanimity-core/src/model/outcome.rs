@@ -218,6 +218,8 @@ pub struct CoordinationResult {
     /// Whether this is the result of a repeated request that the journal already records as
     /// finished.
     pub is_repeated: bool,
+    /// Whether the request never began, so that no state machine has published its events.
+    pub is_unreported: bool,
 }
 
 /// One store's part in a coordination, for histories and timelines.

@@ -10,6 +10,15 @@ pub const TRACEPARENT: &str = "traceparent";
 /// The `metadata` key for vendor-specific trace data.
 pub const TRACESTATE: &str = "tracestate";
 
+/// The key under which the built-in buses carry an event's trace context. Handlers do not see it.
+const EVENT_TRACE_KEY: &str = "unanimity.trace";
+
+/// The entry with which an event continues the trace in a request's metadata.
+pub fn event_trace(metadata: &Value) -> Option<Entry> {
+    traceparent(metadata)?;
+    Some((EVENT_TRACE_KEY.into(), Value::Map(trace_entries(metadata).cloned().collect())))
+}
+
 /// Whether a `metadata` key is part of the trace context.
 pub fn is_trace_key(key: &str) -> bool {
     key == TRACEPARENT || key == TRACESTATE

@@ -44,6 +44,9 @@ pub enum Effect {
     },
     /// Read the decision from the consensus service, or from the last resource.
     ReadDecision,
+    /// Copy the decision of a coordination with a last resource to the consensus service. Nothing
+    /// depends on the copy, and there is no response.
+    CopyDecision(Decision),
     /// Call a store.
     Call {
         /// The index of the store in the request.

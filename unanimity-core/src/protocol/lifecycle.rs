@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use crate::model::event::CoordinationEvent;
 use crate::model::ids::{InstanceId, StoreName};
-use crate::model::notes::DRAFT_KEY;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Durability, Reason, Record};
 use crate::model::request::CoordinationRequest;
@@ -165,13 +164,7 @@ impl<R: MachineRule> Lifecycle<R> {
     ) -> Vec<Effect> {
         let Assignment { request, owner, epoch, .. } = &self.assignment;
         let record = Record::begin(Arc::clone(request), owner.clone(), *epoch, tokens);
-        let started = CoordinationEvent::Started {
-            id: request.id.clone(),
-            kind: request.kind,
-            stores: request.stores.clone(),
-            at: now,
-            is_workflow_run: false,
-        };
+        let started = CoordinationEvent::started(request, now);
         // Most machines call each store next.
         let mut effects = Vec::with_capacity(2 + request.stores.len());
         effects.extend([Effect::Record { record, durability }, Effect::Publish(started)]);
@@ -224,21 +217,8 @@ impl<R: MachineRule> Lifecycle<R> {
     ) {
         self.respond_by = None;
         let View { outcome, stores, steps, .. } = view;
-        let duration = now.since(self.began_at).as_millis();
-        let completed = CoordinationEvent::Completed {
-            id: self.request().id.clone(),
-            success: outcome.is_success(),
-            state: outcome.state.as_str(),
-            duration_ms: u64::try_from(duration).unwrap_or(u64::MAX),
-            is_workflow_run: false,
-            is_expected: match outcome.code.as_deref() {
-                Some("transaction.aborted.vote" | "transaction.aborted.last_resource") => {
-                    self.request().metadata.get(DRAFT_KEY).is_some()
-                }
-                Some("transaction.aborted.requested") => self.request().parent().is_some(),
-                _ => false,
-            },
-        };
+        let duration = now.since(self.began_at);
+        let completed = CoordinationEvent::completed(self.request(), &outcome, duration);
         let record = Record::End { outcome: outcome.clone(), stores, steps };
         effects.reserve(5);
         effects.push(Effect::Record { record, durability });

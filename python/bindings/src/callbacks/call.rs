@@ -15,6 +15,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
 use unanimity::base::reply::Reply;
 use unanimity::base::sync::lock;
+use unanimity::base::waits::LatestError;
 use unanimity::consensus::{DecisionStatus, Proposal};
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::lock::Fence;
@@ -154,6 +155,8 @@ pub(crate) struct Method {
     pub(crate) owner: String,
     /// The method's name in messages, such as `prepare_transaction`.
     pub(crate) name: &'static str,
+    /// For `prepare_transaction`: the exception of its latest call, if that was an outage.
+    pub(crate) outage: LatestError,
 }
 
 impl Method {
@@ -166,7 +169,7 @@ impl Method {
         name: &'static str,
     ) -> Arc<Self> {
         let (bridge, owner) = (Arc::clone(bridge), owner.to_owned());
-        Arc::new(Self { bridge, callable, is_async, owner, name })
+        Arc::new(Self { bridge, callable, is_async, owner, name, outage: LatestError::default() })
     }
 
     /// Looks up the bound method with this name, and whether calling it returns a coroutine.
@@ -457,6 +460,7 @@ impl PendingCall {
         let origin = || format!("{}: {}()", self.method.owner, self.method.name);
         match self.reply {
             CallReply::Vote(reply) => {
+                self.method.outage.set(None);
                 let vote = vote_of(answer, origin);
                 if let (Vote::Abort { .. }, Some(caller)) = (&vote, &self.attachment)
                     && let Ok(id) =
@@ -543,7 +547,10 @@ impl PendingCall {
             }
         }
         match self.reply {
-            CallReply::Vote(reply) => reply.send(Vote::Unknown { reason: message }),
+            CallReply::Vote(reply) => {
+                self.method.outage.set(passes(&IS_OUTAGE, error).then(|| message.clone()));
+                reply.send(Vote::Unknown { reason: message });
+            }
             CallReply::Acknowledgement(_, reply) => reply.send(if is_store_bug {
                 Acknowledgement::StoreBug { message }
             } else {

@@ -10,12 +10,15 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use unanimity::base::reply::Reply;
+use unanimity::base::waits::LatestError;
 use unanimity::consensus::{Consensus, DecisionStatus, Proposal};
 use unanimity::events::EventSink;
 use unanimity::model::event::CoordinationEvent;
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::lock::Deadlock;
 use unanimity::model::outcome::Decision;
+use unanimity::model::request::CoordinationRequest;
+use unanimity::model::trace::event_trace;
 use unanimity::model::value::Value;
 use unanimity::observe::{Alert, AlertCounters, Alerting, Severity, Tally};
 
@@ -72,6 +75,7 @@ pub(crate) struct ListenerCounts {
     pub(crate) dropped: AtomicU64,
     /// The number of exceptions raised by the bus.
     pub(crate) bus_errors: AtomicU64,
+    bus_error: LatestError,
     collector: Option<Arc<Collector>>,
 }
 
@@ -88,6 +92,8 @@ pub(crate) struct PythonListeners {
     /// The counters for the alert rules, if there are any rules.
     alert_counters: Option<Arc<AlertCounters>>,
     publish: Option<Arc<Method>>,
+    /// Whether the bus is a built-in one, which hides the trace context from its handlers.
+    carries_traces: bool,
     alerting: Option<Arc<PythonAlerting>>,
     counts: Arc<ListenerCounts>,
 }
@@ -106,7 +112,16 @@ impl PythonListeners {
         let collector = metrics.map(|metrics| Arc::new(Collector::new(bridge, metrics)));
 
         let counts = Arc::new(ListenerCounts { collector, ..ListenerCounts::default() });
-        Ok(Self { tally: Arc::clone(tally), alert_counters, publish, alerting, counts })
+        let carries_traces =
+            bus.map_or(Ok(false), |bus| bus.get_type().hasattr("_carries_traces"))?;
+        Ok(Self {
+            tally: Arc::clone(tally),
+            alert_counters,
+            publish,
+            carries_traces,
+            alerting,
+            counts,
+        })
     }
 
     pub(crate) fn counts(&self) -> Arc<ListenerCounts> {
@@ -115,37 +130,48 @@ impl PythonListeners {
 }
 
 impl EventSink for PythonListeners {
-    fn emit(&self, event: CoordinationEvent) {
-        if let Some(counters) = &self.alert_counters {
-            counters.note(&event);
-        }
-        self.tally.note(&event);
-        if let Some(collector) = &self.counts.collector {
-            collector.note(&event);
+    fn error(&self) -> Option<String> {
+        self.counts.bus_error.get()
+    }
+
+    fn emit(&self, event: CoordinationEvent, request: Option<&CoordinationRequest>) {
+        if event.is_counted(request) {
+            if let Some(counters) = &self.alert_counters {
+                counters.note(&event);
+            }
+            self.tally.note(&event);
+            if let Some(collector) = &self.counts.collector {
+                collector.note(&event);
+            }
         }
         if let (Some(alerting), CoordinationEvent::Deadlock(deadlock)) = (&self.alerting, &event) {
             alerting.send(deadlock_alert(deadlock));
         }
         if let Some(publish) = &self.publish {
-            self.publish(publish, &event);
+            let mut entries = event.to_entries(request);
+            if let Some(request) = request.filter(|_| self.carries_traces) {
+                entries.extend(event_trace(&request.metadata));
+            }
+            self.publish(publish, Value::Map(entries));
         }
     }
 }
 
 impl PythonListeners {
-    fn publish(&self, publish: &Arc<Method>, event: &CoordinationEvent) {
+    fn publish(&self, publish: &Arc<Method>, event: Value) {
         let Some(permit) = Permit::take(&self.counts.in_flight, EVENTS_MAX) else {
             return self.note_dropped();
         };
         let counts = Arc::clone(&self.counts);
         let reply = CallReply::Callback(Box::new(move |answer| {
             drop(permit);
+            counts.bus_error.set(answer.as_ref().err().cloned());
             if let Err(message) = answer {
                 counts.bus_errors.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!("{message}");
             }
         }));
-        publish.call(Argument::Map(event.to_value()), LISTENER_TIMEOUT, reply);
+        publish.call(Argument::Map(event), LISTENER_TIMEOUT, reply);
     }
 
     /// Counts a dropped event. Logs the first drop, and then each time the count doubles.

@@ -184,6 +184,10 @@ impl Participant for PythonStore {
         needed.iter().find(|(method, _)| method.is_none()).map(|(_, name)| *name)
     }
 
+    fn prepare_outage(&self) -> Option<String> {
+        self.prepare.as_ref()?.outage.get()
+    }
+
     fn needs_type(&self) -> bool {
         self.needs_type || self.worker.is_some()
     }

@@ -6,16 +6,16 @@
 //! Invariants: the queue is bounded. An exception from the collector has no effect and is logged
 //! once. Only the methods of the original design are called.
 
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::sync::lock;
 use unanimity::model::event::CoordinationEvent;
 use unanimity::observe::metrics::{
-    COMPLETED, DEADLOCKS, DURATION, FAILED, Metric, PARTITIONS, STARTED,
+    COMPLETED, DEADLOCKS, DURATION, FAILED, Metric, PARTITIONS, REFUSED, STARTED,
 };
 
 use crate::errors;
@@ -26,7 +26,7 @@ const WAITING_MAX: usize = 20_000;
 
 /// A call to the collector.
 enum Call {
-    Increment { metric: &'static Metric, label: Option<&'static str> },
+    Increment { metric: &'static Metric, label: Option<Cow<'static, str>> },
     Record { metric: &'static Metric, seconds: f64 },
 }
 
@@ -53,13 +53,19 @@ impl Collector {
     pub(crate) fn note(self: &Arc<Self>, event: &CoordinationEvent) {
         match event {
             CoordinationEvent::Started { kind, .. } => self.add(&STARTED, Some(kind.as_str())),
-            CoordinationEvent::Completed { success, duration_ms, is_workflow_run, .. } => {
+            CoordinationEvent::Completed { success, duration, is_workflow_run, .. } => {
                 self.add(&COMPLETED, Some(if *success { "True" } else { "False" }));
-                let seconds = Duration::from_millis(*duration_ms).as_secs_f64();
+                let seconds = duration.as_secs_f64();
                 // A run may wait for days.
                 if !is_workflow_run {
                     self.enqueue(Call::Record { metric: &DURATION, seconds });
                 }
+            }
+            CoordinationEvent::Rejected { code, .. } => {
+                self.enqueue(Call::Increment {
+                    metric: &REFUSED,
+                    label: Some(code.clone().into()),
+                });
             }
             CoordinationEvent::Failed { .. } => self.add(&FAILED, None),
             CoordinationEvent::Deadlock(_) => self.add(&DEADLOCKS, None),
@@ -69,7 +75,7 @@ impl Collector {
     }
 
     fn add(self: &Arc<Self>, metric: &'static Metric, label: Option<&'static str>) {
-        self.enqueue(Call::Increment { metric, label });
+        self.enqueue(Call::Increment { metric, label: label.map(Cow::Borrowed) });
     }
 
     fn enqueue(self: &Arc<Self>, call: Call) {
@@ -139,7 +145,7 @@ fn call_collector(object: &Bound<'_, PyAny>, call: &Call) -> PyResult<()> {
         }
         Call::Increment { metric, label: Some(value) } => {
             let (labels, keywords) = (PyDict::new(py), PyDict::new(py));
-            labels.set_item(metric.labels[0], value)?;
+            labels.set_item(metric.labels[0], &**value)?;
             keywords.set_item("labels", labels)?;
             object.call_method("increment_counter", (metric.name,), Some(&keywords)).map(drop)
         }

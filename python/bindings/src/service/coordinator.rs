@@ -20,7 +20,7 @@ use unanimity::engine::stores::outages::Outage;
 use unanimity::engine::{self, EngineError, Found, RecoveryReport, Waiter};
 use unanimity::journal::JournalStatus;
 use unanimity::model::ids::{CoordinationId, StoreName};
-use unanimity::model::outcome::{CoordinationResult, Decision, Outcome, OutcomeKind};
+use unanimity::model::outcome::{CoordinationResult, Decision, Outcome};
 use unanimity::model::value::Value;
 use unanimity::observe::{AlertCounters, Observer, Tally};
 use unanimity::participants::Attachment;
@@ -81,12 +81,6 @@ pub(crate) struct Coordinator {
 /// Converts the result of a coordination that has no caller in this process.
 fn result_of(py: Python<'_>, result: CoordinationResult) -> PyResult<Py<PyAny>> {
     records::result(py, &result, None)
-}
-
-fn count_if_refused(tally: &Tally, result: &CoordinationResult) {
-    if result.outcome.kind == OutcomeKind::Refused {
-        tally.note_refused(result.outcome.code.as_deref().unwrap_or("request.refused"));
-    }
 }
 
 fn result_to_python(
@@ -438,6 +432,26 @@ impl Coordinator {
         Ok(self.engine.get(py)?.journal_error())
     }
 
+    /// The name of each dependency, with its error if it is unavailable.
+    fn dependencies(&self, py: Python<'_>) -> PyResult<Vec<(&'static str, Option<String>)>> {
+        Ok(self.engine.get(py)?.dependencies().into())
+    }
+
+    /// The Python stores whose latest prepare met an outage, each with the error.
+    fn prepare_outages(&self, py: Python<'_>) -> PyResult<Vec<(String, String)>> {
+        Ok(self.engine.get(py)?.prepare_outages())
+    }
+
+    /// Completes the future with the lock manager's error, or with None if it is available.
+    fn probe_locks(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        self.engine.ask(py, future, plain, |engine, reply| engine.probe_locks(reply))
+    }
+
+    /// The number of events that the bus has not accepted yet.
+    fn events_in_flight(&self) -> usize {
+        self.numbers.listeners.in_flight.load(Ordering::Relaxed)
+    }
+
     /// Why the process must be restarted, or None if it need not be.
     fn needs_restart(&self, py: Python<'_>) -> PyResult<Option<String>> {
         Ok(self.engine.get(py)?.needs_restart())
@@ -594,12 +608,12 @@ impl Coordinator {
             Err(Unreadable::Excessive(_, LimitExceeded::Work)) => return Ok(Some(submission)),
             Err(Unreadable::Excessive(id, LimitExceeded::Size)) => {
                 let message = engine::too_large(engine.request_bytes_max());
-                self.refuse(&id, message, submission.future);
+                self.refuse(engine, &id, message, submission.future);
                 return Ok(None);
             }
             Err(Unreadable::Raised(error)) => return Err(error),
             Err(Unreadable::Refused(id, message)) => {
-                self.refuse(&id, message, submission.future);
+                self.refuse(engine, &id, message, submission.future);
                 return Ok(None);
             }
         };
@@ -609,7 +623,7 @@ impl Coordinator {
         }
         let is_nested = is_in_step(context.bind(py))?;
         let attachment: Attachment = Arc::new(Caller::new(context, operations));
-        let waiter = self.counted(future, Some(Arc::clone(&attachment)));
+        let waiter = self.waiter(future, Some(Arc::clone(&attachment)));
         let mut deciding = None;
         if let Some((store, callable)) = enlisted {
             let store = StoreName::new(&store).map_err(|error| errors::invalid(py, error))?;
@@ -635,25 +649,14 @@ impl Coordinator {
     }
 
     /// Completes the future with the result for an invalid request.
-    fn refuse(&self, id: &str, message: String, future: Py<PyAny>) {
-        let waiter = self.counted(future, None);
-        let id = CoordinationId::new(id).or_else(|_| CoordinationId::new("(no id)"));
-        let Ok(id) = id else { return };
+    fn refuse(&self, engine: &engine::Coordinator, id: &str, message: String, future: Py<PyAny>) {
         let outcome = Outcome::refused("request.invalid", message, 0);
-        waiter.send(Ok(CoordinationResult {
-            id,
-            outcome,
-            duration_ms: 0,
-            stores: Vec::new(),
-            is_repeated: false,
-        }));
+        engine.reject(id, &[], outcome, self.waiter(future, None));
     }
 
-    /// Returns a waiter that converts the result for the caller, and counts rejected requests.
-    fn counted(&self, future: Py<PyAny>, attachment: Option<Attachment>) -> Waiter {
-        let tally = Arc::clone(&self.numbers.tally);
+    /// Returns a waiter that converts the result for the caller.
+    fn waiter(&self, future: Py<PyAny>, attachment: Option<Attachment>) -> Waiter {
         reply_to_future(&self.engine.bridge, future, move |py, result: CoordinationResult| {
-            count_if_refused(&tally, &result);
             result_to_python(py, &result, attachment.as_ref())
         })
     }

@@ -16,6 +16,7 @@ from typing import Any
 
 from ..._base.module_names import keep_module_name
 from ..._base.times import utc_time
+from ..._runtime.trace_context import without_trace
 
 EventHandler = Callable[[dict[str, Any]], Any]
 """An async or sync function of an event. Its result is ignored; an exception fails the attempt."""
@@ -114,7 +115,7 @@ class ParkedEvent:
     ) -> ParkedEvent:
         """Convert the engine's values. `parked_at` is in microseconds."""
         at = utc_time(parked_at)
-        return ParkedEvent(event, event_id, group, attempts, error_message, at)
+        return ParkedEvent(without_trace(event), event_id, group, attempts, error_message, at)
 
 
 keep_module_name(__name__)

@@ -11,6 +11,7 @@ from ..._base.log import logger
 from ..._runtime.attempt import AttemptGroup, UserCode
 from ..._runtime.bridge import in_step_thread
 from ..._runtime.cleanup import run_later
+from ..._runtime.trace_context import continue_trace, without_trace
 from ..._stores import is_async
 from . import EventHandler
 
@@ -46,7 +47,13 @@ def async_handler(handler: EventHandler) -> UserCode:
     """Make a handler async, and its calls attempts."""
     call = handler if is_async(handler) else partial(in_step_thread, handler)
     name = getattr(handler, "__qualname__", type(handler).__qualname__)
-    return UserCode(call, AttemptGroup(), name)
+    return UserCode(partial(_call_in_trace, call), AttemptGroup(), name)
+
+
+def _call_in_trace(handler: EventHandler, event: dict[str, Any]) -> object:
+    # Each attempt has a separate context.
+    continue_trace(event)
+    return handler(without_trace(event))
 
 
 async def after_handlers(end: Coroutine[Any, Any, Any], handler_timeout: float) -> bool:

@@ -18,6 +18,7 @@ from ..._exceptions import ConfigError, EventBusError
 from ..._runtime.bridge import call_engine, end_idle_threads
 from ..._runtime.cleanup import run_to_completion
 from ..._runtime.resource import AsyncResource
+from ..._runtime.trace_context import traced_event
 from . import EventHandler, IEventBus, ParkedEvent, Subscription
 from .async_handler import DEFAULT_ATTEMPTS, after_handlers, async_handler, selected_type
 
@@ -32,6 +33,7 @@ class NativeEventBus(AsyncResource, IEventBus):
     defaults to the event's "coordination_id", or else to its type.
     """
 
+    _carries_traces = True
     _kind: ClassVar[str]
     """The kind's name in `python/bindings/src/events/kinds.rs`, which also lists the settings."""
 
@@ -75,7 +77,7 @@ class NativeEventBus(AsyncResource, IEventBus):
         Handlers receive a copy of the event that includes "event_id". If this call is cancelled,
         the event may or may not have been published.
         """
-        await call_engine(self._native().publish, event)
+        await call_engine(self._native().publish, traced_event(event))
 
     async def subscribe(
         self,

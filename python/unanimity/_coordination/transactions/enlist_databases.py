@@ -20,8 +20,8 @@ from ...stores import PostgresStore, SqliteStore
 
 _ENDED = (
     "the enlisted transaction has already been committed or rolled back; remove the commit(), "
-    "rollback() or `with connection:` from your code, because the service ends the transaction; "
-    "a session must also stay open until then"
+    "rollback(), executescript() or `with connection:` from your code, because the service ends "
+    "the transaction; a session must also stay open until then"
 )
 
 

@@ -20,9 +20,11 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from ... import _engine
 from ..._base.formatting import count_of, plain
 from ..._base.log import logger
+from ..._coordination.adapters import is_built_in_manager
 from ..._coordination.internals import Internals
 from ..._engine import Coordinator, Runs, Streams
-from ..._exceptions import InvalidRequest, ServiceClosed, UnanimityError
+from ..._exceptions import InvalidRequest, LockError, ServiceClosed, UnanimityError
+from ..._observe import dependencies
 from ..._workflows.client.step_records import describe_or_step
 from .long_operations import Work, follow, submit
 
@@ -176,7 +178,24 @@ class ServiceReader:
 
     def locks(self) -> list[LockInfo]:
         """List the locks with their holders and waiters."""
-        return list(self._run_on_loop(lambda service: service.locks()))
+        return list(self._read_locks(lambda service: service.locks()))
+
+    def _read_locks(self, read: Callable[[AuditedService], Awaitable[_Answer]]) -> _Answer:
+        """Query the lock manager. Raises LockError instead of waiting for an outage to end."""
+        service = self.service()
+        error: str | None = None
+        if is_built_in_manager(service.lock_manager):
+            error = self._call_coordinator(Coordinator.probe_locks)
+        if error is None:
+            try:
+                return self._run_on_loop(read)
+            except UnanimityError:
+                raise
+            except Exception as raised:
+                # A custom manager raises the errors of its client.
+                error = f"{type(raised).__name__}: {raised}"
+        name = dependencies.name_of(service, "lock_manager")
+        raise LockError(dependencies.describe({name: error}), code="lock.unavailable")
 
     def redrive(
         self, operation_id: str, coordination_id: str | None, reason: str | None = None
@@ -395,7 +414,7 @@ class ServiceReader:
 
     def waits(self) -> dict[str, Any]:
         """Return the wait-for graph, and the locks that each waiter wants."""
-        graph = self._run_on_loop(lambda service: service.locks_graph())
+        graph = self._read_locks(lambda service: service.locks_graph())
         return {"waits": dict(graph), "wants": graph.wants}
 
     def refusals(self) -> dict[str, list[dict[str, Any]]]:
@@ -403,8 +422,12 @@ class ServiceReader:
         return Internals(self.service()).rejections()
 
     def alerts(self) -> dict[str, str]:
-        """Return the message of each firing alert, by title."""
-        return Internals(self.service()).firing_alerts()
+        """Return the message of each firing alert, by title, and any current outage."""
+        alerts = Internals(self.service()).firing_alerts()
+        # The rule may be turned off, or not be due yet.
+        if errors := dependencies.unavailable_parts(self.service(), self.coordinator()):
+            alerts[dependencies.TITLE] = dependencies.describe(errors)
+        return alerts
 
     def nodes(self) -> dict[str, Any] | None:
         """Return the status of the cluster, or None if there is no cluster."""

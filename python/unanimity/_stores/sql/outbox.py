@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from ..._engine import values_to_json
 from ..._exceptions import ConfigError
+from ..._runtime.trace_context import traced_metadata
 from ..._types import CoordinationRequest, CoordinationType
 from ..drivers.connections import (
     OpenConnection,
@@ -87,7 +88,9 @@ async def write_intent(
         values_to_json(list(request.operations), "operations", for_jsonb=is_postgres),
         float(request.timeout_seconds),
         request.consistency_level,
-        values_to_json(dict(request.metadata or {}), "metadata", for_jsonb=is_postgres),
+        values_to_json(
+            traced_metadata(dict(request.metadata or {})), "metadata", for_jsonb=is_postgres
+        ),
     )
     try:
         await driver.row(_POSTGRES_INSERT if is_postgres else _INSERT, *values)

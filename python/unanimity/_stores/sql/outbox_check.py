@@ -15,8 +15,8 @@ from typing import Any
 from ..._engine import check_request
 from ..._exceptions import InvalidRequest
 from ..._types import CoordinationRequest, CoordinationType
-from ..leases import live_services
 from .. import needs_type
+from ..leases import live_services
 from ..operations import types_of
 from ..step_functions import mistake_in_arguments
 

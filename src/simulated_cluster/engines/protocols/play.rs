@@ -68,8 +68,8 @@ impl Model {
         use LastResourceUse::{Always, Auto, Never};
         for (index, name) in ALL_STORES.into_iter().enumerate() {
             let usage = match index {
-                0 if !self.has_consensus => self.network.pick(&[Never, Auto, Always]),
-                0 | 1 => self.network.pick(&[Never, Auto]),
+                0 => self.network.pick(&[Never, Auto, Always]),
+                1 => self.network.pick(&[Never, Auto]),
                 _ => Never,
             };
             self.state().stores.insert(name, Store::generate(&self.network, usage, self.processes));

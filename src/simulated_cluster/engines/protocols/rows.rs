@@ -17,8 +17,12 @@ pub(super) fn decision(row: &Coordination) -> Option<Decision> {
     })
 }
 
-/// Whether the consensus service's decision fits. It is not asked about a withdrawn request.
+/// Whether the consensus service's decision fits. It is not asked about a withdrawn request, and
+/// may lack the copy of a last resource's decision.
 pub(super) fn is_agreed(row: &Coordination, agreed: Option<Decision>) -> bool {
+    if agreed.is_none() && row.request.last_resource().is_some() {
+        return true;
+    }
     agreed.or(row.request.is_withdrawn().then_some(Decision::Abort)) == decision(row)
 }
 

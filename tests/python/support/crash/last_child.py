@@ -16,7 +16,12 @@ import time
 from pathlib import Path
 from typing import Any
 
-from unanimity import CoordinationRequest, CoordinationService, CoordinationType
+from unanimity import (
+    CoordinationRequest,
+    CoordinationService,
+    CoordinationType,
+    RaftConsensusService,
+)
 from unanimity.stores import FileStore, MySqlStore, PostgresStore, SqliteStore
 
 COUNT = 40
@@ -43,7 +48,10 @@ class LastWorld:
     def service(self) -> CoordinationService:
         """A service over all three."""
         stores = {"rows": self.rows, "files": self.files, "looks": self.looks}
-        return CoordinationService(stores, journal=self.folder / "journal.db")
+        raft = None
+        if address := os.environ.get("LAST_CHILD_RAFT"):
+            raft = RaftConsensusService("a", [f"a={address}"], data_dir=self.folder / "raft")
+        return CoordinationService(stores, raft, journal=self.folder / "journal.db")
 
     def request(self, number: int) -> CoordinationRequest:
         """Build a request for a row and a file with the same name."""

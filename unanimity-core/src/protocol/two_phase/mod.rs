@@ -16,7 +16,8 @@
 //! commits its changes in one transaction together with a row that is the decision. For this
 //! coordination it acts as the consensus service: it either rejects or commits, and if its response
 //! is lost, the row is read. Before any abort that the last resource did not decide itself, an
-//! abort row is written, which makes a later commit impossible. See
+//! abort row is written, which makes a later commit impossible. If there is a consensus service
+//! too, it only receives a copy of the recorded decision. See
 //! `docs/internals/decisions/0009-last-resource.md`.
 //!
 //! A coordination with locks acquires all or none of them before anything is recorded or called,
@@ -404,7 +405,16 @@ impl TwoPhase {
     ) {
         let read_only = self.read_only_stores();
         effects.push(self.lifecycle.decide(decision, reason, read_only, durability));
+        effects.extend(self.copy_of_decision());
         self.deliver(now, decision, effects);
+    }
+
+    /// An operator's decision is not copied, because the last resource's row may contradict it.
+    fn copy_of_decision(&self) -> Option<Effect> {
+        let reason = self.lifecycle.reason.as_ref();
+        let is_resolved = reason.is_some_and(|it| it.code == lifecycle::RESOLVED);
+        let is_copied = self.plan.consensus && self.last.is_some() && !is_resolved;
+        self.lifecycle.decision.filter(|_| is_copied).map(Effect::CopyDecision)
     }
 
     fn abort_requested(&mut self, now: Timestamp, reason: String) -> Vec<Effect> {
@@ -859,6 +869,7 @@ impl TwoPhase {
             Some(decision) => {
                 let commit = decision == Decision::Commit;
                 self.lifecycle.apply(if commit { Rule::ResumedCommit } else { Rule::ResumedAbort });
+                effects.extend(self.copy_of_decision());
                 self.call_unsettled(now, decision, &mut effects);
                 self.end_if_settled(now, &mut effects);
             }

@@ -223,13 +223,13 @@ impl Workflow {
             let warning = format!("the run {id} finished with unread messages: {counts}");
             out.push(Effect::Run(RunEffect::Warn(shortened(warning))));
         }
-        let duration_ms = u64::try_from(now.since(self.began_at).as_millis()).unwrap_or(u64::MAX);
         let (success, state) = (outcome.is_success(), outcome.state.as_str());
         let completed = CoordinationEvent::Completed {
             id,
             success,
             state,
-            duration_ms,
+            duration: now.since(self.began_at),
+            code: outcome.code.clone(),
             is_workflow_run: true,
             is_expected,
         };

@@ -21,6 +21,7 @@ from ...._runtime.affinity import LoopBound
 from ...._runtime.cleanup import run_to_completion
 from ...._runtime.loop_thread import LoopThread
 from ...._runtime.resource import AsyncResource
+from ...._runtime.trace_context import traced_event
 from .. import EventHandler, IEventBus, ParkedEvent, Subscription
 from ..async_handler import (
     DEFAULT_ATTEMPTS,
@@ -62,6 +63,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         >>> bus = RabbitMqEventBus("amqp://app:secret@localhost/shop")
     """
 
+    _carries_traces = True
     _DISPLAY_NAME: ClassVar[str] = "event bus"
 
     def __init__(
@@ -138,7 +140,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         Handlers receive a copy of the event that includes "event_id". If this call is cancelled,
         the event may or may not have been published.
         """
-        message = self._message_of(event)
+        message = self._message_of(traced_event(event))
         await self._run(self._server.publish, message, self._timeout_seconds)
 
     async def subscribe(

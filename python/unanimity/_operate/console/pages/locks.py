@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from ...._backends.locks.views import WaitGraph
 from ...._base.formatting import count_of, enum_value
-from ...._exceptions import UnanimityError
+from ...._exceptions import LockError, UnanimityError
 from ...._observe.history.records import CoordinationRecord
 from ...._runtime.http_server import Response
 from ..html.actions import actions, for_record, release
@@ -50,6 +50,8 @@ def waits(context: PageContext, frame: Frame) -> Response:
     for service in services:
         try:
             found = service.waits()
+        except LockError as error:
+            return page(frame, "/waits", "Locks", notice(str(error), is_bad=True))
         except UnanimityError as error:
             parts.append(notice(str(error)))
             continue
@@ -183,14 +185,19 @@ def blocking_holders(
 ) -> list[BlockingHolder]:
     """Find the holders that block others or have held a lock for a long time.
 
-    Holders with the most waiters come first.
+    Holders with the most waiters come first. Raises LockError if a lock manager is unavailable.
     """
     waits: dict[str, list[str]] = {}
     locks: list[LockInfo] = []
     for service in services:
-        with suppress(UnanimityError):
+        try:
             locks += service.locks()
             waits.update(service.waits()["waits"])
+        except LockError:
+            raise
+        except UnanimityError:
+            # The service has just exited, or its manager cannot list locks.
+            continue
     waiting_since = {one.requester_id: one.since for one in locks if one.state == "waiting"}
     now = datetime.now(timezone.utc)
     queues: dict[str, list[str]] = {}

@@ -17,6 +17,8 @@ from ...._base.formatting import count_of, duration
 from ...._base.times import utc_time
 from ...._base.workflow_names import INBOX_STORE, is_run_of_workflow
 from ...._config import CoordinationConfig
+from ...._exceptions import LockError
+from ...._observe import dependencies
 from ...._observe.alert_rules import AlertRules, Reading
 from ...._observe.history.census import RUN_STATES, Census
 from ...._observe.history.latency import Latency
@@ -116,11 +118,13 @@ def overview(context: PageContext, frame: Frame) -> Response:
     resumed = resumed_stores(services.values())
     failures = recent_failures(context.reader, sample, resumed)
     alarming = [one for one in failures if one.is_alarming and one.store not in unavailable]
-    locks = [
-        one
-        for one in blocking_holders(services.values(), context.refused)
-        if one.is_blocking or one.holder not in open_work.records
-    ]
+    try:
+        holders = blocking_holders(services.values(), context.refused)
+    except LockError as error:
+        holders = []
+        # The failed probe is usually among the alerts by now.
+        alerts = {dependencies.TITLE: str(error), **_alerts(context)}
+    locks = [one for one in holders if one.is_blocking or one.holder not in open_work.records]
     reported = {*unavailable, *(name for one in locks for name in one.resources)}
     stuck, waiting = open_work.stuck, sum(len(one.waiting) for one in locks)
     figures = tag(
