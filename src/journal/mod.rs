@@ -451,12 +451,18 @@ pub fn open(
     Ok(Arc::new(SqliteJournal::open(location, options)?))
 }
 
-/// Opens a journal file on a full disk, for inspection. Blocks.
-pub fn open_on_full_disk(
+/// Opens an existing journal without writing to it, which works even on a full disk. Blocks.
+pub fn open_read_only(
     location: impl AsRef<OsStr>,
-    options: JournalOptions,
+    options: &JournalOptions,
 ) -> Result<Arc<dyn Journal>, JournalError> {
-    Ok(Arc::new(sqlite::full_disk::FullDiskJournal::open(location.as_ref(), options)?))
+    let location = location.as_ref();
+    if let Some(location) = location.to_str().filter(|text| postgres::is_postgres(text)) {
+        let options =
+            PostgresJournalOptions { must_exist: true, is_read_only: true, ..options.into() };
+        return Ok(Arc::new(PostgresJournal::open(location, options)?));
+    }
+    Ok(Arc::new(sqlite::read_only::ReadOnlyJournal::open(location, options)?))
 }
 
 /// Which of the finished coordinations may be removed.

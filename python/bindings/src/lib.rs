@@ -82,8 +82,8 @@ mod _engine {
     use crate::service::moving::JournalMove;
     #[pymodule_export]
     use crate::service::reader::{
-        JournalReader, make_operations_view, migrate_postgres, postgres_ddl,
-        restore_postgres_journal, revive_journal,
+        JournalReader, execute_in_postgres, make_operations_view, migrate_postgres, postgres_ddl,
+        read_postgres_locks, restore_postgres_journal, revive_journal,
     };
     #[pymodule_export]
     use crate::service::sagas::check_saga_order;

@@ -157,13 +157,16 @@ pub fn open_reader(file: &Path, busy_timeout: Duration) -> Result<Connection, Db
     Ok(connection)
 }
 
-/// Opens a file on a full disk. Changes stay in memory, and cannot be committed.
-pub fn open_on_full_disk(file: &Path, busy_timeout: Duration) -> Result<Connection, DbError> {
+/// Opens a file, even on a full disk. Changes stay in memory, and must not be committed.
+pub fn open_without_writing(file: &Path, busy_timeout: Duration) -> Result<Connection, DbError> {
     let failed = |error: rusqlite::Error| open_error(&file.display().to_string(), &error);
     let connection = connect(file, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(failed)?;
     connection.busy_timeout(busy_timeout).map_err(failed)?;
+    // Closing would otherwise move the write-ahead log of a killed process into the file.
+    let keep_log = rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
+    connection.set_db_config(keep_log, beside(file, "-wal").exists()).map_err(failed)?;
     if !beside(file, "-shm").exists() {
-        // No process has the file open, and the disk has no space for the shared-memory file.
+        // No process has the file open, and the disk may have no space for the shared-memory file.
         connection.execute_batch("PRAGMA locking_mode=EXCLUSIVE").map_err(failed)?;
     }
     let settings = "PRAGMA temp_store=MEMORY; PRAGMA cache_spill=OFF";

@@ -5,3 +5,5 @@ pub mod dead_letters;
 pub mod offline;
 pub mod open_work;
 pub(super) mod queries;
+
+pub use self::queries::open_outcome;

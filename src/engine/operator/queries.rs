@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::clock::now;
 use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::{
@@ -13,6 +14,7 @@ use crate::journal::{
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{CoordinationResult, Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
+use crate::model::step::StepState;
 use crate::model::time::Timestamp;
 use crate::protocol::{Effect, Input};
 
@@ -32,7 +34,10 @@ pub(crate) const LIST_WAIT: Duration = Duration::from_secs(1);
 
 /// Builds a coordination's result from its state in the journal.
 pub(crate) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> CoordinationResult {
-    let until = stored.completed_at.unwrap_or(stored.updated_at);
+    // The last record of a coordination that hangs is as old as the coordination itself.
+    let so_far =
+        || if is_settled(stored) { stored.updated_at } else { now().max(stored.updated_at) };
+    let until = stored.completed_at.unwrap_or_else(so_far);
     let duration = until.since(stored.created_at).as_millis();
     CoordinationResult {
         id: stored.request.id.clone(),
@@ -44,8 +49,9 @@ pub(crate) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> Co
     }
 }
 
-/// The outcome of a coordination that another process drives.
-fn open_outcome(stored: &StoredCoordination) -> Outcome {
+/// The outcome of a coordination that another process drives. The journal records finished steps,
+/// but not which stores have acknowledged a decision.
+pub fn open_outcome(stored: &StoredCoordination) -> Outcome {
     let is_saga = stored.request.kind == CoordinationType::SagaOrchestration;
     let is_accepted = stored.request.kind == CoordinationType::EventualConsistency;
     let state = match stored.state {
@@ -67,7 +73,10 @@ fn open_outcome(stored: &StoredCoordination) -> Outcome {
         TransactionState::Aborting => (OutcomeKind::Aborted, Some("transaction.aborted")),
         _ => (OutcomeKind::Unknown, None),
     };
+    let completed = stored.steps.iter().filter(|it| it.state == StepState::Completed).count();
+    let completed = if kind == OutcomeKind::Aborted { 0 } else { completed };
     Outcome {
+        operations_completed: u32::try_from(completed).unwrap_or(u32::MAX),
         code: code.map(str::to_owned),
         message: stored.reason.as_ref().map(|reason| reason.message.clone()),
         ..Outcome::for_all_operations(kind, state, 0)

@@ -10,6 +10,7 @@
 //! projections. `runs` and `run_table` store workflow runs. `statement` composes the SQL for a
 //! batch, `tails` appends to busy queues and locks contended rows, `notifications` announces
 //! messages to other processes, and `horizon` warns about transactions that hold back vacuum.
+//! `read_only` serves the queries of a journal without a writer.
 //!
 //! Invariants: a coordination's row counts its records, and each write states the count that it
 //! expects, so the owner, epoch, first begin and first decision are validated against the current
@@ -29,6 +30,7 @@ mod instances;
 mod notifications;
 mod options;
 mod pool;
+mod read_only;
 mod reader;
 mod run_table;
 mod runs;
@@ -123,6 +125,9 @@ fn new_runtime(path: &str) -> Result<Runtime, JournalError> {
 /// The journal's thread. Opens the journal, sends the result to [`PostgresJournal::open`], and runs
 /// until the journal is closed.
 fn run_thread(inner: &Inner, result: mpsc::Sender<Result<ClusterId, JournalError>>) {
+    if inner.options.is_read_only {
+        return read_only::run_thread(inner, &result);
+    }
     let started = new_runtime(inner.label()).and_then(|it| Ok((it.block_on(open(inner))?, it)));
     let (opened, runtime) = match started {
         Ok(started) => started,
@@ -165,9 +170,8 @@ fn run(runtime: &Runtime, inner: &Inner, opened: Opened) {
     inner.queue.drain(&JournalError::Closed);
 }
 
-async fn open(inner: &Inner) -> Result<Opened, JournalError> {
-    let label = inner.label();
-    let cannot = |error: StorageError| match error {
+fn cannot_open(label: &str, error: StorageError) -> JournalError {
+    match error {
         StorageError::Unavailable(message)
         | StorageError::NoResponse(message)
         | StorageError::Refused(message)
@@ -179,8 +183,13 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
             JournalError::open(label, reason)
         }
         other => other.at(label),
-    };
-    let connection = inner.connect_for_keys().await.map_err(cannot)?;
+    }
+}
+
+/// Connects, and checks that the journal is not being moved here, and exists if it must.
+async fn connect_to_journal(inner: &Inner) -> Result<Connection, JournalError> {
+    let label = inner.label();
+    let connection = inner.connect_for_keys().await.map_err(|it| cannot_open(label, it))?;
     // A read-only command fails immediately if there is no journal yet.
     let patience = if inner.options.must_exist { Duration::ZERO } else { super::moving::PATIENCE };
     arrival::wait_until_arrived(&connection, label, patience).await?;
@@ -189,6 +198,12 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
             "this database has no journal; one is created when a service first uses the database";
         return Err(JournalError::open(label, reason));
     }
+    Ok(connection)
+}
+
+async fn open(inner: &Inner) -> Result<Opened, JournalError> {
+    let label = inner.label();
+    let connection = connect_to_journal(inner).await?;
     migrate_journal(&connection.client, label).await?;
     let mut bytes = PendingAddition::new(&BYTES);
     let has_bytes = bytes.poll(&connection.client, label).await?;
@@ -213,7 +228,7 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
         let statements = writing::batch::prepare(&connection, has_bytes, has_events).await?;
         Ok(Opened { cluster, writer: (connection, statements), joined, additions: [bytes, tails] })
     };
-    let opened = opened.await.map_err(cannot)?;
+    let opened = opened.await.map_err(|it| cannot_open(label, it))?;
     // If a move has started since the first check, either it has seen this process or this check
     // sees it.
     arrival::wait_until_arrived(&opened.joined, label, Duration::ZERO).await?;
@@ -227,6 +242,10 @@ async fn cluster(connection: &Connection) -> Result<ClusterId> {
     })?;
     let sql = "INSERT INTO journal_meta (key, value) VALUES ('cluster', $1) ON CONFLICT DO NOTHING";
     connection.query(sql, &[&minted.as_str()]).await?;
+    stored_cluster(connection).await
+}
+
+async fn stored_cluster(connection: &Connection) -> Result<ClusterId> {
     let rows =
         connection.query("SELECT value FROM journal_meta WHERE key = 'cluster'", &[]).await?;
     let text: &str = table::first(&rows)?;

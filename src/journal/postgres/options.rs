@@ -33,6 +33,8 @@ pub struct PostgresJournalOptions {
     pub portion: usize,
     /// Whether to fail if the tables are missing, instead of creating them. Default false.
     pub must_exist: bool,
+    /// Whether to serve only queries, without registering as a process. Default false.
+    pub is_read_only: bool,
 }
 
 /// The connection limits of a database journal. The writer and the heartbeat use one connection
@@ -79,6 +81,7 @@ impl Default for PostgresJournalOptions {
             heartbeat_timeout: Duration::from_secs(10),
             portion: 500,
             must_exist: false,
+            is_read_only: false,
         }
     }
 }

@@ -158,6 +158,10 @@ impl Inner {
     /// A new connection may follow a crash, which makes unconfirmed commits visible.
     async fn open_confirmed(&self, options: &ConnectionOptions) -> Result<Connection> {
         let connection = Connection::open(&self.server, options).await?;
+        if self.options.is_read_only {
+            connection.batch_execute("SET default_transaction_read_only = on").await?;
+            return Ok(connection);
+        }
         match connection.batch_execute(&confirm_visible_sql(TEST_ROW)).await {
             Err(error @ StorageError::NoResponse(_)) => Err(error),
             // The tables may not exist yet, and a full disk must not prevent queries.

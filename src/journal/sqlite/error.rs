@@ -110,8 +110,8 @@ impl StorageError {
             }
             Self::Moved(to) => JournalError::Moved { path: path.to_owned(), to: to.clone() },
             Self::Outdated => {
-                let reason = "its schema must be upgraded before it can be read, but its disk is \
-                    full; free some space";
+                let reason = "it does not have the tables of this release; check the path, free \
+                    some space if its disk is full, and run `unanimity migrate`";
                 JournalError::unavailable(path, reason)
             }
             Self::Sync(message) => unsynced(path, message),

@@ -11,7 +11,7 @@
 //! Tables: `table_writer` and `table_batch` apply the log to them, and `table`, `operation_table`
 //! and `event_table` define their rows. `scattered_ids` keeps them fast for random ids. `streams`
 //! assigns versions to events. This module, `serve`, `serve_streams` and `query` handle requests,
-//! `overlay` overlays the records not yet applied, and `full_disk` reads a journal on a full disk.
+//! `overlay` overlays the records not yet applied, and `read_only` reads without writing.
 //! `deliveries` uses the `outline` of each record to detect commits that overlap a read of the
 //! stores. `runs`, `run_table` and `doorbell` store workflow runs.
 //!
@@ -27,13 +27,13 @@ mod committer;
 mod deliveries;
 mod doorbell;
 mod error;
-pub(super) mod full_disk;
 mod log;
 mod long_records;
 mod options;
 mod outline;
 mod packed;
 mod queue;
+pub(super) mod read_only;
 mod runs;
 mod serve;
 mod serve_streams;
@@ -162,12 +162,7 @@ impl SqliteJournal {
             instances.leave();
             error.at(&path)
         })?;
-        let missing = writer.partial_copy.is_some().then(|| {
-            format!(
-                "{path} was copied without the folder {path}{LOG_FOLDER}, so the latest \
-                 records are missing"
-            )
-        });
+        let missing = writer.partial_copy.is_some().then(|| copied_without_log(&path));
         let log = writer.log.as_ref();
         let long_records = log.map(|log| LongRecords::new(log.preparer(), &queue));
         let committer = Arc::new(Committer::new(writer));
@@ -247,6 +242,12 @@ impl SqliteJournal {
     ) {
         self.submit(reply, move |writer, reply| writer.when_projected(reply, serve));
     }
+}
+
+fn copied_without_log(path: &str) -> String {
+    format!(
+        "{path} was copied without the folder {path}{LOG_FOLDER}, so the latest records are missing"
+    )
 }
 
 /// A journal's location, with symbolic links resolved.

@@ -31,6 +31,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, JoinSet};
 
+pub use self::query::{LockTables, read_tables};
+
 use self::command::{Command, QueryKind, Renewal};
 use self::shared::Inner;
 use super::acquire_many::{AcquireMany, ParallelAttempt, SingleLocks};

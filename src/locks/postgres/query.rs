@@ -5,15 +5,16 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use tokio_postgres::Row;
 
 use super::command::{Query, QueryKind, Renewal, micros, timestamp};
 use super::connection::{Connection, QueryError};
 use super::shared::{Inner, State};
+use crate::db::postgres::{ConnectionOptions, Server, SynchronousCommit};
 use crate::locks::client::Wire;
-use crate::locks::{LockId, LockInfo, LockMode, RequesterId, ResourceId};
+use crate::locks::{LockError, LockId, LockInfo, LockMode, RequesterId, ResourceId, WaitForGraph};
 use crate::protocol::claim::Claim;
 use crate::protocol::lock_client::Standing;
 use crate::protocol::snapshot::Snapshot;
@@ -118,6 +119,35 @@ impl Inner {
         }
         self.flush(state);
     }
+}
+
+/// The content of the lock tables at one moment.
+pub struct LockTables {
+    /// The holders and the waiters.
+    pub infos: Vec<LockInfo>,
+    /// The requesters that block each waiter.
+    pub waits: WaitForGraph,
+}
+
+/// Reads the tables without opening a lock session, so SELECT is the only privilege needed.
+pub async fn read_tables(server: &Server) -> Result<LockTables, LockError> {
+    let options = ConnectionOptions {
+        answer_timeout: Duration::from_secs(15),
+        synchronous_commit: SynchronousCommit::On,
+        forces_indexes: false,
+    };
+    let read = async {
+        let connection = Connection::open(server, &options).await?;
+        connection.query(&format!("{CLAIMS} true {ORDER}"), &[]).await
+    };
+    let rows = read.await.map_err(|error| match error {
+        QueryError::Unavailable(message) | QueryError::Refused(message) => {
+            LockError::Unavailable { server: server.label.clone(), message }
+        }
+        QueryError::SessionEnded => LockError::Closed,
+    })?;
+    let infos = rows.iter().filter_map(lock_row).map(|row| row.info);
+    Ok(LockTables { infos: with_positions(infos.collect()), waits: snapshot(&rows).edges() })
 }
 
 /// The claims on all resources that have waiters.

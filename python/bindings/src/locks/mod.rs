@@ -35,7 +35,7 @@ use convert::Names;
 use listener::PythonListener;
 use wait::{Shape, Wait};
 
-pub(crate) use convert::infos;
+pub(crate) use convert::{graph, infos};
 pub(crate) use python::PythonLocks;
 pub(crate) use wait::LockWait;
 

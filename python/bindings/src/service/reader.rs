@@ -12,8 +12,10 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::reply::Reply;
-use unanimity::db::postgres::Server;
 use unanimity::db::postgres::migration::{self, BUS, Change, JOURNAL, LOCKS};
+use unanimity::db::postgres::{
+    Connection, ConnectionOptions, Server, ServerError, SynchronousCommit,
+};
 use unanimity::engine::locks::held_locks::held_locks;
 use unanimity::engine::operator::dead_letters::dead_letters;
 use unanimity::engine::operator::offline;
@@ -22,6 +24,7 @@ use unanimity::journal::streams::Streams;
 use unanimity::journal::{
     self, Journal, JournalError, JournalOptions, Removable, StoredCoordination,
 };
+use unanimity::locks::postgres::read_tables;
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::workflow::run::MessageBody;
 use unanimity::protocol::operator::Command;
@@ -101,6 +104,36 @@ pub(crate) fn migrate_postgres(
     Ok(changes.iter().map(|change| change.table).zip(made).collect())
 }
 
+/// Runs an SQL script. Raises `ConfigError` with the server's message.
+#[pyfunction]
+pub(crate) fn execute_in_postgres(py: Python<'_>, dsn: &str, script: &str) -> PyResult<()> {
+    let server = Server::parse(dsn, "migrate").map_err(|error| errors::config(py, error))?;
+    let options = ConnectionOptions {
+        answer_timeout: Duration::from_secs(30),
+        synchronous_commit: SynchronousCommit::AtLeastLocalDisk,
+        forces_indexes: false,
+    };
+    let runtime = runtime::handle(None)?;
+    let executed = py.detach(|| {
+        runtime.block_on(async {
+            Connection::<ServerError>::open(&server, &options).await?.batch_execute(script).await
+        })
+    });
+    executed.map_err(|error| errors::config(py, error))
+}
+
+/// Reads the `locks` and the `waits` in a database, without writing to it.
+#[pyfunction]
+pub(crate) fn read_postgres_locks<'py>(py: Python<'py>, dsn: &str) -> PyResult<Bound<'py, PyDict>> {
+    let server = Server::parse(dsn, "the locks").map_err(|error| errors::config(py, error))?;
+    let runtime = runtime::handle(None)?;
+    let tables = errors::detached(py, || runtime.block_on(read_tables(&server)))?;
+    let found = PyDict::new(py);
+    found.set_item("locks", locks::infos(py, &tables.infos)?)?;
+    found.set_item("waits", locks::graph(py, tables.waits)?)?;
+    Ok(found)
+}
+
 const NEVER: Duration = Duration::from_secs(3_600);
 
 /// A journal that is open for reading.
@@ -165,12 +198,20 @@ impl JournalReader {
         };
         let journal = errors::detached(py, || {
             if is_full {
-                journal::open_on_full_disk(&path, options)
+                journal::open_read_only(&path, &options)
             } else {
                 journal::open(&path, options, true)
             }
         })?;
         Ok(Self { journal, for_changes: is_full.then(|| (path, OnceLock::new())) })
+    }
+
+    /// Opens a journal without writing to it or registering as one of its processes.
+    #[staticmethod]
+    fn read_only(py: Python<'_>, path: OsString) -> PyResult<Self> {
+        let journal =
+            errors::detached(py, || journal::open_read_only(path, &JournalOptions::default()))?;
+        Ok(Self { journal, for_changes: None })
     }
 
     fn status(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {

@@ -6,6 +6,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 use unanimity::engine::RecoveryReport;
 use unanimity::engine::operator::dead_letters::DeadLetter;
+use unanimity::engine::operator::open_outcome;
 use unanimity::journal::{HistoryFilter, JournalStatus, StoredCoordination, Texts};
 use unanimity::model::ids::{InstanceId, StoreName};
 use unanimity::model::outcome::{
@@ -109,6 +110,9 @@ pub(crate) fn stored(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     });
     dict.set_item("reason", reason.transpose()?)?;
     dict.set_item("outcome", stored.outcome.as_ref().map(|o| outcome(py, o)).transpose()?)?;
+    if stored.outcome.is_none() {
+        dict.set_item("open_outcome", outcome(py, &open_outcome(stored))?)?;
+    }
     // Until the coordination finishes, the message comes from its records: either a store's
     // contradicting response or the reason for an abort.
     let ended = stored.outcome.as_ref().map(|outcome| outcome.message.clone());

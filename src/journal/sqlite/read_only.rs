@@ -1,6 +1,6 @@
-//! Reads a journal whose tables cannot be written because the disk is full.
+//! Reads a journal without writing to it: for an inspector, or because the disk is full.
 //!
-//! In that state, the tables are missing the latest log records. Each query applies them in a
+//! The tables may be missing the latest log records. Each query applies them in a
 //! transaction that stays in memory and is never committed. Invariants: nothing is written to disk;
 //! the table and log locks are held for only one query at a time.
 
@@ -11,21 +11,25 @@ use std::time::Duration;
 
 use rusqlite::{Connection, TransactionBehavior};
 
-use super::error::{Result, StorageError};
+use super::error::{LOG_FOLDER, Result, StorageError};
 use super::tables::overlay::Overlay;
-use super::tables::{query, run_table, table};
+use super::tables::{event_table, query, run_table, table};
 use super::{JournalOptions, ResolvedLocation, catch_up, log};
 use crate::base::clock::now;
+use crate::db::identity::beside;
 use crate::db::instance::Instances;
+use crate::db::segments::SegmentLog;
 use crate::db::sqlite::migration::JOURNAL;
 use crate::db::sqlite::{self as database, Location};
 use crate::journal::queue::Listener;
 use crate::journal::runs::{Census, RunFilter, RunQuery, RunSupport, Runs};
+use crate::journal::streams::{Projection, Streams};
 use crate::journal::{
     AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus,
     OpenCoordination, Removable, StoredCoordination,
 };
-use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
+use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
+use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::workflow::census::CensusQuery;
 use crate::model::workflow::run::RunLog;
 
@@ -36,17 +40,17 @@ fn read<T>(
     answer: impl FnOnce(&Connection) -> Result<T>,
 ) -> Result<T> {
     let mut connection =
-        database::open_on_full_disk(file, options.busy_timeout).map_err(StorageError::Reopen)?;
+        database::open_without_writing(file, options.busy_timeout).map_err(StorageError::Reopen)?;
     // Rolled back when dropped.
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    match catch_up::apply_log(&transaction, file, &cluster(&transaction)?, options)? {
+    let moved_to = catch_up::apply_log(&transaction, file, &cluster(&transaction)?, options)?;
+    match moved_to.or(log::MOVED_TO.get(&transaction)?) {
         Some(to) => Err(StorageError::Moved(to)),
         None => answer(&transaction),
     }
 }
 
-/// Returns the journal's id if its schema is current. An older schema cannot be upgraded on a full
-/// disk.
+/// Returns the journal's id if its schema is current. Upgrading an older one would write.
 fn cluster(connection: &Connection) -> Result<ClusterId> {
     let schema: u32 = connection.query_row("PRAGMA user_version", [], |row| row.get(0))?;
     let is_current = (JOURNAL.known()..=JOURNAL.accepted).contains(&schema);
@@ -54,8 +58,8 @@ fn cluster(connection: &Connection) -> Result<ClusterId> {
     cluster.ok_or(StorageError::Outdated)
 }
 
-/// A journal that is read-only because its disk is full.
-pub(in crate::journal) struct FullDiskJournal {
+/// A journal that is open only for reading.
+pub(in crate::journal) struct ReadOnlyJournal {
     file: PathBuf,
     /// For display.
     path: String,
@@ -63,40 +67,55 @@ pub(in crate::journal) struct FullDiskJournal {
     cluster: ClusterId,
     instances: Instances,
     listener: Listener,
+    missing: Option<String>,
+    is_backup: bool,
 }
 
-impl FullDiskJournal {
+impl ReadOnlyJournal {
     /// Opens a journal file.
     pub(in crate::journal) fn open(
         location: &OsStr,
-        options: JournalOptions,
+        options: &JournalOptions,
     ) -> Result<Self, JournalError> {
         let ResolvedLocation { location, path, .. } = ResolvedLocation::of(location)?;
         let Location::File(file) = location else {
             return Err(JournalError::open(&path, "it is in memory"));
         };
         let instances = Instances::observe(&file).map_err(|it| JournalError::open(&path, it))?;
-        let cluster = read(&file, &options, cluster).map_err(|error| error.at(&path))?;
-        Ok(Self { file, path, options, cluster, instances, listener: Listener::default() })
+        let examine = |tables: &Connection| {
+            let lacks_log = log::has_segments(tables)?
+                && SegmentLog::first(&beside(&file, LOG_FOLDER)).is_none();
+            Ok(Self {
+                file: file.clone(),
+                path: path.clone(),
+                options: options.clone(),
+                cluster: cluster(tables)?,
+                instances,
+                listener: Listener::default(),
+                missing: lacks_log.then(|| super::copied_without_log(&path)),
+                is_backup: log::BACKUP.get(tables)?.is_some(),
+            })
+        };
+        read(&file, options, examine).map_err(|error| error.at(&path))
     }
 
     fn answer<T>(&self, answer: impl FnOnce(&Connection) -> Result<T>) -> Result<T, JournalError> {
         read(&self.file, &self.options, answer).map_err(|error| error.at(&self.path))
     }
 
-    fn disk_full(&self) -> JournalError {
-        let reason = "its disk is full, so it is read-only until you free some space";
+    fn read_only(&self) -> JournalError {
+        let reason = "it is open only for reading; if its disk is full, free some space";
         JournalError::unavailable(&self.path, reason)
     }
 }
 
-impl Runs for FullDiskJournal {
+impl Runs for ReadOnlyJournal {
     fn is_enabled(&self) -> bool {
         false
     }
 
     fn enable(&self, reply: JournalReply<RunSupport>) {
-        reply.send(Err(self.disk_full()));
+        reply.send(Err(self.read_only()));
     }
 
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
@@ -112,7 +131,82 @@ impl Runs for FullDiskJournal {
     }
 }
 
-impl Journal for FullDiskJournal {
+impl Streams for ReadOnlyJournal {
+    fn read_stream(
+        &self,
+        stream: StreamId,
+        from: u64,
+        limit: usize,
+        reply: JournalReply<Vec<StreamEvent>>,
+    ) {
+        reply.send(self.answer(|it| {
+            event_table::read_stream(it, &stream, (from, event_table::last_position(it)?), limit)
+        }));
+    }
+
+    fn read_all(&self, after: u64, limit: usize, reply: JournalReply<Vec<StreamEvent>>) {
+        reply.send(self.answer(|it| {
+            event_table::read_all(it, (after, event_table::last_position(it)?), limit)
+        }));
+    }
+
+    fn stream_version(&self, stream: StreamId, reply: JournalReply<u64>) {
+        reply.send(self.answer(|it| event_table::version_before(it, stream.as_str(), i64::MAX)));
+    }
+
+    fn last_position(&self, reply: JournalReply<u64>) {
+        reply.send(self.answer(event_table::last_position));
+    }
+
+    fn save_snapshot(&self, _: Snapshot, reply: JournalReply<bool>) {
+        reply.send(Err(self.read_only()));
+    }
+
+    fn load_snapshot(&self, stream: StreamId, reply: JournalReply<Option<Snapshot>>) {
+        reply.send(self.answer(|it| event_table::load_snapshot(it, &stream)));
+    }
+
+    fn streams_with_snapshots(&self, reply: JournalReply<Vec<StreamId>>) {
+        reply.send(self.answer(event_table::streams_with_snapshots));
+    }
+
+    fn progress(&self, reply: JournalReply<(u64, Vec<Projection>)>) {
+        reply.send(
+            self.answer(|it| Ok((event_table::last_position(it)?, event_table::projections(it)?))),
+        );
+    }
+
+    fn claim_projection(&self, _: StoreName, reply: JournalReply<Option<Projection>>) {
+        reply.send(Err(self.read_only()));
+    }
+
+    fn advance_projection(&self, _: Projection, reply: JournalReply<bool>) {
+        reply.send(Err(self.read_only()));
+    }
+
+    fn restart_projection(
+        &self,
+        _: StoreName,
+        _: Option<u64>,
+        reply: JournalReply<Option<Projection>>,
+    ) {
+        reply.send(Err(self.read_only()));
+    }
+}
+
+impl Journal for ReadOnlyJournal {
+    fn streams(&self) -> Option<&dyn Streams> {
+        Some(self)
+    }
+
+    fn missing(&self) -> Option<&str> {
+        self.missing.as_deref()
+    }
+
+    fn is_backup(&self) -> bool {
+        self.is_backup
+    }
+
     fn runs(&self) -> Option<&dyn Runs> {
         Some(self)
     }
@@ -130,7 +224,7 @@ impl Journal for FullDiskJournal {
     }
 
     fn append(&self, batch: &mut Vec<Append>) {
-        self.listener.fail(batch.drain(..), &self.disk_full());
+        self.listener.fail(batch.drain(..), &self.read_only());
     }
 
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
@@ -142,7 +236,7 @@ impl Journal for FullDiskJournal {
     }
 
     fn adopt(&self, _: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
-        reply.send(Err(self.disk_full()));
+        reply.send(Err(self.read_only()));
     }
 
     fn find_unknown(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<CoordinationId>>) {
@@ -160,7 +254,7 @@ impl Journal for FullDiskJournal {
     }
 
     fn retain_some(&self, _: Duration, _: Removable, _: u64, reply: JournalReply<u64>) {
-        reply.send(Err(self.disk_full()));
+        reply.send(Err(self.read_only()));
     }
 
     fn count_ended(&self, age: Duration, removable: Removable, reply: JournalReply<u64>) {
@@ -169,7 +263,7 @@ impl Journal for FullDiskJournal {
     }
 
     fn shrink(&self, reply: JournalReply<u64>) {
-        reply.send(Err(self.disk_full()));
+        reply.send(Err(self.read_only()));
     }
 
     fn close(&self) {}
