@@ -90,6 +90,7 @@ PAGES = (
         "Records from the journal, and views of them.",
         _names(
             "unanimity",
+            "Inspector "
             "History CoordinationRecord StoreRecord Timeline TimelineEntry Overview Latency "
             "LatencyRow StuckWork RecoveryReport Comparison Difference Erasure StoreErasure",
         ),

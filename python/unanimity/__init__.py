@@ -91,6 +91,7 @@ if TYPE_CHECKING:
     from ._observe.prometheus import PrometheusMetrics
     from ._observe.webhook import WebhookAlerting
     from ._operate.control.stuck_work import StuckWork
+    from ._operate.inspector import Inspector
     from ._service import CoordinationService, ICoordinationService
     from ._service.event_handler import CoordinationEventHandler
     from ._stores import (
@@ -153,6 +154,7 @@ __all__ = [
     "StepRecord",
     "DeadLetter",
     "StuckWork",
+    "Inspector",
     "Snapshot",
     "ProjectionRecord",
     "Comparison",
@@ -324,6 +326,7 @@ _LATE = {
     "History": "_observe.history.records",
     "RecoveryReport": "_observe.history.records",
     "StepRecord": "_observe.history.steps",
+    "Inspector": "_operate.inspector",
     "StuckWork": "_operate.control.stuck_work",
     "DeadLetter": "_observe.history.steps",
     "Snapshot": "_observe.history.streams",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, fields
-from datetime import datetime
+from datetime import datetime, timedelta
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
@@ -210,18 +210,24 @@ class CoordinationResult(Viewed):
         return {name: value for name, value in self.__dict__.items() if name != "_cause"}
 
     def _view(self) -> View:
+        from ._base.formatting import duration
         from ._views.model import Facts, State, View
 
+        is_open = self.final_state.value not in ("committed", "aborted", "failed")
+        counts = f"{self.operations_completed} completed, {self.operations_failed} failed"
+        if not (self.operations_completed or self.operations_failed) and (
+            is_open or self.outcome is Outcome.HEURISTIC
+        ):
+            # Only the process that drives a coordination knows which stores have responded.
+            counts = "not known yet"
+        elapsed = duration(timedelta(milliseconds=self.execution_duration_ms))
         rows: list[tuple[str, object]] = [
             ("coordination", self.coordination_id),
             ("outcome", self.outcome.value),
             ("state", State(self.final_state.value)),
             ("stores", ", ".join(map(str, self.participating_stores))),
-            (
-                "operations",
-                f"{self.operations_completed} completed, {self.operations_failed} failed",
-            ),
-            ("took", f"{self.execution_duration_ms} ms"),
+            ("operations", counts),
+            ("open for", elapsed) if is_open else ("took", f"{self.execution_duration_ms} ms"),
         ]
         if self.code:
             rows.append(("code", self.code))

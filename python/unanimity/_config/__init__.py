@@ -9,7 +9,7 @@ secrets never appear in a repr or an error, and appear in `to_mapping()` only on
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -209,6 +209,7 @@ def _read(
     mapping: object,
     environment: Mapping[str, str] | None,
     arguments: object,
+    optional: Collection[str] = (),
 ) -> tuple[ConfigSetting, ...]:
     from .reading import ConfigReader
     from .values import Origin, tree_of
@@ -228,7 +229,7 @@ def _read(
     reader.read_environment()
     if overrides is not None:
         reader.read_root(tree_of(overrides, "arguments", is_literal=True), Origin("argument"))
-    return reader.finish()
+    return reader.finish(optional)
 
 
 def _as_dict(given: object, what: str) -> dict[str, Any] | None:
@@ -283,6 +284,13 @@ def config_of(config: object, arguments: Mapping[str, Any]) -> CoordinationConfi
         "config must be the path of a YAML file, a mapping or a CoordinationConfig, got "
         f"{type(config).__name__}"
     )
+
+
+def partial_config(
+    path: str, arguments: Mapping[str, Any], optional: Collection[str]
+) -> CoordinationConfig:
+    """Read a file, ignoring problems with the `optional` top-level keys and overridden settings."""
+    return CoordinationConfig(_read(path, None, None, arguments, optional))
 
 
 def escaped(value: Any) -> Any:

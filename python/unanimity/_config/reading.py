@@ -8,6 +8,7 @@ could not be read is marked invalid, so that no rule checks its default instead.
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from .. import _engine
@@ -142,7 +143,16 @@ class ConfigReader:
             return
         self._read_value(key, Node(text, text=text), origin, through=name)
 
-    def finish(self) -> tuple[ConfigSetting, ...]:
+    def _is_needed(self, origin: Origin, path: str, optional: Collection[str]) -> bool:
+        """Whether a problem matters to a program that does without the `optional` keys."""
+        path = path.removeprefix(f"{ROOT}.")
+        given = self._given.get(path.removesuffix("_file"))
+        is_overridden = given is not None and given.origin.source == "argument"
+        return origin.source == "argument" or not (
+            is_overridden or path.partition(".")[0] in optional
+        )
+
+    def finish(self, optional: Collection[str] = ()) -> tuple[ConfigSetting, ...]:
         """Return one setting per key, in table order. Raises ConfigError with all problems."""
         found = {
             path: self._given.get(path) or _SourcedValue(key.default) for path, key in KEYS.items()
@@ -150,6 +160,10 @@ class ConfigReader:
         valid = {path: given.value for path, given in found.items() if path not in self._invalid}
         for path, message, hint in rule_violations(Settings(valid, self._given.keys())):
             self._report(found[path].origin, path, message, hint)
+        if optional:
+            self._problems = [
+                (at, it) for at, it in self._problems if self._is_needed(at, it.key, optional)
+            ]
         if self._problems:
             # Problems in the file come first, by line, followed by those of the other sources.
             self._problems.sort(key=lambda it: (it[0].source != "file", it[0].line))

@@ -16,7 +16,7 @@ from .._base.arguments import checked_text
 from .._engine import Coordinator
 from .._exceptions import InvalidRequest
 from .._runtime.portions import taken
-from .._types import CoordinationType, TransactionState
+from .._types import CoordinationResult, CoordinationType, TransactionState
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
@@ -35,7 +35,7 @@ _OVERVIEW_COORDINATIONS = 12
 
 
 class ServiceInspection:
-    """The inspection methods of `CoordinationService`."""
+    """The inspection methods of `CoordinationService`, which `Inspector` shares."""
 
     async def _call_coordinator(
         self,
@@ -46,6 +46,9 @@ class ServiceInspection:
 
     async def _locks(self) -> Any:
         """Return the lock manager that coordinations with strong consistency use."""
+        raise NotImplementedError
+
+    async def _status_of(self, coordination_id: str) -> CoordinationResult | None:
         raise NotImplementedError
 
     async def list_active_coordinations(self) -> list[str]:

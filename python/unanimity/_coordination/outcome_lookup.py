@@ -17,6 +17,7 @@ from .._values.tracebacks import RemoteTraceback
 from .transactions.retry_attempts import attempt_id, is_later_attempt
 
 if TYPE_CHECKING:
+    from .inspection import ServiceInspection
     from .service import ServiceCore
 
 _POLL_SECONDS = (0.02, 1.0)
@@ -25,7 +26,7 @@ _OF_FAILED_STEPS = frozenset(
 )
 
 
-async def add_recorded_cause(service: ServiceCore, result: CoordinationResult) -> None:
+async def add_recorded_cause(service: ServiceInspection, result: CoordinationResult) -> None:
     """Make `raise_for_state` show the traceback of a step that has failed elsewhere or earlier."""
     if result.code in _OF_FAILED_STEPS and "_cause" not in vars(result):
         # The caller must get its result even if the journal has just become unavailable.
@@ -61,7 +62,7 @@ async def end_for_caller(service: ServiceCore, coordination_id: str) -> Coordina
 
 
 async def status_for_caller(
-    service: ServiceCore, coordination_id: str
+    service: ServiceInspection, coordination_id: str
 ) -> CoordinationResult | None:
     """Return the status of the latest attempt for an id, or None if the id is unknown."""
     found = await service._status_of(coordination_id)

@@ -1,1 +1,1 @@
-"""The tools of an operator: the control endpoint, and the web console on top of it."""
+"""The tools of an operator: the control endpoint, and on top of it the console and the inspector."""

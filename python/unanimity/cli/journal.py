@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import platform
 from argparse import Namespace
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import datetime
@@ -22,7 +21,7 @@ from .._base.paths import is_file
 from .._base.workflow_names import WORKFLOW_KEY, call_in
 from .._engine import JournalReader, version, without_secrets
 from .._exceptions import InvalidRequest, JournalError
-from .._observe.history.census import RUN_STATES, UNLIMITED, Census
+from .._observe.history.census import RUN_STATES, UNLIMITED, Census, without_runs
 from .._observe.history.disk_space import full_disk
 from .._observe.history.records import ALL, CoordinationRecord, History, history_filter
 from .._operate.control.client import ServiceClient
@@ -44,12 +43,6 @@ if TYPE_CHECKING:
 
 # Stands in for the path when the journal is in a cluster.
 CLUSTER = IN_CLUSTER
-_OPEN = ("preparing", "committing", "aborting")
-_AS_COORDINATION = {
-    "completed": ("committed",),
-    "joined": ("committed",),
-    "failed": ("aborted",),
-}
 
 
 @contextmanager
@@ -143,12 +136,8 @@ def stores_held_up(reader: Reader, journal: str) -> list[StoreState]:
 
 
 def _print_status(status: dict[str, Any], waiting: list[str], processes: int) -> None:
-    states, runs = Counter(status["states"]), status["runs"]
-    # The journal also counts each run as a coordination, in the terms of a transaction.
-    for state, count in runs.items():
-        for name in _AS_COORDINATION.get(state, _OPEN):
-            taken = min(count, states[name])
-            states[name], count = states[name] - taken, count - taken
+    runs = status["runs"]
+    states = without_runs(status["states"], runs)
     facts = {"journal": status["location"], "schema": status["schema"], "processes": processes}
     facts["coordinations"] = states.total()
     say(pairs(facts | {f"  {name}": count for name, count in sorted(states.items()) if count}))

@@ -22,13 +22,10 @@ from .._base.formatting import journal_options, plain, quoted
 from .._base.secrets import text_of
 from .._config import CoordinationConfig
 from .._exceptions import ConfigError
-from .cluster import status_of_all
+from .._operate.control.cluster import STATUS_SECONDS_MAX, TLS_FILES, credentials_of, status_of_all
 from .output import UsageError, report
 
-# A node that takes longer to respond is considered unhealthy.
-_STATUS_SECONDS_MAX = 10.0
 _SECONDS_MAX = 120.0
-_TLS = ("certificate", "key", "authority")
 _CHANGES: dict[str, tuple[Callable[[RaftClient, str], Any], str]] = {
     "add-node": (RaftClient.add_node, "{} is now a voting node"),
     "remove-node": (RaftClient.remove_node, "{} is no longer a member"),
@@ -69,7 +66,7 @@ async def _read_status(arguments: Namespace) -> ClusterStatus:
 
 async def configured_status(config: CoordinationConfig, arguments: Namespace) -> ClusterStatus:
     """Return the status of a configured cluster, merged from all its nodes."""
-    timeout = min(arguments.timeout, _STATUS_SECONDS_MAX)
+    timeout = min(arguments.timeout, STATUS_SECONDS_MAX)
 
     def client(node: str) -> RaftClient:
         return client_of(Namespace(**{**vars(arguments), "node": [node], "timeout": timeout}))
@@ -79,7 +76,7 @@ async def configured_status(config: CoordinationConfig, arguments: Namespace) ->
 
 def default_arguments(config: CoordinationConfig) -> Namespace:
     """Return arguments for `client_of` that specify only the configuration."""
-    nothing = dict.fromkeys(["node", "secret_file", *(f"tls_{name}" for name in _TLS)])
+    nothing = dict.fromkeys(["node", "secret_file", *(f"tls_{name}" for name in TLS_FILES)])
     return Namespace(**nothing, settings=config, insecure=False, timeout=_SECONDS_MAX)
 
 
@@ -87,24 +84,20 @@ def client_of(arguments: Namespace) -> RaftClient:
     """Create a client from the arguments, falling back to the configuration."""
     config: CoordinationConfig | None = arguments.settings
     nodes = arguments.node or ([] if config is None else _nodes_local_first(config))
-    files = {name: getattr(arguments, f"tls_{name}") for name in _TLS}
-    given = [name for name in _TLS if files[name] is not None]
-    if given and len(given) < len(_TLS):
-        missing = ", ".join(f"--tls-{name}" for name in _TLS if name not in given)
+    files = {name: getattr(arguments, f"tls_{name}") for name in TLS_FILES}
+    given = [name for name in TLS_FILES if files[name] is not None]
+    if given and len(given) < len(TLS_FILES):
+        missing = ", ".join(f"--tls-{name}" for name in TLS_FILES if name not in given)
         raise ConfigError(f"TLS requires three files; also specify {missing}")
     # The engine reads a file as a node does, which includes the reading of earlier releases.
-    secret, secret_file = None, arguments.secret_file
-    if secret_file is not None:
-        checked_secret(text_of(Path(secret_file)))
+    credentials = {"secret_file": arguments.secret_file, "tls": files if given else None}
+    if arguments.secret_file is not None:
+        checked_secret(text_of(Path(arguments.secret_file)))
     elif config is not None and not given:
-        secret_file = config.setting("secret").through
-        secret = config.secret if secret_file is None else None
-        files = {name: getattr(config.tls, name) for name in _TLS}
+        credentials = credentials_of(config)
     return RaftClient(
         nodes,
-        secret=secret,
-        secret_file=secret_file,
-        tls=None if None in files.values() else files,
+        **credentials,
         cluster=None if config is None else config.cluster,
         insecure=arguments.insecure or (config is not None and config.insecure),
         timeout_seconds=arguments.timeout,

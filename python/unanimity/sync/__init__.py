@@ -177,6 +177,7 @@ if TYPE_CHECKING:
         WebhookAlerting,
         register_type,
     )
+    from ._inspector import Inspector
     from ._memory import Memory
 
 __all__ = [
@@ -220,6 +221,7 @@ __all__ = [
     "IMetricsCollector",
     "IStorageStore",
     "InProcessEventBus",
+    "Inspector",
     "InternalError",
     "InvalidRequest",
     "InvalidUse",
@@ -302,13 +304,14 @@ if not TYPE_CHECKING:
     # Hidden from type checkers, which would otherwise accept any name.
 
     def __getattr__(name: str) -> Any:
-        """Import `Memory`, and the names shared with `unanimity`, on first use."""
+        """Import `Memory`, `Inspector` and the names shared with `unanimity`, on first use."""
         if name == "durable":
             value = globals()[name] = import_module(".durable", __name__)
             return value
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        module = import_module("._memory" if name == "Memory" else "..", __name__)
+        own = {"Memory": "._memory", "Inspector": "._inspector"}
+        module = import_module(own.get(name, ".."), __name__)
         value = globals()[name] = getattr(module, name)
         return value
 

@@ -29,6 +29,9 @@ class LockTable(list[LockInfo], Printed, Framed):
         LockTable(1 held, 0 waiting, on 1 resource)
     """
 
+    note: str | None = None
+    """Why the list may be incomplete."""
+
     def wants(self) -> dict[str, list[str]]:
         """Return descriptions of the pending requests of each waiting requester."""
         wants: dict[str, list[str]] = {}
@@ -51,8 +54,9 @@ class LockTable(list[LockInfo], Printed, Framed):
             )
             for info in self
         ]
-        table = Table("", _HEADERS, rows, "no locks are held")
-        return View(self._title() if self else "", list(self), (table,))
+        table = Table("", _HEADERS, rows, "" if self.note else "no locks are held")
+        notes = [Facts([("incomplete", self.note)])] if self.note else []
+        return View(self._title() if self else "", list(self), (table, *notes))
 
     def _title(self) -> str:
         waiting = sum(info.state == "waiting" for info in self)
@@ -63,7 +67,7 @@ class LockTable(list[LockInfo], Printed, Framed):
         return _COLUMNS, self
 
     def __repr__(self) -> str:
-        return f"LockTable({self._title()})"
+        return f"LockTable({self._title()}{'; incomplete' if self.note else ''})"
 
 
 _COLUMNS = (

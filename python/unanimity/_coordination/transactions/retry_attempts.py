@@ -33,6 +33,7 @@ from .earlier_changes import EarlierChanges
 from .retry_loop import Backoff, Recover, retry
 
 if TYPE_CHECKING:
+    from ..inspection import ServiceInspection
     from ..service import ServiceCore
     from ..service_locks import ServiceLock
     from .block import Transaction
@@ -57,7 +58,7 @@ def attempt_id(coordination_id: str, number: int) -> str:
     return f"{id[: ID_CHARACTERS_MAX // 2]}-{sha256(id.encode()).hexdigest()[:32]}~{number}"
 
 
-async def is_later_attempt(service: ServiceCore, coordination_id: str, number: int) -> bool:
+async def is_later_attempt(service: ServiceInspection, coordination_id: str, number: int) -> bool:
     """Whether the coordination with the id of the nth attempt is one, and not another caller's."""
     later = await service._describe(attempt_id(coordination_id, number))
     if later is None or _LATER_KEY in later.metadata:

@@ -26,6 +26,12 @@ OWNED_STATES = ("running", "waiting", "retrying", "undoing")
 COUNT_MAX = 10_000
 """Where periodic readers stop counting, for each workflow and state. The loads are always exact."""
 UNLIMITED = 2**32 - 1
+_OPEN = ("preparing", "committing", "aborting")
+_AS_COORDINATION = {
+    "completed": ("committed",),
+    "joined": ("committed",),
+    "failed": ("aborted",),
+}
 
 
 def state_of(recorded: str, owner: str, alive: Collection[str] | None) -> str:
@@ -83,6 +89,17 @@ class Census:
         """Count the runs of all workflows by state."""
         each = (Counter({k: it.count for k, it in states.items()}) for states in self.runs.values())
         return sum(each, Counter[str]())
+
+
+def without_runs(counts: Mapping[str, int], runs: Mapping[str, int]) -> Counter[str]:
+    """Subtract the runs, which a journal also counts as coordinations in a transaction's terms."""
+    states = Counter(counts)
+    for state, count in runs.items():
+        for name in _AS_COORDINATION.get(state, _OPEN):
+            taken = min(count, states[name])
+            states[name] -= taken
+            count -= taken
+    return states
 
 
 def _age(microseconds: int | None) -> float:

@@ -176,6 +176,10 @@ class ServiceClient:
             report,
         )
 
+    def probe(self) -> None:
+        """Raise an error unless the service can read its journal quickly."""
+        self._call("describe", _QUICK_RESPONSE_SECONDS, id="-")
+
     def describe_live(self, id: str) -> dict[str, Any] | None:
         """Return a coordination's live state, or None if its process is slow or has exited."""
         return self._call_or(None, "describe", id=id)

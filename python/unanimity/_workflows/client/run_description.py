@@ -456,7 +456,11 @@ def read_run(
 
 async def display_as_run(service: ServiceCore, run: CoordinationRecord) -> None:
     """Make the record of a run display the run's first steps."""
-    found = await describe_in(service, run)
+    display_with_steps(run, await describe_in(service, run))
+
+
+def display_with_steps(run: CoordinationRecord, found: WorkflowDescription) -> None:
+    """Like `display_as_run`, given the run's description."""
     table = found._table()
     if len(found.steps) > _DISPLAYED_STEPS_MAX:
         title = "first steps only; run.describe() lists all of them"

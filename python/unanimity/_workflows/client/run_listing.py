@@ -22,7 +22,8 @@ from ..._engine import REGISTRY_ID, workflows_by_roster
 from ..._exceptions import InvalidRequest
 from ..._observe.history.census import OPEN_STATES, OWNED_STATES, RUN_STATES, state_of
 from ..._runtime.portions import taken
-from ..._views.model import State, Table
+from ..._views.model import State, Table, View
+from ..._views.viewed import Printed
 from ..declarations.run_options import checked_labels
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ __all__ = [
     "OPEN_STATES",
     "RUN_STATES",
     "Roster",
+    "RunList",
     "WorkflowSummary",
     "find_runs",
     "list_rows",
@@ -222,6 +224,13 @@ def runs_table(runs: Iterable[WorkflowSummary]) -> Table:
         (it.id, it.workflow, State(it.state), it.started_at, it.duration, it.message) for it in runs
     ]
     return Table("", _COLUMNS, rows, "no workflow runs")
+
+
+class RunList(list[WorkflowSummary], Printed):
+    """A list of runs, which is displayed as a table."""
+
+    def _view(self) -> View:
+        return View("", list(self), (runs_table(self),))
 
 
 # ---- workflows that no live process executes -----------------------------------------------------

@@ -7,6 +7,7 @@ pass that id to `describe`, `wait_for` and `resolve`.
 from __future__ import annotations
 
 import asyncio
+from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
 from ..._base.workflow_names import RUN_KEY, call_in
@@ -58,7 +59,8 @@ async def step_in(service: ServiceCore, id: str) -> CoordinationRecord | None:
 def result_of_step(step: CoordinationRecord) -> CoordinationResult:
     """Return the status of a step."""
     is_done = step.state is TransactionState.COMMITTED
-    took = 0 if step.duration is None else int(step.duration.total_seconds() * 1000)
+    until = step.completed_at or datetime.now(timezone.utc)
+    took = max(int((until - step.created_at).total_seconds() * 1000), 0)
     return CoordinationResult(
         *(step.coordination_id, is_done, step.state, step.error_message, took),
         *(step.participating_stores, step.operations_completed, step.operations_failed, step.code),
@@ -124,7 +126,7 @@ def _row_of(id: str, run: dict[str, Any], records: str | None) -> dict[str, Any]
     }
     is_over = call.completed_at is not None
     return {
-        **{name: value for name, value in run.items() if name != "run"},
+        **{name: value for name, value in run.items() if name not in ("run", "open_outcome")},
         **{"coordination_id": id, "state": state, "operations": [operation], "reason": None},
         **{"metadata": {RUN_KEY: run_id}, "error_message": error, "stores": []},
         "decision": ("COMMIT" if is_done else "ABORT") if is_over else None,

@@ -1,0 +1,142 @@
+"""`Inspector`: a read-only view of an entire deployment, for notebooks and scripts.
+
+`deployment` locates the journal, `reading` has the connections of one call, `locks` chooses the
+source of the locks, and `overview` combines everything. Invariants: nothing is written; nothing
+stays open between calls; a part that cannot be read is reported as unknown, never as empty.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
+from typing import Any, TypeVar
+
+from ..._backends.consensus.views import ClusterStatus
+from ..._backends.locks.views import LockTable, WaitGraph
+from ..._base.arguments import checked_count, checked_text
+from ..._config import CoordinationConfig
+from ..._coordination.inspection import ServiceInspection
+from ..._coordination.outcome_lookup import status_for_caller
+from ..._observe.history.records import ALL, CoordinationRecord
+from ..._runtime.bridge import in_thread
+from ..._types import CoordinationResult
+from ..._workflows.client.dispatcher_listing import (
+    QueueList,
+    ScheduleList,
+    find_queues,
+    find_schedules,
+)
+from ..._workflows.client.run_listing import RunList, run_filter
+from ..control.stuck import AFTER_SECONDS, open_coordinations
+from ..control.stuck_work import StuckWork
+from .deployment import locate
+from .locks import read_locks
+from .overview import DeploymentOverview
+from .reading import Reading
+
+_Result = TypeVar("_Result")
+
+
+class Inspector(ServiceInspection):
+    """Shows a deployment from outside, without stores, a node, or the privilege to write.
+
+    `source` is the deployment's configuration (a `.yaml` or `.yml` file, a mapping or a
+    `CoordinationConfig`), or its journal (a file, a PostgreSQL address or a node's `data_dir`).
+    `overrides` replace settings, as in `CoordinationService.from_config`.
+
+    Each call connects and disconnects, so there is nothing to close.
+
+    Examples:
+        >>> async with CoordinationService({"stock": MemoryStore()}, journal="shop.db") as service:
+        ...     async with service.transaction("lamp-1") as tx:
+        ...         tx.on("stock").put("lamp", 2)
+        'lamp-1:0'
+        >>> (await Inspector("shop.db").overview()).states
+        {'committed': 1}
+    """
+
+    def __init__(
+        self,
+        source: str | os.PathLike[str] | Mapping[str, Any] | CoordinationConfig,
+        **overrides: Any,
+    ) -> None:
+        """Read the configuration. No server is contacted yet."""
+        self._deployment = locate(source, overrides)
+
+    def __repr__(self) -> str:
+        return f"Inspector({self._deployment.label!r})"
+
+    async def _read(self, query: Callable[[Reading], _Result]) -> _Result:
+        def read() -> _Result:
+            with closing(Reading(self._deployment)) as reading:
+                return query(reading)
+
+        result: _Result = await in_thread(read)
+        return result
+
+    async def overview(self) -> DeploymentOverview:
+        """Show the counts, the open and stuck work, the locks, the cluster and the queues."""
+        return await self._read(DeploymentOverview)
+
+    async def get_coordination_status(self, coordination_id: str) -> CoordinationResult | None:
+        """Return a coordination's current state or final result, or None if it is unknown."""
+        return await status_for_caller(self, checked_text(coordination_id, "coordination_id"))
+
+    async def _status_of(self, coordination_id: str) -> CoordinationResult | None:
+        return await self._read(lambda it: it.result(coordination_id))
+
+    async def _describe(self, coordination_id: str) -> CoordinationRecord | None:
+        checked_text(coordination_id, "coordination_id")
+        return await self._read(lambda it: it.record(coordination_id))
+
+    async def _history_rows(
+        self, chosen: dict[str, Any], make: Callable[[dict[str, Any]], _Result]
+    ) -> list[_Result]:
+        return await self._read(lambda it: [make(row) for row in it.reader.history(chosen)])
+
+    async def list_active_coordinations(self) -> list[str]:
+        """List the ids of the open coordinations of all processes, except suspended runs."""
+        records = await self._read(lambda it: open_coordinations(it.reader, ALL))
+        return [record.coordination_id for record in records]
+
+    async def stuck(self, *, after_seconds: float = AFTER_SECONDS) -> StuckWork:
+        """List stuck work with its cause and the suggested action, like `unanimity stuck`."""
+        return StuckWork((await self._read(lambda it: it.open_work(after_seconds))).stuck)
+
+    async def locks(self, resource_id: str | None = None) -> LockTable:
+        """List the lock holders and the waiters. The table's `note` says if it is incomplete."""
+        if resource_id is not None:
+            checked_text(resource_id, "resource_id")
+        table = (await self._read(read_locks)).table()
+        table[:] = [it for it in table if resource_id in (None, it.resource_id)]
+        return table
+
+    async def locks_graph(self) -> WaitGraph:
+        """Return the wait-for graph. Raises `LockError` if the waiters cannot be read."""
+        return (await self._read(read_locks)).graph()
+
+    async def cluster(self) -> ClusterStatus | None:
+        """Return the leader and each member's health, or None if there is no Raft cluster."""
+        return await self._read(Reading.cluster)
+
+    async def runs(
+        self,
+        workflow: str | None = None,
+        *,
+        state: str | Iterable[str] | None = None,
+        labels: Mapping[str, str] | None = None,
+        limit: int = 100,
+    ) -> RunList:
+        """List workflow runs, newest first. The filters are those of `list_workflows`."""
+        chosen = run_filter(workflow, state, labels)
+        checked_count(limit, "limit")
+        return await self._read(lambda it: it.runs(chosen, limit))
+
+    async def queues(self) -> QueueList:
+        """List the queues with their loads and limits, sorted by name."""
+        return await self._read(lambda it: find_queues(it.reader))
+
+    async def schedules(self) -> ScheduleList:
+        """List the schedules with their next times, sorted by id."""
+        return await self._read(lambda it: find_schedules(it.reader))

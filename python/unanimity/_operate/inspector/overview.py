@@ -1,0 +1,123 @@
+"""The overview of an entire deployment.
+
+Invariant: if the lock server or the cluster is unavailable, the other parts are still shown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from datetime import datetime, timezone
+from typing import TypeVar
+
+from ..._base.formatting import count_of
+from ..._exceptions import UnanimityError
+from ..._observe.history.census import RUN_STATES, UNLIMITED, Census, without_runs
+from ..._observe.history.overview import Overview
+from ..._observe.history.records import CoordinationRecord, History, history_filter
+from ..._views.model import Facts, Section, State, Table, View
+from ..._views.viewed import Viewed
+from ..._workflows.client.dispatcher_listing import find_queues
+from ..control.stuck import AFTER_SECONDS
+from ..control.stuck_work import StuckWork
+from .locks import read_locks
+from .reading import Reading
+
+_Part = TypeVar("_Part")
+_ROWS_MAX = 12
+
+
+class DeploymentOverview(Overview):
+    """The state of all processes. `unknown` has the reason for each part that is missing."""
+
+    def __init__(self, reading: Reading) -> None:
+        """Read all parts."""
+        reader = reading.reader
+        status = reading.status()
+        self.runs = dict(Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED).totals())
+        """The number of workflow runs in each state."""
+        work = reading.open_work(AFTER_SECONDS)
+        latest = reader.history(history_filter(None, None, None, None, _ROWS_MAX))
+        super().__init__(
+            {**status, "states": without_runs(status["states"], self.runs)},
+            [record.coordination_id for record in work.open],
+            History(map(CoordinationRecord.from_engine, latest)),
+        )
+        self._open = work.open
+        self.read_at = datetime.now(timezone.utc)
+        self.processes = reading.processes()
+        self.stuck = StuckWork(work.stuck)
+        self.queues = find_queues(reader)
+        self.unknown: dict[str, str] = {}
+        self.cluster = self._attempt("cluster", reading.cluster)
+        self.locks = self._attempt("locks", lambda: read_locks(reading).table())
+        if self.locks is not None and self.locks.note is not None:
+            self.unknown["locks"] = self.locks.note
+        self.alerts: dict[str, str] = {}
+        for service in reading.services().values():
+            self.alerts |= service.alerts()
+        if silent := len(self.processes.keys() - reading.services().keys()):
+            self.unknown["alerts and votes"] = (
+                f"{count_of(silent, 'process', 'processes')} cannot be queried by this user on "
+                "this machine"
+            )
+
+    def _attempt(self, part: str, read: Callable[[], _Part]) -> _Part | None:
+        try:
+            return read()
+        except UnanimityError as error:
+            self.unknown[part] = str(error)
+            return None
+
+    def _view(self) -> View:
+        tables = [
+            *_tables("stuck", self.stuck),
+            self._active_table(),
+            *_tables("locks", self.locks),
+            *_tables("queues", self.queues),
+            *_tables("latest", self.latest),
+        ]
+        sections: list[Section] = [Facts(list(self._facts()))]
+        for table in tables:
+            sections.append(replace(table, rows=table.rows[:_ROWS_MAX], empty=""))
+            if len(table.rows) > _ROWS_MAX:
+                sections.append(Facts([("not shown", len(table.rows) - _ROWS_MAX)]))
+        data = {name: value for name, value in vars(self).items() if not name.startswith("_")}
+        return View("", {**data, "latest": list(self.latest)}, sections)
+
+    def _facts(self) -> Iterator[tuple[str, object]]:
+        yield "journal", self.journal
+        yield "processes", len(self.processes)
+        yield "coordinations", _counts(self.states)
+        if self.runs:
+            yield "workflow runs", _counts(self.runs)
+        if self.cluster is not None:
+            members = self.cluster["members"]
+            leader = self.cluster["leader_id"] or "unknown"
+            yield "cluster", f"{count_of(len(members), 'node')}, leader {leader}"
+            problems = [self.cluster["trouble"], *(it.get("problem") for it in members)]
+            yield from (("problem", it) for it in dict.fromkeys(problems) if it)
+        yield from (("alert", f"{title}: {message}") for title, message in self.alerts.items())
+        yield from ((f"unknown: {part}", why) for part, why in self.unknown.items())
+
+    def _active_table(self) -> Table:
+        rows = [
+            (
+                it.coordination_id,
+                State(it._run["state"] if it._run else it.state.value),
+                ", ".join(it.participating_stores),
+                self.read_at - it.created_at,
+                self.processes.get(it.owner, "none"),
+            )
+            for it in reversed(self._open)
+        ]
+        return Table("active", ("id", "state", "stores", "open for", "process"), rows)
+
+
+def _tables(title: str, part: Viewed | None) -> list[Table]:
+    sections = () if part is None else part._view().sections
+    return [replace(it, title=title) for it in sections if isinstance(it, Table)]
+
+
+def _counts(states: Mapping[str, int]) -> str:
+    return ", ".join(f"{count:,} {state}" for state, count in states.items()) or "none"
