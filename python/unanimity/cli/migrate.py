@@ -12,11 +12,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from .._base.journal_address import is_postgres_journal, shown_journal
-from .._engine import make_operations_view, migrate_postgres, postgres_ddl
+from .._engine import execute_in_postgres, make_operations_view, migrate_postgres, postgres_ddl
 from .._exceptions import ConfigError, UnanimityError
 from .._views.text import text_table
 from .databases import databases_of
 from .journal import open_journal
+from .original_views import VIEWS, views_sql
 from .output import pairs, print_json, report, say, warn
 from .services import is_in_cluster, reader_in_cluster
 
@@ -25,8 +26,12 @@ _HEADERS = ("part", "database", "table", "state")
 
 def migrate_verb(arguments: Namespace) -> int:
     """Migrate the tables of the journal, locks, events and stores, or print the statements."""
+    schema = getattr(arguments, "original_views", None)
+    views = "" if schema is None else views_sql(schema)
     if arguments.print_sql:
-        return _print_sql(arguments)
+        return _print_sql(arguments, views)
+    if views and not is_postgres_journal(arguments.journal):
+        raise ConfigError("--original-views applies only to a journal in PostgreSQL; omit it")
     if arguments.operations_view:
         _make_operations_view(arguments.journal)
     # Do this first, because opening the journal would make the same changes to idle tables.
@@ -37,6 +42,8 @@ def migrate_verb(arguments: Namespace) -> int:
     else:
         with open_journal(arguments.journal) as reader:
             status = reader.migrate()
+    if schema is not None:
+        rows += _create_views(arguments.journal, schema, views)
     facts: dict[str, Any] = {"journal": status["location"], "schema": status["schema"]}
     tables = [row for row in rows if row["state"] != "failed"]
     failures = [row for row in rows if row["state"] == "failed"]
@@ -59,9 +66,18 @@ def _make_operations_view(journal: str) -> None:
         make_operations_view(journal)
 
 
-def _print_sql(arguments: Namespace) -> int:
+def _create_views(journal: str, schema: str, sql: str) -> list[dict[str, Any]]:
+    common = {"part": "views", "database": shown_journal(journal)}
+    try:
+        execute_in_postgres(journal, sql)
+    except UnanimityError as error:
+        return [common | {"error": f"no view was created: {error}", "state": "failed"}]
+    return [common | {"table": f"{schema}.{name}", "state": "up to date"} for name in VIEWS]
+
+
+def _print_sql(arguments: Namespace, views: str) -> int:
     parts = ["journal", "bus"] if arguments.tables == "journal" else ["store"]
-    sql = postgres_ddl(parts)
+    sql = postgres_ddl(parts) + views
     report(arguments, {"sql": sql}, sql.rstrip("\n"))
     return 0
 

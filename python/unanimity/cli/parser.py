@@ -644,6 +644,11 @@ def _add_maintenance(verbs: Verbs) -> None:
         "--operations-view",
         "make a journal file faster for random ids; outer joins on its operations get slower",
     )
+    migrate.add_argument(
+        "--original-views",
+        metavar="SCHEMA",
+        help="create views with the original interface's columns and types in this schema",
+    )
     _add_number(
         migrate, "--wait", seconds, 60.0, "how long to keep retrying a table that is in use"
     )
