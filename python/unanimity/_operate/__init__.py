@@ -1,1 +1,1 @@
-"""The tools of an operator: the control endpoint, and on top of it the console and the inspector."""
+"""The tools of an operator: the control endpoint, the web console and the inspector."""

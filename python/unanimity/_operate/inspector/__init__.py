@@ -58,6 +58,7 @@ class Inspector(ServiceInspection):
 
     def __init__(
         self,
+        /,
         source: str | os.PathLike[str] | Mapping[str, Any] | CoordinationConfig,
         **overrides: Any,
     ) -> None:

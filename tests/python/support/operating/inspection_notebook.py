@@ -1,0 +1,27 @@
+"""Runs examples/original_interface.ipynb in a real kernel."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+from suite import ROOT
+
+
+def run_notebook(config: Path | str) -> dict[str, str]:
+    """Return the output of each cell, preferably as HTML, by the name of its last call."""
+    import nbformat
+    from nbclient import NotebookClient
+
+    source = ROOT / "examples" / "original_interface.ipynb"
+    notebook: Any = nbformat.read(source, as_version=4)  # type: ignore[no-untyped-call]
+    client = NotebookClient(notebook, timeout=120, startup_timeout=120)
+    client.execute(env={**os.environ, "DEPLOYMENT": str(config)})
+    shown = {}
+    for cell in notebook.cells:
+        for output in cell.get("outputs", ()):
+            assert "data" in output, output
+            name = cell.source.splitlines()[-1].strip().removeprefix("await deployment.")
+            shown[name.partition("(")[0]] = output.data.get("text/html", output.data["text/plain"])
+    return shown
