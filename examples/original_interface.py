@@ -1,25 +1,31 @@
-"""The original interface as written: three Raft nodes, ZooKeeper locks, and all five types.
+"""The original deployment: PostgreSQL, ZooKeeper, three Raft nodes, and all five types.
 
-    python examples/original_interface.py POSTGRES_URL ZOOKEEPER_HOSTS [WORK]
+    python examples/original_interface.py [--keep] [POSTGRES_URL ZOOKEEPER_HOSTS [WORK]]
 
-WORK is the folder for the configuration, the nodes' logs and two stores (default: ./original). Each
-node is a process. They run one coordination of each type. Then all three are killed during a commit
-and restarted, and the commit completes. Use an empty database; original_interface.ipynb inspects it
-afterwards.
+It starts both servers on loopback, unless you name your own (with an empty database), and three
+services. They run one coordination of each type. Then the leader is killed during a commit, and
+after that all nodes. Both commits complete, and the stores are checked.
+
+With --keep, the deployment keeps running, with a stalled commit, for original_interface.ipynb.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
-import socket
+import signal
 import subprocess
 import sys
+import tempfile
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+
+import local_servers
 
 from unanimity import (
     CoordinationRequest,
@@ -29,6 +35,7 @@ from unanimity import (
     PrepareResult,
     TransactionState,
 )
+from unanimity.sync import Inspector
 
 CONFIG = """\
 coordination_service:
@@ -66,8 +73,8 @@ class Store:
 
     async def commit_transaction(self, transaction_id: str) -> SimpleNamespace:
         """Publish the change. The index stalls while the file "stall" exists."""
-        if self.store_name == "index" and Path("stall").exists():
-            await asyncio.Event().wait()
+        while self.store_name == "index" and Path("stall").exists():
+            await asyncio.sleep(0.1)
         staged = self.folder / f"{transaction_id}.staged"
         if staged.exists():
             staged.replace(self.folder / transaction_id)
@@ -93,9 +100,9 @@ class Store:
 
 
 def request_of(name: str, kind: CoordinationType) -> CoordinationRequest:
-    """Add `name` to both stores."""
+    """Add `name` to both stores. All requests lock the same key."""
     operations: list[dict[str, Any]] = [
-        {"store": store, "type": "add", "key": name} for store in STORES
+        {"store": store, "type": "add", "key": "ada"} for store in STORES
     ]
     if kind is CoordinationType.SAGA_CHOREOGRAPHY:
         operations[0] |= {"emits": "FACT_ADDED", "compensation": True}
@@ -120,6 +127,8 @@ async def serve(node_id: str) -> None:
             else:
                 request = request_of(name, CoordinationType(verb))
                 result = await service.coordinate_transaction(request)
+                while result.code == "transaction.aborted.lock_timeout":
+                    result = await service.coordinate_transaction(request)
                 if not result.success:
                     raise RuntimeError(result.error_message)
                 state = await final_state(service, name)
@@ -136,17 +145,19 @@ async def final_state(service: CoordinationService, name: str) -> TransactionSta
         await asyncio.sleep(0.1)
 
 
-def start(nodes: list[str], work: Path, cleanup: ExitStack) -> list[subprocess.Popen[str]]:
+def start(nodes: list[str], work: Path, cleanup: ExitStack) -> dict[str, subprocess.Popen[str]]:
     """Start all nodes, which `cleanup` kills, and wait until they are ready."""
-    processes = []
+    processes = {}
+    log = cleanup.enter_context((work / "services.log").open("a"))
     for node in nodes:
         command = [sys.executable, str(Path(__file__).resolve()), "--node", node]
         pipe = subprocess.PIPE
-        process = subprocess.Popen(command, cwd=work, stdin=pipe, stdout=pipe, text=True)
-        processes.append(cleanup.enter_context(process))
-    for process in processes:
+        process = subprocess.Popen(
+            command, cwd=work, stdin=pipe, stdout=pipe, stderr=log, text=True
+        )
+        processes[node] = cleanup.enter_context(process)
         cleanup.callback(process.kill)
-    for process in processes:
+    for process in processes.values():
         response_of(process)
     return processes
 
@@ -159,58 +170,125 @@ def send(process: subprocess.Popen[str], verb: str, name: str) -> None:
 def response_of(process: subprocess.Popen[str]) -> str:
     """Read one response from a node."""
     assert process.stdout is not None
-    return process.stdout.readline().strip() or sys.exit("a node exited unexpectedly")
+    if response := str(process.stdout.readline()).strip():
+        return response
+    raise RuntimeError("a node exited unexpectedly")
 
 
-def free_addresses(count: int) -> list[str]:
-    """Find unused ports on this machine."""
-    with ExitStack() as stack:
-        servers = [
-            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
-        ]
-        return [f"127.0.0.1:{server.getsockname()[1]}" for server in servers]
+def wait_until(condition: Callable[[], Any], what: str) -> Any:
+    """Return the first true result of `condition`."""
+    deadline = time.monotonic() + 120
+    while not (result := condition()):
+        if time.monotonic() > deadline:
+            raise RuntimeError(f"timed out waiting for {what}")
+        time.sleep(0.1)
+    return result
 
 
-def main(database: str, zookeeper: str, folder: str = "original") -> None:
-    """Run all types, kill every node, and recover."""
-    work, nodes = Path(folder), free_addresses(3)
-    for store in STORES:
-        (work / store).mkdir(parents=True)
-    values = {"database": database, "nodes": nodes, "zookeeper": zookeeper}
-    config = CONFIG.format(**{key: json.dumps(value) for key, value in values.items()})
-    (work / "config.yaml").touch(mode=0o600)
-    (work / "config.yaml").write_text(config)
+def stores_with(work: Path, name: str) -> list[str]:
+    """List the stores that have a change."""
+    return [store for store in STORES if (work / store / name).exists()]
 
-    def stores_with(name: str) -> list[str]:
-        return [store for store in STORES if (work / store / name).exists()]
+
+def commit_halfway(work: Path, process: subprocess.Popen[str], name: str) -> None:
+    """Start a transaction, and return when only one store has committed it."""
+    (work / "stall").touch()
+    send(process, "two_phase_commit", name)
+    wait_until(lambda: stores_with(work, name), f"the commit of {name}")
+
+
+def finish(work: Path, process: subprocess.Popen[str], name: str) -> str:
+    """End the stall, and describe the transaction once it has finished."""
+    (work / "stall").unlink()
+    send(process, "wait", name)
+    return f"{response_of(process)}, in {stores_with(work, name)}"
+
+
+def demonstrate(work: Path, nodes: list[str], keep: bool) -> None:
+    """Run all types, kill the leader and then all nodes, and check the stores."""
+    inspector = Inspector(work / "config.yaml")
+
+    def leader() -> str | None:
+        status = inspector.cluster()
+        return None if status is None else status["leader_id"]
 
     with ExitStack() as cleanup:
         processes = start(nodes, work, cleanup)
         for number, kind in enumerate(CoordinationType):
-            process = processes[number % len(processes)]
+            process = processes[nodes[number % len(nodes)]]
             send(process, kind.value, kind.value)
             print(f"{kind.value}: {response_of(process)}")
-        (work / "stall").touch()
-        send(processes[0], "two_phase_commit", "interrupted")
-        while not stores_with("interrupted") and processes[0].poll() is None:
-            time.sleep(0.05)
-    print(f"all nodes killed; the change is in {stores_with('interrupted')}")
-    (work / "stall").unlink()
+        victim = processes.pop(wait_until(leader, "a leader"))
+        commit_halfway(work, victim, "failover")
+        victim.kill()
+        victim.wait()
+        print(f"leader killed; the change is in {stores_with(work, 'failover')}")
+        wait_until(lambda: leader() in processes, "a new leader")
+        survivor = next(iter(processes.values()))
+        print(f"with a new leader: {finish(work, survivor, 'failover')}")
+        commit_halfway(work, survivor, "interrupted")
+    print(f"all nodes killed; the change is in {stores_with(work, 'interrupted')}")
     with ExitStack() as cleanup:
-        processes = start(nodes, work, cleanup)
-        send(processes[1], "wait", "interrupted")
-        print(f"after the restart: {response_of(processes[1])}, in {stores_with('interrupted')}")
-        for process in processes:
-            assert process.stdin is not None
-            process.stdin.close()
-        for process in processes:
-            process.wait()
+        first, second, _ = start(nodes, work, cleanup).values()
+        print(f"after the restart: {finish(work, second, 'interrupted')}")
+        expected = {*(kind.value for kind in CoordinationType), "failover", "interrupted"}
+        for store in STORES:
+            if (found := {path.name for path in (work / store).iterdir()}) != expected:
+                raise RuntimeError(f"{store} has {sorted(found)} instead of {sorted(expected)}")
+        print(f"both stores have all {len(expected)} changes, and nothing else")
+        migrate = [sys.executable, "-m", "unanimity", "migrate", "--config=config.yaml"]
+        subprocess.check_output([*migrate, "--original-views=original"], cwd=work)
+        if keep:
+            commit_halfway(work, first, "stalled")
+            send(second, "two_phase_commit", "blocked")
+            wait_until(inspector.locks_graph, "a waiter")
+            notebook = Path(__file__).with_suffix(".ipynb")
+            print("running until Ctrl-C; in another terminal:")
+            print(f"    DEPLOYMENT={work / 'config.yaml'} jupyter lab {notebook}", flush=True)
+            signal.pause()
+
+
+def main(
+    database: str | None = None,
+    zookeeper: str | None = None,
+    folder: str = "original",
+    keep: bool = False,
+) -> None:
+    """Start the servers unless both are given, write the configuration, and run the example."""
+    with ExitStack() as cleanup:
+        if database is None or zookeeper is None:
+            local_servers.require_servers()
+            folder = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="original-"))
+            database = cleanup.enter_context(local_servers.postgres())
+            zookeeper = cleanup.enter_context(local_servers.zookeeper())
+        work = Path(folder).resolve()
+        nodes = [f"127.0.0.1:{port}" for port in local_servers.free_ports(3)]
+        for store in STORES:
+            (work / store).mkdir(parents=True)
+        values = {"database": database, "nodes": nodes, "zookeeper": zookeeper}
+        config = CONFIG.format(**{key: json.dumps(value) for key, value in values.items()})
+        (work / "config.yaml").touch(mode=0o600)
+        (work / "config.yaml").write_text(config)
+        try:
+            demonstrate(work, nodes, keep)
+        except RuntimeError as error:
+            sys.exit(f"{(work / 'services.log').read_text()}{error}")
 
 
 if __name__ == "__main__":
-    if len(sys.argv) == 3 and sys.argv[1] == "--node":
-        asyncio.run(serve(sys.argv[2]))
-    elif len(sys.argv) in (3, 4):
-        main(*sys.argv[1:])
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("database", nargs="?")
+    parser.add_argument("zookeeper", nargs="?")
+    parser.add_argument("work", nargs="?", default="original", help="a new folder for all files")
+    parser.add_argument("--keep", action="store_true")
+    parser.add_argument("--node", help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.node:
+        asyncio.run(serve(arguments.node))
+    elif arguments.database and not arguments.zookeeper:
+        parser.error("name both servers, or neither")
     else:
-        sys.exit(__doc__)
+        # Exit through the `with` blocks, which stop the servers.
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, lambda received, _: sys.exit(128 + received))
+        main(arguments.database, arguments.zookeeper, arguments.work, arguments.keep)

@@ -1,56 +1,82 @@
-"""examples/original_interface.py survives a kill of all nodes, and its notebook shows that."""
+"""examples/original_interface.py runs the original deployment, and its notebook inspects it."""
 
 from __future__ import annotations
 
+import os
+import re
 import subprocess
 import sys
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
-from typing import Any
 
-import nbformat
 import pytest
-from nbclient import NotebookClient
 
+from operating.inspection_notebook import run_notebook
 from servers.postgres_cluster import PostgresCluster
 from servers.zookeeper_server import ZooKeeperServer
 from suite import ROOT
-from unanimity import CoordinationType
+from unanimity import CoordinationConfig, CoordinationType
 
-EXAMPLE = ROOT / "examples" / "original_interface.py"
+COMMAND = [sys.executable, str(ROOT / "examples" / "original_interface.py")]
+GUIDE = (ROOT / "docs" / "operate" / "original-deployment.md").read_text("utf-8")
+(SHOWN,) = re.findall(r"```text\n(.*?)```", GUIDE, re.S)
+CHANGES = {*(kind.value for kind in CoordinationType), "failover", "interrupted"}
+
+
+def children_of(pid: int) -> list[Path]:
+    found = []
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            if int(stat.read_text().rpartition(")")[2].split()[1]) == pid:
+                found.append(stat)
+    return found
 
 
 @pytest.mark.long
-def test_all_types_run_and_a_commit_survives_a_kill_of_all_nodes(
-    postgres: PostgresCluster,
-    zookeeper: ZooKeeperServer,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    dsn, work = postgres.dsn(postgres.create_database()), tmp_path / "work"
-    command = [sys.executable, str(EXAMPLE), dsn, zookeeper.hosts, str(work)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=400)
-    assert done.returncode == 0, done.stderr
-    kinds = [kind.value for kind in CoordinationType]
-    assert done.stdout.splitlines() == [
-        *(f"{kind}: committed" for kind in kinds),
-        "all nodes killed; the change is in ['facts']",
-        "after the restart: committed, in ['facts', 'index']",
-    ]
-    for store in ("facts", "index"):
-        assert {path.name for path in (work / store).iterdir()} == {*kinds, "interrupted"}
+def test_one_command_runs_the_deployment_and_the_notebook_inspects_it() -> None:
+    with subprocess.Popen([*COMMAND, "--keep"], stdout=subprocess.PIPE, text=True) as example:
+        try:
+            *lines, _, advice = islice(example.stdout, SHOWN.count("\n") + 2)
+            assert "".join(lines) == SHOWN
+            config = Path(re.search(r"DEPLOYMENT=(\S+)", advice)[1])
+            assert {it.name for it in (config.parent / "facts").iterdir()} == {*CHANGES, "stalled"}
+            children = children_of(example.pid)
+            shown = run_notebook(config)
+        finally:
+            example.terminate()
+    assert "3 nodes, leader 127.0.0.1" in shown["overview"]
+    assert "unknown" not in shown["overview"]
+    assert "open for" in shown["get_coordination_status"]
+    assert "stalled" in shown["stuck"]
+    assert all(name in shown["locks_graph"] for name in ("stalled", "blocked"))
+    assert all(f"('{name}', 'committed'" in shown["display"] for name in CHANGES)
+    assert "('interrupted', 'committed', 'COMMIT')" in shown["display"]
+    assert len(children) == 5, "two servers and three services"
+    assert [it for it in (*children, config.parent) if it.exists()] == []
 
-    monkeypatch.setenv("POSTGRES_URL", dsn)
-    source = EXAMPLE.with_suffix(".ipynb")
-    notebook: Any = nbformat.read(source, as_version=4)  # type: ignore[no-untyped-call]
-    NotebookClient(notebook, timeout=120, startup_timeout=120).execute()
-    coordinations, operations, decisions, locks = (
-        output["data"]["text/plain"]
-        for cell in notebook.cells
-        for output in cell.get("outputs", ())
-        if output.output_type == "execute_result"
-    )
-    for name in (*kinds, "interrupted"):
-        assert [name, "committed"] in [row.split()[1:] for row in coordinations.splitlines()]
-        assert name in operations
-    assert ["interrupted", "COMMIT"] in [row.split()[1:3] for row in decisions.splitlines()]
-    assert locks == "(0, 0)"
+
+@pytest.mark.long
+def test_it_also_runs_on_existing_servers(
+    postgres: PostgresCluster, zookeeper: ZooKeeperServer, tmp_path: Path
+) -> None:
+    command = [*COMMAND, postgres.dsn(postgres.create_database()), zookeeper.hosts, str(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=400)
+    assert (done.returncode, done.stderr, done.stdout) == (0, "", SHOWN)
+    for store in ("facts", "index"):
+        assert {path.name for path in (tmp_path / store).iterdir()} == CHANGES
+
+
+def test_a_missing_server_gets_the_line_that_installs_it(tmp_path: Path) -> None:
+    environment = {**os.environ, "PATH": str(tmp_path), "ZOOKEEPER_JAR": str(tmp_path / "no.jar")}
+    done = subprocess.run(COMMAND, capture_output=True, text=True, env=environment, timeout=120)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert re.search(r"sudo apt-get install .*zookeeper default-jre-headless\n$", done.stderr)
+
+
+def test_the_configuration_in_the_guide_keeps_the_journal_in_the_database(tmp_path: Path) -> None:
+    (text,) = re.findall(r"```yaml\n(.*?)```", GUIDE, re.S)
+    (tmp_path / "config.yaml").write_text(text)
+    environment = {"DATABASE_URL": "postgresql://app@db/memory_os", "RAFT_SECRET": "s" * 16}
+    config = CoordinationConfig.from_yaml(tmp_path / "config.yaml", environment=environment)
+    assert config.journal == environment["DATABASE_URL"]
