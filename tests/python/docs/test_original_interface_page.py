@@ -7,6 +7,7 @@ import re
 
 import asyncpg
 
+from operating.cli_journals import run_forked
 from servers.postgres_cluster import PostgresCluster
 from suite import ROOT
 from unanimity import CoordinationRequest, CoordinationService, CoordinationType, MemoryStore
@@ -15,7 +16,8 @@ TEXT = (ROOT / "docs" / "reference" / "original-interface.md").read_text(encodin
 
 
 def test_its_query_finds_a_transaction_by_its_metadata(postgres: PostgresCluster) -> None:
-    (query,) = re.findall(r"```sql\n(.*?)```", TEXT, re.S)
+    ((setting, query),) = re.findall(r"```sql\n(.*?;)(.*?)```", TEXT, re.S)
+    (command,) = re.findall(r"`unanimity (migrate .*?)`", TEXT)
     dsn = postgres.dsn(postgres.create_database())
 
     async def scenario() -> None:
@@ -24,8 +26,10 @@ def test_its_query_finds_a_transaction_by_its_metadata(postgres: PostgresCluster
                 metadata = {"tenant": tenant, "region": "eu"}
                 async with service.transaction(f"order-{tenant}", metadata=metadata) as tx:
                     tx.on("stock").put(tenant, 1)
+        assert run_forked(*command.split(), "--journal", dsn).returncode == 0
         connection = await asyncpg.connect(dsn)
         try:
+            await connection.execute(setting)
             assert [row[0] for row in await connection.fetch(query)] == ["order-acme"]
         finally:
             await connection.close()
