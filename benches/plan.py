@@ -519,13 +519,13 @@ WORKLOADS = (
                 "cases.w2",
                 "each caller sends BEGIN, UPDATE and PREPARE TRANSACTION in one simple-query "
                 "message, and then sends COMMIT PREPARED. Each message goes to both databases "
-                "concurrently, over at most 32 pairs of connections. There is no coordinator log, "
+                "concurrently, over pooled pairs of connections. There is no coordinator log, "
                 "so a transaction that crashes between the two phases cannot be resolved",
             ),
             Subject(
                 _SQLALCHEMY,
                 "cases.w2",
-                "an `AsyncSession(twophase=True)` uses two asyncpg engines, with at most 32 "
+                "an `AsyncSession(twophase=True)` uses two asyncpg engines, with at most 16 "
                 "connections each. The session calls the databases sequentially, and keeps no "
                 "coordinator log",
             ),
@@ -594,7 +594,7 @@ WORKLOADS = (
             Subject(
                 _PLAIN_WRITES,
                 "cases.w2_last",
-                "each caller runs an UPDATE through an asyncpg pool of at most 32 connections. It "
+                "each caller runs an UPDATE through an asyncpg pool. It "
                 "then writes a new file, which is synced and renamed in a thread. The two writes "
                 "are not atomic",
             ),

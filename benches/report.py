@@ -50,6 +50,8 @@ _COLUMNS = {
     "mib": ("MiB", "{:.1f}"),
     "count": ("count", "{:.0f}"),
 }
+# The workloads in which both sides change the same rows through a pool.
+_POOLED = ("w2", "w2-last")
 _HEADLINE_CALLERS = (1, 64)
 _THREE_STEPS = "a workflow of three steps with"
 # For the README: a workload, a subject, its title, and a peer by its name here and there.
@@ -229,6 +231,8 @@ def _section(workload: Workload, rows: list[dict[str, Any]]) -> str:
     header, *lines = _condensed(*_table(workload, cells), has_range=not is_single)
     rule = ["---"] + ["---:"] * (len(header) - 1)
     about = f"Workload `{workload.name}`{', a single run' if is_single else ''}. {workload.note}"
+    if workload.name in _POOLED and _has_unequal_pools(cells, *(it.subject for it in cells)):
+        about += "The pools differed in size, so the rates with many callers are not comparable."
     text = [f"### {workload.title}", "", about.rstrip(), ""]
     shown = [each for each in workload.subjects if any(it["subject"] == each.name for it in rows)]
     setup = [f"- **{each.name}**: {each.how}." for each in shown if each.how]
@@ -252,6 +256,12 @@ def _condensed(header: list[str], lines: list[list[str]], *, has_range: bool) ->
     return table
 
 
+def _has_unequal_pools(cells: list[Cell], *subjects: str) -> bool:
+    """Whether pools of different sizes make the rates with many callers incomparable."""
+    busy = (it for it in cells if it.subject in subjects and it.callers == _HEADLINE_CALLERS[1])
+    return len({it.figures["connections"].median for it in busy}) > 1
+
+
 def readme_table(rows: list[dict[str, Any]]) -> str:
     """The headlines: ours and one peer, for a single caller and for many."""
     few, many = _HEADLINE_CALLERS
@@ -264,11 +274,14 @@ def readme_table(rows: list[dict[str, Any]]) -> str:
         # A number flatters a workflow, so it is shown only if the order was not measured.
         if ours == "workflow" and any(row["workload"] == "order" for row in rows):
             continue
+        cells = cells_of(row for row in rows if row["workload"] == name)
         rates = {
             (cell.subject, cell.callers): f"{cell.figures['rate'].median:,.0f}"
-            for cell in cells_of(row for row in rows if row["workload"] == name)
+            for cell in cells
             if "rate" in cell.figures
         }
+        if name in _POOLED and _has_unequal_pools(cells, ours, peer):
+            rates[peer, many] = "unequal pools"
         if (ours, few) in rates:
             own, other = ([rates.get((it, n), "") for n in (few, many)] for it in (ours, peer))
             lines.append(f"| {' | '.join([title, *own, known_as, *other])} |")

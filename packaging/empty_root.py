@@ -71,7 +71,7 @@ def try_wheel(wheel: Path, system: Path) -> None:
     shutil.copy(ROOT / "examples" / "killed.py", folder)
     shutil.copytree(ROOT / "docs", folder / "docs")
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    ((program, shown),) = re.findall(r"```python\n(.*?)```\n\n```text\n(.*?)```", readme, re.S)
+    (program, shown), *_ = re.findall(r"```python\n(.*?)```\n\n```text\n(.*?)```", readme, re.S)
     (folder / "first.py").write_text(program, encoding="utf-8")
 
     run(system, "python3", "-m", "venv", "venv")

@@ -23,10 +23,10 @@ from unanimity import CoordinationService
 from unanimity.stores import PostgresStore
 
 ROWS = 10_000
-# Connections per database. Of 8 to 64, tried with 64 callers, these were among the best for each
-# subject; more increase the server's CPU use. The environment variables allow retuning them.
+# Connections per database. Peers get as many as we do, because more connections
+# increase the server's CPU use. The environment variables allow retuning them.
 OUR_CONNECTIONS = int(os.environ.get("BENCH_CONNECTIONS", "16"))
-PEER_CONNECTIONS = int(os.environ.get("BENCH_PEER_CONNECTIONS", "32"))
+PEER_CONNECTIONS = int(os.environ.get("BENCH_PEER_CONNECTIONS", OUR_CONNECTIONS))
 NAMES = ("left", "right")
 UPDATE = "UPDATE account SET balance = balance + 1 WHERE id = $1"
 

@@ -1,4 +1,4 @@
-"""examples/killed.py prints the expected output, and the README's picture matches it.
+"""examples/killed.py prints the expected output, and the manual's picture matches it.
 
 `UPDATE_DOCS=1` redraws the picture.
 """

@@ -32,7 +32,8 @@ def test_every_program_runs_and_prints_what_is_shown(index: int, tmp_path: Path)
 def test_there_is_something_to_check() -> None:
     assert PROGRAMS
     assert all(shown for _, shown in PROGRAMS)
-    assert COMMANDS[:3] == ["pip install .", "make demo", "make test"]
+    assert [it.partition("#")[0].strip() for it in COMMANDS] == ["make demo", "make test"]
+    assert "await service.coordinate_transaction(" in PROGRAMS[0][0]
 
 
 def verbs() -> dict[str, argparse.ArgumentParser]:
