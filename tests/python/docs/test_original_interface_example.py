@@ -34,7 +34,7 @@ def children_of(pid: int) -> list[Path]:
 
 
 @pytest.mark.long
-def test_one_command_runs_the_deployment_and_the_notebook_inspects_it() -> None:
+async def test_one_command_runs_the_deployment_and_the_notebook_inspects_it() -> None:
     with subprocess.Popen([*COMMAND, "--keep"], stdout=subprocess.PIPE, text=True) as example:
         try:
             *lines, _, advice = islice(example.stdout, SHOWN.count("\n") + 2)
@@ -42,7 +42,7 @@ def test_one_command_runs_the_deployment_and_the_notebook_inspects_it() -> None:
             config = Path(re.search(r"DEPLOYMENT=(\S+)", advice)[1])
             assert {it.name for it in (config.parent / "facts").iterdir()} == {*CHANGES, "stalled"}
             children = children_of(example.pid)
-            shown = run_notebook(config)
+            shown = await run_notebook(config)
         finally:
             example.terminate()
     assert "3 nodes, leader 127.0.0.1" in shown["overview"]

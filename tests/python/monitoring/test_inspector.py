@@ -43,11 +43,6 @@ REPORTS = durable.Queue("reports", max_running=1)
 REMOTE = {"control": {"enabled": False}}
 
 
-@durable.workflow(queue=REPORTS)
-async def report() -> None:
-    await durable.receive("go", int)
-
-
 class Index:
     """Commits and steps hang while the gate is closed."""
 
@@ -105,6 +100,15 @@ async def incident(config: Path, **overrides: Any) -> AsyncIterator[Coordination
     """A finished commit, a stalled one, a request behind its lock, and two runs in a queue."""
     index = Index()
     stores = {"facts": MemoryStore(), "index": index}
+
+    @durable.step
+    async def render() -> None:
+        await index.gate.wait()
+
+    @durable.workflow(name="report", queue=REPORTS)
+    async def report() -> None:
+        await render()
+
     async with CoordinationService.from_config(
         config, stores, workflows=[report], **overrides
     ) as service:
@@ -173,7 +177,7 @@ async def test_the_notebook_runs_in_a_real_kernel(config: Path) -> None:
         if service.config.database.connection_string:
             done = run_forked("migrate", f"--config={config}", "--original-views=original")
             assert done.returncode == 0, done.stderr
-        shown = await asyncio.to_thread(run_notebook, config)
+        shown = await run_notebook(config)
     for name in ("overview", "get_coordination_status", "describe", "stuck", "locks"):
         assert "stalled" in shown[name], name
     assert "blocked" in shown["locks_graph"]

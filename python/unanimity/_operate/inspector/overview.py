@@ -10,6 +10,7 @@ from dataclasses import replace
 from datetime import datetime, timezone
 from typing import TypeVar
 
+from ..._backends.locks.views import LockTable
 from ..._base.formatting import count_of
 from ..._exceptions import UnanimityError
 from ..._observe.history.census import RUN_STATES, UNLIMITED, Census, without_runs
@@ -70,10 +71,13 @@ class DeploymentOverview(Overview):
             return None
 
     def _view(self) -> View:
+        locks = self.locks or ()
+        wanted = {it.resource_id for it in locks if it.state == "waiting"}
+        contended = LockTable(it for it in locks if it.resource_id in wanted)
         tables = [
             *_tables("stuck", self.stuck),
             self._active_table(),
-            *_tables("locks", self.locks),
+            *_tables("contended locks", contended),
             *_tables("queues", self.queues),
             *_tables("latest", self.latest),
         ]
@@ -91,6 +95,8 @@ class DeploymentOverview(Overview):
         yield "coordinations", _counts(self.states)
         if self.runs:
             yield "workflow runs", _counts(self.runs)
+        if self.locks is not None:
+            yield "locks", ("at least " if self.locks.note else "") + self.locks._title()
         if self.cluster is not None:
             members = self.cluster["members"]
             leader = self.cluster["leader_id"] or "unknown"
@@ -114,9 +120,8 @@ class DeploymentOverview(Overview):
         return Table("active", ("id", "state", "stores", "open for", "process"), rows)
 
 
-def _tables(title: str, part: Viewed | None) -> list[Table]:
-    sections = () if part is None else part._view().sections
-    return [replace(it, title=title) for it in sections if isinstance(it, Table)]
+def _tables(title: str, part: Viewed) -> list[Table]:
+    return [replace(it, title=title) for it in part._view().sections if isinstance(it, Table)]
 
 
 def _counts(states: Mapping[str, int]) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 from suite import ROOT
 
 
-def run_notebook(config: Path | str) -> dict[str, str]:
+async def run_notebook(config: Path | str) -> dict[str, str]:
     """Return the output of each cell, preferably as HTML, by the name of its last call."""
     import nbformat
     from nbclient import NotebookClient
@@ -17,7 +17,7 @@ def run_notebook(config: Path | str) -> dict[str, str]:
     source = ROOT / "examples" / "original_interface.ipynb"
     notebook: Any = nbformat.read(source, as_version=4)  # type: ignore[no-untyped-call]
     client = NotebookClient(notebook, timeout=120, startup_timeout=120)
-    client.execute(env={**os.environ, "DEPLOYMENT": str(config)})
+    await client.async_execute(env={**os.environ, "DEPLOYMENT": str(config)})
     shown = {}
     for cell in notebook.cells:
         for output in cell.get("outputs", ()):
