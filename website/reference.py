@@ -139,7 +139,7 @@ PAGES = (
             "unanimity.sync",
             "CoordinationService Transaction Saga Memory MemoryStore FileStore SqliteStore "
             "PostgresStore MySqlStore RedisStore QdrantStore ChromaStore S3Store FalkorStore "
-            "LanceStore LadybugStore "
+            "LanceStore LadybugStore Inspector "
             "LocalLockManager PostgresLockManager ZooKeeperLockManager RaftLockManager Lock "
             "InProcessEventBus JournalEventBus PostgresEventBus NatsEventBus RabbitMqEventBus "
             "Subscription RaftConsensusService",

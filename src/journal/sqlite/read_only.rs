@@ -14,6 +14,7 @@ use rusqlite::{Connection, TransactionBehavior};
 use super::error::{LOG_FOLDER, Result, StorageError};
 use super::tables::overlay::Overlay;
 use super::tables::{event_table, query, run_table, table};
+use super::view::View;
 use super::{JournalOptions, ResolvedLocation, catch_up, log};
 use crate::base::clock::now;
 use crate::db::identity::beside;
@@ -228,7 +229,17 @@ impl Journal for ReadOnlyJournal {
     }
 
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
-        reply.send(self.answer(|tables| table::find_all(tables, &ids)));
+        reply.send(self.answer(|tables| {
+            // A row lacks the lock tokens, which are in the records of open coordinations.
+            let view = View::load(tables)?;
+            let mut found = table::find_all(tables, &ids)?;
+            for stored in &mut found {
+                if let Some(open) = view.get(&stored.request.id) {
+                    stored.locks.clone_from(&open.summary.get().locks);
+                }
+            }
+            Ok(found)
+        }));
     }
 
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>) {

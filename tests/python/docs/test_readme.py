@@ -62,4 +62,4 @@ def test_every_command_exists(command: str) -> None:
 
 @pytest.mark.parametrize("link", sorted(set(re.findall(r"\]\(([^)]+)\)", TEXT))))
 def test_every_link_leads_somewhere(link: str) -> None:
-    assert (ROOT / link).exists()
+    assert (ROOT / link.partition("#")[0]).exists()
