@@ -50,6 +50,7 @@ MODULES = {
     # Added after 0.1.0.
     "_events.rabbitmq.bus": "RabbitMqEventBus",
     "_history.stuck": "StuckWork",
+    "_operate.inspector": "Inspector",
     "memory": "Memory",
     "_watch": "Overview",
     "_webhook": "WebhookAlerting",

@@ -57,7 +57,7 @@ def test_the_views_have_exactly_the_original_columns(dsn: str, database: Any) ->
 
 async def test_jsonb_operators_work_whatever_is_stored(dsn: str, database: Any) -> None:
     choices = random.Random(suite.seed()).choices
-    pieces = ["\0", "\\", "u0000", "u005c", '"', "é", "\N{GRINNING FACE}"]
+    pieces = ["\0", "\\", "u0000", "u005c", '"', "\xe9", "\N{GRINNING FACE}"]
     texts = ["\0", "\\u0000", *("".join(choices(pieces, k=6)) for _ in range(60))]
     id = "i" * 128
     async with CoordinationService({"facts": MemoryStore()}, journal=dsn, workflows=[]) as service:
