@@ -147,6 +147,8 @@ pub struct RecoveryReport {
     pub compensated: Vec<String>,
     /// Not decided yet, or waiting for an operator.
     pub in_doubt: Vec<String>,
+    /// Whether a start has found a commit that a store may have lacked, whoever finishes it.
+    pub has_found_commits: bool,
 }
 
 /// The handle to an engine. Dropping it does not close the engine; use [`Coordinator::close`].

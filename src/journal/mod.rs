@@ -703,6 +703,11 @@ pub trait Journal: Send + Sync {
         reply.send(Ok(0));
     }
 
+    /// How long a killed process may still seem alive to the process that replaces it.
+    fn takeover_delay(&self) -> Option<Duration> {
+        None
+    }
+
     /// Whether other processes may still see this instance as alive after [`Journal::close`].
     fn instance_outlives_close(&self) -> bool {
         false

@@ -11,6 +11,7 @@ import asyncio
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -19,7 +20,7 @@ from .._base.journal_address import is_postgres_journal
 from .._exceptions import JournalError
 from .._operate.control.client import ServiceClient, running_services
 from .._operate.control.local_sockets import NODE
-from .._workflows.client.step_records import describe_or_step
+from .._operate.control.source import service_driving
 from .output import UsageError
 
 if TYPE_CHECKING:
@@ -149,7 +150,5 @@ def driver_of(reader: Reader, journal: str, coordination_id: str) -> Reader:
 
     Otherwise return the journal, which rejects changes to the coordinations of live processes.
     """
-    row = describe_or_step(reader, coordination_id)
-    if row is None or row["completed_at"] is not None:
-        return reader
-    return services_by_owner(reader, journal).get(row["owner"], reader)
+    services = partial(services_by_owner, reader, journal)
+    return service_driving(reader, services, coordination_id) or reader

@@ -156,6 +156,7 @@ impl EngineState {
         if let Err(refusal) = core.choose_last_resource(&mut submission.request) {
             return core.refresh_usage_or_reject(submission, refusal);
         }
+        core.note_reversible_pivot(&mut submission.request);
         let Submission { request, recorded, attachment, enlisted, waiter, is_nested, .. } =
             submission;
         let machine = match core.machine_for(&request, self.first_epoch(&request)) {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::journal::{OpenCoordination, Unrecorded};
 use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::notes::REVERSIBLE_PIVOT_KEY;
 use crate::model::operation::Operation;
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::value::Value;
@@ -84,6 +85,22 @@ impl Core {
                 Coordination::EventSourcing(Box::new(EventSourcing::new(assignment, now)))
             }
         })
+    }
+
+    /// Records that a saga's pivot is compensated by its store, for operators who lack the store.
+    pub(crate) fn note_reversible_pivot(&self, request: &mut Arc<CoordinationRequest>) {
+        let is_reversible_pivot = |operation: &Operation| {
+            !is_not_pivot(operation)
+                && matches!(operation.body.get("compensation"), None | Some(Value::Bool(true)))
+                && self.can_compensate(operation)
+        };
+        if request.kind == CoordinationType::SagaOrchestration
+            && request.operations.iter().any(is_reversible_pivot)
+            && request.metadata.get(REVERSIBLE_PIVOT_KEY).is_none()
+            && let Value::Map(notes) = &mut Arc::make_mut(request).metadata
+        {
+            notes.push((REVERSIBLE_PIVOT_KEY.into(), Value::Bool(true)));
+        }
     }
 
     /// Rebuilds a dead process's state machine from its records. Some of its stores may be missing.

@@ -188,7 +188,8 @@ impl Collecting {
 
 impl RecoveryReport {
     fn extend(&mut self, other: Self) {
-        let Self { committed, aborted, resumed, compensated, in_doubt } = other;
+        let Self { committed, aborted, resumed, compensated, in_doubt, has_found_commits: _ } =
+            other;
         self.committed.extend(committed);
         self.aborted.extend(aborted);
         self.resumed.extend(resumed);

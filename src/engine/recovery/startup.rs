@@ -2,8 +2,8 @@
 //! application does not read half of a transaction.
 //!
 //! The first recovery is awaited for `recovery_wait`. Beyond that, startup waits only while it can
-//! see progress, up to the commit timeout. Invariants: a failing store neither prolongs nor fails
-//! the start; every store that is still behind is named in a warning.
+//! see progress, up to the commit timeout. Invariants: a failing store never fails the start;
+//! every store that is still behind is named in a warning.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -24,12 +24,14 @@ use crate::engine::error::{EngineError, EngineReply};
 use crate::engine::table::{Entry, Table};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A store counts as failing after this many deliveries, which take about half a second.
+const ATTEMPTS_MAX: u32 = 5;
 
 /// How a commit is getting on in one store, from worst to best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Progress {
     Failing,
-    /// It waits for locks or for its decision, or another process is applying it.
+    /// It waits for locks, its decision or an early retry, or another process is applying it.
     Unknown,
     Advancing,
 }
@@ -53,31 +55,36 @@ impl Core {
         let runtime = self.ports.runtime.clone();
         let began = Instant::now();
         Reply::new(move |report: Result<RecoveryReport, EngineError>| {
-            if report.is_err() {
-                return reply.send(report);
-            }
+            let Ok(mut report) = report else { return reply.send(report) };
             runtime.spawn_boxed(async move {
-                warn_of(&catch_up(&this, began).await.unwrap_or_default());
-                reply.send(report);
+                report.has_found_commits =
+                    !(report.committed.is_empty() && report.resumed.is_empty());
+                warn_of(&catch_up(&this, began, &mut report).await.unwrap_or_default());
+                reply.send(Ok(report));
             });
         })
     }
 }
 
 /// Returns the commits that are still missing at the end, or `None` if the engine has closed.
-async fn catch_up(this: &Weak<Core>, began: Instant) -> Option<Vec<Lag>> {
+async fn catch_up(
+    this: &Weak<Core>,
+    began: Instant,
+    report: &mut RecoveryReport,
+) -> Option<Vec<Lag>> {
     let options = Core::running(this)?.ports.options.clone();
     let deadline = began + options.commit_timeout.max(options.recovery_wait);
     let mut advanced_at = began;
-    let mut abandoned = list_abandoned(this).await?;
+    let mut commits = list_commits(this).await?;
     loop {
         let core = Core::running(this)?;
         let found = answer_of(move |reply| {
             core.post_request(reply, move |state, core, reply| {
-                reply.send(Ok(lags(core, &state.table, &abandoned)));
+                reply.send(Ok(lags(core, &state.table, &commits, began.elapsed())));
             });
         });
         let found: Vec<Lag> = found.await.ok()?;
+        report.has_found_commits |= !found.is_empty();
         match found.iter().map(|lag| lag.progress).max() {
             _ if Instant::now() >= deadline => return Some(found),
             Some(Progress::Advancing) => advanced_at = Instant::now(),
@@ -86,22 +93,18 @@ async fn catch_up(this: &Weak<Core>, began: Instant) -> Option<Vec<Lag>> {
         }
         sleep(POLL_INTERVAL).await;
         let ids: HashSet<_> = found.iter().filter(|it| it.is_elsewhere).map(|it| &it.id).collect();
-        abandoned = if ids.is_empty() { Vec::new() } else { list_abandoned(this).await? };
-        abandoned.retain(|stored| ids.contains(&stored.request.id));
+        commits = if ids.is_empty() { Vec::new() } else { list_commits(this).await? };
+        commits.retain(|stored| ids.contains(&stored.request.id));
     }
 }
 
-/// Lists the open transactions that may have committed, and have lost their first process. Another
-/// process may have been quicker to adopt them.
-async fn list_abandoned(this: &Weak<Core>) -> Option<Vec<StoredCoordination>> {
+/// Lists the open transactions that may have committed, whoever owns them.
+async fn list_commits(this: &Weak<Core>) -> Option<Vec<StoredCoordination>> {
     let core = Core::running(this)?;
     let journal = Arc::clone(&core.ports.journal);
     let patience = core.ports.options.recovery_wait;
     let has_consensus = core.ports.consensus.is_some();
     drop(core);
-    if journal.is_alone() {
-        return Some(Vec::new());
-    }
     let filter = HistoryFilter {
         kind: Some(CoordinationType::TwoPhaseCommit),
         open: true,
@@ -114,12 +117,9 @@ async fn list_abandoned(this: &Weak<Core>) -> Option<Vec<StoredCoordination>> {
         tracing::warn!("starting although the journal cannot tell whether a store is behind");
         return Some(Vec::new());
     };
-    open.retain(|stored| {
-        let may_be_committed = match stored.decision {
-            Some(decision) => decision == Decision::Commit,
-            None => has_consensus || stored.request.last_resource().is_some(),
-        };
-        may_be_committed && (stored.epoch > 1 || is_predecessor(&stored.owner, journal.instance()))
+    open.retain(|stored| match stored.decision {
+        Some(decision) => decision == Decision::Commit,
+        None => has_consensus || stored.request.last_resource().is_some(),
     });
     Some(open)
 }
@@ -131,12 +131,14 @@ fn is_predecessor(owner: &InstanceId, own: &InstanceId) -> bool {
     owner != own && nodes.is_some_and(|((one, _), (other, _))| one == other)
 }
 
-fn lags(core: &Core, table: &Table, abandoned: &[StoredCoordination]) -> Vec<Lag> {
+fn lags(core: &Core, table: &Table, commits: &[StoredCoordination], waited: Duration) -> Vec<Lag> {
     let here = table.entries().filter(|entry| {
         entry.locks.is_resumed && entry.machine.request().kind == CoordinationType::TwoPhaseCommit
     });
-    let elsewhere = abandoned.iter().filter(|it| table.slot_of(&it.request.id).is_none());
-    here.flat_map(lags_here).chain(elsewhere.flat_map(|it| lags_elsewhere(core, it))).collect()
+    let elsewhere = commits.iter().filter(|it| table.slot_of(&it.request.id).is_none());
+    here.flat_map(lags_here)
+        .chain(elsewhere.flat_map(|it| lags_elsewhere(core, it, waited)))
+        .collect()
 }
 
 fn lags_here(entry: &Entry) -> Vec<Lag> {
@@ -149,6 +151,9 @@ fn lags_here(entry: &Entry) -> Vec<Lag> {
     };
     let lag = |store: StoreSummary| {
         let (progress, cause) = match &store.note {
+            Some(error) if store.attempts < ATTEMPTS_MAX && !entry.machine.is_parked() => {
+                (Progress::Unknown, error.as_str())
+            }
             Some(error) => (Progress::Failing, error.as_str()),
             None if entry.machine.is_quiet() => (Progress::Failing, "the outcome is in doubt"),
             None if store.attempts == 0 => (Progress::Unknown, "waiting for locks or the decision"),
@@ -165,20 +170,29 @@ fn lags_here(entry: &Entry) -> Vec<Lag> {
     view.stores.into_iter().filter(is_behind).map(lag).collect()
 }
 
-fn lags_elsewhere(core: &Core, stored: &StoredCoordination) -> Vec<Lag> {
+fn lags_elsewhere(core: &Core, stored: &StoredCoordination, waited: Duration) -> Vec<Lag> {
+    let journal = &core.ports.journal;
+    let options = &core.ports.options;
     let stores = &stored.request.stores;
     let is_own = |store: &StoreName| core.ports.store(store).is_some();
-    let has_failed = stored.state == TransactionState::Failed
-        || stores.iter().any(|store| core.late_stores.has(store));
-    let is_inherited =
-        is_predecessor(&stored.owner, core.ports.journal.instance()) && stores.iter().all(is_own);
-    let is_recent = core.clock.now().since(stored.updated_at) < core.ports.options.recovery_wait;
-    let progress = if has_failed || !(is_inherited || is_recent) {
+    let age = core.clock.now().since(stored.updated_at);
+    let is_stalled = stored.state == TransactionState::Failed
+        || stores.iter().any(|store| core.late_stores.has(store))
+        || stored.owner != *journal.instance() && journal.is_alone();
+    let is_newly_adopted = stored.epoch > 1 && age < options.recovery_wait;
+    let may_be_adopted = age < options.commit_timeout
+        && journal.takeover_delay().is_some_and(|it| waited < it + 2 * options.recovery_interval);
+    let progress = if is_stalled {
         Progress::Failing
-    } else if is_inherited {
+    } else if is_predecessor(&stored.owner, journal.instance()) && stores.iter().all(is_own) {
         Progress::Advancing
-    } else {
+    } else if is_newly_adopted || may_be_adopted {
         Progress::Unknown
+    } else if age < options.recovery_wait {
+        // An ordinary commit of a live process.
+        return Vec::new();
+    } else {
+        Progress::Failing
     };
     let lag = |store: &StoreName| Lag {
         id: stored.request.id.clone(),

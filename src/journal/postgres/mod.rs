@@ -316,6 +316,10 @@ impl Journal for PostgresJournal {
     }
 
     /// Always false, because a process on any machine may open the journal at any time.
+    fn takeover_delay(&self) -> Option<Duration> {
+        Some(self.inner.options.grace)
+    }
+
     fn is_alone(&self) -> bool {
         false
     }

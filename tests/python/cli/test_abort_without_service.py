@@ -15,6 +15,7 @@ SAGA = CoordinationType.SAGA_ORCHESTRATION
     ("kind", "charge", "rejection"),
     [
         (SAGA, {"compensation": None}, None),
+        (SAGA, {"pivot": True, "type": "hold"}, None),
         (SAGA, {"pivot": True}, "may have taken effect"),
         (CoordinationType.SAGA_CHOREOGRAPHY, {"compensation": None}, "only its steps decide"),
         (CoordinationType.EVENTUAL_CONSISTENCY, {}, "cannot"),
@@ -34,12 +35,22 @@ async def test_only_an_abort_that_happens_is_reported(
 
     @book.compensation
     async def cancel(request):
-        seats.clear()
+        seats.remove("12A")
 
     @travel.operation("charge")
     async def charge_card(request):
         is_charging.set()
         await may_respond.wait()
+
+    @travel.operation("hold")
+    async def hold(request):
+        seats.add("12B")
+        is_charging.set()
+        await may_respond.wait()
+
+    @hold.compensation
+    async def release(request):
+        seats.remove("12B")
 
     journal = str(tmp_path / "journal.db")
     steps = [{"store": "travel", "type": "book"}, {"store": "travel", "type": "charge", **charge}]

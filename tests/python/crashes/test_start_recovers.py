@@ -4,7 +4,9 @@ import asyncio
 import os
 import signal
 import sys
+from contextlib import nullcontext
 
+import psycopg
 import pytest
 
 import forked
@@ -73,13 +75,14 @@ def journal(request, tmp_path):
     return str(tmp_path / "journal.db")
 
 
-async def left_behind(journal):
+async def left_behind(journal, **others):
     """Return a store that lacks the commit "old" of a service that is gone."""
     index = Index()
     index.is_down = True
-    service = CoordinationService({"index": index}, journal=journal)
+    service = CoordinationService({"index": index, **others}, journal=journal)
     async with service.transaction("old", consistency_level="eventual") as tx:
-        tx.add("index", "put", key="a")
+        for name in service.stores:
+            tx.add(name, "put", key="a", value=1)
     await service.close(0)
     index.is_down = False
     assert index.prepared == {"old"}
@@ -204,20 +207,62 @@ async def test_a_store_may_use_the_service_while_it_is_recovered(journal, is_asy
         assert await service.stores["audit"].get("seen")
 
 
-async def test_a_block_whose_service_could_not_start_commits_nothing(tmp_path, journal):
+@pytest.mark.parametrize("is_behind", [True, False])
+async def test_a_block_before_a_late_start_commits_only_if_no_store_was_behind(
+    tmp_path, journal, is_behind
+):
+    index = await left_behind(journal) if is_behind else Index()
     obstacle = tmp_path / "files"
     obstacle.touch()
-    service = CoordinationService({"files": FileStore(obstacle)}, journal=journal)
+    service = CoordinationService({"files": FileStore(obstacle), "index": index}, journal=journal)
     async with service.transaction() as empty:
         pass
     assert empty.result.success
-    with pytest.raises(StoreError):
+    with pytest.raises(StoreError) if is_behind else nullcontext():
         async with service.transaction() as tx:
             obstacle.unlink()
             tx.on("files").put("a", "computed before recovery")
     async with service:
-        assert await service.stores["files"].get("a") is None
+        assert (await service.stores["files"].get("a") is None) == is_behind
 
+
+async def test_a_start_outlasts_a_single_error(journal):
+    async def fail_once():
+        del index.work
+        raise ConnectionError("the connection was stale")
+
+    index = await left_behind(journal)
+    index.work = fail_once
+    async with CoordinationService({"index": index}, journal=journal):
+        assert index.committed == ["old"]
+
+
+async def test_a_service_that_cannot_take_over_a_commit_warns(journal, caplog):
+    index = await left_behind(journal, other=MemoryStore())
+    async with CoordinationService({"index": index}, journal=journal):
+        assert "store 'index' is behind" in caplog.text
+
+
+@pytest.mark.long
+async def test_a_replaced_container_waits_until_its_predecessor_counts_as_dead(tmp_path, postgres):
+    journal = journal_dsn(postgres)
+    words = [sys.executable, "-c", IN_CONTAINER, str(tmp_path), journal]
+    environment = os.environ | {"UNANIMITY_CRASH_AT": "before_ask:commit:files"}
+    assert forked.run(words, env=environment, timeout=PATIENCE).returncode == -signal.SIGKILL
+    with psycopg.connect(journal) as connection:
+        connection.execute("UPDATE journal_instances SET machine = 'another container'")
+    async with CoordinationService({"files": FileStore(tmp_path)}, journal=journal):
+        assert (tmp_path / "a").read_text() == "decided"
+
+
+IN_CONTAINER = """
+import sys
+from unanimity.sync import CoordinationService, FileStore
+
+service = CoordinationService({"files": FileStore(sys.argv[1])}, journal=sys.argv[2])
+with service.transaction() as tx:
+    tx.on("files").put("a", "decided")
+"""
 
 IN_CLUSTER = """
 import asyncio, pathlib, sys

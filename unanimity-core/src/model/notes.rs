@@ -81,6 +81,9 @@ pub const ERASURE_NOTE_KEY: &str = "unanimity_erasure";
 /// and trace ids, so it is ignored when a repeated request is compared.
 pub(crate) const RENDERED_KEY: &str = "unanimity.rendered";
 
+/// The `metadata` key that marks a saga whose pivot is compensated by its store.
+pub const REVERSIBLE_PIVOT_KEY: &str = "unanimity.reversible_pivot";
+
 /// The `metadata` key that marks a [`CoordinationRequest::withdrawn`] request.
 const WITHDRAWN_KEY: &str = "unanimity.withdrawn";
 
@@ -96,6 +99,7 @@ pub(crate) fn is_internal_key(key: &str) -> bool {
             .contains(&key)
         || [WORKFLOW_KEY, LABELS_KEY, OPTIONS_KEY, HISTORY_KEY, RESTORE_KEY].contains(&key)
         || key == TIME_PARAMETER_KEY
+        || key == REVERSIBLE_PIVOT_KEY
 }
 
 impl CoordinationRequest {

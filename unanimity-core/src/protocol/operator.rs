@@ -12,6 +12,7 @@ use super::steps::number;
 use super::stored::StoredCoordination;
 use super::two_phase::{contradicted_outcome, is_held};
 use crate::model::ids::StoreName;
+use crate::model::notes::REVERSIBLE_PIVOT_KEY;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Reason, Record};
 use crate::model::request::CoordinationType;
@@ -236,8 +237,8 @@ fn for_saga(
 /// Rejects the abort of an undecided saga whose pivot has, or may have, taken effect.
 fn check_reversible(stored: &StoredCoordination, command: Command) -> Result<(), Rejection> {
     let is_done = |step: &StepSummary| step.state == StepState::Completed;
-    // Without the stores, only a compensation in the request is known.
-    let plan = saga::steps_of(&stored.request.operations, |_| false)?;
+    let is_reversible = stored.request.metadata.get(REVERSIBLE_PIVOT_KEY).is_some();
+    let plan = saga::steps_of(&stored.request.operations, |_| is_reversible)?;
     let Some((pivot, step)) = plan.iter().zip(&stored.steps).find(|(it, _)| it.is_pivot) else {
         return if stored.steps.iter().all(is_done) { Err(Rejection::PastPivot) } else { Ok(()) };
     };

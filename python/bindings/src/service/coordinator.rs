@@ -202,6 +202,11 @@ impl Coordinator {
         })
     }
 
+    /// Whether the start has found transactions that the stores had not applied completely.
+    fn has_recovered_commits(&self) -> bool {
+        lock(&self.recovered_at_start).has_found_commits
+    }
+
     /// Makes `start` fail instead of waiting any longer for a cluster.
     fn cancel_start(&self) {
         self.is_start_cancelled.store(true, Ordering::Relaxed);

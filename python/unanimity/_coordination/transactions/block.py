@@ -221,10 +221,12 @@ class Transaction:
                     "because its `await` is missing; no changes were made"
                 )
         if self._start_error is not None:
-            # Even if a start would succeed by now, the block may have read before recovery.
-            if self._enlisted or self._request.operations or self._request.participating_stores:
+            request = self._request
+            if not (self._enlisted or request.operations or request.participating_stores):
+                _LOG.warning("an empty block ran without recovery: %s", self._start_error)
+            elif (await self._service._ready()).has_recovered_commits():
+                # The block may have read half of a transaction, and would overwrite its repair.
                 raise self._start_error
-            _LOG.warning("an empty transaction block ran without recovery: %s", self._start_error)
         if self._locks is not None:
             try:
                 await self._locks.check()
@@ -272,7 +274,7 @@ class Transaction:
         return self
 
     async def _start_service(self) -> None:
-        """Run recovery before the block reads. A failure is raised at the exit, like any other."""
+        """Run recovery before the block reads. After a failure, the exit tries again."""
         try:
             await self._service._ready()
         except UnanimityError as error:

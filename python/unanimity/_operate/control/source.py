@@ -21,6 +21,7 @@ from ..._exceptions import InvalidRequest, InvalidUse
 from ..._observe.history.steps import cause_of
 from ..._workflows.client.run_listing import reject_dispatcher, summary_of
 from ..._workflows.client.schedules import change
+from ..._workflows.client.step_records import describe_or_step
 from ..._workflows.replay.recorded_values import plain
 from .redriving import parked_steps, plan_of
 from .workflow_actions import InOwnService, Operator, no_service
@@ -68,10 +69,9 @@ class Source:
     def _driver_of(self, coordination_id: str) -> Iterator[Reader]:
         """Yield the reader that can change a coordination: its service, if that is running."""
         reject_dispatcher(coordination_id)
-        row = self.reader.describe(coordination_id)
-        if row is None:
+        if self.reader.describe(coordination_id) is None:
             raise InvalidRequest(f"the journal has no coordination {coordination_id}")
-        service = self.services().get(row["owner"])
+        service = service_driving(self.reader, self.services, coordination_id)
         if service is not None:
             yield service
             return
@@ -238,6 +238,16 @@ class Source:
         if not found:
             raise InvalidRequest(f"no running service on this machine has a store named {store}")
         return found
+
+
+def service_driving(
+    reader: Reader, services: Callable[[], dict[str, Service]], id: str
+) -> Service | None:
+    """Return the service that must get the commands for an open coordination, or a run's step."""
+    row = describe_or_step(reader, id)
+    if row is None or row["completed_at"] is not None:
+        return None
+    return services().get(row["owner"])
 
 
 def _finished(run_id: str) -> InvalidRequest:

@@ -102,12 +102,13 @@ impl Crash<'_> {
         records
     }
 
-    /// Checks that the machine records each of these facts too.
+    /// Checks that the machine records these facts, and settles no other step. It may get further.
     fn compare(&self, offline: &[Record], input: Input) -> Option<String> {
         let online: BTreeSet<_> =
             self.records_of_machine(input.clone()).iter().filter_map(fact).collect();
         let offline: BTreeSet<_> = offline.iter().filter_map(fact).collect();
-        (!offline.is_subset(&online))
+        let is_missing = online.difference(&offline).any(|fact| fact.starts_with("Step"));
+        (is_missing || !offline.is_subset(&online))
             .then(|| format!("{}: {input:?}: {offline:?} instead of {online:?}", self.name))
     }
 }
