@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from ._exceptions import (
     InvalidRequest,
+    LockLost,
     TransactionAborted,
     TransactionFailed,
     TransactionInDoubt,
@@ -178,6 +179,8 @@ class CoordinationResult(Viewed):
         if outcome is Outcome.COMMITTED:
             return self
         retryable = _RETRYABLE.get(self.code or "")
+        if self.code == "request.lock_lost":
+            raise LockLost(self.error_message or "", coordination_id=self.coordination_id)
         if outcome is Outcome.REFUSED:
             raise InvalidRequest(
                 self.error_message or "the request was rejected",

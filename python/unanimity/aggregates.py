@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar,
 from ._base.forks import cached_property
 from ._base.log import logger
 from ._coordination.transactions.retry_loop import retry
-from ._exceptions import ConfigError, InvalidRequest, InvalidUse, TransactionAborted
+from ._exceptions import ConfigError, InvalidRequest, InvalidUse, LockLost, TransactionAborted
 from ._stores.upcasting import SCHEMA_VERSION, latest_version, tagged_data, upcast
 from ._types import CoordinationType
 from ._values.capture import Arguments
@@ -297,7 +297,7 @@ class Aggregates(Generic[_Aggregate]):
         changes.stream = stream_id
         try:
             await self.save(aggregate)
-        except (TransactionAborted, InvalidRequest):
+        except (TransactionAborted, InvalidRequest, LockLost):
             if changes.version == 0:
                 changes.stream = None
             raise

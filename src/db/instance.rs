@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::thread;
@@ -21,6 +21,8 @@ use crate::model::workflow::sleep::REGISTERS;
 
 /// The suffix appended to the file's name to form the folder's name.
 pub const FOLDER: &str = "-instances";
+/// Begins a line that was added to a lock file.
+const NOTE: &str = "note ";
 /// How often [`wait_for_exit`] polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Follows the time in an instance id, where older releases have random bytes. Every journal lists
@@ -195,6 +197,20 @@ impl Instances {
         };
         let ids = list(folder).unwrap_or_default();
         ids.into_iter().filter_map(|id| Some((id.clone(), process(&id)?))).collect()
+    }
+
+    /// Appends a line to this process's lock file. Earlier releases ignore it.
+    pub fn add_note(&self, line: &str) -> io::Result<()> {
+        let Some(folder) = &self.folder else { return Ok(()) };
+        let mut file = File::options().append(true).open(folder.join(self.own.as_str()))?;
+        file.write_all(format!("\n{NOTE}{line}\n").as_bytes())
+    }
+
+    /// The last complete line that an instance has added.
+    pub fn note_of(&self, id: &InstanceId) -> Option<String> {
+        let text = fs::read_to_string(self.folder.as_ref()?.join(id.as_str())).ok()?;
+        let (complete, _) = text.rsplit_once('\n')?;
+        complete.lines().rev().find_map(|line| line.strip_prefix(NOTE)).map(str::to_owned)
     }
 
     /// The processes of the other live instances, for display.

@@ -12,6 +12,7 @@ use crate::model::time::Timestamp;
 
 use super::core::Core;
 use super::drive::EngineState;
+use super::locks::token_floors;
 use super::recovery::reports::Collector;
 use super::retention::remove_old_coordinations;
 
@@ -30,6 +31,12 @@ pub(crate) fn start(core: &Arc<Core>) {
     }
     if core.declared_queues().next().is_some() {
         core.ports.runtime.spawn_boxed(super::workflows::slot_deadlocks::run(Arc::downgrade(core)));
+    }
+    if core.ports.locks.as_ref().is_some_and(|manager| manager.is_shared())
+        && core.ports.stores.iter().any(|(_, store, _)| store.has_token_floor())
+    {
+        let interval = core.ports.options.retention_interval;
+        core.ports.runtime.spawn_boxed(token_floors::run(Arc::downgrade(core), interval));
     }
     if let Some(age) = core.ports.options.retention {
         core.ports.runtime.spawn_boxed(remove_old_coordinations(Arc::downgrade(core), age));

@@ -32,6 +32,7 @@ use crate::model::workflow::run::Message as RunMessage;
 use crate::participants::Attachment;
 use crate::participants::last_resource::Enlisted;
 use crate::protocol::Input;
+use crate::protocol::lock_block::Origin;
 use crate::protocol::lock_plan::PlannedLock;
 use crate::protocol::workflow::RunInput;
 
@@ -39,6 +40,7 @@ use super::choreography::Subscriptions;
 use super::clock::Clock;
 use super::drive::EngineState;
 use super::error::{EngineError, EngineReply};
+use super::locks::services::Services;
 use super::monitoring::dependencies::Dependencies;
 use super::monitoring::journal_health::JournalHealth;
 use super::operator::commands::Command;
@@ -69,6 +71,9 @@ pub(crate) struct Submission {
     /// Whether the candidate stores have already been asked again if they can act as a last
     /// resource.
     pub(crate) has_refreshed_usage: bool,
+    /// Whether the records of the other services have been read again for it.
+    pub(crate) has_compared_services: bool,
+    pub(crate) origin: Origin,
 }
 
 /// A command for the engine, or an event that it must handle.
@@ -165,6 +170,7 @@ pub(crate) struct Core {
     /// The stores that an operator has paused.
     pub(crate) pauses: Pauses,
     pub(crate) late_stores: LateStores,
+    pub(crate) services: Services,
     /// The subscriptions for choreographed sagas.
     pub(crate) subscriptions: Subscriptions,
     pub(crate) this: Weak<Core>,
@@ -199,6 +205,7 @@ impl Core {
             read_marks: ReadMarks::default(),
             pauses: Pauses::default(),
             late_stores,
+            services: Services::default(),
             subscriptions: Subscriptions::default(),
             this: this.clone(),
         })

@@ -14,6 +14,7 @@ use crate::model::outcome::{Decision, Outcome};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationType;
 use crate::model::time::Timestamp;
+use crate::protocol::lock_block::is_ticket;
 use crate::protocol::workflow::{Capacity, RunInput};
 use crate::protocol::{Effect, Input, RouteEnd};
 
@@ -21,6 +22,7 @@ use super::admission::key_queues::KeyOrder;
 use super::admission::permits::Permits;
 use super::core::{Core, Message, can_block};
 use super::error::{EngineError, EngineReply};
+use super::locks::blocks::HeldBack;
 use super::locks::locking::FirstStarts;
 use super::locks::orphaned_locks::LeftBehind;
 use super::projections::ProjectionWaits;
@@ -67,6 +69,7 @@ pub(crate) struct EngineState {
     /// Adopted coordinations whose id is still in the table.
     pub(crate) adopted_conflicts: HashMap<CoordinationId, OpenCoordination>,
     pub(crate) left_behind: LeftBehind,
+    pub(crate) held_back: HeldBack,
     pub(crate) handover: Handover,
     pub(crate) owner_reads: OwnerReads,
     pub(crate) ended_here: EndedHere,
@@ -208,7 +211,7 @@ impl EngineState {
     }
 
     /// Executes effects up to the next record that must be waited for.
-    fn pump(&mut self, core: &Core, key: SlotKey) {
+    pub(crate) fn pump(&mut self, core: &Core, key: SlotKey) {
         while let Some(entry) = self.table.get_mut(key) {
             if let Some(link) = entry.chain.pop_front() {
                 match link {
@@ -230,6 +233,9 @@ impl EngineState {
                 return;
             };
             match effect {
+                Effect::Record { record, durability } if entry.needs_confirmation(&record) => {
+                    return self.hold_back(core, key, record, durability);
+                }
                 Effect::Record { record, durability } => {
                     if self.record(core, key, record, durability) {
                         return self.extend_chain(core, key);
@@ -254,7 +260,9 @@ impl EngineState {
             if let Some(operations) = entry.recorded.take() {
                 *request = Arc::new(request.with_operations(operations));
             }
-            if entry.standing == Standing::Beginning {
+            if let Some(ticket) = &entry.locks.ticket {
+                entry.origin.record_in(Arc::make_mut(request), &ticket.id);
+            } else if entry.standing == Standing::Beginning {
                 // The record has waited for the run's first call.
                 at = entry.machine.began_at();
             }
@@ -340,7 +348,13 @@ impl EngineState {
         }
     }
 
-    fn answer(&mut self, core: &Core, key: SlotKey, outcome: &Outcome, is_finished: bool) {
+    pub(crate) fn answer(
+        &mut self,
+        core: &Core,
+        key: SlotKey,
+        outcome: &Outcome,
+        is_finished: bool,
+    ) {
         let Some(entry) = self.table.get_mut(key) else { return };
         entry.in_doubt_at = None;
         if entry.machine.is_unrecorded() {
@@ -358,6 +372,7 @@ impl EngineState {
     }
 
     fn closed(&mut self, core: &Core, key: SlotKey) {
+        self.release_guards(core, key);
         self.release_permit(core, key);
         if let Some(entry) = self.table.get_mut(key) {
             // A command's record may have finished the coordination.
@@ -372,6 +387,7 @@ impl EngineState {
     /// since been adopted under the same id, and requeues the tasks that were waiting for it.
     pub(crate) fn remove(&mut self, core: &Core, key: SlotKey) -> Option<Box<Entry>> {
         let mut entry = self.table.remove(key)?;
+        entry.abandon_ticket(core);
         self.outages.forget(key);
         core.release_run(key, &entry);
         self.vacate_all(core, key);
@@ -389,6 +405,10 @@ impl EngineState {
         let is_expected = |_: &mut PendingRecord| !matches!(answer, Answer::Skipped);
         let Some(record) = entry.pending_record.take_if(is_expected) else { return };
         core.observe_record(entry, &record, &answer);
+        if !matches!(answer, Answer::Unconfirmed(_)) {
+            entry
+                .release_ticket(core, matches!(answer, Answer::Recorded | Answer::Appended { .. }));
+        }
         // Do this before the effects, so that a postponed abort precedes the stores' responses.
         entry.release_postponed(core);
         if let Answer::Appended { through } = answer {
@@ -413,6 +433,9 @@ impl EngineState {
                 entry.chain.clear();
                 entry.pending_effects.clear();
                 self.step(core, key, Input::Run(RunInput::Outdated));
+            }
+            Answer::Exists(stored) if is_ticket(&stored.request.id) => {
+                self.block_lost(core, key, "the lock of its block was lost");
             }
             Answer::Exists(stored) if stored.request.id.is_tombstone() => {
                 let message = format!(

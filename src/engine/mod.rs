@@ -168,6 +168,7 @@ impl Coordinator {
         if let Some(locks) = &core.ports.locks {
             locks.listen(Arc::new(locks::locking::LockEventListener(Arc::downgrade(&core))));
         }
+        locks::services::start(&core);
         let coordinator = Self { core };
         let reply = coordinator.core.once_caught_up(coordinator.core.once_registered(reply));
         coordinator.recover_into(Collector::for_start(reply));

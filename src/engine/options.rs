@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::protocol::retry::Backoff;
+use crate::protocol::service_record::ServiceRecord;
 use crate::protocol::workflow::Settings;
 
 /// The options of an engine.
@@ -49,6 +50,8 @@ pub struct Options {
     pub recovery_wait: Duration,
     /// Whether the service starts even if some stores are unreachable.
     pub starts_without_stores: bool,
+    /// What the service records about its lock manager. The engine adds the identities.
+    pub service: Option<ServiceRecord>,
 }
 
 impl Default for Options {
@@ -72,6 +75,7 @@ impl Default for Options {
             journal_values_max: None,
             recovery_wait: Duration::from_secs(10),
             starts_without_stores: false,
+            service: None,
         }
     }
 }

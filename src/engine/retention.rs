@@ -106,7 +106,10 @@ impl MarkerCleanup {
 
 impl Core {
     /// Writes a tombstone or a note. Recovery takes it over only after a crash.
-    async fn record_empty(&self, request: CoordinationRequest) -> Result<(), EngineError> {
+    pub(crate) async fn record_empty(
+        &self,
+        request: CoordinationRequest,
+    ) -> Result<(), EngineError> {
         let request = Arc::new(request);
         let write = |record| {
             let append = Append::forced(request.id.clone(), 1, self.clock.now(), record);

@@ -15,6 +15,7 @@ use crate::model::time::Timestamp;
 use crate::participants::Attachment;
 use crate::participants::last_resource::Enlisted;
 use crate::protocol::key_order::OrderingKey;
+use crate::protocol::lock_block::Origin;
 use crate::protocol::{Coordination, Effect};
 
 use super::Waiter;
@@ -104,6 +105,7 @@ pub(crate) struct Entry {
     /// The latest known time at which no store had committed it, once it is being decided.
     pub(crate) decided_at: Option<Timestamp>,
     pub(crate) locks: HeldLocks,
+    pub(crate) origin: Origin,
     /// The keys whose queues the coordination has joined. Most coordinations join none.
     pub(crate) queued_keys: Option<Arc<[OrderingKey]>>,
     /// The time in its begin record, if this process has written that.
@@ -146,6 +148,7 @@ impl Entry {
             is_foreign: false,
             decided_at: None,
             locks: HeldLocks::default(),
+            origin: Origin::default(),
             queued_keys: None,
             recorded_at: None,
             is_nested: false,

@@ -333,6 +333,15 @@ pub struct JournalStatus {
     pub space: Option<Space>,
 }
 
+/// The record of a live service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceEntry {
+    /// The service's id in the journal.
+    pub instance: InstanceId,
+    /// A [`crate::protocol::service_record::ServiceRecord`], as one line of JSON.
+    pub record: String,
+}
+
 /// The size of a journal's file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
@@ -602,6 +611,12 @@ pub trait Journal: Send + Sync {
 
     /// Returns the ids that are not in the journal.
     fn find_unknown(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<CoordinationId>>);
+
+    /// Replaces this service's record if `own` is given, and then reads those of all live services.
+    /// A process that was considered dead may have lost its record.
+    fn services(&self, _own: Option<String>, reply: JournalReply<Vec<ServiceEntry>>) {
+        reply.send(Ok(Vec::new()));
+    }
 
     /// Whether this is the only live process that has the journal open.
     fn is_alone(&self) -> bool;

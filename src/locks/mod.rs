@@ -123,6 +123,12 @@ pub trait LockManager: Send + Sync {
     /// distinguish stale holders from current ones.
     fn is_shared(&self) -> bool;
 
+    /// Identifies the counter from which a shared manager draws the tokens of all resources. It is
+    /// known by the time that a coordination's lock is granted, and has at most 100 characters.
+    fn token_space(&self) -> Option<Arc<str>> {
+        None
+    }
+
     /// Adds a listener for lost locks and deadlocks.
     fn listen(&self, listener: Arc<dyn LockListener>);
 

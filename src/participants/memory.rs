@@ -34,6 +34,7 @@ use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::StepAnswer;
 use crate::model::value::Value;
 use crate::protocol::fence::{self, HighestTokens};
+use crate::protocol::token_floor::TokenFloor;
 
 /// The maximum number of committed ids to remember. The engine calls `forget` long before this is
 /// reached.
@@ -460,6 +461,15 @@ impl Participant for MemoryStore {
 
     fn forget(&self, ids: Vec<CoordinationId>) {
         self.with(|state| state.forget(&ids));
+    }
+
+    fn has_token_floor(&self) -> bool {
+        true
+    }
+
+    fn raise_token_floor(&self, floor: TokenFloor, reply: StoreReply<()>) {
+        self.with(|state| floor.apply(&mut state.fences));
+        reply.send(Ok(()));
     }
 
     fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {

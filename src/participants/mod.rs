@@ -25,10 +25,9 @@
 //! 6. **Fences**: before it votes, a store durably records the fencing tokens of the locks that it
 //!    prepares under ([`PrepareCall::fences`]). It votes to abort if it has already seen a later
 //!    holder (see `protocol/fence.rs`). While a transaction is prepared, no other is prepared under
-//!    a conflicting lock. The tokens take a few dozen bytes for each resource that was ever locked.
-//!    They are never deleted, because a stopped process may resume at any time. An operator may
-//!    delete them while no service is running, and must do so when switching to a lock manager that
-//!    starts with lower tokens. A prepare without fences neither reads nor writes tokens.
+//!    a conflicting lock. Old tokens are replaced by a floor (`protocol/token_floor.rs`).
+//!    An operator may delete them all while no service is running, and must do so when switching
+//!    to another lock manager. A prepare without fences neither reads nor writes tokens.
 //! 7. **Steps** ([`Participant::execute`]): a step immediately and durably applies one operation of
 //!    a saga or an eventual coordination, or its compensation. A repeated step (same coordination,
 //!    operation and work) has no further effect and returns the original result. Compensating an
@@ -121,6 +120,7 @@ use crate::model::step::{StepAnswer, StepResults, Work};
 use crate::model::stream::StreamEvent;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::protocol::token_floor::TokenFloor;
 
 /// The error that a file-based store returns for calls made before it is attached.
 const NOT_OPEN: &str = "the store is not open; it is opened when a service that uses it starts";
@@ -518,6 +518,17 @@ pub trait Participant: Send + Sync {
     /// journal deletes them next, after which their ids may be reused.
     fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {
         self.forget(ended.into_iter().map(|one| one.id).collect());
+        reply.send(Ok(()));
+    }
+
+    /// Whether the store implements [`Participant::raise_token_floor`]. If so, its prepares get an
+    /// additional fence for the floor.
+    fn has_token_floor(&self) -> bool {
+        false
+    }
+
+    /// Raises a floor, and then forgets the tokens of the keys below [`TokenFloor::limit`].
+    fn raise_token_floor(&self, _floor: TokenFloor, reply: StoreReply<()>) {
         reply.send(Ok(()));
     }
 

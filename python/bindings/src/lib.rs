@@ -40,6 +40,7 @@ mod _engine {
     use pyo3::prelude::*;
     use unanimity::model::notes;
     use unanimity::participants::{postgres, sqlite};
+    use unanimity::protocol::{lock_block, token_floor};
 
     #[pymodule_export]
     use crate::callbacks::call::EarlierResults;
@@ -57,7 +58,9 @@ mod _engine {
     #[pymodule_export]
     use crate::events::{EventBus, EventSubscription, Relay};
     #[pymodule_export]
-    use crate::locks::{LockManager, LockWait, resource_of_key};
+    use crate::locks::{
+        LockManager, LockWait, guard_of, is_awaited_by_next_holder, resource_of_key,
+    };
     #[pymodule_export]
     use crate::observe::alert_inputs::certificate_expiries;
     #[pymodule_export]
@@ -145,6 +148,9 @@ mod _engine {
         module.add("HISTORY_KEY", notes::HISTORY_KEY)?;
         module.add("RESULT_KEY", notes::RESULT_KEY)?;
         module.add("HELD_LOCKS_KEY", notes::HELD_LOCKS_KEY)?;
+        module.add("ORIGIN_KEY", lock_block::ORIGIN_KEY)?;
+        module.add("TICKET_PREFIX", lock_block::TICKET_PREFIX)?;
+        module.add("FLOOR_PREFIX", token_floor::FLOOR_PREFIX)?;
         module.add("READ_LOCKS_KEY", notes::READ_LOCKS_KEY)?;
         module.add("ERASURE_NOTE_KEY", notes::ERASURE_NOTE_KEY)?;
         module.add("DRAFT_KEY", notes::DRAFT_KEY)?;

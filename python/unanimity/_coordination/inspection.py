@@ -12,11 +12,13 @@ from collections.abc import Callable, Iterable
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from .._backends.locks import LockInfo
 from .._base.arguments import checked_text
 from .._engine import Coordinator
 from .._exceptions import InvalidRequest
 from .._runtime.portions import taken
 from .._types import CoordinationResult, CoordinationType, TransactionState
+from .lock_holders import details_of
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
@@ -36,6 +38,8 @@ _OVERVIEW_COORDINATIONS = 12
 
 class ServiceInspection:
     """The inspection methods of `CoordinationService`, which `Inspector` shares."""
+
+    _settings: dict[str, Any]
 
     async def _call_coordinator(
         self,
@@ -98,15 +102,20 @@ class ServiceInspection:
 
         manager = await self._locks()
         if resource_id is not None:
-            return LockTable(
-                await manager.check_lock_status(checked_text(resource_id, "resource_id"))
-            )
-        if not hasattr(manager, "list_locks"):
+            infos = await manager.check_lock_status(checked_text(resource_id, "resource_id"))
+        elif hasattr(manager, "list_locks"):
+            infos = await manager.list_locks()
+        else:
             raise InvalidRequest(
                 f"{type(manager).__name__} does not implement list_locks(), so it cannot list "
                 "all resources; specify a resource_id"
             )
-        return LockTable(await manager.list_locks())
+        table = LockTable(infos)
+        holders = (it.requester_id for it in table if isinstance(it, LockInfo))
+        details = await details_of(self, holders)
+        table.processes = details.processes
+        table.note = details.note
+        return table
 
     async def locks_graph(self) -> WaitGraph:
         """Return the wait-for graph of the locks. Its diagram highlights deadlocks.

@@ -1,4 +1,4 @@
-"""Tracks which task holds which locks, so that the lock manager can see its deadlocks.
+"""Tracks which task holds which locks, so that deadlocks are seen and holders have names.
 
 The nested blocks of a task share one requester id. A transaction must use its own id, because its
 locks outlive the process. A task that keeps waiting under one id while it holds locks under another
@@ -8,7 +8,9 @@ therefore tells the manager, by making the holder wait for a lock of the waiter.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -17,18 +19,33 @@ from typing import TYPE_CHECKING
 
 from .._backends.locks.block_locks import LentLock
 from .._backends.locks.native import NativeLockManager
+from .._backends.locks.services import (
+    OWNERS_MAX,
+    ServiceRecord,
+    note_of_unlisted,
+    parse,
+    processes_of,
+)
 from .._base.contexts import contextmanager
 from .._base.ids import mint
-from .._exceptions import UnanimityError
+from .._base.timeouts import with_timeout
+from .._engine import Coordinator
+from .._exceptions import LockTimeout, UnanimityError
 from .._runtime.cleanup import run_later
 from .._runtime.loop_thread import waiting_thread
 from .._types import LockType, TransactionState
 
 if TYPE_CHECKING:
+    from .inspection import ServiceInspection
     from .service import ServiceCore
 
 # Most waits are shorter, and need no further requests.
 _SHOWN_AFTER_SECONDS = 1
+# How long the journal may delay a list of locks or an error.
+_READ_SECONDS = 2
+_BLOCKED_BY = "; blocked by "
+_QUOTED = re.compile("'([^']+)'")
+_OF_BLOCK = re.compile(r".*:\d+:[0-9a-f]{16}")
 
 
 @dataclass
@@ -105,3 +122,57 @@ async def _show(service: ServiceCore, holder: str, waiter: str, is_submitted: bo
                 manager.lock(name, LockType.EXCLUSIVE, holder, None),
             ):
                 pass
+
+
+@dataclass
+class HolderDetails:
+    """What the journal adds to a list of locks."""
+
+    processes: dict[str, str]
+    """The process of each requester whose id does not name it."""
+    note: str | None
+    """Which lock managers the list leaves out."""
+
+
+async def details_of(service: ServiceInspection, requesters: Iterable[str]) -> HolderDetails:
+    """Read the processes of requesters, and the lock managers of the other services."""
+    ids = [it for it in dict.fromkeys(requesters) if not _OF_BLOCK.fullmatch(it)]
+    records: list[ServiceRecord] = []
+    owners: dict[str, str] = {}
+
+    async def read() -> None:
+        rows = await service._call_coordinator(Coordinator.services)
+        records.extend(parse(rows))
+        for id in ids[:OWNERS_MAX]:
+            row = await service._call_coordinator(Coordinator.describe, id)
+            if row is not None and row["completed_at"] is None:
+                owners[id] = row["owner"]
+
+    note = None
+    try:
+        await with_timeout(read(), _READ_SECONDS)
+    except (UnanimityError, asyncio.TimeoutError):
+        if not records:
+            note = "the journal is not responding, so other lock managers may be in use"
+    own = json.loads(service._settings["service_record"])
+    space = next((it.space for it in records if it.id == own["id"]), None)
+
+    def is_listed(other: ServiceRecord) -> bool:
+        if other.kind == own["kind"] == "local":
+            return bool(other.process == own["process"])
+        if space and other.space:
+            return other.space == space
+        return bool(other.kind == own["kind"] and other.root == own["root"])
+
+    unlisted = note_of_unlisted(it for it in records if not is_listed(it))
+    return HolderDetails(processes_of(ids, records, owners), note or unlisted)
+
+
+async def name_blockers(service: ServiceCore, error: LockTimeout) -> None:
+    """Add their processes to the transactions that a timeout's message names."""
+    head, separator, blockers = str(error.args[0]).rpartition(_BLOCKED_BY)
+    ids = [it for it in _QUOTED.findall(blockers) if not _OF_BLOCK.fullmatch(it)]
+    if separator and ids:
+        for id, process in (await details_of(service, ids)).processes.items():
+            blockers = blockers.replace(f"'{id}'", f"'{id}' (process {process})")
+        error.args = (head + separator + blockers, *error.args[1:])

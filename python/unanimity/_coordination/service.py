@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from contextvars import copy_context
 from datetime import datetime, timezone
 from functools import partial
@@ -24,9 +24,19 @@ from .._backends.consensus import IConsensusService
 from .._backends.events import IEventBus
 from .._backends.events.buses import NativeEventBus
 from .._backends.locks import IDistributedLockManager
-from .._backends.locks.block_locks import annotated, cover, covering, is_any_lent, lent_to
+from .._backends.locks.block_locks import (
+    annotated,
+    cover,
+    covering,
+    has_origin,
+    lent_to,
+    locks_to_confirm,
+    problem_with,
+    submitting,
+)
 from .._backends.locks.journal import locks_of_journal, usable, warn_of_custom
 from .._backends.locks.managers import LocalLockManager
+from .._backends.locks.services import new_record
 from .._base.arguments import checked_text
 from .._base.batches import batches
 from .._base.ids import mint
@@ -36,12 +46,9 @@ from .._base.workflow_names import workflows_in
 from .._config import CoordinationConfig, as_config, settings_of
 from .._engine import Coordinator, Runs, Streams
 from .._exceptions import (
-    ConsensusError,
     InvalidRequest,
     InvalidUse,
-    JournalError,
     ServiceClosed,
-    UnanimityError,
 )
 from .._observe.alert_watch import AlertWatch, Watched
 from .._observe.alerting import LogAlerting
@@ -50,7 +57,6 @@ from .._runtime.affinity import LoopBound
 from .._runtime.attempt import CURRENT, AttemptGroup
 from .._runtime.blocking import async_of
 from .._runtime.bridge import bridge_for_running_loop
-from .._runtime.cleanup import run_later
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
 from .._stores import IStorageStore
@@ -62,7 +68,6 @@ from .._types import (
     CoordinationResult,
     CoordinationType,
     LockType,
-    Outcome,
     TransactionState,
 )
 from .._values.capture import snapshot
@@ -76,6 +81,7 @@ from .adapters import (
     start_nodes,
     store_for_engine,
 )
+from .block_requests import uncover_later
 from .builders import (
     alerting_of,
     consensus_of,
@@ -96,7 +102,6 @@ from .streams import EventStreams
 from .transactions.block import Transaction
 from .transactions.pending_rows import flush_async
 from .transactions.retry_attempts import IdLock, Retry
-from .transactions.retry_loop import Backoff, retry
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -114,18 +119,8 @@ _Decider = tuple[str, Callable[[str, str, str, str], Awaitable[Any]]]
 _Made = TypeVar("_Made")
 # The batch size for redriving parked steps. Each is a journal write, and a batch shares one fsync.
 _REDRIVE_BATCH_SIZE = 256
-_ENDING = (TransactionState.COMMITTING, TransactionState.ABORTING)
 _DRAIN_SECONDS_MAX = 365 * 86_400
-_OUTAGE_SECONDS = (0.1, 2.0)
 _ENGINE_PARTS: dict[object, Any] = {Runs: Coordinator.runs, Streams: Coordinator.streams}
-
-
-def _is_over(response: asyncio.Future[CoordinationResult]) -> bool:
-    """Whether no store will change any more because of a request that has been answered."""
-    if response.cancelled() or response.exception() is not None:
-        return True
-    result = response.result()
-    return result.outcome is not Outcome.UNKNOWN and result.final_state not in _ENDING
 
 
 class _Default(str):
@@ -176,6 +171,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._settings = settings_of(self.config, only_given=self.config is not config)
         self._owned_parts: list[Any] = []
         self._own_locks: IDistributedLockManager | None = None
+        self._journal_locks: IDistributedLockManager | None = None
         self._build_from_config(node_id)
         self._default_timeout = self._settings.pop("default_transaction_timeout_seconds", 300)
         self._drain_seconds = self._settings.pop("drain_seconds", 8)
@@ -367,8 +363,13 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             native |= self._workflows.for_engine()
         consensus = consensus_for_engine(self.consensus)
         locks = lock_manager_for_engine(self._manager())
-        if locks is self._manager() and (self._is_journal_in_cluster or self._journal != "memory:"):
+        self._has_native_locks = locks is not self._manager()
+        if not self._has_native_locks and (
+            self._is_journal_in_cluster or self._journal != "memory:"
+        ):
             warn_of_custom(locks)
+        is_default = self.lock_manager is None or self.lock_manager is self._journal_locks
+        self._settings["service_record"] = new_record(self._manager(), is_default, self.stores)
         bridge = bridge_for_running_loop(self._settings.get("coordination_worker_threads"))
         self._tracing = tracing_of(self.config, bridge, self.stores)
         is_measured = self.config.monitoring.metrics_enabled
@@ -455,13 +456,14 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
     def _locks_of_journal(self, max_wait: float | None = None) -> NativeLockManager:
         consensus = None if self._is_journal_given else self.consensus
-        return locks_of_journal(
+        manager = self._journal_locks = locks_of_journal(
             self._journal,
             consensus,
             detects=self.config.lock_manager.deadlock_detection.enabled,
             workers=self._settings.get("coordination_worker_threads"),
             max_wait=max_wait,
         )
+        return manager
 
     async def _locks(self) -> IDistributedLockManager:
         await self._ready()
@@ -494,7 +496,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         if not isinstance(request, CoordinationRequest):
             request = converted_request(request)  # type: ignore[unreachable]
         self._field_check.check(request)
-        if is_any_lent():
+        if has_origin():
             return await self._coordinate(request, None)
         # Inlined instead of calling another coroutine, because thousands of callers may be waiting.
         coordinator = self._coordinator_if_ready() or await self._ready()
@@ -510,38 +512,35 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def _coordinate(
         self, request: CoordinationRequest, decider: _Decider | None
     ) -> CoordinationResult:
-        """Run a request, annotated with the locks that the calling task already holds."""
+        """Run a request under the rule of the lock blocks that the calling task is in."""
         await self._ready()
-        async with lent_to(request, self._manager()) as held:
-            coordinator, locks = await self._ready(), covering(request, held)
-            future, active_id = self._submit(coordinator, annotated(request, held, locks), decider)
+        manager = self._manager()
+        async with lent_to(request, manager) as held:
+            coordinator = await self._ready()
+            locks = covering(request, held)
+            around = locks_to_confirm()
+            own = [it for it in around if it.manager is manager and self._has_native_locks]
+            guarded = [it for it in own if it in locks]
             ending = cover(locks)
+            try:
+                problem = await problem_with(it for it in around if it not in guarded)
+                with submitting():
+                    noted = annotated(request, held, guarded, problem)
+                    future, active_id = self._submit(coordinator, noted, decider)
+            except BaseException:
+                if ending is not None:
+                    ending.set_result(None)
+                raise
             try:
                 with showing_wait(self, request.coordination_id, is_submitted=True):
                     result = await (future if ending is None else asyncio.shield(future))
             finally:
                 self._forget(active_id)
-                if ending is not None and future.done() and _is_over(future):
-                    ending.set_result(None)
-                elif ending is not None:
-                    end = ending.set_result
-                    run_later(self._until_end(future)).add_done_callback(lambda _: end(None))
+                if ending is not None:
+                    uncover_later(self, request, future, locks, ending)
             if not result.success:
                 await self._note_failure(result)
             return result
-
-    async def _until_end(self, response: asyncio.Future[CoordinationResult]) -> None:
-        """Wait until a request has finished, was never recorded, or its service has closed."""
-        backoff = Backoff(*_OUTAGE_SECONDS)
-
-        async def recover(error: Exception) -> None:
-            # During an outage, the stores may still get the decision.
-            if self._closed or not isinstance(error, (JournalError, ConsensusError)):
-                raise error
-            await backoff.sleep()
-
-        with suppress(UnanimityError):
-            await retry(partial(self._end_of, (await response).coordination_id), recover)
 
     async def _note_failure(self, result: CoordinationResult) -> None:
         self._refusals.note(result)
@@ -697,9 +696,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         same journal. With `shared=True`, other shared holders are allowed.
 
         Transactions use the same locks: "stock/lamp" is the lock for the key "lamp" in the store
-        "stock". Transactions inside the block do not wait for the block's own lock, and it is
-        held until they have finished, even if the block ends first. Entering the block
-        can raise `LockTimeout`, `DeadlockDetected` or `LockError`.
+        "stock". Requests inside the block do not wait for the block's own lock, and raise
+        `LockLost` if it was lost. The next holder waits until they have finished, even if this
+        process dies, but not for workflow runs or eventual deliveries. Entering the block can raise
+        `LockTimeout`, `DeadlockDetected` or `LockError`.
 
         Examples:
             >>> service = memory_service(["stock"])

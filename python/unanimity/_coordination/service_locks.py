@@ -9,45 +9,43 @@ from __future__ import annotations
 
 import asyncio
 import warnings
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from hashlib import sha256
 from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from .. import _engine
 from .._backends.locks import ActiveLock, IDistributedLockManager, LockAcquisitionResult
-from .._backends.locks.block_locks import LentLock
+from .._backends.locks.block_locks import LentLock, is_listed
 from .._backends.locks.native import NativeLockManager
-from .._base.ids import mint
-from .._base.timeouts import with_timeout
+from .._base.ids import mint_requester
 from .._exceptions import DeadlockDetected, InvalidUse, LockError, LockLost, LockTimeout
 from .._runtime.attempt import join_threads
 from .._runtime.cleanup import run_to_completion
 from .._types import LockType
-from .lock_holders import Hold, holds_in, note_hold, showing_wait
+from .block_requests import Guard
+from .lock_holders import Hold, holds_in, name_blockers, note_hold, showing_wait
 
 if TYPE_CHECKING:
     from .service import ServiceCore
 
 _INTENTS = (LockType.INTENT_EXCLUSIVE, LockType.INTENT_SHARED)
-# A finished transaction may still hold its guard. Finding that out must cause no timeout.
-_GUARD_SECONDS_MIN = 2.0
 
 
 @dataclass
 class _Requester:
     """The identity that the nested blocks of one task share."""
 
-    id: str = field(default_factory=mint)
+    id: str = field(default_factory=mint_requester)
     kept: list[LentLock] = field(default_factory=list)
     """The locks of blocks that have ended before their transactions."""
 
     def next_id(self) -> str:
         """A kept lock ends without its task, so the task must not wait under the same id."""
         self.kept[:] = [it for it in self.kept if it.endings]
-        return mint() if self.kept else self.id
+        return mint_requester() if self.kept else self.id
 
 
 class ServiceLock:
@@ -104,7 +102,7 @@ class ServiceLock:
         if isinstance(manager, NativeLockManager):
             self._holding = manager.lock(*self._names, self._timeout)
         else:
-            self._holding = _CustomManagerLock(manager, self._names, self._timeout)
+            self._holding = _CustomManagerLock(manager, self._names, self._timeout, self.covers)
         began = monotonic()
         try:
             with showing_wait(self._service, self._names[2]):
@@ -113,6 +111,7 @@ class ServiceLock:
                     await self._await_guard(manager, began)
         except LockTimeout as error:
             self._service._refusals.note_lock(self._names[2], error, self._timeout)
+            await name_blockers(self._service, error)
             raise
         if not self.covers:
             self._holding.lent.withdraw()
@@ -120,39 +119,15 @@ class ServiceLock:
         return held
 
     async def _await_guard(self, manager: NativeLockManager, began: float) -> None:
-        """Wait for the transactions of blocks that lost the lock. Releases it on failure."""
-        name, mode, _ = self._names
-        # The guard is recorded in the journal, and the name may identify a person.
-        guard = f"unanimity.block.{sha256(name.encode()).hexdigest()[:32]}"
-        self._holding.lent.guard, timeout = guard, self._timeout
-        if timeout is not None:
-            timeout = max(timeout - (monotonic() - began), _GUARD_SECONDS_MIN)
+        """Wait for the requests of earlier holders. Releases the lock on failure."""
+        guard = Guard(self._service, manager, self._holding.lent)
+        self._holding.lent.hold_guard = guard.hold_during
+        timeout = None if self._timeout is None else self._timeout - (monotonic() - began)
         try:
-            ids = [
-                it.requester_id
-                for it in await manager.check_lock_status(guard)
-                if mode is LockType.EXCLUSIVE or it.lock_type is LockType.INTENT_EXCLUSIVE
-            ]
-            if ids:
-                await self._await_ends(ids, timeout)
+            await guard.await_earlier_blocks(timeout)
         except BaseException as error:
             await self._holding.__aexit__(type(error), error, None)
             raise
-
-    async def _await_ends(self, ids: list[str], timeout: float | None) -> None:
-        async def wait() -> None:
-            for id in ids:
-                # A request without a record has changed nothing.
-                if await self._service._status_of(id) is not None:
-                    await self._service._end_of(id)
-
-        try:
-            await with_timeout(wait(), timeout)
-        except asyncio.TimeoutError:
-            raise LockTimeout(
-                f"an earlier holder of the lock '{self._names[0]}' left {', '.join(ids)} "
-                "unfinished; `unanimity stuck` shows why"
-            ) from None
 
     def note_held_by(self, holder: object) -> None:
         """Note in the caller's context which task or thread holds the lock, or that none does."""
@@ -203,13 +178,23 @@ class _CustomManagerLock:
         manager: IDistributedLockManager,
         names: tuple[str, LockType, str],
         timeout: float | None,
+        covers: bool,
     ) -> None:
+        self._covers = covers
         self._manager, self._names, self._timeout = manager, names, timeout
         self._held: ActiveLock | None = None
 
     async def __aenter__(self) -> ActiveLock:
         self._held = await _acquired(self._manager, self._names, self._timeout)
-        self.lent = LentLock(None, self._held)
+        self.lent = LentLock(None, self._held, None)
+        try:
+            # A manager that cannot list a lock which it has just granted cannot report its loss.
+            with suppress(Exception):
+                if self._covers and await is_listed(self._manager, self._held):
+                    self.lent = LentLock(None, self._held, self._manager)
+        except BaseException:
+            await self.__aexit__()
+            raise
         self.lent.offer()
         return self._held
 
@@ -220,7 +205,10 @@ class _CustomManagerLock:
         if self.lent.endings:
             self.lent.release_later(self._held.lock_id, release)
         else:
-            await run_to_completion(release())
+            try:
+                await self.lent.hand_over()
+            finally:
+                await run_to_completion(release())
 
 
 class KeyLocks:

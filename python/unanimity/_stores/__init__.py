@@ -372,7 +372,7 @@ class PythonStore:
     ) -> PythonStore:
         """Discover the methods that the object implements. Their calls are attempts of `group`."""
         from .._base.barriers import tracking_barriers
-        from .._runtime.attempt import AttemptGroup, RecoveryCode, UserCode
+        from .._runtime.attempt import AttemptGroup, RecoveryCode, UserCode, as_projection
         from .._runtime.bridge import in_step_thread
         from .projection_check import with_position_check
         from .running_steps import RunningSteps
@@ -388,6 +388,10 @@ class PythonStore:
                 found[own] = tracking_barriers(found[own])
         if "apply_event" in found and (read := own_method(store, "projected_position")):
             found["apply_event"] = with_position_check(name, found["apply_event"], read)
+        if "apply_event" in found:
+            found["apply_event"] = as_projection(found["apply_event"])
+        if (raise_floor := getattr(type(store), "_raise_token_floor", None)) is not None:
+            found["_raise_token_floor"] = partial(raise_floor, store)
         steps = RunningSteps(name, abort)
         if "execute_operation" in found:
             found["execute_operation"] = partial(steps.execute, found["execute_operation"])

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from .._backends.locks import LockInfo
 from .._backends.locks.managers import PostgresLockManager, ZooKeeperLockManager
+from .._backends.locks.services import table_of_journal
 from .._backends.locks.views import LockTable, WaitGraph
 from .._coordination.builders import is_shared, lock_manager_of
 from .._exceptions import JournalError
@@ -28,14 +29,14 @@ if TYPE_CHECKING:
 def locks_verb(arguments: Namespace) -> int:
     """List lock holders and waiters. Returns 1 if the given resource has none."""
     if _has_server(arguments):
-        infos, _ = asyncio.run(_read_locks(arguments))
+        table = LockTable(asyncio.run(_read_locks(arguments))[0])
     else:
         with open_reader(arguments.journal) as reader:
-            infos = reader.locks()
+            table = table_of_journal(reader)
     wanted = arguments.resource
-    chosen = [info for info in infos if wanted is None or info.resource_id == wanted]
+    chosen = table[:] = [info for info in table if wanted is None or info.resource_id == wanted]
     empty = "no locks are held" if wanted is None else f"no lock is held on {wanted}"
-    report(arguments, chosen, str(LockTable(chosen)) if chosen else empty)
+    report(arguments, chosen, str(table) if chosen or table.note else empty)
     return 0 if chosen or wanted is None else 1
 
 

@@ -17,6 +17,7 @@ use crate::model::time::Timestamp;
 use crate::participants::Attachment;
 use crate::participants::last_resource::Enlisted;
 use crate::protocol::Input;
+use crate::protocol::lock_block::{ORIGIN_KEY, Origin};
 use crate::protocol::workflow::running_outcome;
 
 use crate::engine::Waiter;
@@ -104,11 +105,15 @@ impl Core {
     /// Queues a request. The size check can be slow, so it runs here, outside the state lock.
     pub(crate) fn submit(
         &self,
-        request: Arc<CoordinationRequest>,
+        mut request: Arc<CoordinationRequest>,
         (attachment, enlisted): (Option<Attachment>, Option<Arc<dyn Enlisted>>),
         waiter: Waiter,
         is_nested: bool,
     ) {
+        let origin = match request.metadata.get(ORIGIN_KEY) {
+            Some(_) => Origin::take(Arc::make_mut(&mut request)),
+            None => Origin::default(),
+        };
         let bytes_max = self.ports.journal.request_bytes_max();
         if request.json_size_over(bytes_max).is_some() {
             return refuse(&request, waiter, "request.invalid", too_large(bytes_max));
@@ -122,6 +127,8 @@ impl Core {
             waiter,
             is_nested,
             has_refreshed_usage: false,
+            has_compared_services: false,
+            origin,
         }));
     }
 
@@ -153,12 +160,24 @@ impl EngineState {
                 return self.join(core, key, submission);
             }
         }
+        // Which manager a service has makes no difference to a request that relies on no lock.
+        if let Some(message) = core.services.objection_to(&submission.request)
+            && !(submission.origin.locks.is_empty()
+                && core.planned_locks(&submission.request).is_empty())
+        {
+            if !submission.has_compared_services {
+                return core.resubmit_after_comparing(submission);
+            }
+            let code = "request.other_lock_manager";
+            return refuse(&submission.request, submission.waiter, code, message);
+        }
         if let Err(refusal) = core.choose_last_resource(&mut submission.request) {
             return core.refresh_usage_or_reject(submission, refusal);
         }
         core.note_reversible_pivot(&mut submission.request);
-        let Submission { request, recorded, attachment, enlisted, waiter, is_nested, .. } =
-            submission;
+        let Submission {
+            request, recorded, attachment, enlisted, waiter, is_nested, origin, ..
+        } = submission;
         let machine = match core.machine_for(&request, self.first_epoch(&request)) {
             Ok(machine) => machine,
             Err(refusal) => return refuse(&request, waiter, refusal.code, refusal.message),
@@ -175,6 +194,7 @@ impl EngineState {
         entry.recorded = recorded;
         entry.enlisted = enlisted;
         entry.is_nested = is_nested;
+        entry.origin = origin;
         entry.locks.first_started = self.first_starts.of(&request.id);
         entry.waiters.push(waiter);
         let key = self.table.insert(entry);
@@ -206,7 +226,13 @@ impl EngineState {
         if !first.is_withdrawn() && !first.is_same_work(&submission.request) {
             return self.conflict(core, key, submission);
         }
-        let Submission { request, waiter, .. } = submission;
+        let Submission { request, waiter, origin, .. } = submission;
+        if origin.is_projection && request.kind == CoordinationType::EventSourcing {
+            if entry.is_recorded() {
+                return entry.answer(core, vec![waiter], &entry.confirmed_outcome());
+            }
+            entry.origin.is_projection = true;
+        }
         if entry.machine.awaits_response() {
             return entry.waiters.push(waiter);
         }
@@ -300,7 +326,12 @@ impl EngineState {
         self.release_permit(core, key);
         let Some(mut entry) = self.remove(core, key) else { return };
         let followers = Follower::of_entry(&mut entry);
-        let waiting = respond_from_journal(entry.machine.request(), followers, stored);
+        let mut waiting = respond_from_journal(entry.machine.request(), followers, stored);
+        if entry.origin.is_projection && stored.request.kind == CoordinationType::EventSourcing {
+            for Follower { waiter, .. } in waiting.extract_if(.., |it| it.until.is_some()) {
+                waiter.send(Ok(CoordinationResult { is_repeated: true, ..found_result(stored) }));
+            }
+        }
         self.followers.add(entry.id(), waiting);
         self.close_when_idle();
     }

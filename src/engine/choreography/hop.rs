@@ -32,7 +32,12 @@ use crate::engine::planted::Bug;
 const ROUTE_KEYS: [&str; 4] = ["on", "emits", "depends_on", "pivot"];
 
 /// Rejections that the operation did not cause. The bus redelivers the slip.
-const BUSY: [&str; 3] = ["request.overloaded", "request.journal_unavailable", "store.paused"];
+const BUSY: [&str; 4] = [
+    "request.other_lock_manager",
+    "request.overloaded",
+    "request.journal_unavailable",
+    "store.paused",
+];
 
 /// A slip that this process is handling, with the reply that acknowledges it on the bus.
 struct Hop {

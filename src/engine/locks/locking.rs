@@ -32,9 +32,12 @@ use crate::model::record::Reason;
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::{StepAnswer, TransientCause, Work};
 use crate::model::time::Timestamp;
+use crate::protocol::lock_block::is_guard;
 use crate::protocol::lock_plan::{PlannedLock, locks_of};
+use crate::protocol::token_floor::fence_against_floor;
 use crate::protocol::{Effect, Input};
 
+use super::blocks::Ticket;
 use crate::engine::Found;
 use crate::engine::admission::intake::{refuse, respond_from_journal};
 use crate::engine::admission::permits::Permit;
@@ -71,6 +74,10 @@ pub(crate) struct HeldLocks {
     /// Whether the coordination lost a lock, which the manager may keep for the process that takes
     /// over.
     pub(crate) has_lost: bool,
+    /// Whether the coordination has locked the guards of blocks, here or in an earlier process.
+    pub(crate) has_guards: bool,
+    /// Held from the confirmation of its blocks until the journal responds to its begin record.
+    pub(crate) ticket: Option<Box<Ticket>>,
     /// The locks that were lost before the manager's response arrived, with the reasons.
     lost_early: Vec<(LockId, String)>,
 }
@@ -281,7 +288,8 @@ impl EngineState {
             Ok(grants) => {
                 failpoint::hit("after_take", "locks");
                 let tokens = tokens_of(entry.machine.locks(), &grants);
-                entry.locks.grants = grants;
+                let guards = std::mem::replace(&mut entry.locks.grants, grants);
+                entry.locks.grants.extend(guards);
                 if entry.permit == Permit::Locking {
                     entry.locks.granted = Some(tokens);
                     self.finish_locking(core, key);
@@ -330,6 +338,10 @@ impl EngineState {
         entry.locks.grants.retain(|grant| grant.lock_id != *lock_id);
         if entry.locks.grants.len() < count {
             entry.locks.has_lost = true;
+            if is_guard(lock_id.as_str()) {
+                // The manager keeps it, so the next holder still waits.
+                return;
+            }
             let code = "transaction.aborted.lock_lost";
             tracing::warn!(coordination = %id, code, lock = %lock_id, reason, "a lock was lost");
             let message = format!("{lock_id}: {reason}");
@@ -458,6 +470,9 @@ impl EngineState {
             let grants = &entry.locks.grants;
             // An entry that is still waiting for a permit has not started anything.
             let is_unused = entry.locks.granted.is_some() && !grants.iter().any(has_superseded);
+            if let Some(ticket) = &entry.locks.ticket {
+                give_up(&ticket.id, &ticket.grants, false);
+            }
             give_up(entry.id(), grants, is_unused);
         }
         for (id, grants) in self.followers.take_locks() {
@@ -513,9 +528,9 @@ impl Core {
     /// The fencing tokens that a store receives with a call. A manager that is not shared restarts
     /// its token sequence, so stores must not remember its tokens.
     pub(crate) fn fences(&self, entry: &Entry, participant: usize) -> Arc<[Fence]> {
-        if !self.ports.locks.as_ref().is_some_and(|manager| manager.is_shared()) {
+        let Some(manager) = self.ports.locks.as_ref().filter(|manager| manager.is_shared()) else {
             return Arc::default();
-        }
+        };
         let planned = entry.machine.locks().iter().filter(|lock| lock.participant == participant);
         let held = planned.filter_map(|lock| {
             let grants = &entry.locks.grants;
@@ -523,7 +538,15 @@ impl Core {
             let token = grant.fencing_token;
             Some(Fence { resource: lock.resource.clone(), mode: lock.mode, token })
         });
-        held.collect()
+        let mut fences: Vec<Fence> = held.collect();
+        if let Some(name) = entry.machine.request().stores.get(participant)
+            && !fences.is_empty()
+            && self.ports.store(name).is_some_and(|store| store.has_token_floor())
+            && let Some(space) = manager.token_space()
+        {
+            fences.extend(fence_against_floor(name, &space, &fences));
+        }
+        fences.into()
     }
 
     /// Responds to the callers of a request that finished without a record.

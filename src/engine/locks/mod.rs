@@ -1,5 +1,8 @@
 //! Requests and releases the locks of coordinations. A lock manager grants them.
 
+pub(super) mod blocks;
 pub mod held_locks;
 pub(super) mod locking;
 pub(super) mod orphaned_locks;
+pub(super) mod services;
+pub(super) mod token_floors;

@@ -16,10 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::reply::Reply;
+use crate::base::tasks::SpawnBoxed;
 use crate::journal::JournalError;
 use crate::locks::{Grant, OpenLock, RequesterId};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
+use crate::protocol::lock_block::{guards_in, is_ticket};
 
 use super::locking::release_grants;
 use crate::engine::Found;
@@ -47,6 +49,21 @@ impl EngineState {
     pub(crate) fn locks_left(&mut self, core: &Core, left: &[RequesterId]) {
         let ids: Vec<CoordinationId> =
             left.iter().filter_map(|left| CoordinationId::new(left.as_str()).ok()).collect();
+        let tickets: Vec<CoordinationId> = ids.iter().filter(|id| is_ticket(id)).cloned().collect();
+        if tickets.is_empty() {
+            return self.release_left(core, &ids);
+        }
+        let Some(engine) = core.this.upgrade() else { return };
+        core.ports.runtime.spawn_boxed(async move {
+            // A frozen process may still write a begin record. After an error, the manager will
+            // notify the engine again.
+            if engine.revoke(tickets).await.is_ok() {
+                engine.post_work(move |state, core| state.release_left(core, &ids));
+            }
+        });
+    }
+
+    fn release_left(&mut self, core: &Core, ids: &[CoordinationId]) {
         let known: HashSet<CoordinationId> = ids.iter().cloned().collect();
         if !known.is_subset(&self.left_behind.known) {
             // Other requests may be waiting for these locks, so do not wait for the next periodic
@@ -129,7 +146,8 @@ impl Core {
 
     fn held_by(&self, request: &Arc<CoordinationRequest>) -> Vec<OpenLock> {
         let planned = self.planned_locks(request);
-        let locks = planned.iter().map(|lock| OpenLock {
+        let guards = guards_in(request);
+        let locks = planned.iter().chain(&guards).map(|lock| OpenLock {
             request: self.lock_request(&request.id, lock),
             is_borrowed: request.is_held_by_caller(lock.resource.as_str()),
         });

@@ -129,6 +129,11 @@ impl EngineState {
     pub(crate) fn await_projections(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key) else { return };
         if let Some(through) = entry.events_through {
+            if entry.origin.is_projection {
+                // The projections may be waiting for the very call that has made this request.
+                let outcome = entry.machine.outcome();
+                self.answer(core, key, &outcome, false);
+            }
             return self.wait_for_position(core, key, through);
         }
         self.projection_waits.resumed.push(key);

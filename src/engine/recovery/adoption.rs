@@ -44,6 +44,7 @@ impl EngineState {
                 entry.is_begun = true;
                 core.observe_begin(entry);
             }
+            self.resume_guards(core, key);
             self.step(core, key, Input::Resumed);
             if self.is_closing && self.table.get(key).is_some_and(|it| it.machine.run().is_some()) {
                 self.step(core, key, Input::Run(RunInput::Closing));

@@ -20,13 +20,14 @@ use crate::engine::error::EngineError;
 use crate::engine::{Found, Waiter};
 
 /// Rejections that are caused by this service rather than by the request.
-const CAUSED_BY_SERVICE: [&str; 7] = [
+const CAUSED_BY_SERVICE: [&str; 8] = [
     "request.overloaded",
     "request.journal_unavailable",
     "request.unknown_store",
     "request.missing_method",
     "request.no_durable_bus",
     "request.unsupported_type",
+    "request.other_lock_manager",
     "store.paused",
 ];
 

@@ -165,6 +165,7 @@ impl Core {
         let has_runs = self.are_runs_enabled();
         let stores = self.ports.stores.iter().filter(|(name, ..)| name.as_str() != OTHER_WORKFLOWS);
         let stores = stores.filter(|(_, store, _)| has_runs || store.workflow_worker().is_none());
+        let stores = stores.filter(|(name, ..)| !self.services.is_protected(name));
         let dispatchers = dispatcher::stores().filter(|_| has_runs && self.has_workflows());
         stores.map(|(name, ..)| name.clone()).chain(dispatchers).collect()
     }

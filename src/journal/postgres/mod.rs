@@ -34,6 +34,7 @@ mod read_only;
 mod reader;
 mod run_table;
 mod runs;
+mod services;
 mod shared;
 mod table;
 mod values;
@@ -313,6 +314,10 @@ impl Journal for PostgresJournal {
 
     fn find_unknown(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<CoordinationId>>) {
         self.query(reply, async move |connection, _| reader::find_unknown(connection, &ids).await);
+    }
+
+    fn services(&self, own: Option<String>, reply: JournalReply<Vec<super::ServiceEntry>>) {
+        self.inner.queue.submit(Request::Services(own, reply));
     }
 
     /// Always false, because a process on any machine may open the journal at any time.

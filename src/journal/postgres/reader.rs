@@ -27,7 +27,7 @@ use super::table::{self, COLUMNS, StoredRow, first, get};
 use super::values::Timestamptz;
 use super::writing::events::unsigned;
 use super::writing::queue::Request;
-use super::{PostgresJournal, event_table, instances, run_table};
+use super::{PostgresJournal, event_table, instances, run_table, services};
 use crate::journal::queue::Request as _;
 use crate::journal::{
     HistoryFilter, JournalError, JournalReply, JournalStatus, Removable, StoredCoordination,
@@ -123,6 +123,13 @@ impl Reader<'_> {
             Request::ReadRun(id, query, reply) => {
                 let read = async |it: &Connection, _: &Inner| run_table::read(it, &id, query).await;
                 reply.send(with_retries(self.inner, &self.pool, read).await);
+            }
+            // Only a journal without a writer sends this here.
+            Request::Services(_, reply) => {
+                let read = async |it: &Connection, inner: &Inner| {
+                    services::exchange(it, inner, None).await
+                };
+                reply.send(with_retries(self.inner, &self.by_key, read).await);
             }
             // The writer handles these.
             request @ (Request::Adopt(..)

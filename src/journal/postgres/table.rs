@@ -17,6 +17,7 @@ use crate::journal::{HistoryFilter, OpenCoordination, StoredCoordination};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
+use crate::protocol::lock_block::tombstones_against;
 
 /// The columns of table `t` that [`StoredRow::read`] needs. The last one is NULL if the table has
 /// no `bytes` column, because the name then resolves to the outer query's column.
@@ -147,7 +148,7 @@ pub(crate) async fn tombstones_of(
     let mut ids: Vec<CoordinationId> = Vec::new();
     for pending in batch {
         if let Record::Begin { request, .. } = &pending.append.record {
-            ids.extend(request.tombstone_id(pending.append.at));
+            ids.extend(tombstones_against(request, pending.append.at));
         }
     }
     let names: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();

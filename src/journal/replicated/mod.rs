@@ -25,7 +25,8 @@ mod streams;
 mod tests;
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -37,9 +38,10 @@ use super::sleep::records_to_resume;
 use super::streams::Streams;
 use super::{
     AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus, Meter,
-    OpenCoordination, Removable, StoredCoordination, WatchedRead, fold, moving,
+    OpenCoordination, Removable, ServiceEntry, StoredCoordination, WatchedRead, fold, moving,
 };
 use crate::base::clock::now;
+use crate::base::reply::Reply;
 use crate::base::sync::{join_unless_current, lock};
 use crate::cluster::{self, ClusterError, ReplicatedLog};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
@@ -64,6 +66,14 @@ pub struct ReplicatedJournal {
     returned: cluster::Adoptions,
     stores: cluster::JournalStores,
     thread: Mutex<Option<JoinHandle<()>>>,
+    /// The key of this service's record, once it has one.
+    service_key: OnceLock<String>,
+}
+
+/// The journals of one node share its instance id.
+fn new_key() -> String {
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+    COUNT.fetch_add(1, Ordering::Relaxed).to_string()
 }
 
 impl ReplicatedJournal {
@@ -84,13 +94,20 @@ impl ReplicatedJournal {
             tokio::spawn(queue::run_simulated(Arc::downgrade(&inner)));
             let cluster = inner.log.cluster().clone();
             let (returned, thread) = Default::default();
-            return Ok(Self { inner, cluster, returned, stores, thread });
+            return Ok(Self {
+                inner,
+                cluster,
+                returned,
+                stores,
+                thread,
+                service_key: OnceLock::new(),
+            });
         }
         identity::wait_while_behind(&*inner.log, is_cancelled);
         let cluster = wait_for_identity(&inner, is_cancelled)?;
         let thread = Mutex::new(Some(inner.start()?));
         let returned = inner.log.journal_opened(&stores);
-        Ok(Self { inner, cluster, returned, stores, thread })
+        Ok(Self { inner, cluster, returned, stores, thread, service_key: OnceLock::new() })
     }
 
     /// Like `query`, but runs on a separate thread, for queries that may read much of the archive.
@@ -270,6 +287,32 @@ impl Journal for ReplicatedJournal {
         self.inner.log.instance()
     }
 
+    fn services(&self, own: Option<String>, reply: JournalReply<Vec<ServiceEntry>>) {
+        let log = Arc::clone(&self.inner.log);
+        let read = move || {
+            let mut entries = Vec::new();
+            log.read_local(&mut |replica| {
+                entries.extend(replica.services().map(|(instance, record)| ServiceEntry {
+                    instance: instance.clone(),
+                    record: record.clone(),
+                }));
+            });
+            entries
+        };
+        if own.is_none() || self.inner.log.rules() < Rules::LOCK_BLOCKS || self.inner.is_shut() {
+            return reply.send(Ok(read()));
+        }
+        let commands = vec![
+            Command::Upgrade { rules: Rules::LOCK_BLOCKS },
+            Command::KeepAlive { lease: SESSION },
+            Command::Service {
+                journal: self.service_key.get_or_init(new_key).clone(),
+                record: own,
+            },
+        ];
+        self.inner.request(commands, reply, move |_| Ok(read()));
+    }
+
     fn request_bytes_max(&self) -> usize {
         BATCH_BYTES_MAX
     }
@@ -447,6 +490,11 @@ impl Journal for ReplicatedJournal {
     fn close(&self) {
         self.inner.close();
         let Some(thread) = lock(&self.thread).take() else { return };
+        if let Some(journal) = self.service_key.get().cloned() {
+            // If this fails, the record goes with the node's last journal.
+            let removal = Command::Service { journal, record: None };
+            self.inner.log.propose(vec![removal], Reply::new(drop));
+        }
         self.inner.log.journal_closed(&self.cluster, &self.stores);
         join_unless_current(thread);
     }

@@ -437,6 +437,13 @@ fn cluster_id(connection: &mut Connection) -> Result<ClusterId> {
     Ok(cluster)
 }
 
+/// Reads the records of the live services from their lock files.
+fn services_of(instances: &Instances) -> Vec<super::ServiceEntry> {
+    let entry =
+        |instance| Some(super::ServiceEntry { record: instances.note_of(&instance)?, instance });
+    instances.alive().into_iter().filter_map(entry).collect()
+}
+
 impl Journal for SqliteJournal {
     fn cluster(&self) -> &ClusterId {
         &self.cluster
@@ -542,6 +549,13 @@ impl Journal for SqliteJournal {
             ids.retain(|id| writer.view.get(id).is_none());
             writer.query(reply, move |connection| tables::query::ids_without_row(connection, ids));
         });
+    }
+
+    fn services(&self, own: Option<String>, reply: JournalReply<Vec<super::ServiceEntry>>) {
+        if let Some(Err(error)) = own.map(|record| self.instances.add_note(&record)) {
+            return reply.send(Err(JournalError::unavailable("file", error)));
+        }
+        reply.send(Ok(services_of(&self.instances)));
     }
 
     fn is_alone(&self) -> bool {

@@ -254,6 +254,10 @@ impl Journal for ReadOnlyJournal {
         reply.send(self.answer(|tables| query::ids_without_row(tables, ids)));
     }
 
+    fn services(&self, _: Option<String>, reply: JournalReply<Vec<crate::journal::ServiceEntry>>) {
+        reply.send(Ok(super::services_of(&self.instances)));
+    }
+
     fn is_alone(&self) -> bool {
         self.instances.is_alone()
     }

@@ -17,6 +17,7 @@ use crate::journal::{Answer, JournalError, StoredCoordination, rules, runs};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
+use crate::protocol::lock_block::tombstones_against;
 
 /// Whether to write a record.
 pub(crate) enum Verdict {
@@ -54,11 +55,12 @@ pub(crate) fn validate(
             return Ok(Verdict::Reject(Answer::Failed(error.clone())));
         }
         let mut existing = find(connection, view, id)?;
-        if existing.is_none()
-            && view.has_tombstones
-            && let Some(tombstone) = request.tombstone_id(pending.append.at)
-        {
-            existing = find(connection, view, &tombstone)?;
+        if view.has_tombstones {
+            for tombstone in tombstones_against(request, pending.append.at) {
+                if existing.is_none() {
+                    existing = find(connection, view, &tombstone)?;
+                }
+            }
         }
         let run = request.parent().map(|run| find(connection, view, &run)).transpose()?;
         let run_epoch = run.flatten().map(|run| run.epoch);

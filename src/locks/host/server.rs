@@ -28,7 +28,7 @@ use super::{is_set, messages};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::system::{LocalListener, LocalStream};
-use crate::base::tasks::spawn_boxed;
+use crate::base::tasks::{SpawnBoxed as _, spawn_boxed};
 use crate::db::lock_file::{self, LockFile};
 use crate::locks::local::LocalLockManager;
 use crate::locks::{
@@ -36,9 +36,12 @@ use crate::locks::{
     OpenLock, WaitId,
 };
 use crate::model::lock::RequesterId;
+use crate::protocol::lock_block::is_guard;
 
 /// The grace period that a new server gives clients to reconnect.
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
+/// How often a query checks whether the server has opened.
+const OPENING_POLL: Duration = Duration::from_millis(5);
 /// The timeout for a client's first message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to check for clients that exited without closing their sockets, and to notify the
@@ -134,6 +137,7 @@ pub(super) struct LockServer {
     directory: LockDirectory,
     lock: Mutex<Option<LockFile>>,
     closing: watch::Sender<bool>,
+    runtime: tokio::runtime::Handle,
 }
 
 impl LockServer {
@@ -168,6 +172,7 @@ impl LockServer {
             directory,
             lock: Mutex::new(Some(lock)),
             closing: watch::Sender::new(false),
+            runtime: tokio::runtime::Handle::current(),
         });
         server.write_record(false);
         match server.directory.listen() {
@@ -265,6 +270,18 @@ impl LockServer {
             }
             Operation::Downgrade { lock_id, requester, mode } => {
                 local.downgrade(&lock_id, &requester, mode, reply_as(Output::Changed, answer));
+            }
+            // Until the table is restored, it may lack the guard of an unfinished request.
+            Operation::Status { resource: Some(guard) }
+                if is_guard(guard.as_str()) && !self.is_open() =>
+            {
+                let server = Arc::clone(self);
+                self.runtime.spawn_boxed(async move {
+                    while !server.is_open() && !server.is_closing() {
+                        sleep(OPENING_POLL).await;
+                    }
+                    server.local.status(Some(guard), reply_as(Output::Infos, answer));
+                });
             }
             Operation::Status { resource } => {
                 local.status(resource, reply_as(Output::Infos, answer));

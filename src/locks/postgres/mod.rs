@@ -218,6 +218,10 @@ impl LockManager for PostgresLockManager {
         true
     }
 
+    fn token_space(&self) -> Option<Arc<str>> {
+        crate::base::sync::lock(&self.inner.token_space).clone()
+    }
+
     fn listen(&self, listener: Arc<dyn LockListener>) {
         self.inner.driver.listen(listener);
         if self.inner.session_id().is_some() {

@@ -35,6 +35,10 @@ const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(20), Duration::f
 /// multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
 
+const TABLES: &str = "SELECT concat('-', oid, '-', 'lock_sessions'::regclass::oid), \
+        coalesce(has_function_privilege(to_regprocedure('pg_control_system()'), 'EXECUTE'), false) \
+     FROM pg_database WHERE datname = current_database()";
+const SERVER: &str = "SELECT '-' || to_hex(system_identifier) FROM pg_control_system()";
 const END: &str = "SELECT * FROM unanimity_lock_end($1)";
 const ROWS: &str = "SELECT 'g', d.wait_id, d.fencing_token, d.acquired_at, d.lock_id, d.holder_id \
         FROM distributed_locks d WHERE d.session_id = $1 \
@@ -109,7 +113,22 @@ async fn set_up(
             (error.to_string(), error.is_disconnect() || connection.client.is_closed());
         if is_lost { QueryError::Unavailable(text) } else { QueryError::Refused(text) }
     })?;
+    let space = token_space(connection).await?;
+    *lock(&inner.token_space) = Some(space.into());
     add_functions(inner, functions, connection).await
+}
+
+/// Identifies the lock tables, whichever address leads to them. A standby has the same identity.
+async fn token_space(connection: &Connection) -> Result<String, QueryError> {
+    let mut space = "postgres".to_owned();
+    for tables in connection.query(TABLES, &[]).await? {
+        space.push_str(tables.get(0));
+        if tables.get(1) {
+            let server = connection.query(SERVER, &[]).await?;
+            space.extend(server.iter().map(|row| row.get::<_, &str>(0)));
+        }
+    }
+    Ok(space)
 }
 
 /// Installs this release's lock functions, if an attempt is due. All lock requests wait during the

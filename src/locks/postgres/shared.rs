@@ -54,6 +54,7 @@ pub(super) struct Inner {
     pub(super) has_functions: AtomicBool,
     /// Whether a listener's journal may have orphaned locks, so that another sweep is needed.
     pub(super) has_orphaned: AtomicBool,
+    pub(super) token_space: Mutex<Option<Arc<str>>>,
 }
 
 impl Inner {
@@ -77,6 +78,7 @@ impl Inner {
             wait_began: Notify::new(),
             has_functions: AtomicBool::new(false),
             has_orphaned: AtomicBool::new(false),
+            token_space: Mutex::default(),
         })
     }
 

@@ -126,6 +126,12 @@ impl LockManager for ReplicatedLockManager {
         true
     }
 
+    fn token_space(&self) -> Option<Arc<str>> {
+        let log = &self.shared.log;
+        let name: String = log.cluster().as_str().chars().take(64).collect();
+        Some(format!("raft-{name}-{:x}", log.birth().unwrap_or(0)).into())
+    }
+
     fn listen(&self, listener: Arc<dyn LockListener>) {
         self.shared.driver().listen(listener);
     }

@@ -133,6 +133,7 @@ impl Acquisition {
         let acquiring = async {
             let granted = node.acquire(session, may_wait, on_waiting).await?;
             if self.request.journal.is_some() {
+                self.shared.read_token_space(session).await?;
                 node.create_persistent(session, self.shared.in_flight.clone()).await?;
                 self.shared.remember_paths(&self.request.requester, node.orphaned_companions());
             }

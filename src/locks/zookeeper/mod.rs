@@ -244,6 +244,10 @@ impl LockManager for ZooKeeperLockManager {
         true
     }
 
+    fn token_space(&self) -> Option<Arc<str>> {
+        self.shared.token_space()
+    }
+
     fn listen(&self, listener: Arc<dyn LockListener>) {
         self.shared.driver().listen(listener);
     }
@@ -302,6 +306,10 @@ impl LockManager for ZooKeeperLockManager {
         self.shared.handle.spawn_boxed(async move {
             let _ = held.session.until_ended(held.session.delete(&held.path)).await;
         });
+    }
+
+    fn find_orphaned(&self) {
+        self.shared.find_orphaned();
     }
 
     fn keeps_orphaned(&self) -> bool {

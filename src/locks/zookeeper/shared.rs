@@ -30,6 +30,7 @@ use crate::protocol::lock_client::{Command, Standing, Timeouts, Validity, Verdic
 
 use super::detector;
 use super::grant::Watch;
+use super::lock_node::{AttemptError, unless_transient};
 use super::node_data::Details;
 use super::options::Server;
 use super::session::{Session, describe};
@@ -50,6 +51,13 @@ pub(super) struct SharedManager {
     pub(super) in_flight: InFlight,
     has_detector: AtomicBool,
     has_timer: AtomicBool,
+    token_space: Mutex<Option<TokenSpace>>,
+}
+
+/// The identity of the lock root, as a session has found it.
+struct TokenSpace {
+    session: u64,
+    name: Arc<str>,
 }
 
 /// Cloned while a persistent node is being created or deleted. Closing the session would leave
@@ -74,11 +82,42 @@ impl SharedManager {
             in_flight: InFlight::default(),
             has_detector: AtomicBool::new(false),
             has_timer: AtomicBool::new(false),
+            token_space: Mutex::default(),
         }))
     }
 
     pub(super) fn has_nodes_in_flight(&self) -> bool {
         Arc::strong_count(&self.in_flight) > 1
+    }
+
+    pub(super) fn token_space(&self) -> Option<Arc<str>> {
+        lock(&self.token_space).as_ref().map(|space| Arc::clone(&space.name))
+    }
+
+    /// Identifies the lock root once per session, because the ensemble may have lost its data.
+    pub(super) async fn read_token_space(&self, session: &Session) -> Result<(), AttemptError> {
+        while lock(&self.token_space).as_ref().is_none_or(|it| it.session < session.number) {
+            match session.client.check_stat(&self.sessions.server.root).await {
+                Ok(Some(root)) => {
+                    let name = format!("zookeeper-{:x}-{:x}", root.czxid, root.ctime).into();
+                    *lock(&self.token_space) = Some(TokenSpace { session: session.number, name });
+                }
+                Ok(None) => return Err(AttemptError::Retry),
+                Err(error) => unless_transient(error)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Looks for orphaned locks now. The audits of the session continue to do so.
+    pub(super) fn find_orphaned(self: &Arc<Self>) {
+        let shared = Arc::clone(self);
+        let until = Instant::now() + self.sessions.server.options.session_timeout;
+        self.handle.spawn_boxed(async move {
+            if let Ok(session) = shared.sessions.session(until).await {
+                session.until_ended(shared.notify_orphaned(&session)).await;
+            }
+        });
     }
 
     pub(super) fn next_tag(&self) -> String {
@@ -157,7 +196,7 @@ impl SharedManager {
         let (sessions, in_flight) = (Arc::clone(&self.sessions), self.in_flight.clone());
         let until = Instant::now() + sessions.server.options.session_timeout;
         self.handle.spawn_boxed(async move {
-            // Anything that fails here is found again by the next audit in a waiting process.
+            // Anything that fails here is found again by the next audit.
             let Ok(session) = sessions.session(until).await else { return };
             for path in paths {
                 if let Some(Err(error)) = session.until_ended(session.delete(&path)).await {
@@ -301,7 +340,9 @@ impl SharedManager {
 
     /// Compares the session's nodes on the server with the expected ones.
     pub(super) async fn audit(&self, session: &Arc<Session>) {
-        if self.has_waits() {
+        // A key may never be requested again, so an engine looks even if nothing is waiting.
+        let has_engine = self.driver.listeners().iter().any(|it| it.journal().is_some());
+        if has_engine || self.has_waits() {
             self.notify_orphaned(session).await;
         }
         let held = self.held_paths(session);

@@ -76,12 +76,12 @@ pub(super) async fn read_deadlock_candidates(
     .await
 }
 
-/// Reads the orphaned locks in queues that have waiters, each with the path of its node.
+/// Reads the orphaned locks, each with the path of its node.
 pub(super) async fn read_orphaned(
     session: &Session,
     server: &Server,
 ) -> Result<Vec<(Details, String)>, Error> {
-    let queues = read_queues(session, server, None, true).await?;
+    let queues = read_queues(session, server, None, false).await?;
     let snapshots = read_details(session, server, queues, Queue::is_orphaned).await?;
     let left = snapshots.into_iter().flat_map(|QueueSnapshot { resource, queue, details }| {
         let container = server.path(&container_name(&resource));
@@ -207,11 +207,16 @@ async fn read_details(
 impl QueueSnapshot {
     /// The holders, then the waiters, in order.
     pub(super) fn infos(&self) -> Vec<LockInfo> {
-        // Hide a persistent companion unless it is orphaned, because its ephemeral node is listed
-        // already.
+        // Hide a persistent companion if its ephemeral node is listed. That may have disappeared
+        // since the queue was read.
+        let name = |index: &usize| &self.queue.entries()[*index].name;
+        let ephemeral = self.details.keys().map(name).filter(|it| it.companion_of().is_none());
+        let listed: HashSet<_> = ephemeral.map(|it| (&it.requester_hash, it.mode)).collect();
         let is_shown = |index: &usize| {
-            let name = &self.queue.entries()[*index].name;
-            name.companion_of().is_none() || self.queue.is_orphaned(*index)
+            let name = name(index);
+            name.companion_of().is_none()
+                || self.queue.is_orphaned(*index)
+                || !listed.contains(&(&name.requester_hash, name.mode))
         };
         (0..self.queue.entries().len()).filter(is_shown).filter_map(|at| self.info(at)).collect()
     }

@@ -9,9 +9,8 @@
 //! Invariants: the log is only accessed under the root lock. A line is durable before any vote
 //! depends on it. A torn last line was never relied on, but a corrupt line anywhere else is an
 //! error. The file is neither created nor read unless there are tokens. It is compacted once most
-//! of it is obsolete, which bounds its size at twice the number of resources ever locked, or about
-//! a thousand entries. Resources are never dropped, because a stopped process may resume at any
-//! time.
+//! of it is obsolete, which bounds its size at twice the number of resources above the floor, or
+//! about a thousand entries.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -27,6 +26,7 @@ use crate::base::sync::lock;
 use crate::base::system::{self, FileExt as _, unless_missing};
 use crate::model::lock::{Fence, ResourceId};
 use crate::protocol::fence::{self, HighestTokens};
+use crate::protocol::token_floor::TokenFloor;
 
 const NAME: &str = "fencing_tokens.log";
 /// The prefix of the temporary file used for compaction. Each process adds its own suffix.
@@ -82,7 +82,7 @@ impl FenceLog {
 
     /// Durably writes the tokens that [`FenceLog::check`] returned. The lock must not have been
     /// released in between.
-    pub(super) fn remember(&self, _guard: &RootLock, raised: RaisedTokens) -> io::Result<()> {
+    pub(super) fn remember(&self, guard: &RootLock, raised: RaisedTokens) -> io::Result<()> {
         if raised.is_empty() {
             return Ok(());
         }
@@ -90,7 +90,7 @@ impl FenceLog {
         cache.append(&self.folder, &raised)?;
         cache.merge(raised);
         if cache.entries > COMPACT_ENTRIES_MIN.max(2 * cache.resources.len())
-            && let Err(error) = cache.compact(&self.folder)
+            && let Err(error) = cache.compact(guard, &self.folder)
         {
             let folder = self.folder.display();
             tracing::warn!(%folder, %error, "could not compact the fencing token log");
@@ -98,8 +98,20 @@ impl FenceLog {
         Ok(())
     }
 
+    /// Raises a floor, and rewrites the log without the tokens of old keys.
+    pub(super) fn raise_floor(&self, guard: &RootLock, floor: &TokenFloor) -> io::Result<()> {
+        let mut cache = lock(&self.cache);
+        cache.read(&self.folder.join(NAME), &self.folder)?;
+        if cache.file.is_none() {
+            return Ok(());
+        }
+        floor.apply(&mut cache.resources);
+        let written = cache.compact(guard, &self.folder);
+        written.inspect_err(|_| *cache = CachedLog::default())
+    }
+
     /// Replaces the file with a copy that no stopped process has open.
-    pub(super) fn renew(&self, _guard: &RootLock) -> io::Result<()> {
+    pub(super) fn renew(&self, guard: &RootLock) -> io::Result<()> {
         for entry in fs::read_dir(&self.folder)? {
             let entry = entry?;
             // Otherwise the stopped process could still rename it over the log.
@@ -109,7 +121,7 @@ impl FenceLog {
         }
         let mut cache = lock(&self.cache);
         cache.read(&self.folder.join(NAME), &self.folder)?;
-        if cache.file.is_some() { cache.compact(&self.folder) } else { Ok(()) }
+        if cache.file.is_some() { cache.compact(guard, &self.folder) } else { Ok(()) }
     }
 }
 
@@ -198,7 +210,7 @@ impl CachedLog {
     }
 
     /// Compacts the log: writes one line per resource to a new file, which replaces the old one.
-    fn compact(&mut self, folder: &Path) -> io::Result<()> {
+    fn compact(&mut self, guard: &RootLock, folder: &Path) -> io::Result<()> {
         let mut text = String::new();
         for (resource, memory) in &self.resources {
             text.push_str(&encode(&RaisedTokens::from([(resource.clone(), memory.clone())])));
@@ -209,11 +221,12 @@ impl CachedLog {
         let file = options.read(true).write(true).create(true).truncate(true).open(&unfinished)?;
         file.write_all_at(text.as_bytes(), 0)?;
         file.sync_all()?;
+        guard.check()?;
         fs::rename(&unfinished, &path)?;
         self.file = Some(file);
         self.length = text.len() as u64;
         self.entries = self.resources.len();
-        // A crash before this sync restores the old file, which has the same tokens.
+        // A crash before this sync restores the old file, which rejects the same writers.
         self.make_name_durable(folder)
     }
 }

@@ -63,6 +63,7 @@ use crate::model::request::CoordinationType;
 use crate::model::step::StepAnswer;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::protocol::token_floor::TokenFloor;
 
 /// The number of worker threads. They spend nearly all their time waiting for the disk.
 const WORKERS: usize = 16;
@@ -222,6 +223,24 @@ impl Participant for FileStore {
 
     fn forget(&self, ids: Vec<CoordinationId>) {
         self.submit(Request::Forget { ids });
+    }
+
+    fn has_token_floor(&self) -> bool {
+        true
+    }
+
+    fn raise_token_floor(&self, floor: TokenFloor, reply: StoreReply<()>) {
+        let Some(committer) = self.committer() else {
+            return reply.send(Err(ParticipantError::new(NOT_OPEN)));
+        };
+        self.workers.run(queue_for("clear"), move || {
+            let root = committer.area.root.display();
+            let raised = committer
+                .area
+                .lock()
+                .and_then(|guard| committer.fences.raise_floor(&guard, &floor));
+            reply.send(raised.map_err(|error| ParticipantError::new(format!("{root}: {error}"))));
+        });
     }
 
     fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {

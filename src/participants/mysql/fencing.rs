@@ -1,7 +1,7 @@
 //! Checks fencing tokens in MySQL, so that a later lock holder cannot slip in between the check and
 //! the write.
 //!
-//! See `protocol/fence.rs` for the rule. One table has four rows for each resource that was ever
+//! See `protocol/fence.rs` for the rule. One table has four rows for each resource that was
 //! locked, with the highest token for each mode. A second table holds *tickets*: one row for each
 //! lock of a transaction that is about to write. A transaction first writes its tokens. It then
 //! atomically deletes the tickets of all conflicting holders, writes its own, and reads their
@@ -12,8 +12,8 @@
 //!
 //! Invariants: given two conflicting holders, either the second to write its token finds the
 //! other's ticket, or the other finds its token. A lock whose token is already stale never waits.
-//! Rows are locked by their full primary key, in a fixed order. Tokens are never deleted, because a
-//! stopped process may resume at any time. Like locks, tokens are not tied to a journal.
+//! Rows are locked by their full primary key, in a fixed order. The rows of an old resource are
+//! deleted together. Like locks, tokens are not tied to a journal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -22,8 +22,9 @@ use mysql_async::{Conn, Row};
 
 use crate::model::lock::{Fence, LockMode};
 use crate::participants::sql::AttemptError;
-use crate::participants::sql::fencing::{self, conflicting_keys};
+use crate::participants::sql::fencing::{self, conflicting_keys, end_of, limit_of};
 use crate::protocol::fence::highest;
+use crate::protocol::token_floor::{TokenFloor, is_floor};
 
 use super::Attempt;
 use super::session::Session;
@@ -116,6 +117,38 @@ pub(crate) async fn delete_tickets(conn: &mut Conn, holder: &str) {
     }
 }
 
+/// Raises a floor, deletes a batch of old keys, and returns the last of them.
+pub(crate) async fn forget(
+    conn: &mut Conn,
+    floor: &TokenFloor,
+    after: &str,
+) -> Result<Option<String>, AttemptError> {
+    let find = format!(
+        "INSERT INTO unanimity_fencing_tokens VALUES ({resource}, 'exclusive', {token}) \
+         ON DUPLICATE KEY UPDATE token = GREATEST(token, VALUES(token));\
+         SELECT resource, MAX(token) FROM unanimity_fencing_tokens \
+         WHERE resource > {after} AND resource < {end} GROUP BY resource \
+         HAVING MAX(token) < ({limit}) ORDER BY resource LIMIT 200",
+        resource = literal(floor.resource.as_str()),
+        token = floor.token,
+        after = literal(after),
+        end = literal(&end_of(&floor.keys)),
+        limit = limit_of(floor, literal),
+    );
+    let found = run_with_deadlock_retry(conn, &find).await?;
+    let mut text = format!("{READ_COMMITTED};START TRANSACTION;");
+    for (resource, token) in found.iter().filter_map(|row| column(row, 0).zip(column(row, 1))) {
+        let rows = format!("FROM unanimity_fencing_tokens WHERE resource = {}", literal(&resource));
+        let _ = write!(
+            text,
+            "SELECT MAX(token) INTO @unanimity_token {rows} FOR UPDATE;\
+             DELETE {rows} AND @unanimity_token = {token};"
+        );
+    }
+    run_with_deadlock_retry(conn, &format!("{text}COMMIT")).await?;
+    Ok(found.last().and_then(|row| column(row, 0)))
+}
+
 /// Returns SQL that writes the tokens, and reads the tokens and tickets of the same resources.
 fn write_tokens(fences: &[Fence]) -> String {
     let (mut rows, mut names) = (Vec::new(), Vec::new());
@@ -173,7 +206,7 @@ fn tickets(fences: &[Fence], holder: &str) -> BTreeSet<Ticket> {
     let ticket = |fence: &Fence| {
         (literal(fence.resource.as_str()), literal(fence.mode.as_str()), holder.to_owned())
     };
-    fences.iter().map(ticket).collect()
+    fences.iter().filter(|fence| !is_floor(&fence.resource)).map(ticket).collect()
 }
 
 fn delete(tickets: &BTreeSet<Ticket>) -> String {

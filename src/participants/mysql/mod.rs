@@ -41,6 +41,7 @@ use crate::base::sync::lock;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::sql::Syntax;
 use crate::model::value::Value;
+use crate::protocol::token_floor::TokenFloor;
 
 use self::engines::TablesWithoutXa;
 use self::execute::{StatementError, execute_each};
@@ -306,6 +307,18 @@ impl Dialect for MySql {
         marker::delete(&mut lease.session().conn, &xids, &rows).await?;
         lease.mark_clean();
         Ok(())
+    }
+
+    async fn forget_tokens(
+        store: &Store,
+        floor: &TokenFloor,
+        after: &str,
+    ) -> Result<Option<String>, String> {
+        let mut lease = writer(&store.pool).await?;
+        let last = fencing::forget(&mut lease.session().conn, floor, after).await;
+        let last = last.map_err(AttemptError::reason)?;
+        lease.mark_clean();
+        Ok(last)
     }
 
     /// The insert waits for any open transaction that has written the row.

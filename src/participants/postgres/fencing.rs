@@ -1,7 +1,7 @@
 //! Checks fencing tokens in PostgreSQL, so that a later lock holder cannot slip in between the
 //! check and the write.
 //!
-//! See `protocol/fence.rs` for the rule. The table has four rows for each resource that was ever
+//! See `protocol/fence.rs` for the rule. The table has four rows for each resource that was
 //! locked, one per mode. A prepare first writes its token to the row for its mode, in a separate
 //! transaction. Then, in the transaction being prepared, it locks the rows of all conflicting modes
 //! FOR SHARE and checks their tokens. A token can therefore only be written once every conflicting
@@ -10,8 +10,8 @@
 //!
 //! Invariants: a token is durable before the vote, because PREPARE TRANSACTION flushes all earlier
 //! WAL. Rows are locked in a fixed order, so these locks alone cannot deadlock. A lock whose token
-//! is already stale never waits. Rows are never deleted, because a stopped process may resume at
-//! any time. Like locks, the rows are not tied to a journal.
+//! is already stale never waits. Like locks, the rows are not tied to a journal. The row of a floor
+//! is read without a lock, so a check is repeated if it has met the deletion of old rows.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -22,8 +22,10 @@ use tokio_postgres::{Error, Row, SimpleQueryMessage};
 
 use crate::db::postgres::{describe, one_sync, rows_of};
 use crate::model::lock::{Fence, LockMode};
-use crate::participants::sql::fencing::{self, conflicting_keys};
+use crate::participants::sql::AttemptError;
+use crate::participants::sql::fencing::{self, conflicting_keys, end_of, limit_of};
 use crate::protocol::fence::highest;
+use crate::protocol::token_floor::{FLOOR_PREFIX, TokenFloor};
 
 use super::prepared::{BEGIN, COMMIT};
 use super::session::{Request, Session, internal_batch, pipeline};
@@ -160,12 +162,15 @@ pub(super) fn read(fences: &[Fence], is_locking: bool) -> String {
 /// parameters.
 fn read_statement([resources, modes]: [&str; 2], is_locking: bool) -> String {
     let locking = if is_locking { " FOR SHARE" } else { "" };
+    let token = "SELECT t.token FROM unanimity_fencing_tokens t \
+         WHERE t.resource = k.resource AND t.mode = k.mode";
+    let is_floor = format!("k.resource LIKE '{FLOOR_PREFIX}%'");
     format!(
         "SELECT k.resource, k.mode, found.token::text FROM ( \
          SELECT * FROM unnest({resources}::text::text[], {modes}::text::text[]) \
          AS u(resource, mode) ORDER BY resource COLLATE \"C\", mode COLLATE \"C\") AS k, \
-         LATERAL (SELECT t.token FROM unanimity_fencing_tokens t \
-         WHERE t.resource = k.resource AND t.mode = k.mode OFFSET 0{locking}) AS found"
+         LATERAL (SELECT * FROM ({token} AND NOT {is_floor} OFFSET 0{locking}) AS locked \
+         UNION ALL ({token} AND {is_floor} OFFSET 0)) AS found"
     )
 }
 
@@ -189,6 +194,35 @@ pub(super) fn check(answer: &[SimpleQueryMessage], fences: &[Fence]) -> Result<(
 pub(super) fn check_rows(rows: &[Row], fences: &[Fence]) -> Result<(), String> {
     let columns = |row: &Row| [0, 1, 2].map(|index| row.try_get(index).unwrap_or_default());
     fencing::check(fences, rows.iter().map(columns))
+}
+
+/// Asks for another attempt if some of the rows to lock have just been deleted.
+pub(super) fn check_count(count: usize, fences: &[Fence]) -> Result<(), AttemptError> {
+    if count < conflicting_keys(fences).len() {
+        return Err(AttemptError::Blocked("old fencing tokens were being removed".to_owned()));
+    }
+    Ok(())
+}
+
+/// Returns SQL that raises a floor, deletes a batch of old keys, and selects the last of them.
+pub(super) fn forget(floor: &TokenFloor, after: &str) -> String {
+    format!(
+        "{BEGIN_RAISE} READ WRITE;SET LOCAL lock_timeout = 5000;\
+         INSERT INTO unanimity_fencing_tokens AS f VALUES ({resource}, 'exclusive', {token}) \
+         ON CONFLICT (resource, mode) DO UPDATE SET token = greatest(f.token, EXCLUDED.token);\
+         WITH batch AS (SELECT resource FROM unanimity_fencing_tokens \
+             WHERE resource > {after} AND resource < {end} GROUP BY resource \
+             HAVING max(token) < ({limit}) ORDER BY resource LIMIT 1000), \
+         deleted AS (DELETE FROM unanimity_fencing_tokens WHERE ctid = ANY (ARRAY( \
+             SELECT ctid FROM unanimity_fencing_tokens WHERE token < ({limit}) \
+             AND resource = ANY (ARRAY(SELECT resource FROM batch)) FOR UPDATE SKIP LOCKED))) \
+         SELECT max(resource) FROM batch;COMMIT",
+        resource = literal(floor.resource.as_str()),
+        token = floor.token,
+        after = literal(after),
+        end = literal(&end_of(&floor.keys)),
+        limit = limit_of(floor, literal),
+    )
 }
 
 /// Explains why the tokens could not be checked.

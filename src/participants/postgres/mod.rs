@@ -45,6 +45,7 @@ use crate::db::postgres::{Canceller, Server, confirm_visible_sql, describe};
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::sql::Syntax;
 use crate::model::value::Value;
+use crate::protocol::token_floor::TokenFloor;
 
 use self::decision_row::DURABLY;
 use self::delivery::is_unencodable;
@@ -331,6 +332,15 @@ impl Dialect for Postgres {
         ended: Option<&[EndedCoordination]>,
     ) -> Result<(), String> {
         marker::forget(store, scope, ids, ended.is_some()).await
+    }
+
+    async fn forget_tokens(
+        store: &Store,
+        floor: &TokenFloor,
+        after: &str,
+    ) -> Result<Option<String>, String> {
+        let row = Self::last_row(store, &fencing::forget(floor, after)).await?;
+        Ok(row.and_then(|mut row| row.pop()).flatten())
     }
 
     /// Under READ COMMITTED, `select` sees the result of any transaction that the insert waited

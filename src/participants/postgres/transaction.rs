@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 use tokio_postgres::{Client, Error, SimpleQueryMessage};
 
-use crate::db::postgres::{describe, one_sync};
+use crate::db::postgres::{describe, one_sync, rows_of};
 use crate::model::lock::Fence;
 use crate::participants::PrepareCall;
 use crate::participants::sql::AttemptError;
@@ -232,13 +232,16 @@ impl<'a> Transaction<'a> {
     /// Begins a read-write transaction and checks the fencing tokens, using prepared statements.
     async fn open_fenced(&self, lease: &mut Lease) -> Result<(), AttemptError> {
         let checked = match fencing::begin(lease.session(), self.fences, self.left()).await {
-            Ok(rows) => fencing::check_rows(&rows, self.fences),
+            Ok(rows) => fencing::check_rows(&rows, self.fences).map(|()| rows.len()),
             Err(error) if is_lost(&error) || is_stale_plan(&error) => {
                 return Err(begin_failed(&error));
             }
             Err(error) => Err(fencing::describe_failure(&error)),
         };
-        let checked = checked.map_err(AttemptError::Refused).and_then(|()| self.check_time());
+        let checked = checked
+            .map_err(AttemptError::Refused)
+            .and_then(|count| fencing::check_count(count, self.fences))
+            .and_then(|()| self.check_time());
         if checked.is_err() {
             roll_back(lease).await;
         }
@@ -491,10 +494,9 @@ impl<'a> Transaction<'a> {
                 Err(error) => return Err(begin_failed(&error)),
             }
         }
-        if let (Some(_), Some(tokens)) = (&read, answers.last())
-            && let Err(reason) = fencing::check(tokens, self.fences)
-        {
-            return Err(AttemptError::Refused(reason));
+        if let (Some(_), Some(tokens)) = (&read, answers.last()) {
+            fencing::check(tokens, self.fences).map_err(AttemptError::Refused)?;
+            fencing::check_count(rows_of(tokens).count(), self.fences)?;
         }
         Ok((SessionSnapshot::read(lease.session(), left, answers.iter().flatten()), described))
     }

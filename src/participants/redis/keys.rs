@@ -49,7 +49,7 @@ pub(super) fn text_of(value: &Value) -> Option<&str> {
 }
 
 /// Escapes the special characters of a glob pattern.
-fn escape(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         if matches!(character, '*' | '?' | '[' | ']' | '\\') {

@@ -25,6 +25,7 @@ mod sentinel;
 mod settings;
 mod step;
 mod sync;
+mod token_floor;
 
 #[cfg(test)]
 mod store_test;
@@ -45,6 +46,7 @@ use crate::model::request::CoordinationType;
 use crate::model::step::StepAnswer;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::protocol::token_floor::TokenFloor;
 
 use self::connection::{CallError, SharedConnection};
 use self::operation::ScriptOperation;
@@ -241,6 +243,18 @@ impl Participant for RedisStore {
         let inner = self.inner.clone();
         let Some(scope) = inner.scope() else { return };
         self.handle.spawn_boxed(async move { delivery::forget(&inner, &scope, &ids).await });
+    }
+
+    fn has_token_floor(&self) -> bool {
+        true
+    }
+
+    fn raise_token_floor(&self, floor: TokenFloor, reply: StoreReply<()>) {
+        let inner = self.inner.clone();
+        self.handle.spawn_boxed(async move {
+            let raised = token_floor::raise(&inner, &floor).await;
+            reply.send(raised.map_err(|reason| inner.error("remove fencing tokens from", &reason)));
+        });
     }
 
     fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {

@@ -64,6 +64,11 @@ impl Scope {
         &self.keys[2]
     }
 
+    /// The hash of fencing tokens, keyed by `<mode>:<resource>`.
+    pub(super) fn tokens(&self) -> &str {
+        &self.keys[4]
+    }
+
     /// The hash of barrier rows.
     pub(super) fn steps(&self) -> &str {
         &self.keys[6]

@@ -11,6 +11,7 @@ use crate::model::value::Value;
 use crate::participants::barrier::BarrierState;
 use crate::participants::last_resource::LastResourceUse;
 use crate::participants::{DeliveryCall, EndedCoordination, PrepareCall, Rows};
+use crate::protocol::token_floor::TokenFloor;
 
 use super::generated_ids;
 use super::habits;
@@ -149,6 +150,14 @@ pub(crate) trait Dialect:
         ids: &[CoordinationId],
         ended: Option<&[EndedCoordination]>,
     ) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Raises a floor, and forgets a batch of the old keys that sort after a resource. Returns the
+    /// last one, if there were any.
+    fn forget_tokens(
+        store: &Store<Self>,
+        floor: &TokenFloor,
+        after: &str,
+    ) -> impl Future<Output = Result<Option<String>, String>> + Send;
 
     /// Returns SQL that runs `insert` unless the row exists, and then `select`.
     fn insert_once(insert: &str, select: &str) -> String;

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::lock::{Fence, LockMode, ResourceId};
 use crate::protocol::fence::{self, HighestTokens};
+use crate::protocol::token_floor::TokenFloor;
 
 /// Returns the keys of the tokens that conflict with these locks. They are sorted bytewise, as in
 /// the database, so that rows are always locked in the same order.
@@ -39,6 +40,21 @@ pub(crate) fn check(
     }
     let checked = fence::check(fences, |resource| remembered.get(resource));
     checked.map(drop).map_err(|refusal| refusal.to_string())
+}
+
+/// The first string that sorts after all those with a prefix, which must end with a slash.
+pub(crate) fn end_of(prefix: &str) -> String {
+    format!("{}0", prefix.strip_suffix('/').unwrap_or(prefix))
+}
+
+/// Returns SQL for [`TokenFloor::limit`], on a table with a row for each mode of a resource.
+pub(crate) fn limit_of(floor: &TokenFloor, literal: fn(&str) -> String) -> String {
+    format!(
+        "SELECT min(token) FROM unanimity_fencing_tokens \
+         WHERE mode = 'exclusive' AND resource >= {} AND resource < {}",
+        literal(&floor.floors()),
+        literal(&end_of(&floor.floors()))
+    )
 }
 
 /// Explains why the tokens could not be checked. `has_waited` means that a wait for a row lock

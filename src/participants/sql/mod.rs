@@ -44,6 +44,7 @@ use crate::model::step::StepAnswer;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::DecisionStatus;
+use crate::protocol::token_floor::TokenFloor;
 
 pub(super) use self::attempt::{Attempt, AttemptError};
 pub(super) use self::dialect::{DeliveryDialect, Dialect, QueryError, StepDialect};
@@ -332,6 +333,23 @@ impl<S: SqlParticipant> Participant for S {
         if store.markers.add(ids) {
             self.store().handle.spawn_boxed(async move { store.collect_markers(&scope).await });
         }
+    }
+
+    fn has_token_floor(&self) -> bool {
+        true
+    }
+
+    fn raise_token_floor(&self, floor: TokenFloor, reply: StoreReply<()>) {
+        self.store().answer(reply, |store| async move {
+            let failed = |reason: String| store.error("remove fencing tokens from", &reason);
+            store.attached().map_err(failed)?;
+            let mut after = Some(floor.keys.clone());
+            while let Some(resource) = after {
+                let batch = S::Dialect::forget_tokens(&store, &floor, &resource);
+                after = with_default_timeout(batch).await.map_err(failed)?;
+            }
+            Ok(())
+        });
     }
 
     fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {

@@ -3,16 +3,19 @@
 //! See `protocol/fence.rs` for the rule. The caller holds the writer lock, so nothing else is
 //! prepared in the file, and there is no need to check for earlier holders. The rows are not tied
 //! to a journal, because services with different journals may share a lock manager and a file.
-//! Invariants: nothing is read or written unless there are tokens; rows are never deleted, because
-//! a stopped process may resume at any time.
+//! Invariant: a transaction without tokens reads and writes none.
 
 use super::statement::WorkError;
+use super::writer::Writer;
 use std::collections::BTreeMap;
 
 use rusqlite::{Connection, params};
 
 use crate::model::lock::{Fence, LockMode, ResourceId};
+use crate::participants::ParticipantError;
+use crate::participants::sql::fencing::end_of;
 use crate::protocol::fence::{self, HighestTokens};
+use crate::protocol::token_floor::TokenFloor;
 
 /// Runs `also` in the transaction that records these tokens. Does nothing if a token is rejected.
 pub(super) fn with_fences(
@@ -59,6 +62,35 @@ pub(super) fn check_and_remember(
         }
     }
     Ok(())
+}
+
+impl Writer {
+    /// Raises a floor, and deletes the tokens of old keys. Returns `None` if the file is busy.
+    pub(super) fn raise_floor(
+        &mut self,
+        floor: &TokenFloor,
+    ) -> Option<Result<(), ParticipantError>> {
+        let raised = self.immediately(|writer| {
+            let connection = &writer.connection;
+            connection.execute_batch("BEGIN IMMEDIATE")?;
+            connection.execute(
+                "INSERT INTO unanimity_fencing_tokens (resource, mode, token)
+                 VALUES (?, 'exclusive', ?)
+                 ON CONFLICT (resource, mode) DO UPDATE SET token = max(token, excluded.token)",
+                params![floor.resource.as_str(), i64::try_from(floor.token).unwrap_or(i64::MAX)],
+            )?;
+            let floors = floor.floors();
+            // The other modes of a floor have the token 0.
+            connection.execute(
+                "DELETE FROM unanimity_fencing_tokens WHERE resource >= ? AND resource < ?
+                 AND token >= 0 AND token < (SELECT max(token) FROM unanimity_fencing_tokens
+                     WHERE resource >= ? AND resource < ? GROUP BY resource ORDER BY 1 LIMIT 1)",
+                params![floor.keys, end_of(&floor.keys), floors, end_of(&floors)],
+            )?;
+            connection.execute_batch("COMMIT")
+        })?;
+        Some(raised.map_err(|error| ParticipantError::new(self.describe(&error))))
+    }
 }
 
 fn read(connection: &Connection, resource: &ResourceId) -> rusqlite::Result<HighestTokens> {

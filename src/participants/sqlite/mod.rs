@@ -64,6 +64,7 @@ use crate::model::step::StepAnswer;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::DecisionStatus;
+use crate::protocol::token_floor::TokenFloor;
 
 /// How long opening and reading wait for another writer.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -343,6 +344,14 @@ impl Participant for SqliteStore {
     fn forget(&self, ids: Vec<CoordinationId>) {
         // If there is no writer, the markers remain, which is harmless.
         drop(self.send(Request::Forget(ids)));
+    }
+
+    fn has_token_floor(&self) -> bool {
+        true
+    }
+
+    fn raise_token_floor(&self, floor: TokenFloor, reply: StoreReply<()>) {
+        self.submit(CLEAR_TIMEOUT, Job::RaiseFloor { floor, reply });
     }
 
     fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {

@@ -18,6 +18,7 @@ use crate::participants::last_resource::{DecideAnswer, DecideCall};
 use crate::participants::{EndedCoordination, ExecuteCall, ParticipantError, PrepareCall};
 use crate::participants::{StoreReply, barrier};
 use crate::protocol::DecisionStatus;
+use crate::protocol::token_floor::TokenFloor;
 
 /// A request to the writer.
 pub(super) enum Request {
@@ -36,6 +37,7 @@ pub(super) enum Job {
     Forbid { id: CoordinationId, reply: Reply<DecisionStatus> },
     Deliver { id: CoordinationId, decision: Decision, reply: Reply<Acknowledgement> },
     Clear { ended: Vec<EndedCoordination>, reply: StoreReply<()> },
+    RaiseFloor { floor: TokenFloor, reply: StoreReply<()> },
 }
 
 impl Job {
@@ -70,7 +72,9 @@ impl QueuedJob {
             Job::Prepare { reply, .. } => reply.send(Vote::Abort { reason: why }),
             Job::Decide { reply, .. } => reply.send(DecideAnswer::Refused { reason: why }),
             Job::Forbid { reply, .. } => reply.send(DecisionStatus::Unknown),
-            Job::Clear { reply, .. } => reply.send(Err(ParticipantError::new(why))),
+            Job::Clear { reply, .. } | Job::RaiseFloor { reply, .. } => {
+                reply.send(Err(ParticipantError::new(why)));
+            }
             Job::Execute { reply, .. } => reply.send(barrier::conflicted(why)),
             Job::Deliver { reply, .. } => reply.send(Acknowledgement::Unknown { message: why }),
         }

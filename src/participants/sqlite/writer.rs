@@ -338,6 +338,10 @@ impl Writer {
                 let reply = answer(reply, self.step(&call))?;
                 Job::Execute { call, reply }
             }
+            Job::RaiseFloor { floor, reply } => {
+                let reply = answer(reply, self.raise_floor(&floor))?;
+                Job::RaiseFloor { floor, reply }
+            }
             Job::Clear { ended, reply } => {
                 let reply = answer(reply, self.clear(&ended))?;
                 Job::Clear { ended, reply }

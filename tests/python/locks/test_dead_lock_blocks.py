@@ -44,7 +44,7 @@ asyncio.run(main(*sys.argv[1:]))
 async def test_the_next_block_waits_for_recovery(
     tmp_path, monkeypatch, postgres, place, kind, mode
 ):
-    monkeypatch.setattr("unanimity._coordination.service_locks._GUARD_SECONDS_MIN", 0.2)
+    monkeypatch.setattr("unanimity._coordination.block_requests._GUARD_SECONDS_MIN", 0.2)
     journal = tmp_path / "journal.db" if place == "file" else journal_dsn(postgres)
     # The survivor lacks the store, so it cannot finish the work.
     async with CoordinationService({}, journal=journal) as survivor:

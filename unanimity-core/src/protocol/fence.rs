@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::lock::{Fence, LockMode, ResourceId};
 
+use super::token_floor::is_floor;
+
 /// The highest fencing token that a store has seen for one resource, per mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -105,7 +107,9 @@ pub fn check<'a>(
 pub fn highest(shown: &[Fence]) -> BTreeMap<ResourceId, HighestTokens> {
     let mut highest: BTreeMap<ResourceId, HighestTokens> = BTreeMap::new();
     for fence in shown {
-        highest.entry(fence.resource.clone()).or_default().raise(fence.mode, fence.token);
+        // A floor only needs to exist. Raising it with each transaction would cost a write.
+        let token = if is_floor(&fence.resource) { 0 } else { fence.token };
+        highest.entry(fence.resource.clone()).or_default().raise(fence.mode, token);
     }
     highest
 }

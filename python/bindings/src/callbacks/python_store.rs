@@ -21,6 +21,7 @@ use unanimity::participants::{
     Abilities, DeliveryCall, EndedCoordination, EventCall, ExecuteCall, Participant,
     ParticipantError, PrepareCall, SUBCLASS_IDENTITY,
 };
+use unanimity::protocol::token_floor::TokenFloor;
 
 use crate::callbacks::answers::done_of;
 use crate::callbacks::call::{Argument, CallReply, MakeArguments, Method, ReplyFn};
@@ -43,6 +44,7 @@ pub(crate) struct PythonStore {
     compensate: Option<Arc<Method>>,
     apply: Option<Arc<Method>>,
     forget: Option<Arc<Method>>,
+    raise_floor: Option<Arc<Method>>,
     /// Cancels a running step.
     cancel: Arc<Method>,
     /// The operation types that the store can compensate without a `compensation`.
@@ -87,6 +89,7 @@ impl PythonStore {
             compensate: method("compensate_operation"),
             apply: method("apply_event"),
             forget: method("forget_transactions"),
+            raise_floor: method("_raise_token_floor"),
             cancel,
             compensable: adapter.getattr("compensable")?.extract()?,
             compensation_types: adapter.getattr("compensation_types")?.extract()?,
@@ -290,16 +293,32 @@ impl Participant for PythonStore {
             let ids: Vec<&str> = over.iter().map(|over| over.id.as_str()).collect();
             Ok((ids,).into_pyobject(py)?.unbind())
         });
-        let origin = format!("{}: {}()", method.owner, method.name);
-        let callback: ReplyFn = Box::new(move |answer| {
-            let done = answer.and_then(|answer| match done_of(answer, || origin.clone()) {
-                StepAnswer::Failed { message, .. } | StepAnswer::Unknown { message } => {
-                    Err(message)
-                }
-                _ => Ok(()),
-            });
-            reply.send(done.map_err(ParticipantError::new));
-        });
-        method.call(Argument::Made(make), TIMEOUT, CallReply::Callback(callback));
+        clean_up(method, make, reply);
     }
+
+    fn has_token_floor(&self) -> bool {
+        self.raise_floor.is_some()
+    }
+
+    fn raise_token_floor(&self, floor: TokenFloor, reply: Reply<Result<(), ParticipantError>>) {
+        let Some(method) = &self.raise_floor else { return reply.send(Ok(())) };
+        let make: MakeArguments = Box::new(move |py| {
+            let arguments = (floor.resource.as_str(), floor.token, floor.keys.as_str());
+            Ok(arguments.into_pyobject(py)?.unbind())
+        });
+        clean_up(method, make, reply);
+    }
+}
+
+/// Calls a method that has no result.
+fn clean_up(method: &Arc<Method>, make: MakeArguments, reply: Reply<Result<(), ParticipantError>>) {
+    let origin = format!("{}: {}()", method.owner, method.name);
+    let callback: ReplyFn = Box::new(move |answer| {
+        let done = answer.and_then(|answer| match done_of(answer, || origin.clone()) {
+            StepAnswer::Failed { message, .. } | StepAnswer::Unknown { message } => Err(message),
+            _ => Ok(()),
+        });
+        reply.send(done.map_err(ParticipantError::new));
+    });
+    method.call(Argument::Made(make), TIMEOUT, CallReply::Callback(callback));
 }

@@ -20,10 +20,13 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::reply::Reply;
+use unanimity::journal::ServiceEntry;
 use unanimity::locks::local::LocalLockManager;
 use unanimity::locks::{self, Grant, LockError, LockId, LockReply};
 use unanimity::model::ids::StoreName;
 use unanimity::model::lock::ResourceId;
+use unanimity::model::request::{ConsistencyLevel, CoordinationType};
+use unanimity::protocol::lock_block;
 
 use crate::errors;
 use crate::errors::Raise;
@@ -370,4 +373,23 @@ pub(crate) fn port_of(
 pub(crate) fn resource_of_key(store: &str, key: &str) -> PyResult<String> {
     let store = StoreName::new(store).map_err(|error| PyValueError::new_err(error.to_string()))?;
     Ok(ResourceId::of_key(&store, key).to_string())
+}
+
+/// The name of a lock's guard.
+#[pyfunction]
+pub(crate) fn guard_of(name: &str) -> String {
+    lock_block::guard_of(name).to_string()
+}
+
+/// Whether the next holder of a lock waits for such a request of an earlier block.
+#[pyfunction]
+pub(crate) fn is_awaited_by_next_holder(kind: &str, level: &str, is_projection: bool) -> bool {
+    let known = CoordinationType::parse(kind).zip(ConsistencyLevel::parse(level));
+    known.is_none_or(|(kind, level)| lock_block::is_awaited(kind, level, is_projection))
+}
+
+/// Converts the records of services to pairs of an instance id and JSON.
+pub(crate) fn services(py: Python<'_>, entries: Vec<ServiceEntry>) -> PyResult<Py<PyAny>> {
+    let pairs = entries.into_iter().map(|entry| (entry.instance.to_string(), entry.record));
+    Ok(pairs.collect::<Vec<_>>().into_pyobject(py)?.into_any().unbind())
 }

@@ -279,6 +279,15 @@ impl Coordinator {
         self.engine.ask(py, future, plain, |engine, reply| engine.abort(id, reason, reply))
     }
 
+    fn revoke(&self, py: Python<'_>, tickets: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
+        let tickets = tickets.into_iter().map(|it| checked_id(py, &it)).collect::<PyResult<_>>()?;
+        self.engine.ask(py, future, none, |engine, reply| engine.revoke(tickets, reply))
+    }
+
+    fn services(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        self.engine.ask(py, future, locks::services, |engine, reply| engine.services(reply))
+    }
+
     fn fail_step(&self, py: Python<'_>, id: &str, reason: String) -> PyResult<()> {
         self.engine.get(py)?.fail_step(checked_id(py, id)?, reason);
         Ok(())

@@ -368,6 +368,11 @@ impl JournalReader {
         errors::detached(py, || offline::redrive_all(journal, &steps, reason))
     }
 
+    /// The records of the live services.
+    fn services(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        locks::services(py, wait_for(py, |reply| self.journal.services(None, reply))?)
+    }
+
     /// The locks held by open coordinations.
     fn locks(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         locks::infos(py, &errors::detached(py, || held_locks(&self.journal))?)

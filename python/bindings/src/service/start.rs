@@ -194,7 +194,10 @@ pub(crate) fn options(config: &Bound<'_, PyDict>) -> PyResult<Options> {
     runs.suspension_min = seconds(config, "run_suspension_min_seconds", runs.suspension_min)?;
     runs.code_retry_interval = seconds(config, "run_code_retry_seconds", runs.code_retry_interval)?;
     runs.history_max.0 = number(config, "run_history_max")?.unwrap_or(runs.history_max.0);
+    let service = number::<String>(config, "service_record")?;
+    let service = service.map(|record| serde_json::from_str(&record)).transpose();
     Ok(Options {
+        service: service.map_err(|error| errors::config(config.py(), error.to_string()))?,
         runs,
         prepare_timeout: prepare,
         commit_timeout: seconds(config, "commit_phase_timeout_seconds", default.commit_timeout)?,

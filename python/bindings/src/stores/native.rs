@@ -21,6 +21,7 @@ use unanimity::participants::{
     self, DeliveryCall, ExecuteCall, KeyPage, NAMED_PARAMETERS, Participant, ParticipantError,
     PrepareCall, Rows,
 };
+use unanimity::protocol::token_floor::TokenFloor;
 
 use crate::errors;
 use crate::stores::snapshots::RowSnapshot;
@@ -206,6 +207,19 @@ impl NativeStore {
 
     fn purge(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) -> PyResult<()> {
         self.ask(bridge, future, none, |reply| self.store.purge(reply))
+    }
+
+    fn raise_token_floor(
+        &self,
+        bridge: &Bound<'_, Bridge>,
+        future: Py<PyAny>,
+        resource: &str,
+        token: u64,
+        keys: String,
+    ) -> PyResult<()> {
+        let resource = ResourceId::new(resource).map_err(|it| errors::invalid(bridge.py(), it))?;
+        let floor = TokenFloor { resource, token, keys };
+        self.ask(bridge, future, none, |reply| self.store.raise_token_floor(floor, reply))
     }
 
     /// Lets `fetch` run without creating the store's own tables.

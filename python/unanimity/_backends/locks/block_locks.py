@@ -1,51 +1,111 @@
-"""The locks of blocks, which cover the transactions and sagas that start inside them.
+"""The locks of blocks, which cover the requests that are submitted inside them.
 
-Invariants: a lock is not released until these have finished, whatever its name. An exclusive lock
-that they need themselves is lent to one of them at a time, because they would otherwise wait for
-their own block. A task is inside a block if it has entered it, or was started in it.
+The rule is in `protocol/lock_block.rs`. This module tracks the blocks around each task: a task is
+inside a block if it has entered it, or was started in it.
 
-A block's lock ends with its process, but a transaction's locks last until recovery has finished it.
-Each transaction therefore takes an intent lock on the *guard* of its block, and the next block
-waits for the results of the guard's holders.
+Invariants: a lock is not released until the requests that the next holder must wait for have
+settled, whatever its name. An exclusive lock that they need themselves is lent to one of them at a
+time, because they would otherwise wait for their own block.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from contextvars import ContextVar
 from dataclasses import replace
+from typing import Any, Protocol
 
-from ..._base.contexts import asynccontextmanager
+from ..._base.contexts import asynccontextmanager, contextmanager
 from ..._base.log import logger
-from ..._engine import HELD_LOCKS_KEY, READ_LOCKS_KEY, RUN_KEY, WORKFLOW_KEY, resource_of_key
+from ..._base.timeouts import with_timeout
+from ..._engine import HELD_LOCKS_KEY, ORIGIN_KEY, RUN_KEY, WORKFLOW_KEY, resource_of_key
 from ..._exceptions import LockError
+from ..._runtime.attempt import is_in_projection
 from ..._runtime.cleanup import run_later
-from ..._types import CoordinationRequest, CoordinationType, LockType
+from ..._types import CoordinationRequest, LockType
 from . import ActiveLock
 
+DELIVERY_SECONDS = 2.0
+"""How long the first attempts of a block's eventual deliveries can delay the next holder."""
+
 _LOG = logger("unanimity.locks")
-_GUARDED = (CoordinationType.TWO_PHASE_COMMIT, CoordinationType.SAGA_ORCHESTRATION)
 _lent: ContextVar[tuple[LentLock, ...]] = ContextVar("unanimity_lent_locks", default=())
+# In a call of a store: the locks that were confirmed for its request.
+_confirmed: ContextVar[tuple[LentLock, ...]] = ContextVar("unanimity_confirmed_locks", default=())
+
+
+class PendingDeliveries(Protocol):
+    """The deliveries that a block has left to one service."""
+
+    def add(self, id: str) -> None:
+        """Note an accepted request."""
+
+    async def first_attempts(self) -> None:
+        """Wait until each has succeeded, or has failed once."""
 
 
 class LentLock:
     """A lock that the task that created this object holds until `end`."""
 
-    __slots__ = ("_held", "_is_over", "_use", "endings", "guard", "manager", "resource_id")
+    __slots__ = (
+        "_is_over",
+        "_loop",
+        "_server",
+        "_use",
+        "deliveries",
+        "endings",
+        "held",
+        "hold_guard",
+        "manager",
+        "resource_id",
+    )
 
-    def __init__(self, manager: object, held: ActiveLock) -> None:
-        """`manager` is None for a lock that no transaction can borrow."""
+    def __init__(self, manager: object, held: ActiveLock, server: Any) -> None:
+        """Wrap a lock.
+
+        `manager` is None if no transaction can borrow it. `server` is the manager that lists it
+        while it is held, or None if that cannot tell.
+        """
         self.manager = manager
         self.resource_id = held.resource_id
-        self.guard: str | None = None
-        self._held = held
+        self.held = held
+        self._server = server
+        self._loop = asyncio.get_running_loop()
         self._use = asyncio.Lock()
         self._is_over = False
         self.endings: set[Future[None]] = set()
         """The ends of transactions that rely on the lock. They may run on other event loops."""
+        self.deliveries: dict[object, PendingDeliveries] = {}
+        self.hold_guard: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]] | None = None
+        """Makes the next holder wait for a function, if that holder reads the lock's guard."""
+
+    async def is_lost(self) -> bool:
+        """Ask the lock's manager, unless that belongs to another event loop, which may be busy."""
+        if self._server is None or self._loop is not asyncio.get_running_loop():
+            return False
+        # A block that has ended in the meantime may have released it.
+        return not await is_listed(self._server, self.held) and (
+            not self._is_over or bool(self.endings)
+        )
+
+    async def hand_over(self) -> None:
+        """Before the release, give the block's deliveries time for their first attempts."""
+        pending = [*self.deliveries.values()]
+        self.deliveries.clear()
+
+        async def each() -> None:
+            for deliveries in pending:
+                await deliveries.first_attempts()
+
+        async def first_attempts() -> None:
+            with suppress(asyncio.TimeoutError):
+                await with_timeout(each(), DELIVERY_SECONDS)
+
+        if pending:
+            await (first_attempts() if self.hold_guard is None else self.hold_guard(first_attempts))
 
     def offer(self) -> None:
         """Lend the lock to transactions that the current task or thread starts from now on."""
@@ -68,6 +128,7 @@ class LentLock:
         async def after_endings() -> None:
             for ending in [*self.endings]:
                 await asyncio.wrap_future(ending)
+            await self.hand_over()
             try:
                 if not await release():
                     _LOG.warning(
@@ -87,7 +148,7 @@ class LentLock:
     @property
     def is_lendable(self) -> bool:
         """Whether the block still holds the lock, and excludes all other requesters."""
-        return not self._is_over and self._held.lock_type is LockType.EXCLUSIVE
+        return not self._is_over and self.held.lock_type is LockType.EXCLUSIVE
 
     @asynccontextmanager
     async def used(self) -> AsyncIterator[bool]:
@@ -96,9 +157,50 @@ class LentLock:
             yield self.is_lendable
 
 
-def is_any_lent() -> bool:
-    """Whether the current task has locks to lend."""
-    return bool(_lent.get())
+async def is_listed(manager: Any, held: ActiveLock) -> bool:
+    """Whether a manager lists a lock among the holders of its resource."""
+    return any(
+        it.lock_id == held.lock_id for it in await manager.check_lock_status(held.resource_id)
+    )
+
+
+def has_origin() -> bool:
+    """Whether the current task is in a block or a projection, which its requests must name."""
+    return bool(_lent.get()) or is_in_projection()
+
+
+def locks_to_confirm() -> list[LentLock]:
+    """Return the locks of the open blocks around the current task.
+
+    A step of an accepted request must be able to finish, so it relies on that confirmation.
+    """
+    return [it for it in _lent.get() if not it._is_over and it not in _confirmed.get()]
+
+
+def is_called_under(name: str) -> bool:
+    """Whether the current task is a store's call for a request of a block with this lock."""
+    return any(it.resource_id == name for it in _confirmed.get())
+
+
+@contextmanager
+def submitting() -> Iterator[None]:
+    """Prepare the context that the calls of a request inherit."""
+    token = _confirmed.set(_lent.get())
+    try:
+        yield
+    finally:
+        _confirmed.reset(token)
+
+
+async def problem_with(locks: Iterable[LentLock]) -> str | None:
+    """Say why a request cannot rely on these locks, which the engine cannot confirm."""
+    for lock in locks:
+        try:
+            if await lock.is_lost():
+                return f"the lock {lock.held.lock_id} of its block was lost"
+        except Exception as error:
+            return f"the lock {lock.held.lock_id} of its block may have been lost ({error})"
+    return None
 
 
 @asynccontextmanager
@@ -127,19 +229,25 @@ def covering(request: CoordinationRequest, borrowed: list[LentLock]) -> set[Lent
 
 
 def annotated(
-    request: CoordinationRequest, borrowed: list[LentLock], locks: set[LentLock]
+    request: CoordinationRequest,
+    borrowed: list[LentLock],
+    guarded: list[LentLock],
+    problem: str | None,
 ) -> CoordinationRequest:
-    """Return a request that names the locks which it has borrowed, and the guards of `locks`."""
-    if not isinstance(request.metadata, dict) or request.consistency_level != "strong":
-        return request
-    metadata = dict(request.metadata)
+    """Return a request that names the locks which it has borrowed, and its origin."""
+    notes: dict[str, Any] = {}
     if borrowed:
-        metadata[HELD_LOCKS_KEY] = [it.resource_id for it in borrowed]
-    for lock in locks:
-        if lock.guard and request.coordination_type in _GUARDED:
-            guard = [lock.guard, request.coordination_id, lock._held.lock_type is LockType.SHARED]
-            metadata[READ_LOCKS_KEY] = [*metadata.get(READ_LOCKS_KEY, ()), guard]
-    return request if metadata == request.metadata else replace(request, metadata=metadata)
+        notes[HELD_LOCKS_KEY] = [it.resource_id for it in borrowed]
+    if guarded or problem or is_in_projection():
+        notes[ORIGIN_KEY] = {
+            "locks": [it.held.lock_id for it in guarded],
+            "problem": problem,
+            "is_projection": is_in_projection(),
+        }
+    given: object = {} if request.metadata is None else request.metadata
+    return (
+        replace(request, metadata=given | notes) if notes and isinstance(given, dict) else request
+    )
 
 
 def cover(locks: set[LentLock]) -> Future[None] | None:

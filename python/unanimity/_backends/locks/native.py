@@ -15,7 +15,7 @@ import os
 import weakref
 from abc import abstractmethod
 from asyncio import get_running_loop
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import fields
 from functools import partial
 from threading import get_ident
@@ -398,7 +398,7 @@ class Holding:
         if isinstance(held, _engine.LockWait):
             held = await manager._await_grant(held, self._names[2])
         self._held = held
-        self.lent = LentLock(manager, held)
+        self.lent = LentLock(manager, held, manager)
         self.lent.offer()
         return held
 
@@ -432,7 +432,7 @@ class Holding:
     async def _release_held(self, held: ActiveLock) -> bool:
         """Release the lock and wait for the acknowledgement, even if the task is cancelled."""
         if self.lent is not None and self.lent.end():
-            return await run_to_completion(self._release_when_unused(held, self.lent))
+            return await run_to_completion(self._release_after(held, self.lent.unused()))
         if self.lent is not None and self.lent.endings and not self._manager._closed:
             lent = self.lent
             try:
@@ -443,14 +443,16 @@ class Holding:
         if self._manager._closed:
             # Closing the manager released all its locks, while the block was still running.
             return False
+        if self.lent is not None and self.lent.deliveries:
+            return await run_to_completion(self._release_after(held, self.lent.hand_over()))
         answer = self._manager._native.release(held.lock_id, held.requester_id)
         if answer is True or answer is False:
             return answer
         was_held: bool = await run_to_completion(answer)
         return was_held
 
-    async def _release_when_unused(self, held: ActiveLock, lent: LentLock) -> bool:
-        await lent.unused()
+    async def _release_after(self, held: ActiveLock, wait: Awaitable[None]) -> bool:
+        await wait
         return await self._release_held(held)
 
 

@@ -7,6 +7,7 @@ a snapshot of one moment.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from types import MappingProxyType
 
 from ..._base.formatting import count_of, enum_value
 from ..._base.module_names import keep_module_name
@@ -17,6 +18,11 @@ from ..._views.viewed import Drawn, Printed
 from . import LockInfo
 
 _HEADERS = ("resource", "state", "lock", "requester", "since", "until", "token")
+
+
+def with_process(requester: str, processes: Mapping[str, str]) -> str:
+    """Format a requester, with its process if that is known."""
+    return f"{requester} ({processes[requester]})" if requester in processes else requester
 
 
 class LockTable(list[LockInfo], Printed, Framed):
@@ -31,6 +37,9 @@ class LockTable(list[LockInfo], Printed, Framed):
 
     note: str | None = None
     """Why the list may be incomplete."""
+
+    processes: Mapping[str, str] = MappingProxyType({})
+    """The host and process of each requester, unless its id contains them or they are unknown."""
 
     def wants(self) -> dict[str, list[str]]:
         """Return descriptions of the pending requests of each waiting requester."""
@@ -47,7 +56,7 @@ class LockTable(list[LockInfo], Printed, Framed):
                 info.resource_id,
                 State(info.state),
                 enum_value(info.lock_type),
-                info.requester_id,
+                with_process(info.requester_id, self.processes),
                 info.since,
                 info.expires_at,
                 info.fencing_token,

@@ -26,6 +26,7 @@ from ..._stores.names import name_in, offered_by
 from ..._stores.operations import OffersOperations, add_to
 from ..._types import CoordinationRequest, CoordinationResult, LockType, TransactionState
 from ..._values.operation_id import OperationId
+from ..lock_holders import name_blockers
 from ..service_locks import KeyLocks
 
 if TYPE_CHECKING:
@@ -169,6 +170,7 @@ class Transaction:
         except LockError as error:
             if isinstance(error, LockTimeout):
                 self._service._refusals.note_lock(self.coordination_id, error, timeout_seconds)
+                await name_blockers(self._service, error)
             await self._check_enlisted()
             raise
         # The engine acquires the lock too, so that it outlives this process if the transaction

@@ -13,9 +13,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import ExitStack
+from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from typing import Any
 
+from ..._backends.locks.block_locks import LentLock, locks_to_confirm
 from ..._coordination.transactions.retry_loop import REJECTIONS
 from ..._exceptions import InvalidRequest, TransactionAborted
 
@@ -37,6 +39,9 @@ class Change:
     """Closing this releases the change's locks."""
     owners: Collection[str] = ()
     """Its owners besides these subjects."""
+    blocks: list[LentLock] = field(default_factory=locks_to_confirm)
+    """The lock blocks around its caller. Only changes of the same blocks form a group."""
+    context: Context = field(default_factory=copy_context)
     done: asyncio.Future[None] = field(
         default_factory=lambda: asyncio.get_running_loop().create_future()
     )
@@ -76,7 +81,7 @@ class GroupedChanges:
             # group.
             await asyncio.sleep(0)
             if group := self._next_group():
-                running = asyncio.ensure_future(self._run_group(group))
+                running = group[0].context.run(asyncio.create_task, self._run_group(group))
                 self._running.add(running)
                 running.add_done_callback(self._running.discard)
                 await asyncio.wait((running,), timeout=_WAIT_SECONDS)
@@ -91,7 +96,11 @@ class GroupedChanges:
         for change in self._waiting:
             if change.done.cancelled():
                 change.locks.close()
-            elif change.id in group or len(group) == _CHANGES_MAX:
+            elif (
+                change.id in group
+                or len(group) == _CHANGES_MAX
+                or change.blocks != next(iter(group.values()), change).blocks
+            ):
                 later.append(change)
             else:
                 group[change.id] = change

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from ... import _engine
+from ..._backends.locks.views import LockTable
 from ..._base.formatting import count_of, plain
 from ..._base.log import logger
 from ..._coordination.adapters import is_built_in_manager
@@ -413,9 +414,11 @@ class ServiceReader:
         return list(self._interventions)
 
     def waits(self) -> dict[str, Any]:
-        """Return the wait-for graph, and the locks that each waiter wants."""
+        """Return the wait-for graph, what each waiter wants, and the holders' processes."""
         graph = self._read_locks(lambda service: service.locks_graph())
-        return {"waits": dict(graph), "wants": graph.wants}
+        table = self._read_locks(_lock_table)
+        details = {"processes": dict(table.processes), "note": table.note}
+        return {"waits": dict(graph), "wants": graph.wants, **details}
 
     def refusals(self) -> dict[str, list[dict[str, Any]]]:
         """Return the recent requests that were rejected or timed out waiting for a lock."""
@@ -453,6 +456,11 @@ async def _abort(service: AuditedService, id: str, reason: str) -> bool:
             aborting.add_done_callback(lambda done: done.cancelled() or done.exception())
             return True
     return aborting.result()
+
+
+async def _lock_table(service: AuditedService) -> LockTable:
+    can_list = hasattr(await Internals(service).lock_manager(), "list_locks")
+    return await service.locks() if can_list else LockTable()
 
 
 async def _release_all(service: AuditedService, holder: str) -> int:

@@ -22,7 +22,7 @@ from ..._base.batches import batches, marks
 from ..._base.contexts import contextmanager
 from ..._base.ids import ID_CHARACTERS_MAX
 from ..._base.module_names import keep_module_name
-from ..._engine import values_from_json, values_to_json
+from ..._engine import FLOOR_PREFIX, values_from_json, values_to_json
 
 _DAYS_KEPT = 30
 # A saga may wait a long time for an operator, and still needs the rows of its steps afterward.
@@ -159,7 +159,8 @@ class Staging(ABC):
 
         From this point on the transaction is listed, so that it is aborted after a crash.
         """
-        for resource, token in sorted(tokens.items()):
+        # The floor comes last, because the tokens of the keys may be deleted at any moment.
+        for resource, token in sorted(tokens.items(), key=lambda it: (_is_floor(it[0]), it)):
             self._check_fence(resource, token)
         insert = (
             "INSERT INTO transactions (id, state, changes) VALUES (?, ?, '[]') "
@@ -329,7 +330,28 @@ class Staging(ABC):
                 "INSERT INTO fences (resource, mode, token) VALUES (?, ?, ?) "
                 "ON CONFLICT (resource, mode) DO UPDATE SET token = excluded.token "
                 "WHERE excluded.token > fences.token",
-                (resource, mode, int(token)),
+                (resource, mode, 0 if _is_floor(resource) else int(token)),
+            )
+
+    def raise_token_floor(self, resource: str, token: int, keys: str) -> None:
+        """Raise a floor, and delete the old tokens of the resources that begin with `keys`.
+
+        See `protocol/token_floor.rs`. The other modes of a floor have the token 0.
+        """
+        floors = FLOOR_PREFIX + keys
+        with self._transaction() as connection:
+            connection.execute(
+                "INSERT INTO fences (resource, mode, token) VALUES (?, 'exclusive', ?) "
+                "ON CONFLICT (resource, mode) DO UPDATE SET token = excluded.token "
+                "WHERE excluded.token > fences.token",
+                (resource, token),
+            )
+            connection.execute(
+                f"DELETE FROM fences WHERE substr(resource, 1, {len(keys)}) = ? "
+                "AND mode <> 'agreed' AND token < (SELECT max(token) FROM fences "
+                f"WHERE substr(resource, 1, {len(floors)}) = ? "
+                "GROUP BY resource ORDER BY 1 LIMIT 1)",
+                (keys, floors),
             )
 
     def agree_on(self, what: str, number: int) -> int:
@@ -392,6 +414,10 @@ def holder_of_step(step: tuple[str, str], work: str) -> Holder:
     unique = f"{work}:{len(transaction_id)}:{transaction_id}/{operation_id}"
     unique = "." + unique.rjust(ID_CHARACTERS_MAX, ".")
     return (unique, plain) if "/" in transaction_id else (plain, unique)
+
+
+def _is_floor(resource: str) -> bool:
+    return resource.startswith(FLOOR_PREFIX)
 
 
 def _holder_of_transaction(transaction_id: str) -> Holder:

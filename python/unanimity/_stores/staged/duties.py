@@ -165,6 +165,9 @@ class StagedDuties(IStorageStore):
         """Remove the recorded outcomes and steps of these transactions."""
         await in_thread(self._staging.forget, transaction_ids)
 
+    async def _raise_token_floor(self, resource: str, token: int, keys: str) -> None:
+        await in_thread(self._staging.raise_token_floor, resource, token, keys)
+
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
         """Execute one operation. A repeated call returns the first result."""
         return await in_thread(self._execute, request)

@@ -13,6 +13,7 @@ from functools import lru_cache
 from time import monotonic
 from typing import TYPE_CHECKING, Any, cast
 
+from ..._backends.locks.block_locks import locks_to_confirm, problem_with
 from ..._base.arguments import NAME_MAX, checked_text
 from ..._base.forks import cached_property
 from ..._base.ids import mint
@@ -32,7 +33,7 @@ from ..._engine import (
     request_of_runs,
     values_to_json,
 )
-from ..._exceptions import ConfigError, InvalidRequest, UnanimityError
+from ..._exceptions import ConfigError, InvalidRequest, LockLost, UnanimityError
 from ..._runtime.attempt import CURRENT, Attempt
 from ..._runtime.cleanup import run_to_completion
 from ..._stores import PythonStore
@@ -226,6 +227,8 @@ class Workflows:
         known = self.checked(workflow)
         run_id, arguments = known.bind_start(args, kwargs, run_id)
         run_id = run_id or mint()
+        if problem := await problem_with(locks_to_confirm()):
+            raise LockLost(f"not started: {problem}", coordination_id=run_id)
         try:
             await self.start(known.name, arguments, run_id, known.metadata(arguments))
         except InvalidRequest as error:

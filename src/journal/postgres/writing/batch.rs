@@ -5,7 +5,7 @@
 //! nothing if any row is not in the state that its change expects. The only exception is a begin
 //! whose stream versions do not match, which is skipped.
 
-use futures_util::future::join;
+use futures_util::future::{join, join3};
 
 use super::events::EventColumns;
 use super::statement::{self, Composition, Parameter, Prepared};
@@ -23,9 +23,17 @@ use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::model::request::CoordinationType;
 use crate::model::value::Value;
+use crate::protocol::lock_block::{is_ticket, ticket_in, tombstones_against};
 
 /// The number of parameters of the SQL function.
 const PARAMETERS: usize = 65;
+
+/// A begin either commits before its ticket is revoked, or sees the tombstone. The lock is taken in
+/// a separate statement, because the batch needs a snapshot from after it.
+const USING_TICKETS: &str =
+    "SELECT pg_advisory_xact_lock_shared('coordination_transactions'::regclass::oid::int, -1)";
+const REVOKING_TICKETS: &str =
+    "SELECT pg_advisory_xact_lock('coordination_transactions'::regclass::oid::int, -1)";
 
 /// The statements that write a batch.
 pub(crate) struct Statements {
@@ -63,14 +71,23 @@ pub(crate) async fn write(
     statements: &Statements,
     changes: &[RowChange],
     has_runs: bool,
+    is_in_transaction: bool,
 ) -> Result<Written> {
     let has_only_runs = changes.iter().all(|change| change.stored.run.is_some());
     let detaches_bytes = statements.has_bytes;
     let mut batch = Batch { detaches_bytes, has_runs, has_only_runs, ..Batch::default() };
     for RowChange { stored, .. } in changes.iter().filter(|it| it.before.is_none()) {
-        if let Some(tombstone) = stored.request.tombstone_id(stored.created_at) {
+        for tombstone in tombstones_against(&stored.request, stored.created_at) {
             batch.not_erased.extend([stored.request.id.to_string(), tombstone.to_string()]);
         }
+        if is_ticket(&stored.request.id) {
+            batch.ticket_lock = Some(REVOKING_TICKETS);
+        } else if ticket_in(&stored.request).is_some() {
+            batch.ticket_lock.get_or_insert(USING_TICKETS);
+        }
+    }
+    if let Some(lock) = batch.ticket_lock.take_if(|_| is_in_transaction) {
+        connection.batch_execute(lock).await?;
     }
     write_batch(connection, statements, batch, changes.iter()).await
 }
@@ -106,8 +123,17 @@ async fn write_batch<'a>(
     let check = async {
         !batch.buckets.is_empty() && has_foreign(connection, batch.begins.begun_by[0]).await
     };
-    let (rows, has_foreign_changes) =
-        join(connection.query(&statement, &composition.parameters), check).await;
+    let write = async {
+        let write = connection.query(&statement, &composition.parameters);
+        let Some(lock) = batch.ticket_lock else { return write.await };
+        let begin = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {lock}");
+        // After an error, COMMIT rolls back.
+        let (begun, rows, committed) =
+            join3(connection.batch_execute(&begin), write, connection.batch_execute("COMMIT"))
+                .await;
+        committed.and(begun).and(rows)
+    };
+    let (rows, has_foreign_changes) = join(write, check).await;
     let (rows, mut written) = (rows?, Written { has_foreign_changes, ..Written::default() });
     if let Some((row, column)) = rows.first().zip(composition.column_of(&statement::TAILS)) {
         written.tails = get(row, column)?;
@@ -124,6 +150,7 @@ struct Batch<'a> {
     begins: BeginColumns<'a>,
     buckets: Vec<i32>,
     not_erased: Vec<String>,
+    ticket_lock: Option<&'static str>,
     begun: StateColumns<'a>,
     changed: StateColumns<'a>,
     versions_before: Vec<i64>,

@@ -13,7 +13,8 @@ use crate::journal::postgres::reader::Query;
 use crate::journal::queue::{self, Listener, QueuedWork};
 use crate::journal::runs::RunQuery;
 use crate::journal::{
-    Append, HistoryFilter, JournalError, JournalReply, Meter, OpenCoordination, StoredCoordination,
+    Append, HistoryFilter, JournalError, JournalReply, Meter, OpenCoordination, ServiceEntry,
+    StoredCoordination,
 };
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::time::Timestamp;
@@ -36,6 +37,8 @@ pub(crate) enum Request {
     Adopt(Vec<StoreName>, Option<Timestamp>, JournalReply<Vec<OpenCoordination>>),
     AdoptWoken(Vec<(StoreName, usize)>, JournalReply<Vec<OpenCoordination>>),
     IsUnused(CoordinationId, JournalReply<bool>),
+    /// Polled by every service, which does not justify another connection.
+    Services(Option<String>, JournalReply<Vec<ServiceEntry>>),
     /// Checks whether records can be written.
     Probe(JournalReply<()>),
     ReadRun(CoordinationId, RunQuery, JournalReply<Option<RunLog>>),
@@ -48,7 +51,7 @@ impl Request {
     fn may_overtake(&self) -> bool {
         match self {
             Self::ReadRun(_, query, _) => !query.with_history,
-            Self::IsUnused(..) | Self::AdoptWoken(..) => true,
+            Self::IsUnused(..) | Self::AdoptWoken(..) | Self::Services(..) => true,
             _ => false,
         }
     }
@@ -64,6 +67,7 @@ impl queue::Request for Request {
             Self::ReadRun(_, _, reply) => reply.send(Err(error)),
             Self::Adopt(.., reply) | Self::AdoptWoken(_, reply) => reply.send(Err(error)),
             Self::IsUnused(_, reply) => reply.send(Err(error)),
+            Self::Services(_, reply) => reply.send(Err(error)),
             Self::Probe(reply) => reply.send(Err(error)),
         }
     }

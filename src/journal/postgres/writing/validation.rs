@@ -17,6 +17,7 @@ use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
 use crate::model::workflow::run::Message;
+use crate::protocol::lock_block::tombstones_against;
 
 /// This process's cached copy of a coordination.
 pub(crate) struct CachedCoordination {
@@ -191,8 +192,10 @@ impl<'a> Validator<'a> {
             return answer.unwrap_or_else(|| self.add(append));
         };
         let stored = stored.or_else(|| {
-            let id = self.tombstones.first().and_then(|_| request.tombstone_id(append.at))?;
-            self.tombstones.iter().map(|it| &it.stored).find(|it| it.request.id == id)
+            let mut ids =
+                self.tombstones.first().map(|_| tombstones_against(request, append.at))?;
+            let all = self.tombstones.iter().map(|it| &it.stored);
+            ids.find_map(|id| all.clone().find(|it| it.request.id == id))
         });
         let run = request.parent();
         let run_epoch = run.as_ref().and_then(|run| self.existing(run)).map(|run| run.epoch);

@@ -25,7 +25,7 @@ use crate::journal::postgres::adopt::{Undriven, Wanted};
 use crate::journal::postgres::error::{Connection, Result, StorageError};
 use crate::journal::postgres::reader::Query;
 use crate::journal::postgres::shared::{HealthSource, Inner, TEST_ROW};
-use crate::journal::postgres::{BATCH_BYTES_MAX, adopt, reader, run_table, table};
+use crate::journal::postgres::{BATCH_BYTES_MAX, adopt, reader, run_table, services, table};
 use crate::journal::queue::{Pending, Request as _};
 use crate::journal::{
     Answer, Append, HistoryFilter, JournalError, OpenCoordination, StoredCoordination,
@@ -253,7 +253,7 @@ impl<'a> Writer<'a> {
             } else {
                 hit_failpoints(&["before_record", "before_sync"], batch);
                 let has_runs = self.inner.are_runs_enabled.load(Ordering::Acquire);
-                batch::write(connection, statements, &changes, has_runs).await
+                batch::write(connection, statements, &changes, has_runs, is_locking).await
             };
             match &written {
                 Ok(_) if is_locking => {
@@ -559,6 +559,15 @@ impl<'a> Writer<'a> {
                     adopt::adopt_woken(it, inner, &wanted, undriven).await
                 });
                 reply.send(adopted.await);
+            }
+            Request::Services(own, reply) => {
+                let inner = self.inner;
+                let exchange = async {
+                    services::exchange(self.connect().await?, inner, own.as_deref()).await
+                };
+                let found = exchange.await;
+                self.connection.take_if(|_| matches!(found, Err(StorageError::NoResponse(_))));
+                reply.send(found.map_err(|error| error.at(inner.label())));
             }
             Request::Probe(reply) => reply.send(self.probe().await),
             Request::Streams(query) => {

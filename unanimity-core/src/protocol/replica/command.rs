@@ -92,6 +92,14 @@ pub enum Command {
         /// The id of the grant.
         lock_id: LockId,
     },
+    /// Sets or removes the record of a service, which lasts no longer than the session. Requires
+    /// [`Rules::LOCK_BLOCKS`].
+    Service {
+        /// Tells the journals of one process apart.
+        journal: String,
+        /// The record, as JSON.
+        record: Option<String>,
+    },
     /// Appends a record to the process's journal. As the journal port defines, returns `Recorded`,
     /// `Appended`, `VersionMismatch`, `Exists`, `Decided`, `Deposed` or `NoBegin`.
     Append {

@@ -54,6 +54,7 @@ use self::events::{Events, StoredEvents};
 use self::ledger::{Ledger, LogPoint, StoredLedger};
 use self::locks::{LockRequest, Locks, Step};
 use self::sessions::Sessions;
+use super::lock_block::{is_ticket, tombstones_against};
 use crate::model::ids::{CoordinationId, InstanceId, StreamId};
 use crate::model::lock::WaitId;
 use crate::model::record::Record;
@@ -166,6 +167,10 @@ impl Replica {
                 self.sessions.keep_alive(instance, self.now + *lease);
                 Answer::Done
             }
+            Command::Service { journal, record } => {
+                self.sessions.set_service(instance, journal, record.as_deref());
+                Answer::Done
+            }
             Command::Leave => {
                 self.sessions.end(instance);
                 self.end_session(instance.clone(), None, effects);
@@ -180,10 +185,7 @@ impl Replica {
                 Answer::Deposed
             }
             Command::Append { id, epoch, at, record } => {
-                if self.rules >= Rules::TOMBSTONES
-                    && let Record::Begin { request, .. } = record
-                    && let Some(tombstone) = request.tombstone_id(*at)
-                    && let Some(tombstone) = self.ledger.coordination(&tombstone)
+                if let Some(tombstone) = self.tombstone_against(record, *at)
                     && self.ledger.coordination(id).is_none()
                 {
                     return Answer::Exists(tombstone);
@@ -238,6 +240,13 @@ impl Replica {
         }
     }
 
+    fn tombstone_against(&self, record: &Record, at: Timestamp) -> Option<Arc<Coordination>> {
+        let Record::Begin { request, .. } = record else { return None };
+        let since = |id: &_| if is_ticket(id) { Rules::LOCK_BLOCKS } else { Rules::TOMBSTONES };
+        let mut ids = tombstones_against(request, at).filter(|id| self.rules >= since(id));
+        ids.find_map(|id| self.ledger.coordination(&id))
+    }
+
     fn retire(
         &mut self,
         point: LogPoint,
@@ -250,6 +259,7 @@ impl Replica {
         }
         match command {
             Command::Retire { journal } => {
+                self.sessions.services.remove(instance);
                 self.ledger.disown(point, instance);
                 self.events.disown(instance, |_| true);
                 self.locks.leave_behind(instance, journal);
@@ -339,6 +349,7 @@ impl Replica {
         effects: &mut Vec<Effect>,
     ) {
         self.locks.end_session(&instance, reason, Step::new(self.now, effects));
+        self.sessions.services.remove(&instance);
         effects.push(Effect::SessionEnded { instance });
     }
 
@@ -438,6 +449,12 @@ impl Replica {
         let mut streams = Vec::new();
         self.events.visit_snapshots(&mut |snapshot| streams.push(snapshot.stream.clone()));
         streams
+    }
+
+    /// The records of the live services, each with its process.
+    pub fn services(&self) -> impl Iterator<Item = (&InstanceId, &String)> {
+        let all = self.sessions.services.iter();
+        all.flat_map(|(instance, records)| records.values().map(move |record| (instance, record)))
     }
 
     /// The processes that have a session.

@@ -34,8 +34,10 @@ impl Rules {
     pub const TOMBSTONES: Self = Self(8);
     /// Event positions and fencing tokens skip ahead after a restore.
     pub const RESTORES: Self = Self(8);
+    /// A revoked ticket rejects its begin, and services record their lock managers.
+    pub const LOCK_BLOCKS: Self = Self(9);
     /// The latest version that this release supports.
-    pub const LATEST: Self = Self::TOMBSTONES;
+    pub const LATEST: Self = Self::LOCK_BLOCKS;
 
     /// The latest rules supported by both this release and a member that supports up to `number`.
     pub fn of_member(number: u32) -> Self {

@@ -22,6 +22,9 @@ pub(super) struct Sessions {
     until: BTreeMap<InstanceId, Timestamp>,
     /// Each process's last proposal number, and when it was applied.
     numbers: BTreeMap<InstanceId, (u64, Timestamp)>,
+    /// The records of each process's services.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) services: BTreeMap<InstanceId, BTreeMap<String, String>>,
 }
 
 impl Sessions {
@@ -40,6 +43,14 @@ impl Sessions {
 
     pub(super) fn end(&mut self, instance: &InstanceId) {
         self.until.remove(instance);
+    }
+
+    pub(super) fn set_service(&mut self, instance: &InstanceId, key: &str, record: Option<&str>) {
+        if self.has(instance) {
+            let records = self.services.entry(instance.clone()).or_default();
+            records.remove(key);
+            records.extend(record.map(|record| (key.to_owned(), record.to_owned())));
+        }
     }
 
     pub(super) fn has(&self, instance: &InstanceId) -> bool {

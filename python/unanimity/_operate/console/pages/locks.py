@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
-from ...._backends.locks.views import WaitGraph
+from ...._backends.locks.views import WaitGraph, with_process
 from ...._base.formatting import count_of, enum_value
 from ...._exceptions import LockError, UnanimityError
 from ...._observe.history.records import CoordinationRecord
@@ -47,6 +47,8 @@ def waits(context: PageContext, frame: Frame) -> Response:
     services = context.source.services().values()
     waits: dict[str, list[str]] = {}
     wants: dict[str, list[str]] = {}
+    processes: dict[str, str] = {}
+    unlisted: str | None = None
     for service in services:
         try:
             found = service.waits()
@@ -57,6 +59,10 @@ def waits(context: PageContext, frame: Frame) -> Response:
             continue
         waits.update(found["waits"])
         wants.update(found["wants"])
+        processes.update(found.get("processes", {}))
+        unlisted = unlisted or found.get("note")
+    if unlisted:
+        parts.append(notice(f"The list may be incomplete, because {unlisted}."))
     if services:
         parts.append(_graph(WaitGraph(waits, wants)))
     else:
@@ -72,17 +78,21 @@ def waits(context: PageContext, frame: Frame) -> Response:
         one for one in chosen if one.state == "waiting" or enum_value(one.lock_type) not in INTENTS
     ]
     chosen.sort(key=lambda one: (one.resource_id, one.position))
-    rows = [_row(context, one, bool(services)) for one in chosen[:_ROWS]]
+    rows = [_row(context, one, bool(services), processes) for one in chosen[:_ROWS]]
     note: object = tag("span", count_of(len(chosen), "lock"), class_="note") if chosen else None
     if holder:
         note = tag("a", "All locks", href="/waits")
     title = f"Locks of {holder}" if holder else "Locks"
     headers = ("lock", "requester", "state", "age", "")
-    parts.append(section(title, table(headers, rows, "No locks are held."), note=note))
+    parts.append(
+        section(title, table(headers, rows, "" if unlisted else "No locks are held."), note=note)
+    )
     return page(frame, "/waits", "Locks", parts)
 
 
-def _row(context: PageContext, lock: LockInfo, is_running: bool) -> tuple[object, ...]:
+def _row(
+    context: PageContext, lock: LockInfo, is_running: bool, processes: dict[str, str]
+) -> tuple[object, ...]:
     """Render a lock, with a release button if its holder is not an open coordination."""
     who, is_held = lock.requester_id, lock.state != "waiting"
     is_open = who in context.open_work.records
@@ -91,7 +101,7 @@ def _row(context: PageContext, lock: LockInfo, is_running: bool) -> tuple[object
     button = actions([release(who, lock.resource_id)]) if is_held and is_running else None
     return (
         lock.resource_id,
-        tag("a", who, href=to),
+        tag("a", with_process(who, processes), href=to),
         join([pill("held" if is_held else "waiting"), shared]),
         age(lock.since),
         "" if is_open or button is None else button,
@@ -139,6 +149,8 @@ class BlockingHolder:
     held_since: datetime | None
     waiting: list[str]
     timed_out: int
+    name: str
+    """The holder with its process."""
 
     def case(self, source: Source) -> Markup:
         """Render the holder, with a link to it and a button that ends the wait."""
@@ -150,7 +162,7 @@ class BlockingHolder:
         counts = (len(self.waiting), "waiting"), (self.timed_out, "timed out")
         return case(
             f"holds {self.holder}",
-            tag("a", self.holder, href=link),
+            tag("a", self.name, href=link),
             [tag("span", f"{count} {what}", class_="pill bad") for count, what in counts if count],
             tag("p", f"Holding {', '.join(self.resources) or 'a lock'} for ", age(self.held_since)),
             tag("p", "Waiting: ", listed(self.waiting), class_="note") if self.waiting else None,
@@ -189,10 +201,13 @@ def blocking_holders(
     """
     waits: dict[str, list[str]] = {}
     locks: list[LockInfo] = []
+    processes: dict[str, str] = {}
     for service in services:
         try:
             locks += service.locks()
-            waits.update(service.waits()["waits"])
+            found = service.waits()
+            waits.update(found["waits"])
+            processes.update(found.get("processes", {}))
         except LockError:
             raise
         except UnanimityError:
@@ -220,7 +235,8 @@ def blocking_holders(
         if now - oldest >= _WAIT_MIN or count or is_old:
             names = {name for name, count in timed_out.items() if count or name in wanted}
             resources = sorted(names or timed_out)
-            result.append(BlockingHolder(holder, resources, since, waiting, count))
+            name = with_process(holder, processes)
+            result.append(BlockingHolder(holder, resources, since, waiting, count, name))
     return sorted(result, key=lambda one: (-len(one.waiting), -one.timed_out, one.holder))
 
 

@@ -1,0 +1,270 @@
+"""Waits for the requests of lock blocks, both in their own process and in the next holder's.
+
+The rule, the guards and the tickets are described in `protocol/lock_block.rs`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from .._backends.locks.block_locks import DELIVERY_SECONDS, LentLock, is_called_under
+from .._backends.locks.native import NativeLockManager
+from .._base.formatting import enum_value
+from .._base.ids import mint
+from .._base.timeouts import with_timeout
+from .._engine import TICKET_PREFIX, Coordinator, Streams, guard_of, is_awaited_by_next_holder
+from .._exceptions import ConsensusError, JournalError, LockError, LockTimeout, UnanimityError
+from .._runtime.attempt import is_in_projection
+from .._runtime.cleanup import run_later
+from .._types import (
+    CoordinationRequest,
+    CoordinationResult,
+    CoordinationType,
+    LockType,
+    Outcome,
+    TransactionState,
+)
+from .transactions.retry_loop import Backoff, retry
+
+if TYPE_CHECKING:
+    from .._observe.history.records import CoordinationRecord
+    from .service import ServiceCore
+
+_ENDING = (TransactionState.COMMITTING, TransactionState.ABORTING)
+_OUTAGE_SECONDS = (0.1, 2.0)
+_POLL_SECONDS = (0.002, 0.05)
+_PARKED_POLL_SECONDS = 0.5
+# A finished request may still hold its guard. Finding that out must cause no timeout.
+_GUARD_SECONDS_MIN = 2.0
+# Begins the requester that holds a guard during the first attempts of a block's deliveries.
+_DELIVERING = "unanimity.delivering/"
+_HOP_KEY = "unanimity.stop"
+_PRUNE_MIN = 64
+
+
+def uncover_later(
+    service: ServiceCore,
+    request: CoordinationRequest,
+    response: asyncio.Future[CoordinationResult],
+    locks: set[LentLock],
+    ending: Future[None],
+) -> None:
+    """Complete `ending` once a request no longer needs the locks of its blocks."""
+    kind = str(enum_value(request.coordination_type))
+    level = str(enum_value(request.consistency_level))
+    is_projection = is_in_projection()
+
+    def accepted(_: object = None) -> None:
+        try:
+            # A projection's own events cannot be delivered before it has returned.
+            if not _is_over(response) and not is_projection:
+                for lock in locks:
+                    deliveries = lock.deliveries.setdefault(service, Deliveries(service))
+                    deliveries.add(request.coordination_id)
+        finally:
+            ending.set_result(None)
+
+    if response.done() and _is_over(response):
+        ending.set_result(None)
+    elif is_awaited_by_next_holder(kind, level, is_projection):
+        run_later(_until_end(service, response)).add_done_callback(
+            lambda _: ending.set_result(None)
+        )
+    elif response.done():
+        accepted()
+    else:
+        response.add_done_callback(accepted)
+
+
+def _is_over(response: asyncio.Future[CoordinationResult]) -> bool:
+    """Whether no store will change any more because of a request that has been answered."""
+    if response.cancelled() or response.exception() is not None:
+        return True
+    result = response.result()
+    return result.outcome is not Outcome.UNKNOWN and result.final_state not in _ENDING
+
+
+async def _until_end(service: ServiceCore, response: asyncio.Future[CoordinationResult]) -> None:
+    """Wait until a request has settled, was never recorded, or its service has closed."""
+    backoff = Backoff(*_OUTAGE_SECONDS)
+
+    async def recover(error: Exception) -> None:
+        # During an outage, the stores may still get the decision.
+        if service._closed or not isinstance(error, (JournalError, ConsensusError)):
+            raise error
+        await backoff.sleep()
+
+    with suppress(UnanimityError):
+        await retry(partial(_until_settled, service, (await response).coordination_id), recover)
+
+
+async def _until_settled(service: ServiceCore, id: str) -> None:
+    """Wait until a request has finished or is parked."""
+    end = asyncio.ensure_future(service._end_of(id))
+    try:
+        is_parked = await _parking_check(service, await service._describe(id))
+        while is_parked is not None and not end.done():
+            if await is_parked():
+                return
+            await asyncio.wait([end], timeout=_PARKED_POLL_SECONDS)
+        await end
+    finally:
+        if not end.cancel() and not end.cancelled():
+            end.exception()
+
+
+async def _parking_check(
+    service: ServiceCore, record: CoordinationRecord | None
+) -> Callable[[], Awaitable[bool]] | None:
+    """Return a test for a request whose parts are parked without changing its own state."""
+    if record is None or record.completed_at is not None:
+        return None
+    if record.coordination_type is CoordinationType.SAGA_CHOREOGRAPHY:
+        return partial(_has_parked_hop, service, record.coordination_id)
+    if record.coordination_type is not CoordinationType.EVENT_SOURCING:
+        return None
+    last: int = await service._call_coordinator(Streams.last_position)
+
+    async def is_parked() -> bool:
+        own = [it for it in await service.projections() if it.store_name in stores]
+        behind = [it for it in own if it.position < last]
+        return bool(behind) and all(it.parked_at_position is not None for it in behind)
+
+    stores = record.participating_stores
+    return is_parked
+
+
+async def _has_parked_hop(service: ServiceCore, saga: str) -> bool:
+    for letter in await service.dead_letters():
+        # The id of a hop begins with that of its saga, which may be shortened.
+        if letter.coordination_id.startswith(saga[:32]):
+            hop = await service._describe(letter.coordination_id)
+            if hop is not None and hop.metadata.get(_HOP_KEY, {}).get("coordination_id") == saga:
+                return True
+    return False
+
+
+class Deliveries:
+    """The requests that a block has submitted to one service, and has chosen not to await."""
+
+    def __init__(self, service: ServiceCore) -> None:
+        """Start without requests. Must be called on the service's event loop."""
+        self._service = service
+        self._loop = asyncio.get_running_loop()
+        self._ids: set[str] = set()
+        self._prune_at = _PRUNE_MIN
+
+    def add(self, id: str) -> None:
+        """Note an accepted request. A block may last for years, so finished ones are dropped."""
+        self._ids.add(id)
+        coordinator = self._service._coordinator
+        if len(self._ids) >= self._prune_at and coordinator and self._service._is_live():
+            self._ids.intersection_update(coordinator.active())
+            self._prune_at = max(_PRUNE_MIN, 2 * len(self._ids))
+
+    async def first_attempts(self) -> None:
+        """Wait until each delivery has succeeded, or has failed once. Works on any event loop."""
+        if not self._service._is_live():
+            return None
+        if self._loop is not asyncio.get_running_loop():
+            waiting = asyncio.run_coroutine_threadsafe(self.first_attempts(), self._loop)
+            return await asyncio.wrap_future(waiting)
+        backoff = Backoff(*_POLL_SECONDS)
+        # The deliveries continue anyway, and report their own errors.
+        with suppress(UnanimityError):
+            for id in [*self._ids]:
+                while not await self._was_attempted(id):
+                    await backoff.sleep()
+
+    async def _was_attempted(self, id: str) -> bool:
+        record = await self._service._describe(id)
+        if record is None or record.completed_at is not None:
+            return True
+        if record.coordination_type is CoordinationType.EVENT_SOURCING:
+            failing = {
+                it.store_name for it in await self._service.projections() if it.error_message
+            }
+            return all(it.acknowledged_at or it.store in failing for it in record.stores)
+        return all(it.state == "completed" or it.note is not None for it in record.steps)
+
+
+class Guard:
+    """What a `service.lock` block learns from earlier holders, and leaves for the next one."""
+
+    def __init__(self, service: ServiceCore, manager: NativeLockManager, lock: LentLock) -> None:
+        """Wrap a lock that has just been granted."""
+        self._service = service
+        self._manager = manager
+        self._held = lock.held
+        self._name = guard_of(lock.resource_id)
+
+    async def await_earlier_blocks(self, timeout: float | None) -> None:
+        """Wait for the requests of earlier holders. Raises LockTimeout if they do not finish."""
+        name = self._held.resource_id
+        until = monotonic() + DELIVERY_SECONDS
+        limit = None if timeout is None else max(timeout, _GUARD_SECONDS_MIN)
+        holders = await self._holders()
+        if requests := [it for it in holders if not it.startswith(_DELIVERING)]:
+            try:
+                await with_timeout(self._await_requests(requests), limit)
+            except asyncio.TimeoutError:
+                ids = ", ".join(it for it in requests if not it.startswith(TICKET_PREFIX))
+                raise LockTimeout(
+                    f"an earlier holder of the lock '{name}' left {ids} unfinished; "
+                    "`unanimity stuck` shows why"
+                ) from None
+        # The caller may be one of those deliveries.
+        if is_in_projection() or is_called_under(name):
+            return
+        backoff = Backoff(*_POLL_SECONDS)
+        while any(it.startswith(_DELIVERING) for it in holders) and monotonic() < until:
+            await backoff.sleep()
+            holders = await self._holders()
+
+    async def _holders(self) -> list[str]:
+        is_exclusive = self._held.lock_type is LockType.EXCLUSIVE
+        return [
+            it.requester_id
+            for it in await self._manager.check_lock_status(self._name)
+            if is_exclusive or it.lock_type is LockType.INTENT_EXCLUSIVE
+        ]
+
+    async def _await_requests(self, holders: list[str]) -> None:
+        service = self._service
+        tickets = [it for it in holders if it.startswith(TICKET_PREFIX)]
+        for id in set(holders).difference(tickets):
+            record = await service._describe(id)
+            if record is None and tickets:
+                await service._call_coordinator(Coordinator.revoke, tickets)
+                tickets = []
+                record = await service._describe(id)
+            if record is not None and record.completed_at is None:
+                kind = record.coordination_type.value
+                if is_awaited_by_next_holder(kind, record.consistency_level, is_in_projection()):
+                    await _until_settled(service, id)
+
+    async def hold_during(self, first_attempts: Callable[[], Awaitable[None]]) -> None:
+        """Make the next holder wait for the block's deliveries, although it gets the lock."""
+        is_shared = self._held.lock_type is LockType.SHARED
+        mode = LockType.INTENT_SHARED if is_shared else LockType.INTENT_EXCLUSIVE
+        requester = _DELIVERING + mint()
+
+        async def hold(lock_id: str) -> None:
+            try:
+                await first_attempts()
+            finally:
+                with suppress(LockError):
+                    await self._manager.release_lock(lock_id, requester)
+
+        # If the server is unavailable, the release of the block's lock reports that.
+        with suppress(LockError):
+            [held] = await self._manager.acquire_many(
+                [(self._name, mode)], requester, DELIVERY_SECONDS, lease_seconds=30
+            )
+            run_later(hold(held.lock_id))

@@ -1,0 +1,283 @@
+//! Applies the rule of lock blocks (`protocol::lock_block`) to every coordination type.
+//!
+//! A begin record is held back until the lock server has confirmed the locks of its blocks. To the
+//! rest of the engine, this looks like a slow journal. The guards then join the coordination's
+//! other grants, and are kept, left behind and released with them.
+//!
+//! Invariants: held-back records reach the journal in their original order. A ticket is released
+//! only when its begin record can no longer be written.
+
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join, try_join_all};
+
+use crate::base::failpoint;
+use crate::base::reply::answer_of;
+use crate::base::tasks::SpawnBoxed;
+use crate::locks::{Grant, LockError, LockId, LockManager, LockRequest, RequesterId};
+use crate::model::ids::CoordinationId;
+use crate::model::record::{Durability, Record};
+use crate::protocol::Effect;
+use crate::protocol::lock_block::{guards_in, is_guard, is_ticket, revocation, ticket_for};
+
+use super::locking::release_grants;
+use crate::engine::Coordinator;
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::table::{Entry, PendingRecord, SlotKey};
+use crate::engine::visibility::Standing;
+
+const RETRY_WAIT: Duration = Duration::from_millis(200);
+
+/// The locks that announce a begin record which may be on its way.
+pub(crate) struct Ticket {
+    pub(crate) id: CoordinationId,
+    pub(crate) grants: Vec<Grant>,
+}
+
+impl Ticket {
+    fn release(&self, core: &Core) {
+        if let Some(manager) = &core.ports.locks {
+            release_grants(manager.as_ref(), &RequesterId::from(&self.id), &self.grants);
+        }
+    }
+}
+
+/// The requests whose begin records are held back, oldest first.
+#[derive(Default)]
+pub(crate) struct HeldBack(VecDeque<SlotKey>);
+
+/// What a request has acquired, and why it must not begin.
+struct Confirmation {
+    ticket: Ticket,
+    guards: Vec<Grant>,
+    problem: Option<String>,
+}
+
+impl Entry {
+    /// Whether its blocks must be confirmed before this record is written.
+    pub(crate) fn needs_confirmation(&self, record: &Record) -> bool {
+        (!self.origin.locks.is_empty() || self.origin.problem.is_some())
+            && self.locks.ticket.is_none()
+            && matches!(record, Record::Begin { request, .. } if !request.is_withdrawn())
+    }
+
+    /// Releases what only the begin record has needed, now that the journal has responded.
+    pub(crate) fn release_ticket(&mut self, core: &Core, is_recorded: bool) {
+        let Some(ticket) = self.locks.ticket.take() else { return };
+        ticket.release(core);
+        if is_recorded
+            && !self.origin.keeps_guards(self.machine.request())
+            && let Some(manager) = &core.ports.locks
+        {
+            // A delivery has no other locks.
+            let guards = std::mem::take(&mut self.locks.grants);
+            release_grants(manager.as_ref(), &RequesterId::from(self.id()), &guards);
+        }
+    }
+
+    /// Gives up a begin record that the journal may still write. The guards stay until it cannot.
+    pub(crate) fn abandon_ticket(&mut self, core: &Core) {
+        let Some(ticket) = self.locks.ticket.take() else { return };
+        let guards = self.locks.grants.extract_if(.., |it| is_guard(it.resource.as_str()));
+        let guards: Vec<Grant> = guards.collect();
+        let id = self.id().clone();
+        let Some(engine) = core.this.upgrade() else { return };
+        core.ports.runtime.spawn_boxed(async move {
+            while engine.revoke(vec![ticket.id.clone()]).await.is_err() {
+                if Core::running(&engine.this).is_none() {
+                    engine.leave_behind(&ticket.id, &ticket.grants);
+                    return engine.leave_behind(&id, &guards);
+                }
+                tokio::time::sleep(RETRY_WAIT).await;
+            }
+            ticket.release(&engine);
+            engine.post_work(move |state, _| state.followers.keep_locks(&id, guards));
+        });
+    }
+}
+
+impl EngineState {
+    /// Holds back a begin record, and starts to confirm its blocks.
+    pub(crate) fn hold_back(
+        &mut self,
+        core: &Core,
+        key: SlotKey,
+        record: Record,
+        durability: Durability,
+    ) {
+        let Some(entry) = self.table.get_mut(key) else { return };
+        let at = self.begin_times.next(core.clock.now());
+        entry.standing = Standing::Beginning;
+        entry.pending_record = Some(PendingRecord {
+            durability,
+            is_begin: true,
+            is_end: false,
+            is_handover: false,
+            decision: None,
+            sequence: 0,
+            kind: record.kind(),
+            at,
+        });
+        entry.pending_effects.push_front(Effect::Record { record, durability });
+        if let Some(problem) = entry.origin.problem.take() {
+            return self.block_lost(core, key, &problem);
+        }
+        let Some(manager) = core.ports.locks.clone() else {
+            return self.block_lost(core, key, "this service has no lock manager");
+        };
+        self.held_back.0.push_back(key);
+        let id = entry.id().clone();
+        let ticket = ticket_for(&id, core.ports.journal.instance(), at);
+        let limit = entry.machine.request().timeout.min(core.ports.options.lock_answer_timeout());
+        let guards = entry.origin.guards();
+        let requests = [&ticket, &id].map(|requester| {
+            let request = |guard| LockRequest {
+                timeout: Some(limit),
+                is_protected: false,
+                ..core.lock_request(requester, guard)
+            };
+            guards.iter().map(request).collect()
+        });
+        let locks = entry.origin.locks.clone();
+        let Some(engine) = core.this.upgrade() else { return };
+        core.ports.runtime.spawn_boxed(async move {
+            let mut confirming = pin!(confirm(manager.as_ref(), ticket, requests, &locks));
+            let timely = tokio::time::timeout(limit, &mut confirming).await;
+            let confirmation = if let Ok(confirmation) = timely {
+                confirmation
+            } else {
+                let problem = unconfirmed(&"the lock server did not respond in time");
+                engine.post_work(move |state, core| state.block_lost(core, key, &problem));
+                confirming.await
+            };
+            engine.post_work(move |state, core| state.confirmed(core, key, &id, confirmation));
+        });
+    }
+
+    fn confirmed(&mut self, core: &Core, key: SlotKey, id: &CoordinationId, found: Confirmation) {
+        let Confirmation { ticket, guards, problem } = found;
+        if let Some(entry) = self.table.get_mut(key).filter(|_| problem.is_none()) {
+            entry.locks.grants.extend(guards);
+            entry.locks.has_guards = true;
+            entry.locks.ticket = Some(Box::new(ticket));
+            return self.send_confirmed(core);
+        }
+        ticket.release(core);
+        core.give_back(id, guards);
+        self.block_lost(core, key, &problem.unwrap_or_default());
+    }
+
+    fn send_confirmed(&mut self, core: &Core) {
+        while let Some(&key) = self.held_back.0.front() {
+            if let Some(entry) = self.table.get_mut(key) {
+                if entry.locks.ticket.is_none() {
+                    return;
+                }
+                entry.pending_record = None;
+            }
+            self.held_back.0.pop_front();
+            self.pump(core, key);
+        }
+    }
+
+    /// Rejects a request that cannot rely on the lock of its block.
+    pub(crate) fn block_lost(&mut self, core: &Core, key: SlotKey, problem: &str) {
+        let message = format!("not started: {problem}; run the block again from its beginning");
+        self.begin_refused(core, key, "request.lock_lost", message);
+        self.send_confirmed(core);
+    }
+
+    /// Locks the guards of an adopted coordination, in case the manager has not kept them.
+    pub(crate) fn resume_guards(&mut self, core: &Core, key: SlotKey) {
+        let (Some(entry), Some(manager)) = (self.table.get_mut(key), &core.ports.locks) else {
+            return;
+        };
+        let guards = guards_in(entry.machine.request());
+        entry.locks.has_guards = !guards.is_empty();
+        if guards.is_empty() || manager.keeps_orphaned() {
+            return;
+        }
+        let id = entry.id().clone();
+        let requests = guards.iter().map(|guard| core.lock_request(&id, guard)).collect();
+        let reply = core.reply(move |core, granted: Result<Vec<Grant>, LockError>| match granted {
+            Ok(grants) => core.post_work(move |state, core| match state.table.get_mut(key) {
+                Some(entry) => entry.locks.grants.extend(grants),
+                None => core.give_back(&id, grants),
+            }),
+            Err(error) => tracing::warn!(coordination = %id, %error, "could not guard its block"),
+        });
+        manager.acquire_many(requests, reply);
+    }
+
+    /// Releases the guards of a finished coordination whose machine has no locks to release.
+    pub(crate) fn release_guards(&mut self, core: &Core, key: SlotKey) {
+        if self.table.get(key).is_some_and(|entry| entry.locks.has_guards) {
+            self.release(core, key);
+            self.release_left_behind(core, key);
+        }
+    }
+}
+
+async fn confirm(
+    manager: &dyn LockManager,
+    ticket: CoordinationId,
+    [of_ticket, of_request]: [Vec<LockRequest>; 2],
+    locks: &[LockId],
+) -> Confirmation {
+    let acquire = |requests| {
+        answer_of(move |reply| {
+            manager.acquire_many(requests, reply);
+        })
+    };
+    let (grants, guards) = join(acquire(of_ticket), acquire(of_request)).await;
+    let problem = match grants.as_ref().and(guards.as_ref()) {
+        Ok(_) => try_join_all(locks.iter().map(|lock| check_held(manager, lock))).await.err(),
+        Err(error) => Some(unconfirmed(error)),
+    };
+    failpoint::hit("after_confirm", "locks");
+    let ticket = Ticket { id: ticket, grants: grants.unwrap_or_default() };
+    Confirmation { ticket, guards: guards.unwrap_or_default(), problem }
+}
+
+async fn check_held(manager: &dyn LockManager, lock: &LockId) -> Result<(), String> {
+    let resource = LockId::parse(lock.as_str()).map(|(resource, ..)| resource);
+    let claims = answer_of(|reply| manager.status(resource, reply)).await;
+    let claims = claims.map_err(|error| unconfirmed(&error))?;
+    if claims.iter().any(|claim| claim.lock_id.as_ref() == Some(lock)) {
+        return Ok(());
+    }
+    Err(format!("the lock {lock} of its block was lost"))
+}
+
+fn unconfirmed(cause: &dyn std::fmt::Display) -> String {
+    format!("the lock of its block may have been lost ({cause})")
+}
+
+impl Core {
+    /// Makes the journal reject the begin records with these tickets.
+    pub(crate) async fn revoke(&self, tickets: Vec<CoordinationId>) -> Result<(), EngineError> {
+        let tickets = tickets.into_iter().filter(is_ticket);
+        try_join_all(tickets.map(|ticket| self.record_empty(revocation(ticket)))).await.map(drop)
+    }
+
+    fn leave_behind(&self, id: &CoordinationId, grants: &[Grant]) {
+        let Some(manager) = &self.ports.locks else { return };
+        for grant in grants {
+            manager.leave_behind(&grant.lock_id, &RequesterId::from(id));
+        }
+    }
+}
+
+impl Coordinator {
+    /// Revokes the tickets of earlier holders of a lock. Each of their requests is then in the
+    /// journal, or never will be.
+    pub fn revoke(&self, tickets: Vec<CoordinationId>, reply: EngineReply<()>) {
+        let core = Arc::clone(&self.core);
+        self.core.ports.runtime.spawn_boxed(async move { reply.send(core.revoke(tickets).await) });
+    }
+}

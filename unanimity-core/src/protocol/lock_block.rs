@@ -1,0 +1,205 @@
+//! The rule of a lock block, which is the same whether its process is alive or dead.
+//!
+//! A request that is submitted while its block is open is rejected if the lock was lost. The next
+//! holder waits until that request has finished or is parked, unless [`is_awaited`] says otherwise.
+//!
+//! A block's lock ends with its session. Each lock name therefore has a *guard*, a second resource
+//! whose intent locks outlive their session. Just before its begin record, a request
+//!
+//! 1. locks the guard twice: under its id, and under a *ticket* that names this one submission;
+//! 2. asks the lock server whether the block still holds its lock;
+//! 3. writes the begin record, which names the ticket, and then releases the ticket.
+//!
+//! The next holder lists the guard's holders, and so finds every request that has passed step 2.
+//! One that has no record may be frozen before step 3. Its ticket is then *revoked* with a
+//! tombstone, after which the journal rejects that begin. The request's id stays free.
+//!
+//! Invariants: the guard of an unrecorded request is ignored or released by others only after its
+//! ticket has been revoked. The journal never gets a lock's name, which may identify a person.
+
+use std::time::Duration;
+
+use crate::model::ids::{CoordinationId, InstanceId, StoreName};
+use crate::model::lock::{LockId, LockMode, ResourceId};
+use crate::model::notes::{HELD_LOCKS_KEY, WORKFLOWS_STORE};
+use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
+use crate::model::time::Timestamp;
+use crate::model::value::Value;
+
+use super::lock_plan::PlannedLock;
+
+/// The `metadata` key under which the package passes an [`Origin`]. It is never recorded.
+pub const ORIGIN_KEY: &str = "unanimity.origin";
+/// Begins the name of a guard.
+pub const GUARD_PREFIX: &str = "unanimity.block.";
+/// Begins a ticket, which is also the id of the tombstone that revokes it.
+pub const TICKET_PREFIX: &str = ".unanimity/erased/ticket-";
+
+/// Whether the next holder waits for such a request. It does not wait for the deliveries that the
+/// caller has chosen not to await, or cannot await because it is a projection itself.
+pub fn is_awaited(kind: CoordinationType, level: ConsistencyLevel, is_projection: bool) -> bool {
+    match kind {
+        CoordinationType::EventSourcing if is_projection => false,
+        CoordinationType::EventSourcing | CoordinationType::EventualConsistency => {
+            level != ConsistencyLevel::Eventual
+        }
+        CoordinationType::TwoPhaseCommit
+        | CoordinationType::SagaOrchestration
+        | CoordinationType::SagaChoreography => true,
+    }
+}
+
+/// The guard of a lock.
+pub fn guard_of(name: &str) -> ResourceId {
+    let guard = format!("{GUARD_PREFIX}{}", &Value::from(name).digest()[..32]);
+    ResourceId::new(&guard).expect("the name is short")
+}
+
+/// Whether a resource is a guard.
+pub fn is_guard(resource: &str) -> bool {
+    resource.starts_with(GUARD_PREFIX)
+}
+
+/// Whether an id is a ticket.
+pub fn is_ticket(id: &CoordinationId) -> bool {
+    id.as_str().starts_with(TICKET_PREFIX)
+}
+
+/// The ticket of a submission. An engine never uses the same time twice.
+pub fn ticket_for(id: &CoordinationId, owner: &InstanceId, at: Timestamp) -> CoordinationId {
+    let digest = Value::List(vec![id.as_str().into(), owner.as_str().into(), at.0.into()]).digest();
+    CoordinationId::new(&format!("{TICKET_PREFIX}{}", &digest[..32])).expect("the id is short")
+}
+
+/// The tombstone that revokes a ticket.
+pub fn revocation(ticket: CoordinationId) -> CoordinationRequest {
+    CoordinationRequest {
+        id: ticket,
+        kind: CoordinationType::TwoPhaseCommit,
+        stores: StoreName::new(WORKFLOWS_STORE).into_iter().collect(),
+        operations: Vec::new(),
+        timeout: Duration::from_secs(1),
+        consistency: ConsistencyLevel::Session,
+        metadata: Value::Map(Vec::new()),
+        root: None,
+    }
+}
+
+/// Where in a program a request was submitted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Origin {
+    /// The locks of the open blocks around it.
+    pub locks: Vec<LockId>,
+    /// Why it must not begin, if the caller has asked another lock manager about a lock.
+    pub problem: Option<String>,
+    /// Whether a projection is waiting for it, so that it must not wait for projections.
+    pub is_projection: bool,
+}
+
+impl Origin {
+    /// Removes the origin from a request's metadata.
+    pub fn take(request: &mut CoordinationRequest) -> Self {
+        let Value::Map(notes) = &mut request.metadata else { return Self::default() };
+        let Some(index) = notes.iter().position(|(key, _)| key == ORIGIN_KEY) else {
+            return Self::default();
+        };
+        let (_, note) = notes.remove(index);
+        let locks = note.get("locks").and_then(Value::as_list).unwrap_or_default();
+        Self {
+            locks: locks.iter().filter_map(Value::as_text).map(LockId::from_text).collect(),
+            problem: note.get("problem").and_then(Value::as_text).map(str::to_owned),
+            is_projection: note.get("is_projection") == Some(&Value::Bool(true)),
+        }
+    }
+
+    /// The locks on the blocks' guards. A shared block waits only for the exclusive intents.
+    pub fn guards(&self) -> Vec<PlannedLock> {
+        let guard = |(name, mode, _): (&str, LockMode, u64)| {
+            guard_lock(guard_of(name), mode.is_compatible_with(LockMode::Shared))
+        };
+        let mut guards: Vec<_> = self.locks.iter().filter_map(LockId::parts).map(guard).collect();
+        guards.sort_by(|a, b| (&a.resource, a.mode).cmp(&(&b.resource, b.mode)));
+        guards.dedup();
+        guards
+    }
+
+    /// Whether the request keeps its guards after its begin record.
+    pub fn keeps_guards(&self, request: &CoordinationRequest) -> bool {
+        is_awaited(request.kind, request.consistency, self.is_projection)
+    }
+
+    /// Adds the ticket and the guards to the request of a begin record. They are an element of
+    /// [`HELD_LOCKS_KEY`], because earlier releases ignore that key when they compare requests.
+    pub fn record_in(&self, request: &mut CoordinationRequest, ticket: &CoordinationId) {
+        let guards = if self.keeps_guards(request) { self.guards() } else { Vec::new() };
+        let entry = |lock: &PlannedLock| {
+            let is_shared = Value::Bool(lock.mode == LockMode::IntentShared);
+            Value::List(vec![lock.resource.as_str().into(), is_shared])
+        };
+        let note = Value::Map(vec![
+            ("ticket".into(), ticket.as_str().into()),
+            ("guards".into(), Value::List(guards.iter().map(entry).collect())),
+        ]);
+        let held = request.metadata.get(HELD_LOCKS_KEY).and_then(Value::as_list);
+        let held = held.unwrap_or_default().iter().cloned().chain([note]).collect();
+        if let Value::Map(notes) = &mut request.metadata {
+            notes.retain(|(key, _)| key != HELD_LOCKS_KEY);
+            notes.push((HELD_LOCKS_KEY.into(), Value::List(held)));
+        }
+    }
+}
+
+fn guard_lock(resource: ResourceId, is_shared: bool) -> PlannedLock {
+    let mode = if is_shared { LockMode::IntentShared } else { LockMode::IntentExclusive };
+    PlannedLock { resource, mode, participant: usize::MAX }
+}
+
+fn recorded<'a>(request: &'a CoordinationRequest, field: &str) -> Option<&'a Value> {
+    request.metadata.get(HELD_LOCKS_KEY)?.as_list()?.last()?.get(field)
+}
+
+/// The ticket in a begin record.
+pub fn ticket_in(request: &CoordinationRequest) -> Option<CoordinationId> {
+    CoordinationId::new(recorded(request, "ticket")?.as_text()?).ok().filter(is_ticket)
+}
+
+/// The guards that a recorded request holds until it has finished.
+pub fn guards_in(request: &CoordinationRequest) -> Vec<PlannedLock> {
+    let guard = |entry: &Value| {
+        let [name, Value::Bool(is_shared)] = entry.as_list()? else { return None };
+        Some(guard_lock(ResourceId::new(name.as_text()?).ok()?, *is_shared))
+    };
+    let guards = recorded(request, "guards").and_then(Value::as_list).unwrap_or_default();
+    guards.iter().filter_map(guard).collect()
+}
+
+/// The ids of the tombstones that would reject a begin: those of an erasure and of its ticket.
+pub fn tombstones_against(
+    request: &CoordinationRequest,
+    at: Timestamp,
+) -> impl Iterator<Item = CoordinationId> + use<> {
+    request.tombstone_id(at).into_iter().chain(ticket_in(request))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_has_no_lock_name_and_is_the_same_work() {
+        let ticket = CoordinationId::new(".unanimity/erased/ticket-1").unwrap();
+        let plain = revocation(CoordinationId::new("order").unwrap());
+        let origin = Origin { locks: vec![LockId::from_text("abc:shared:7")], ..Origin::default() };
+        let mut request = plain.clone();
+        origin.record_in(&mut request, &ticket);
+        let stored = concat!(
+            r#"{"unanimity.held_locks":[{"ticket":".unanimity/erased/ticket-1","guards":"#,
+            r#"[["unanimity.block.ba7816bf8f01cfea414140de5dae2223",true]]}]}"#
+        );
+        assert_eq!(serde_json::to_string(&request.metadata).unwrap(), stored);
+        assert_eq!(guards_in(&request), origin.guards());
+        assert!(request.is_same_work(&plain) && ticket.is_tombstone());
+        let against: Vec<_> = tombstones_against(&request, Timestamp(0)).collect();
+        assert_eq!(against, [plain.tombstone_id(Timestamp(0)).unwrap(), ticket]);
+    }
+}

@@ -1,0 +1,96 @@
+//! What each live service records about its lock manager, and what follows if two records differ.
+//!
+//! Invariant: a service is stopped only if it has named no lock manager, and only for the stores
+//! that another service is known to protect with a different shared one.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::ids::StoreName;
+use crate::model::time::Timestamp;
+
+/// The record of a service, stored as JSON. Later versions may only add fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceRecord {
+    /// The version of this format.
+    pub format: u32,
+    /// Tells the services of one process apart.
+    pub id: String,
+    /// The host and the process id.
+    pub process: String,
+    /// "journal", "postgres", "raft", "zookeeper", "local" or "python".
+    pub kind: String,
+    /// The lock manager, for messages.
+    pub label: String,
+    /// Its server, without a password.
+    pub address: Option<String>,
+    /// Its root node in ZooKeeper.
+    pub root: Option<String>,
+    /// The identity of its lock table, once it has connected. Addresses can have many spellings.
+    pub space: Option<String>,
+    /// Whether the program has named no lock manager.
+    pub is_default: bool,
+    /// The stores that other processes can have too, each with its creation time if it has one.
+    pub stores: BTreeMap<StoreName, Option<Timestamp>>,
+}
+
+impl ServiceRecord {
+    /// Whether the two services are known not to see each other's locks.
+    pub fn has_other_locks_than(&self, other: &Self) -> bool {
+        let spaces = self.space.as_ref().zip(other.space.as_ref());
+        self.kind != other.kind
+            || self.kind == "local" && self.process != other.process
+            || spaces.map_or(self.root != other.root, |(own, theirs)| own != theirs)
+    }
+
+    /// The stores for which this service must not use its locks while `other` is running.
+    pub fn stores_protected_by(&self, other: &Self) -> Vec<&StoreName> {
+        // A manager that is written in Python may be local, or may wrap the journal's own.
+        let is_shared = |it: &Self| !matches!(it.kind.as_str(), "local" | "python");
+        let must_yield =
+            self.is_default && !other.is_default && is_shared(self) && is_shared(other);
+        if !must_yield || !self.has_other_locks_than(other) {
+            return Vec::new();
+        }
+        let common = self.stores.iter().filter(|(name, created_at)| {
+            let theirs = other.stores.get(*name);
+            theirs.is_some_and(|theirs| created_at.zip(*theirs).is_none_or(|(a, b)| a == b))
+        });
+        common.map(|(name, _)| name).collect()
+    }
+
+    /// Says which two lock managers are in use, and how to use one.
+    pub fn describe_difference(&self, other: &Self) -> String {
+        format!(
+            "the service in process {} uses {}, but this service uses {}, so they do not see each \
+             other's locks; pass the same lock_manager= to both, or set lock_manager.backend in \
+             their configuration",
+            other.process, other.label, self.label
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_of_format_1_stops_only_a_default_manager_on_the_same_store() {
+        let stored = r#"{"format":1,"id":"1","process":"web:7","kind":"postgres","label":"x",
+            "address":"postgresql://db/locks","root":null,"space":"1-2-3","is_default":false,
+            "stores":{"files":5,"index":null}}"#;
+        let named: ServiceRecord = serde_json::from_str(stored).unwrap();
+        let protected = |changes: &[(&str, &str)]| {
+            let own = changes.iter().fold(stored.to_owned(), |it, (old, new)| it.replace(old, new));
+            serde_json::from_str::<ServiceRecord>(&own).unwrap().stores_protected_by(&named).len()
+        };
+        let default = ("false", "true");
+        let elsewhere = ("1-2-3", "1-2-4");
+        assert_eq!(protected(&[default, elsewhere]), 2);
+        assert_eq!(protected(&[default, elsewhere, (":5", ":6")]), 1);
+        assert_eq!(protected(&[default, ("//db", "//10.0.0.1")]), 0);
+        assert_eq!(protected(&[default, ("\"postgres\"", "\"local\"")]), 0);
+        assert_eq!(protected(&[elsewhere]), 0);
+    }
+}
