@@ -7,7 +7,7 @@ import re
 import sqlite3
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,6 +16,7 @@ import pytest
 
 from ledger import Ledger, request
 from operating.alert_recorder import Heard
+from servers.lock_backends import lock_node
 from servers.postgres_cluster import PostgresCluster
 from suite import ROOT
 from unanimity import (
@@ -26,12 +27,14 @@ from unanimity import (
     CoordinationType,
     InvalidRequest,
     LocalLockManager,
+    LockLost,
     LockType,
     MemoryStore,
     OperationResult,
     Outcome,
     PostgresLockManager,
     PrepareResult,
+    RaftLockManager,
     SqliteStore,
     TransactionAborted,
 )
@@ -243,6 +246,23 @@ async def paused(world: World) -> CoordinationResult:
         return await world.send()
 
 
+async def block_lost(world: World) -> CoordinationResult:
+    async with LocalLockManager() as locks, world.open(lock_manager=locks) as service:
+        with suppress(LockLost):
+            async with service.lock("job") as held:
+                await locks.release_all(held.requester_id)
+                result = await world.send()
+        return result
+
+
+async def other_manager(world: World) -> CoordinationResult:
+    async with (
+        RaftLockManager(lock_node()) as locks,
+        CoordinationService({"left": world.left}, None, locks, journal=world.folder / "journal.db"),
+    ):
+        return await plain(consistency_level="strong")(world)
+
+
 async def conflict(world: World) -> CoordinationResult:
     async with CoordinationService({"left": world.left}, journal=world.folder / "journal.db") as it:
         await it.coordinate_transaction(request("it", "left"))
@@ -384,6 +404,8 @@ CASES: list[tuple[str | None, Case]] = [
     ),
     ("request.two_last_resources", two_last_resources),
     ("request.conflict", conflict),
+    ("request.lock_lost", block_lost),
+    ("request.other_lock_manager", other_manager),
     ("store.paused", paused),
     ("request.overloaded", overloaded),
     ("request.erased", erased),

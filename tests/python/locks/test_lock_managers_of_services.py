@@ -1,0 +1,153 @@
+"""The services of a journal know each other's lock managers, and the processes of holders."""
+
+import asyncio
+import socket
+import subprocess
+import sys
+
+import pytest
+
+import forked
+from servers.journal_databases import journal_dsn
+from servers.lock_backends import fresh, make_manager
+from servers.server_places import free_ports
+from unanimity import (
+    CoordinationService,
+    FileStore,
+    InvalidRequest,
+    LockTimeout,
+    MemoryStore,
+    PostgresLockManager,
+    RaftConsensusService,
+    ZooKeeperLockManager,
+)
+from unanimity.cli import main
+from waiting import until
+
+
+async def put(service, store="notes", **options):
+    async with service.transaction(**options) as tx:
+        tx.on(store).put(fresh(), "text")
+
+
+@pytest.mark.parametrize(
+    ("place", "manager", "first"),
+    [
+        ("file", "zookeeper", "service"),
+        ("postgres", "postgres", "notebook"),
+        ("cluster", "postgres", "service"),
+    ],
+)
+async def test_a_default_manager_yields_for_as_long_as_the_other_service_runs(
+    place, manager, first, request, postgres, tmp_path
+):
+    def service_with(locks):
+        stores = {
+            "notes": FileStore(tmp_path / "notes"),
+            "own": FileStore(tmp_path / fresh()),
+            "cache": MemoryStore(),
+        }
+        return CoordinationService(stores, lock_manager=locks, **options)
+
+    node = RaftConsensusService("a", [f"a=127.0.0.1:{free_ports(1)[0]}"], data_dir="memory:")
+    journal = journal_dsn(postgres) if place == "postgres" else tmp_path / "journal.db"
+    options = {"consensus_service": node} if place == "cluster" else {"journal": journal}
+    async with make_manager(manager, request) as locks:
+        service = service_with(locks)
+        notebook = service_with(None)
+        async with service if first == "service" else notebook, service, notebook:
+            with pytest.raises(InvalidRequest, match=r"'notes'.*lock_manager=") as raised:
+                await put(notebook)
+            assert raised.value.code == "request.other_lock_manager"
+            with pytest.raises(InvalidRequest, match="lock_manager="):
+                async with notebook.lock("job"):
+                    await put(notebook, consistency_level="session")
+            await put(notebook, consistency_level="session")
+            await put(notebook, "own")
+            await put(notebook, "cache")
+            await put(service)
+            shown = (await notebook.locks("free")).to_text()
+            assert "no locks" not in shown and manager in shown.lower()
+            await service.close()
+            await put(notebook)
+            assert "no locks are held" in (await notebook.locks("free")).to_text()
+    await node.close()
+
+
+async def test_another_address_of_the_journals_own_locks_is_no_conflict(postgres, tmp_path, caplog):
+    journal = journal_dsn(postgres)
+    stores = {"notes": FileStore(tmp_path)}
+    async with (
+        PostgresLockManager(journal.replace("127.0.0.1", "localhost")) as locks,
+        CoordinationService(stores, lock_manager=locks, journal=journal),
+        CoordinationService(stores, journal=journal) as notebook,
+    ):
+        await put(notebook)
+        assert (await notebook.locks()).note is None
+    assert "lock_manager=" not in caplog.text
+
+
+@pytest.mark.parametrize("second", ["postgres", None])
+async def test_explicit_and_local_managers_only_get_a_warning(
+    second, request, make_service, tmp_path, caplog
+):
+    stores = {"notes": FileStore(tmp_path / "notes")}
+    async with (
+        make_manager("zookeeper" if second else "local", request) as locks,
+        make_manager("postgres", request) as others,
+        make_service(stores, lock_manager=locks),
+        make_service(stores, lock_manager=second and others) as service,
+    ):
+        await put(service)
+    assert "do not see each other's locks" in caplog.text
+
+
+HOLDER = """
+import asyncio, sys
+from unanimity import *
+
+async def main(journal, hosts, root):
+    stores = {"notes": Participant("notes")}
+
+    @stores["notes"].operation("put")
+    async def put(request):
+        print("holding", flush=True)
+        await asyncio.Event().wait()
+
+    locks = ZooKeeperLockManager(hosts, root, 4000)
+    async with CoordinationService(stores, lock_manager=locks, journal=journal) as service:
+        async with service.lock("job"), service.transaction() as tx:
+            await tx.lock("notes", "read")
+            saga = Saga("order-1")
+            saga.step("notes", "put", {"key": "written", "value": 1}, compensation=None)
+            await saga.run(service)
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+async def test_holders_are_named_and_leave_nothing_in_zookeeper_after_a_kill(
+    zookeeper, make_service, tmp_path, capsys
+):
+    async def has_no_locks():
+        return not await locks.list_locks()
+
+    journal = str(tmp_path / "journal.db")
+    locks = ZooKeeperLockManager(zookeeper.hosts, f"/{fresh()}", 4000)
+    words = [sys.executable, "-c", HOLDER, journal, zookeeper.hosts, locks.lock_root_path]
+    async with locks, make_service({"notes": MemoryStore()}, lock_manager=locks) as service:
+        with forked.Popen(words, stdout=subprocess.PIPE) as process:
+            try:
+                await asyncio.to_thread(process.stdout.readline)
+                name = f"{socket.gethostname()}:{process.pid}"
+                for resource in ("job", "notes/read", "notes/written"):
+                    assert name in (await service.locks(resource)).to_text()
+                    with pytest.raises(LockTimeout, match=name):
+                        await service.lock(resource, timeout_seconds=0).__aenter__()
+                await asyncio.to_thread(main, ["locks", "--journal", journal])
+                shown = capsys.readouterr().out
+                assert name in shown and "ZooKeeper" in shown
+            finally:
+                process.kill()
+        assert (await service.wait_for("order-1")).success
+        await until(has_no_locks)

@@ -1,0 +1,128 @@
+"""Stores forget old fencing tokens, but neither admit a stale writer nor reject a valid one."""
+
+import asyncio
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from servers.lock_backends import fresh, make_manager
+from unanimity import (
+    CoordinationService,
+    FileStore,
+    MemoryStore,
+    PostgresLockManager,
+    PrepareRequest,
+    SqliteStore,
+)
+from unanimity.stores import MySqlStore, PostgresStore, RedisStore
+from user_code.staged_folder import Folder
+from waiting import until
+
+CONFIG = {"retention": {"retention_interval_seconds": 0.1}}
+TABLE = "CREATE TABLE carts (id integer)"
+
+
+def make_store(kind, request, folder):
+    """Return a store class, its arguments, and an operation."""
+    put = {"type": "put", "value": "1"}
+    insert = {"type": "execute", "statement": "INSERT INTO carts VALUES (1)"}
+    if kind == "sqlite":
+        with closing(sqlite3.connect(folder / "rows.db")) as connection:
+            connection.execute(TABLE)
+        return SqliteStore, [folder / "rows.db"], insert
+    if kind in ("postgres", "mariadb"):
+        address = request.getfixturevalue(kind).database_with(TABLE)
+        return PostgresStore if kind == "postgres" else MySqlStore, [address], insert
+    if kind == "redis":
+        return RedisStore, [request.getfixturevalue(kind).fresh_url()], put
+    if kind == "memory":
+        return MemoryStore, [], put
+    return FileStore if kind == "files" else Folder, [str(folder)], put
+
+
+@pytest.mark.parametrize(
+    ("kind", "manager"),
+    [
+        ("memory", "raft"),
+        ("files", "zookeeper"),
+        *((it, "postgres") for it in ("sqlite", "postgres", "mariadb", "redis", "staged")),
+    ],
+)
+async def test_a_floor_replaces_the_tokens_of_old_keys(kind, manager, request, tmp_path, postgres):
+    base, arguments, operation = make_store(kind, request, tmp_path)
+    name = fresh()
+    shown = {}
+    floors = []
+    may_prepare = asyncio.Event()
+
+    class Observed(base):
+        async def prepare_transaction(self, request):
+            shown[request.transaction_id] = request.fencing_tokens
+            if request.transaction_id == "slow":
+                await may_prepare.wait()
+            return await super().prepare_transaction(request)
+
+        async def _raise_token_floor(self, resource, token, keys):
+            await super()._raise_token_floor(resource, token, keys)
+            floors.append(token)
+
+    async def change(service, id, key):
+        async with service.transaction(id) as tx:
+            tx.add(name, key=key, **operation)
+
+    async def vote(tokens):
+        asked = PrepareRequest(fresh(), [operation | {"key": "old"}], 30, tokens)
+        result = await store.prepare_transaction(asked)
+        await store.abort_transaction(asked.transaction_id)
+        return result.vote
+
+    store = Observed(*arguments)
+    async with (
+        make_manager(manager, request) as locks,
+        CoordinationService(
+            {name: store}, None, locks, journal="memory:", config=CONFIG
+        ) as service,
+    ):
+        await change(service, "stale", "old")
+        await change(service, "later", "old")
+        slow = asyncio.create_task(change(service, "slow", "held"))
+        await until(lambda: "slow" in shown)
+        await change(service, "newer", "new")
+        await until(lambda: floors and floors[-1] >= min(shown["slow"].values()))
+        assert await vote({f"{name}/old": 1}) == "COMMIT", "the key's token was not forgotten"
+        assert await vote({f"{name}/new": 1}) == "ABORT"
+        assert await vote(shown["stale"]) == "ABORT"
+        may_prepare.set()
+        await slow
+        # The tokens of a new lock manager start far below the floor.
+        async with (
+            PostgresLockManager(postgres.dsn(postgres.create_database())) as others,
+            CoordinationService({name: store}, None, others, journal="memory:") as other,
+        ):
+            await change(other, "other", "separate")
+
+
+@pytest.mark.parametrize("kind", ["postgres", "mariadb"])
+async def test_writers_are_not_disturbed_while_their_tokens_are_removed(kind, request, tmp_path):
+    base, arguments, operation = make_store(kind, request, tmp_path)
+    name = fresh()
+    store = base(*arguments)
+
+    async def change(key):
+        async with service.transaction() as tx:
+            tx.add(name, key=key, **operation)
+
+    async def is_forgotten():
+        await asyncio.gather(*(change(key) for key in ("a", "b", fresh())))
+        query = f"SELECT 1 FROM unanimity_fencing_tokens WHERE resource = '{name}/first'"
+        return not await store.fetch(query)
+
+    async with (
+        make_manager("postgres", request) as locks,
+        CoordinationService(
+            {name: store}, None, locks, journal="memory:", config=CONFIG
+        ) as service,
+    ):
+        await change("first")
+        await until(is_forgotten)
