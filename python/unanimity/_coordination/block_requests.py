@@ -21,7 +21,7 @@ from .._base.timeouts import with_timeout
 from .._engine import TICKET_PREFIX, Coordinator, Streams, guard_of, is_awaited_by_next_holder
 from .._exceptions import ConsensusError, JournalError, LockError, LockTimeout, UnanimityError
 from .._runtime.attempt import is_in_projection
-from .._runtime.cleanup import run_later
+from .._runtime.cleanup import run_later, run_to_completion
 from .._types import (
     CoordinationRequest,
     CoordinationResult,
@@ -260,7 +260,7 @@ class Guard:
                 await first_attempts()
             finally:
                 with suppress(LockError):
-                    await self._manager.release_lock(lock_id, requester)
+                    await run_to_completion(self._manager.release_lock(lock_id, requester))
 
         # If the server is unavailable, the release of the block's lock reports that.
         with suppress(LockError):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import warnings
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -205,10 +206,11 @@ class _CustomManagerLock:
         if self.lent.endings:
             self.lent.release_later(self._held.lock_id, release)
         else:
-            try:
-                await self.lent.hand_over()
-            finally:
-                await run_to_completion(release())
+            await run_to_completion(self._hand_over(release))
+
+    async def _hand_over(self, release: Callable[[], Awaitable[bool]]) -> None:
+        await self.lent.hand_over()
+        await release()
 
 
 class KeyLocks:

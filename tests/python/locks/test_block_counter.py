@@ -14,7 +14,7 @@ import pytest
 
 import forked
 import suite
-from programs.block_counter import COVERED, Counter
+from oracles.block_counter import COVERED, Counter
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
 from servers.zookeeper_server import ZooKeeperServer
@@ -79,7 +79,7 @@ class Fleet(ExitStack):
         ]
 
     def start(self, slot, **environment):
-        program = [sys.executable, suite.SUPPORT / "programs/block_counter.py"]
+        program = [sys.executable, suite.SUPPORT / "oracles/block_counter.py"]
         words = [f"{self.seed}-{next(self.lives)}", self.folder, json.dumps(self.options[slot])]
         with (self.folder / "acked").open("a") as out, (self.folder / "log").open("a") as log:
             self.workers[slot] = forked.Popen(

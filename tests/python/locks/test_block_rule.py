@@ -13,7 +13,7 @@ import pytest
 
 import forked
 import suite
-from programs.block_counter import COVERED, DELIVERIES, KINDS, Counter, service_of, write
+from oracles.block_counter import COVERED, DELIVERIES, KINDS, Counter, service_of, write
 from servers import lock_backends
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh, make_manager
@@ -262,7 +262,7 @@ async def test_concurrent_deliveries_of_a_block_keep_their_order(manager, servin
 
 JOB = """
 import asyncio, json, pathlib, sys
-from programs.block_counter import Counter, service_of, write
+from oracles.block_counter import Counter, service_of, write
 
 async def main(folder, options, kind):
     counter = Counter(pathlib.Path(folder))

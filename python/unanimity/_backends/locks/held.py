@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 from typing import TYPE_CHECKING
 
-from ..._base.ids import mint_requester
+from ..._base.ids import mint
 from ..._base.log import logger
 from ..._exceptions import LockTimeout
 from ..._runtime.cleanup import run_later
@@ -72,7 +72,7 @@ async def acquire_locks(
     manager: IDistributedLockManager, requests: Sequence[tuple[str, LockType]], timeout: float
 ) -> HeldLocks:
     """Acquire all the locks or none of them. Raises LockError on failure."""
-    held = HeldLocks(manager, mint_requester())
+    held = HeldLocks(manager, mint())
     try:
         await held.acquire(requests, timeout)
     except BaseException:
