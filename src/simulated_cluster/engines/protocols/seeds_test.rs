@@ -14,8 +14,8 @@ use crate::base::seed::{first_seed, from_environment, sized};
 const SEEDS: (u64, u64) = (6, 300);
 /// Two-phase commit has more kinds of stores and faults, so it gets this many times as many seeds.
 const TRANSACTION_FACTOR: u64 = 3;
-/// Only about one seed in three redrives a saga's step, so the gate needs more seeds to see one.
-const SAGA_SEEDS_MIN: u64 = 30;
+/// Few seeds redrive or repeat a step, so the gate needs more of them to see one.
+const STEP_SEEDS_MIN: u64 = 30;
 /// Each flaw must be detected within this many seeds.
 const SEEDS_FOR_A_FLAW: u64 = 100;
 /// Each flaw, a protocol that it breaks, and the invariant that it violates.
@@ -71,7 +71,8 @@ fn run(protocol: Protocol, seed: u64, flaw: Option<Flaw>, is_traced: bool) -> Re
 fn check_seeds(protocol: Protocol, happens: &[&str]) {
     let (first, count) = (first_seed(), from_environment("SEEDS"));
     let factor = if protocol == Protocol::Transaction { TRANSACTION_FACTOR } else { 1 };
-    let least = if protocol == Protocol::Saga { SAGA_SEEDS_MIN } else { 0 };
+    let least =
+        if matches!(protocol, Protocol::Saga | Protocol::Eventual) { STEP_SEEDS_MIN } else { 0 };
     let seeds = first..first + count.unwrap_or(least.max(factor * sized(SEEDS.0, SEEDS.1)));
     let all = [happens, &["crashes", "adoptions", "lost calls of stores"]].concat();
     check(seeds, &all, |seed, is_traced| run(protocol, seed, None, is_traced));
