@@ -40,6 +40,12 @@ pub trait WorkflowWorker: Send + Sync {
         Text::default()
     }
 
+    /// That queue, if the runs enter it with a key. Those with debounce or replace wait elsewhere
+    /// first.
+    fn keyed_queue(&self) -> Option<&QueueSpec> {
+        None
+    }
+
     /// The queues that the workflow's steps are known to use.
     fn step_queues(&self) -> &[QueueSpec] {
         &[]

@@ -33,7 +33,10 @@ impl Core {
 
     /// Registers this process's workflows, and sends their limits to their queues, once.
     pub(crate) fn declare_queues(&self) {
-        if !self.are_runs_enabled() || self.runs.has_declared.swap(true, Ordering::SeqCst) {
+        if !self.are_runs_enabled()
+            || !self.is_backlog_placed()
+            || self.runs.has_declared.swap(true, Ordering::SeqCst)
+        {
             return;
         }
         self.register();

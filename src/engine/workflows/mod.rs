@@ -3,6 +3,7 @@
 pub(super) mod dispatchers;
 pub(super) mod messages;
 pub(super) mod outgoing;
+pub(super) mod placeholders;
 pub(super) mod rosters;
 pub(super) mod runs;
 pub(super) mod slot_deadlocks;

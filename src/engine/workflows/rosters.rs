@@ -70,6 +70,9 @@ impl Core {
                 name: workflow_of(store).unwrap_or(store.as_str()).into(),
                 required: worker.required().to_vec(),
                 code: worker.code(),
+                keyed_queue: Some(
+                    worker.keyed_queue().map(|it| it.name.clone()).unwrap_or_default(),
+                ),
             });
             let declared = Declaration { workflows: workflows.collect(), ..Declaration::default() };
             let workers =
@@ -91,7 +94,7 @@ impl Core {
     /// Tells other processes which workflows this one executes.
     pub(crate) fn register(&self) {
         let own = self.own_roster().workers.first_key_value().filter(|_| self.shares_runs());
-        if let Some((instance, declaration)) = own {
+        if let Some((instance, declaration)) = own.filter(|_| self.is_backlog_placed()) {
             let is_closing = self.is_closing.load(Ordering::SeqCst);
             self.rosters.is_registering.store(true, Ordering::SeqCst);
             self.tell_registry(instance.clone(), Declaration { is_closing, ..declaration.clone() });
@@ -178,8 +181,11 @@ impl Core {
     fn found_roster(&self, mut roster: Roster) -> Arc<Roster> {
         let (own, instance) = (self.own_roster(), self.ports.journal.instance());
         let is_registering = self.rosters.is_registering.load(Ordering::SeqCst);
-        // The registry drops a process that seems dead, and an older release drops everything.
-        if roster.workers.remove(instance).is_none() && !is_registering && !roster.has_unlisted {
+        let registered = roster.workers.remove(instance).map(|it| it.workflows);
+        let is_lost = registered.as_ref() != own.workers.get(instance).map(|it| &it.workflows);
+        // The registry drops a process that seems dead, and an older release drops what it does
+        // not know.
+        if is_lost && !is_registering && !roster.has_unlisted {
             self.register();
         }
         roster.has_unlisted |= own.has_unlisted;

@@ -32,6 +32,7 @@ use crate::protocol::workflow::{
     Purpose, Role, RunEffect, RunInput, Settings, Suspension, Task, TaskAnswer,
 };
 
+use super::placeholders::Backlog;
 use crate::engine::Coordinator;
 use crate::engine::core::{Core, Message};
 use crate::engine::drive::EngineState;
@@ -64,6 +65,7 @@ pub(crate) struct RunShared {
     adoptions: AtomicUsize,
     /// Whether the queues of this process's workflows have received their limits.
     pub(crate) has_declared: AtomicBool,
+    pub(crate) backlog: Backlog,
     pub(crate) watchers: Watchers,
     /// The number of attempts of steps that the workers have not answered.
     attempts: AtomicUsize,
@@ -162,7 +164,7 @@ impl Core {
 
     /// The stores whose coordinations this process may adopt.
     pub(crate) fn adoptable_stores(&self) -> Vec<StoreName> {
-        let has_runs = self.are_runs_enabled();
+        let has_runs = self.are_runs_enabled() && self.is_backlog_placed();
         let stores = self.ports.stores.iter().filter(|(name, ..)| name.as_str() != OTHER_WORKFLOWS);
         let stores = stores.filter(|(_, store, _)| has_runs || store.workflow_worker().is_none());
         let stores = stores.filter(|(name, ..)| !self.services.is_protected(name));
@@ -175,7 +177,7 @@ impl Core {
         let Some(runs) =
             self.ports.journal.runs().filter(|it| !it.is_enabled() && self.has_workflows())
         else {
-            return then(self);
+            return self.with_backlog_placed(then);
         };
         runs.enable(self.reply(|core, support: Result<RunSupport, JournalError>| {
             // The journal reports its own errors.
@@ -187,7 +189,7 @@ impl Core {
                     tracing::warn!(reason, "this process does not run workflows yet");
                 }
             }
-            then(core);
+            core.with_backlog_placed(then);
         }));
     }
 

@@ -4,7 +4,7 @@
 use pyo3::prelude::*;
 use unanimity::engine;
 use unanimity::engine::admission::explain::StorePart;
-use unanimity::model::request::RequestParts;
+use unanimity::model::request::{CoordinationRequest, RequestParts};
 
 use crate::errors;
 use crate::values::budget::Budget;
@@ -19,6 +19,11 @@ pub(crate) fn check_request(request: &Bound<'_, PyAny>) -> PyResult<()> {
         let details = [("code", would.code), ("coordination_id", &id)];
         errors::exception(request.py(), "InvalidRequest", &would.message, &details)
     })
+}
+
+/// Converts a request, or raises `InvalidRequest`.
+pub(crate) fn request_of(request: &Bound<'_, PyAny>) -> PyResult<CoordinationRequest> {
+    CoordinationRequest::check(parts_of(request)?).map_err(|it| errors::invalid(request.py(), it))
 }
 
 fn parts_of(request: &Bound<'_, PyAny>) -> PyResult<RequestParts> {

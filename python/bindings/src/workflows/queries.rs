@@ -29,6 +29,7 @@ use super::task::Task;
 use super::values::{body_of, json_error, recordable};
 use crate::errors;
 use crate::service::coordinator::{checked_id, decision};
+use crate::service::explain::request_of;
 use crate::threading::futures::{EngineHandle, none, plain};
 use crate::values::rows::Rows;
 
@@ -86,6 +87,11 @@ impl Runs {
     ) -> PyResult<()> {
         self.engine
             .ask(py, future, plain, |engine, reply| engine.has_worker(workflow, warns, reply))
+    }
+
+    fn keep_place(&self, request: &Bound<'_, PyAny>, future: Py<PyAny>) -> PyResult<()> {
+        let run = request_of(request)?;
+        self.engine.ask(request.py(), future, plain, |engine, reply| engine.keep_place(&run, reply))
     }
 
     fn is_enabled(&self, py: Python<'_>) -> PyResult<bool> {

@@ -53,6 +53,7 @@ pub(crate) struct PythonWorker {
     required: Vec<Text>,
     code: Text,
     key: Text,
+    supersedes: bool,
 }
 
 impl PythonWorker {
@@ -71,8 +72,9 @@ impl PythonWorker {
         let required = strings("required")?.into_iter().map(Text::from).collect();
         let code = worker.getattr("code")?.extract::<String>()?.into();
         let key = worker.getattr("key")?.extract::<String>()?.into();
+        let supersedes = worker.getattr("supersedes")?.extract()?;
         let (bridge, worker) = (Arc::clone(bridge), Arc::new(worker.unbind()));
-        Ok(Self { bridge, worker, work, queue, step_queues, required, code, key })
+        Ok(Self { bridge, worker, work, queue, step_queues, required, code, key, supersedes })
     }
 
     fn run(&self, call: impl FnOnce(&Bound<'_, PyAny>) -> PyResult<Py<PyAny>> + Send + 'static) {
@@ -84,6 +86,10 @@ impl PythonWorker {
 impl WorkflowWorker for PythonWorker {
     fn queue(&self) -> Option<&QueueSpec> {
         self.queue.as_ref()
+    }
+
+    fn keyed_queue(&self) -> Option<&QueueSpec> {
+        self.queue().filter(|_| !self.key.is_empty() && !self.supersedes)
     }
 
     fn step_queues(&self) -> &[QueueSpec] {

@@ -40,7 +40,7 @@ from ..._stores import PythonStore
 from ..._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
 from ..client.run_handle import Bursts, Mistakes, WorkflowRun
 from ..declarations.decorators import WorkflowFunction
-from ..declarations.remote_workflows import RemoteWorkflow, is_same_call
+from ..declarations.remote_workflows import RemoteWorkflow, is_remote, is_same_call
 from ..declarations.step_queues import step_queues_of
 from ..declarations.transaction_operations import Inbox, operation_to_send, operation_to_start
 from ..replay.code_fingerprints import is_same_definition
@@ -265,13 +265,24 @@ class Workflows:
         if name not in self.known:
             # A service without workflows has not prepared the journal for runs.
             await is_older_release_running(self)
-        result = await self.submit(self._request(name, arguments, run_id, metadata))
+        request = self._request(name, arguments, run_id, metadata)
+        result = await self.submit(request)
         if result.outcome is Outcome.REFUSED or result.code == "journal.unconfirmed":
             self.internals.note_rejection(result)
             result.raise_for_state()
         if name not in self.known and result.outcome is Outcome.UNKNOWN:
             await self.warn_unless_served(name)
+            if is_remote(metadata.get(OPTIONS_KEY)):
+                await self._keep_place(request)
         return result
+
+    async def _keep_place(self, request: CoordinationRequest) -> None:
+        """Keep later runs from overtaking a run whose key only a worker can compute."""
+        try:
+            await self.call(self.runs.keep_place, request)
+        except UnanimityError as error:
+            # The start is recorded, so it must not fail.
+            _logger.warning("the run %s may begin out of order: %s", request.coordination_id, error)
 
     def _request(
         self, name: str, arguments: dict[str, Any], run_id: str, metadata: dict[str, Any]

@@ -17,6 +17,10 @@ pub type TicketNumber = u64;
 /// Identifies a ticket within its queue.
 pub type TicketId = (CoordinationId, TicketNumber);
 
+/// The number of a *placeholder*: a ticket that keeps the place of a run whose key is not known
+/// yet. It is requested on the run's behalf, and the run's own request replaces it.
+pub const PLACEHOLDER: TicketNumber = 1 << 40;
+
 /// At most `starts` starts in any window of `micros` microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Rate {
@@ -97,6 +101,9 @@ pub struct Signature {
     /// A fingerprint of its code.
     #[serde(default, skip_serializing_if = "str::is_empty")]
     pub code: Text,
+    /// The queue in which its runs wait with a key. Empty if there is none, `None` if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keyed_queue: Option<Text>,
 }
 
 /// What an instance tells a queue (its limits, or controls), or the registry of workers.
@@ -265,11 +272,25 @@ pub struct Report {
     pub declared_by: Option<InstanceId>,
 }
 
+impl Report {
+    /// Requests the [`PLACEHOLDER`] of a run that was started at this time.
+    pub fn placeholder(run: CoordinationId, workflow: Text, at: Timestamp) -> Self {
+        Self {
+            ticket: (run, PLACEHOLDER),
+            stage: Stage::Requested,
+            // Earlier releases grant it, and the run returns it. That must not count as a start.
+            claim: Some(Claim { at, workflow, is_resumption: true, ..Claim::default() }),
+            limits: Limits::default(),
+            declared_by: None,
+        }
+    }
+}
+
 /// A message from a queue to a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Notice {
-    /// The runs that this one supersedes have been notified.
+    /// The ticket is waiting. The runs that this one supersedes have been notified.
     Accepted,
     /// The ticket has a slot.
     Granted {

@@ -3,6 +3,9 @@
 //! The keys take turns. Within a key, runs that want to continue go first, and then priority and
 //! arrival decide. Invariant: the cost of an operation is logarithmic in the number of tickets,
 //! however many of them are blocked, and linear in the number of workflows.
+//!
+//! A placeholder may turn out to have any key, so it holds back all later tickets that have one.
+//! Invariant: no ticket waits for one whose workflow has no live process.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
-use crate::model::workflow::queue::{Member, QueueEntry, Stage, TicketId, TicketNumber};
+use crate::model::workflow::queue::{
+    Member, PLACEHOLDER, QueueEntry, Stage, TicketId, TicketNumber,
+};
 use crate::protocol::include;
 
 type Rank = (Reverse<(bool, i32)>, Timestamp, u64, TicketId);
@@ -43,6 +48,12 @@ pub(super) struct Lanes {
     ready: BTreeMap<Class, BTreeMap<u64, Text>>,
     /// The debounced tickets, by the end of their delay.
     delayed: BTreeSet<(Timestamp, TicketId)>,
+    /// The placeholders of each workflow, oldest first. No set is empty.
+    placeholders: BTreeMap<Text, BTreeSet<(Timestamp, TicketId)>>,
+    /// The workflows that are known to have no live process.
+    unserved: BTreeSet<Text>,
+    /// The oldest placeholder of the other workflows.
+    barrier: Option<(Timestamp, TicketId)>,
     /// The key of the latest grant. It yields even to keys that have arrived since.
     served: Option<Text>,
     turns: u64,
@@ -60,6 +71,10 @@ pub(super) struct Lanes {
 fn rank(id: &TicketId, member: &Member) -> Rank {
     let claim = &member.claim;
     (Reverse((claim.is_resumption, claim.priority)), claim.at, member.arrival, id.clone())
+}
+
+pub(super) fn is_placeholder(id: &TicketId, member: &Member) -> bool {
+    id.1 == PLACEHOLDER && member.stage == Stage::Requested
 }
 
 fn class(member: &Member) -> Class {
@@ -108,6 +123,12 @@ impl Lanes {
     }
 
     fn index(&mut self, id: &TicketId, member: &Member, is_added: bool) {
+        if is_placeholder(id, member) {
+            let own = self.placeholders.entry(member.claim.workflow.clone()).or_default();
+            include(own, (member.claim.at, id.clone()), is_added);
+            self.placeholders.retain(|_, all| !all.is_empty());
+            return;
+        }
         let count = |total: &mut usize, applies: bool| {
             *total = if is_added {
                 *total + usize::from(applies)
@@ -129,14 +150,65 @@ impl Lanes {
         if let Some(at) = delay_end {
             include(&mut self.delayed, (at, id.clone()), waits);
         }
+        let is_ready = waits && delay_end.is_none() && !self.is_held_back(id, member);
         self.update(&member.claim.key, |lane| {
             count(&mut lane.tickets, true);
             count(&mut lane.held, member.stage != Stage::Requested && !member.claim.is_resumption);
-            lane.include(class(member), rank(id, member), waits && delay_end.is_none());
+            lane.include(class(member), rank(id, member), is_ready);
             if member.claim.succession.is_some() {
                 include(&mut lane.rivals, id.clone(), is_added && member.successor.is_none());
             }
         });
+    }
+
+    fn is_held_back(&self, id: &TicketId, Member { claim, .. }: &Member) -> bool {
+        let is_later = self.barrier.as_ref().is_some_and(|it| (it.0, &it.1) < (claim.at, id));
+        is_later && !claim.key.is_empty() && !claim.is_resumption
+    }
+
+    /// Applies the changes of placeholders and of unserved workflows. It must precede grants.
+    pub(super) fn move_barrier(&mut self) {
+        let served = self.placeholders.iter().filter(|it| !self.unserved.contains(it.0));
+        let new = served.filter_map(|(_, all)| all.first()).min().cloned();
+        let passed = match (std::mem::replace(&mut self.barrier, new.clone()), new) {
+            (Some(old), Some(new)) => self.by_age.range((&old).min(&new)..(&old).max(&new)),
+            (Some(only), None) | (None, Some(only)) => self.by_age.range(only..),
+            (None, None) => return,
+        };
+        for id in passed.map(|(_, id)| id.clone()).collect::<Vec<_>>() {
+            self.set(&id, self.members.get(&id).cloned());
+        }
+    }
+
+    /// The oldest placeholders, up to this number for each workflow.
+    pub(super) fn placeholders(&self, most: usize) -> impl Iterator<Item = &TicketId> {
+        self.placeholders.values().flat_map(move |all| all.iter().take(most)).map(|(_, id)| id)
+    }
+
+    /// Whether a run has a ticket with a key.
+    pub(super) fn has_key_of(&self, run: &CoordinationId) -> bool {
+        let mut own = self.members.range((run.clone(), 0)..=(run.clone(), TicketNumber::MAX));
+        own.any(|(_, it)| !it.claim.key.is_empty())
+    }
+
+    pub(super) fn unserved(&self) -> &BTreeSet<Text> {
+        &self.unserved
+    }
+
+    /// Notes which of the workflows that could hold others back have a live process.
+    pub(super) fn set_served(&mut self, is_served: impl Fn(&str) -> bool) {
+        let workflows = self.ready.keys().map(|it| &it.workflow).chain(self.placeholders.keys());
+        let unserved = workflows.filter(|it| !it.is_empty() && !is_served(it)).cloned().collect();
+        if self.unserved != unserved {
+            self.unserved = unserved;
+            self.update_all();
+        }
+    }
+
+    fn update_all(&mut self) {
+        for key in self.by_key.keys().cloned().collect::<Vec<_>>() {
+            self.update(&key, |_| {});
+        }
     }
 
     fn update(&mut self, key: &Text, change: impl FnOnce(&mut Lane)) {
@@ -152,16 +224,21 @@ impl Lanes {
         }
         change(lane);
         let has_room = key.is_empty() || self.max_per_key.is_none_or(|most| lane.held < most);
-        for class in lane.waiting.keys().filter(|class| has_room || class.is_resumption) {
+        // With one slot per key, a ticket keeps its place even if its workflow lacks capacity.
+        let is_serial = !key.is_empty() && self.max_per_key == Some(1);
+        let is_in_line =
+            |it: &Class| is_serial && !it.is_resumption && !self.unserved.contains(&it.workflow);
+        let line = lane.waiting.iter().filter(|(class, _)| is_in_line(class));
+        let first = line.min_by_key(|(_, ranks)| ranks.first()).map(|(class, _)| class);
+        let is_next = |it: &Class| has_room && (!is_in_line(it) || first == Some(it));
+        for class in lane.waiting.keys().filter(|class| class.is_resumption || is_next(class)) {
             self.ready.entry(class.clone()).or_default().insert(lane.turn, key.clone());
         }
     }
 
     pub(super) fn set_max_per_key(&mut self, limit: Option<usize>) {
         if std::mem::replace(&mut self.max_per_key, limit) != limit {
-            for key in self.by_key.keys().cloned().collect::<Vec<_>>() {
-                self.update(&key, |_| {});
-            }
+            self.update_all();
         }
     }
 

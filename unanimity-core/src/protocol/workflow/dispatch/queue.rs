@@ -13,7 +13,7 @@ use std::sync::Arc;
 use super::super::boundary::{Outgoing, Sent};
 use super::super::rules::ticket::{Rule, State};
 use super::controls::Controls;
-use super::lanes::{Class, Lanes};
+use super::lanes::{Class, Lanes, is_placeholder};
 use super::latest::LatestRuns;
 use super::{Roster, Rules, restored};
 use crate::model::ids::{CoordinationId, InstanceId};
@@ -21,8 +21,8 @@ use crate::model::time::Timestamp;
 use crate::model::value::Text;
 use crate::model::workflow::history::Entry;
 use crate::model::workflow::queue::{
-    Claim, Declaration, Limits, Member, Notice, QueueEntry, QueueLoad, Rate, Report, Stage,
-    TicketId,
+    Claim, Declaration, Limits, Member, Notice, PLACEHOLDER, QueueEntry, QueueLoad, Rate, Report,
+    Stage, TicketId,
 };
 use crate::model::workflow::run::{CANCEL_ID, Message, MessageBody, RunLog, RunState, RunStatus};
 
@@ -32,6 +32,8 @@ const ENTRIES_MIN: usize = 1_000;
 /// From this number on, even declarations that agree are checked for instances that have exited.
 const DECLARATIONS_UNCHECKED: usize = 16;
 const NOTICES_PER_SEND: usize = 1_000;
+/// How many placeholders of a workflow are checked together.
+const PROBES_MAX: usize = 100;
 /// How long a debounced claim waits at least after its arrival, in microseconds, unless its delay
 /// is shorter.
 const SETTLING_TIME: i64 = 10_000_000;
@@ -54,6 +56,9 @@ pub(super) struct Queue {
     /// The tickets whose runs must be notified, and the ticket of each outstanding notice.
     to_notify: VecDeque<TicketId>,
     outstanding: Vec<TicketId>,
+    /// The oldest placeholder of each served workflow, and for how many rosters they have been.
+    oldest_placeholders: Vec<TicketId>,
+    stalled_rounds: u64,
     applied: u64,
 }
 
@@ -106,7 +111,7 @@ impl Queue {
     }
 
     pub(super) fn members(&self) -> impl Iterator<Item = (&TicketId, &Member)> {
-        self.lanes.members().iter()
+        self.lanes.members().iter().filter(|(id, it)| !is_placeholder(id, it))
     }
 
     pub(super) fn position(&self, run: &CoordinationId) -> Option<usize> {
@@ -184,6 +189,8 @@ impl Queue {
         if !self.declarations.contains(&new) {
             self.note(declared(self.declarations.iter().chain([&new]), &self.controls));
             self.has_new_declaration = true;
+            // Until the next roster, the new process may have any workflow.
+            self.lanes.set_served(|_| true);
         }
     }
 
@@ -202,7 +209,7 @@ impl Queue {
     fn reported(&mut self, time: Timestamp, report: &Report) {
         match &report.declared_by {
             Some(instance) => self.declare(instance, report.limits),
-            None if self.declarations.is_empty() => {
+            None if self.declarations.is_empty() && report.ticket.1 != PLACEHOLDER => {
                 self.declare(&InstanceId::nobody(), report.limits);
             }
             None => {}
@@ -242,6 +249,15 @@ impl Queue {
     }
 
     fn admit(&mut self, id: &TicketId, claim: Claim, time: Timestamp) {
+        let placeholder = (id.0.clone(), PLACEHOLDER);
+        if *id == placeholder && self.lanes.has_key_of(&id.0) {
+            return;
+        } else if *id == placeholder && !self.lanes.unserved().contains(&claim.workflow) {
+            // The run may have finished already.
+            self.to_notify.push_back(placeholder);
+        } else if !claim.key.is_empty() && self.lanes.members().contains_key(&placeholder) {
+            self.advance(time, &placeholder, Stage::Released);
+        }
         let mut new = Member::new(claim, Stage::Requested, self.arrivals);
         if let Some(succession) = new.claim.succession {
             new.delayed_from = late_delay_start(&new.claim, time);
@@ -263,6 +279,22 @@ impl Queue {
             self.to_notify.push_back(id.clone());
         }
         self.set(Rule::Admit, id.clone(), Some(new));
+    }
+
+    /// Notifies the runs whose placeholders linger, with a back-off. That removes the placeholder
+    /// of a run that has finished, or whose definition has sent it elsewhere.
+    fn probe_placeholders(&mut self) {
+        let lanes = &self.lanes;
+        let is_served =
+            |id: &&TicketId| !lanes.unserved().contains(&lanes.members()[*id].claim.workflow);
+        let oldest: Vec<_> = lanes.placeholders(1).filter(is_served).cloned().collect();
+        let is_stalled = oldest == self.oldest_placeholders
+            || oldest.iter().any(|it| self.oldest_placeholders.contains(it));
+        self.stalled_rounds = if is_stalled { self.stalled_rounds + 1 } else { 0 };
+        self.oldest_placeholders = oldest;
+        if self.stalled_rounds.is_power_of_two() {
+            self.to_notify.extend(lanes.placeholders(PROBES_MAX).cloned());
+        }
     }
 
     fn has_room(&self) -> bool {
@@ -373,7 +405,10 @@ impl Rules for Queue {
         match &message.body {
             MessageBody::Report(report) => self.reported(time, report),
             // The ids of erased runs must not remain.
-            MessageBody::Compact => self.latest = LatestRuns::default(),
+            MessageBody::Compact => {
+                self.latest = LatestRuns::default();
+                self.to_notify.extend(self.lanes.placeholders(usize::MAX).cloned());
+            }
             MessageBody::Declare(instance, it) if it.controls.is_empty() => {
                 self.declare(instance, it.limits);
             }
@@ -387,6 +422,7 @@ impl Rules for Queue {
     }
 
     fn decide(&mut self, time: Timestamp, roster: &Roster) {
+        self.lanes.move_barrier();
         self.lanes.end_delays(time);
         while self.has_room() {
             let may_start = self.next_start_at().is_some_and(|at| at <= time);
@@ -408,6 +444,8 @@ impl Rules for Queue {
         let is_blocked = |it: &Class| !self.has_capacity(&it.workflow, roster);
         (self.has_room() && self.lanes.ready_classes().any(is_blocked))
             || self.deserted(roster).next().is_some()
+            || self.lanes.placeholders(1).next().is_some()
+            || self.lanes.unserved().iter().any(|it| !roster.has(it))
     }
 
     fn take_new_declaration(&mut self) -> bool {
@@ -423,6 +461,7 @@ impl Rules for Queue {
 
     fn found_workers(&mut self, dead: &[InstanceId], roster: &Roster) {
         self.forget_declarations(dead);
+        self.lanes.set_served(|it| roster.instances_with(it).next().is_some());
         let deserted: Vec<Text> = self.deserted(roster).cloned().collect();
         if !deserted.is_empty() && self.to_notify.is_empty() {
             // A repeated notice wakes the run, so that a process without its code frees the slot.
@@ -432,6 +471,7 @@ impl Rules for Queue {
             });
             self.to_notify.extend(holders.map(|(id, _)| id.clone()));
         }
+        self.probe_placeholders();
     }
 
     fn next_due(&self, roster: &Roster) -> Option<Timestamp> {

@@ -30,6 +30,8 @@ pub struct Roster {
     pub has_unlisted: bool,
     /// The workflows that an instance has had, or that one has found runs of.
     pub known: BTreeSet<Text>,
+    /// The latest [`Signature::keyed_queue`] of each workflow, even of one without an instance.
+    pub keyed_queues: BTreeMap<Text, Text>,
 }
 
 impl Roster {
@@ -45,9 +47,14 @@ impl Roster {
             (restored::<Registry>(log).instances, BTreeSet::from_iter(alive));
         let known = workers.values().flat_map(|it| &it.workflows).map(|it| it.name.clone());
         let known = known.collect();
+        let mut declared: Vec<_> = workers.iter().collect();
+        declared.sort_by_key(|(id, _)| (alive.contains(*id), **id != InstanceId::nobody()));
+        let signatures = declared.into_iter().flat_map(|(_, it)| &it.workflows);
+        let keyed_queues =
+            signatures.filter_map(|it| Some((it.name.clone(), it.keyed_queue.clone()?))).collect();
         workers.retain(|instance, _| alive.contains(instance));
         let has_unlisted = alive.iter().any(InstanceId::is_before_rosters);
-        Self { alive, workers, has_unlisted, known }
+        Self { alive, workers, has_unlisted, known, keyed_queues }
     }
 
     /// Whether any process may execute workflows.
@@ -118,9 +125,16 @@ impl Registry {
 
     fn remember(&mut self, workflows: &[Signature]) {
         let mut all = self.instances.get(&InstanceId::nobody()).cloned().unwrap_or_default();
-        for Signature { name, .. } in workflows {
-            if all.workflows.iter().all(|it| it.name != *name) {
-                all.workflows.push(Signature { name: name.clone(), ..Signature::default() });
+        for Signature { name, keyed_queue, .. } in workflows {
+            let keyed_queue = keyed_queue.clone();
+            if let Some(known) = all.workflows.iter_mut().find(|it| it.name == *name) {
+                known.keyed_queue = keyed_queue.or(known.keyed_queue.take());
+            } else {
+                all.workflows.push(Signature {
+                    name: name.clone(),
+                    keyed_queue,
+                    ..Signature::default()
+                });
             }
         }
         all.workflows.drain(..all.workflows.len().saturating_sub(NAMES_MAX));

@@ -13,7 +13,7 @@ use crate::model::value::{Text, Value};
 use crate::model::workflow::dispatcher::{KEYS_PREFIX, queue_id};
 use crate::model::workflow::history::{CallNumber, Entry};
 use crate::model::workflow::queue::{
-    Claim, Holder, Limits, Notice, QueueSpec, Report, Stage, Ticket, TicketNumber,
+    Claim, Holder, Limits, Notice, PLACEHOLDER, QueueSpec, Report, Stage, Ticket, TicketNumber,
 };
 use crate::model::workflow::run::MessageBody;
 use crate::protocol::Effect;
@@ -263,6 +263,7 @@ impl Workflow {
             self.start = Start::Written;
         }
         let known = self.history.tickets.get(number).map(|it| (it.stage, it.holder));
+        let is_obsolete = number == PLACEHOLDER && !self.options.is_remote;
         match (notice, known) {
             (Notice::Granted { is_rated }, Some((Stage::Requested, holder))) => {
                 let stage = if *is_rated { Stage::Granted } else { Stage::Started };
@@ -275,14 +276,17 @@ impl Workflow {
             (Notice::Granted { .. }, Some((Stage::Released, _))) => {
                 return self.slots.reports.is_empty();
             }
-            (Notice::Granted { .. }, None) => self.note(Entry::Ticket(Box::new(Ticket {
-                number,
-                holder: Holder::Nobody,
-                queue: QueueSpec { name: queue.clone(), ..QueueSpec::default() },
-                claim: Claim::default(),
-                stage: Stage::Released,
-                is_reported: false,
-            }))),
+            (Notice::Accepted, None) if !is_obsolete => {}
+            (Notice::Granted { .. } | Notice::Accepted, None) => {
+                self.note(Entry::Ticket(Box::new(Ticket {
+                    number,
+                    holder: Holder::Nobody,
+                    queue: QueueSpec { name: queue.clone(), ..QueueSpec::default() },
+                    claim: Claim::default(),
+                    stage: Stage::Released,
+                    is_reported: false,
+                })))
+            }
             (Notice::Joined(run), _) if self.is_queued() => {
                 // An earlier cancellation must not be forwarded to the later run.
                 let mut earlier = self.history.inbox[..self.reads.scanned].iter();

@@ -18,7 +18,7 @@ fn claim(key: &str) -> Claim {
     Claim { key: key.into(), ..Claim::default() }
 }
 
-fn run(number: u64) -> CoordinationId {
+pub(super) fn run(number: u64) -> CoordinationId {
     CoordinationId::new(&format!("run {number}")).unwrap()
 }
 

@@ -1,9 +1,12 @@
 //! Tests what dispatchers decide from the roster, the registry behind it, and the watchdog.
 
+use super::queues::run;
 use super::*;
 use crate::model::value::Value;
 use crate::model::workflow::dispatcher::{queue_id, schedule_id};
-use crate::model::workflow::queue::{Claim, Declaration, Limits, Signature, Stage};
+use crate::model::workflow::queue::{
+    Claim, Declaration, Limits, PLACEHOLDER, Report, Signature, Stage,
+};
 use crate::model::workflow::schedule::{Missed, Plan, ScheduleCommand, ScheduleDefinition, Times};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -43,6 +46,95 @@ fn a_slot_is_granted_only_while_a_process_with_the_workflow_has_capacity() {
     queue.report(1, Stage::Released, None);
     queue.wait_until(queue.now + MINUTE);
     assert!(queue.grants().starts_with(&[0]));
+}
+
+/// A queue with one slot per key, in the process of "debit". Another one has "credit".
+fn accounts() -> Driver {
+    let own = roster(&[("one", "debit")]);
+    let mut queue = Driver::start_in(own, &queue_id("accounts"), Timestamp(0));
+    queue.roster = roster(&[("one", "debit"), ("two", "credit")]);
+    let limits = Limits { max_per_key: Some(1), ..Limits::default() };
+    queue.send(MessageBody::Declare(instance("one"), limits.into()));
+    queue
+}
+
+fn placeholder(number: u64, claim: &Claim) -> MessageBody {
+    MessageBody::Report(Box::new(Report::placeholder(
+        run(number),
+        claim.workflow.clone(),
+        claim.at,
+    )))
+}
+
+#[test]
+fn the_runs_of_a_key_keep_their_order_whenever_their_keys_become_known() {
+    for seed in 0..40 {
+        let mut random = Random(seed << 32);
+        let mut queue = accounts();
+        // The open runs that have a worker, in the order of their starts.
+        let mut open = std::collections::BTreeMap::new();
+        let mut unresolved = Vec::new();
+        let mut running = Vec::new();
+        for number in 0..1_000 {
+            match random.below(12) {
+                0 if number < 200 => queue.restart(),
+                1 => queue.send(MessageBody::Compact),
+                2 => queue.wait_until(queue.now + 3 * SECOND),
+                3..6 if number < 200 => {
+                    let workflow = random.pick(&["credit", "credit", "debit", "debit", "removed"]);
+                    let claim = Claim {
+                        key: random.pick(&["a", "b", "c"]).into(),
+                        at: Timestamp(i64::try_from(number).unwrap()),
+                        workflow: workflow.into(),
+                        ..Claim::default()
+                    };
+                    if random.below(3) == 0 {
+                        queue.request(number, claim.clone());
+                    } else {
+                        queue.send(placeholder(number, &claim));
+                        unresolved.extend((workflow != "removed").then_some(number));
+                    }
+                    open.extend((workflow != "removed").then_some((number, claim)));
+                }
+                6..9 if !unresolved.is_empty() => {
+                    let run = unresolved.swap_remove(random.below(unresolved.len()));
+                    queue.request(run, open[&run].clone());
+                    if random.below(4) == 0 {
+                        queue.send(placeholder(run, &open[&run]));
+                    }
+                }
+                9.. if !running.is_empty() => {
+                    let run = running.swap_remove(random.below(running.len()));
+                    open.remove(&run);
+                    queue.report(run, Stage::Released, None);
+                }
+                _ => {}
+            }
+            for run in queue.grants() {
+                let first = open.iter().find(|(_, it)| it.key == open[&run].key);
+                assert_eq!(first.map(|it| *it.0), Some(run), "seed {seed}");
+                running.extend((!running.contains(&run)).then_some(run));
+            }
+        }
+        assert!(open.is_empty(), "seed {seed}: {open:?}");
+    }
+}
+
+#[test]
+fn a_lingering_placeholder_is_probed_with_a_back_off_until_its_run_returns_it() {
+    let mut queue = accounts();
+    let stored = r#"{"ticket":["run 0",1099511627776],"stage":"requested","claim":{"priority":0,
+        "at":0,"workflow":"credit","is_resumption":true},"limits":{},"declared_by":null}"#;
+    let report: Report = serde_json::from_str(stored).unwrap();
+    assert_eq!(report.ticket.1, PLACEHOLDER);
+    queue.send(MessageBody::Report(Box::new(report.clone())));
+    queue.request(1, Claim { key: "a".into(), at: Timestamp(1), ..Claim::default() });
+    queue.wait_until(queue.now + MINUTE);
+    assert!((3..10).contains(&queue.sent.len()) && queue.grants().is_empty());
+    assert_eq!(load_of_queue(&queue.log).waiting, 1);
+    let release = Report { stage: Stage::Released, claim: None, ..report };
+    queue.send(MessageBody::Report(Box::new(release)));
+    assert_eq!(queue.grants(), [1]);
 }
 
 #[test]
