@@ -33,7 +33,7 @@ from ..._exceptions import InvalidRequest
 from ..._views.model import Facts, Table, View
 from ..._views.viewed import Printed
 from ..declarations.transaction_operations import checked_new_id
-from ..replay.run_identity import id_of_rerun
+from ..replay.run_identity import id_of_rerun, sequences_of
 from .legacy_runs import Describe, outcome_of
 
 if TYPE_CHECKING:
@@ -211,7 +211,8 @@ async def _inheritance(
     error = (await outcome_of(internals.describe, run)).get("error")
     given = None if answers is None else (answers.from_step, answers.keep, answers.allow)
     original = (run_id, started, run.metadata.get(RERUN_KEY))
-    return plan_rerun(original, records, error, children, given)
+    arguments = run.operations[0]["arguments"]
+    return plan_rerun(original, records, error, children, given, arguments, sequences_of)
 
 
 def _new_id(run: CoordinationRecord, id: str | None) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 import re
+import struct
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
@@ -44,6 +45,22 @@ def id_of_rerun(original: str, unique: str) -> str:
     """Derive the id of a rerun from that of its original."""
     name = re.sub(r"-rerun-[0-9a-f]{8}$", "", original)[:_NAME_OF_RERUN_MAX]
     return f"{name}-rerun-{sha256(f'{original} {unique}'.encode()).hexdigest()[:8]}"
+
+
+def generator_of(run_id: str, number: int) -> RunRandom:
+    """Return the generator that a seed determines."""
+    return RunRandom(f"{run_id} {number}")
+
+
+def id_generator_of(run_id: str, number: int) -> random.Random:
+    """Return the generator of ids for a function that has set the state of the other one."""
+    return random.Random(f"ids of {run_id} {number}")
+
+
+def sequences_of(run_id: str, number: int, count: int) -> list[tuple[int, ...]]:
+    """Return the first 32-bit words of both generators, of which a run's ids consist."""
+    generators = generator_of(run_id, number), id_generator_of(run_id, number)
+    return [struct.unpack(f"<{count}I", it.randbytes(4 * count)) for it in generators]
 
 
 class RunRandom(random.Random):

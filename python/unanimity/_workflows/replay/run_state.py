@@ -36,7 +36,7 @@ from .event_loop import RunLoop, RunTask, Timers, unwind
 from .inline_step_fingerprints import LongValues
 from .mailbox import Mailbox, Message
 from .recorded_values import error_from_record, record_of_error, unchecked_message
-from .run_identity import RunRandom, id_of_rerun
+from .run_identity import RunRandom, generator_of, id_generator_of, id_of_rerun
 from .sync_thread import BLOCKS, TURNS, run_in_turns
 
 if TYPE_CHECKING:
@@ -233,11 +233,11 @@ class Run:
 
     @cached_property
     def _random(self) -> RunRandom:
-        return RunRandom("{} {}".format(*self.seed))
+        return generator_of(*self.seed)
 
     @cached_property
     def _ids(self) -> random.Random:
-        return random.Random("ids of {} {}".format(*self.seed))
+        return id_generator_of(*self.seed)
 
     def unique_bits(self, count: int) -> int:
         """Return random bits for an id, which no other run gets even if it sets the same seed."""
@@ -323,7 +323,7 @@ class Run:
             self._seed = run_id, number
             self.__dict__.pop("_ids", None)
             if "_random" in self.__dict__ and self._random.is_unique:
-                self._random.setstate(RunRandom(f"{run_id} {number}").getstate())
+                self._random.setstate(generator_of(run_id, number).getstate())
                 self._random.is_unique = True
 
     def same_as(self, call: Call) -> str:

@@ -13,12 +13,14 @@
 
 mod digest;
 mod facts;
+mod generated_ids;
 mod matching;
 mod plan;
 mod script;
 mod stops;
 
 pub use facts::{Original, children_of, facts};
+pub use generated_ids::Sources;
 pub(crate) use matching::Progress;
 pub use matching::digest_of;
 pub use plan::{Answers, plan};

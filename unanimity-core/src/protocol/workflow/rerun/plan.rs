@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::facts::{Earliest, lineage, task_of};
+use super::generated_ids::Sources;
 use super::script::topic_of;
 use super::stops::{advice, listed};
 use crate::model::time::Timestamp;
@@ -30,7 +31,11 @@ pub struct Answers {
 }
 
 /// Plans a rerun from the facts of its original. An error says why it cannot start.
-pub fn plan(mut all: Inheritance, answers: &Answers) -> Result<Inheritance, String> {
+pub fn plan(
+    mut all: Inheritance,
+    answers: &Answers,
+    sources: Sources<'_>,
+) -> Result<Inheritance, String> {
     // A new answer for a name replaces the one that a stopped rerun has passed on.
     all.keep.retain(|it| !answers.allow.contains(it) && answers.from_step.as_ref() != Some(it));
     all.allow.retain(|it| !answers.keep.contains(it));
@@ -40,7 +45,7 @@ pub fn plan(mut all: Inheritance, answers: &Answers) -> Result<Inheritance, Stri
         all.choose(name)?;
     }
     let (mut doubts, mut room) = (Names::new(), ARGUMENT_BYTES_MAX);
-    let source = all.settle(&mut doubts, &mut room);
+    let source = all.settle(&mut doubts, &mut room, sources);
     if doubts.is_empty() {
         return Ok(all);
     }
@@ -80,7 +85,7 @@ impl Inheritance {
     }
 
     /// Completes the plan, and collects what needs an answer. Returns a `from_step` that is one.
-    fn settle(&mut self, doubts: &mut Names, room: &mut usize) -> Names {
+    fn settle(&mut self, doubts: &mut Names, room: &mut usize, sources: Sources<'_>) -> Names {
         self.link_messages();
         let mut source = None;
         for call in &mut self.calls {
@@ -104,7 +109,8 @@ impl Inheritance {
                     inner.is_free |= is_free;
                     inner.is_stale |= is_stale;
                 }
-                child.settle(doubts, room);
+                let arguments = call.arguments.as_ref().unwrap_or(&Value::Null);
+                child.settle(doubts, room, Sources { arguments, ..sources });
             } else if let Some(child) = &mut call.child {
                 child.shrink();
             }
@@ -116,7 +122,7 @@ impl Inheritance {
         }
         self.mark_handled();
         self.choose_messages(doubts);
-        self.cut_script();
+        self.cut_script(sources);
         let mut tasks = BTreeMap::<Text, (usize, Names)>::new();
         for call in &self.calls {
             let (count, tasks) = tasks.entry(call.target.name.clone()).or_default();
@@ -258,7 +264,7 @@ impl Inheritance {
     }
 
     /// Gives the first call with a new key the present time and new random values.
-    fn cut_script(&mut self) {
+    fn cut_script(&mut self, sources: Sources<'_>) {
         let is_fresh = |it: &&EarlierCall| it.fate.is_fresh_start() && !it.is_handled;
         let first = self.calls.iter().filter(is_fresh).map(|it| it.made).min();
         self.keeps_seed = false;
@@ -267,11 +273,7 @@ impl Inheritance {
             self.script_end = *at;
         }
         self.script.truncate(first.saturating_sub(1));
-        // A later effect can only be reached with its old id, which no other call must get.
-        let has_id = |it: &&EarlierCall| it.arguments.as_ref().is_none_or(has_uuid);
-        let later = self.calls.iter().filter(|it| it.made >= first && it.may_change());
-        let mut users = later.filter(|it| has_id(it) || it.is_closure() && !it.is_required);
-        self.keeps_seed = users.clone().next().is_some() && users.all(|it| it.is_required);
+        self.keeps_seed = self.needs_seed(first, sources);
         if first == 0 {
             let seed = self.seed.take().filter(|_| self.keeps_seed);
             self.seed = seed.map(|it| Seed { began_at: None, ..it });
@@ -308,17 +310,6 @@ impl Inheritance {
             call.is_required =
                 call.has_effect() && !call.is_cleanup && !call.is_free && !call.is_internal();
         }
-    }
-}
-
-fn has_uuid(value: &Value) -> bool {
-    let is_other = |it: char| !it.is_ascii_hexdigit() && it != '-';
-    match value {
-        Value::List(items) => items.iter().any(has_uuid),
-        Value::Map(items) => items.iter().any(|it| has_uuid(&it.1)),
-        Value::Typed(typed) => typed.name() == "uuid" || has_uuid(&typed.value),
-        Value::Text(text) => text.split(is_other).any(|word| word.len() >= 32),
-        _ => false,
     }
 }
 
