@@ -93,6 +93,10 @@ __all__ = [
     "CALL_KEY",
     "INCARNATION_KEY",
     "COMPACT_TOPIC",
+    "DISMISSED_TOPIC",
+    "DROPPED_ID",
+    "DROPPED_TOPIC",
+    "dropped_in",
     "KEYS_PREFIX",
     "OPTIONS_KEY",
     "QUEUE_WORKFLOW",
@@ -539,6 +543,9 @@ def run_plan(value: Any, plan: Any, bytes_max: int | None = None, /) -> Any: ...
 CALL_KEY: str
 INCARNATION_KEY: str
 COMPACT_TOPIC: str
+DISMISSED_TOPIC: str
+DROPPED_ID: str
+DROPPED_TOPIC: str
 KEYS_PREFIX: str
 OPTIONS_KEY: str
 OTHER_WORKFLOWS: str
@@ -737,6 +744,7 @@ class RunHistory:
     # The id, the topic, the value and the time.
     def message(self, id: str) -> tuple[str, str, Any, int] | None: ...
     # The id, the topic, the time, and whether it was delivered.
+    def has_message(self, id: str) -> bool: ...
     def messages(self) -> list[tuple[str, str, int, bool]]: ...
 
 @final
@@ -798,7 +806,10 @@ def plan_rerun(
     error: dict[str, Any] | None,
     children: dict[str, dict[str, Any]],
     answers: tuple[str | None, list[str], list[str]] | None,
+    arguments: object,
+    sequences: Callable[[str, int, int], list[tuple[int, ...]]],
 ) -> dict[str, Any]: ...
+def dropped_in(text: str) -> list[tuple[str, int, dict[str, Any]]]: ...
 def slot_stalls(
     queues: list[str],
     alive: list[str],
@@ -821,6 +832,8 @@ class Runs:
     def commit_time(self, id: str, future: Future[int]) -> None: ...
     def is_enabled(self) -> bool: ...
     def attempts_running(self) -> int: ...
+    def tombstone_id(self, request: object) -> str | None: ...
+    def keep_place(self, request: object, future: Future[bool]) -> None: ...
     def has_worker(self, workflow: str, warns: bool, future: Future[bool]) -> None: ...
     # The result is whether a process of an older release prevents the upgrade.
     def enable(self, future: Future[bool]) -> None: ...

@@ -204,7 +204,7 @@ impl<'a> From<&'a Vote> for Ending<'a> {
 impl<'a> From<&'a Acknowledgement> for Ending<'a> {
     fn from(answer: &'a Acknowledgement) -> Self {
         match answer {
-            Acknowledgement::Done => Self::Done,
+            Acknowledgement::Done | Acknowledgement::Dropped { .. } => Self::Done,
             Acknowledgement::Failed { message } => Self::Refused { code: REFUSED, message },
             Acknowledgement::Unknown { message } | Acknowledgement::StoreBug { message } => {
                 Self::Unknown { code: UNKNOWN, message }

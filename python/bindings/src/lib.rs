@@ -122,8 +122,8 @@ mod _engine {
     use crate::workflows::activation::{Activation, Policy};
     #[pymodule_export]
     use crate::workflows::dispatch::{
-        QueueMirror, position_in_queue, queue_id, queue_in, request_of_runs, schedule_arguments,
-        schedule_id, schedule_in, workflows_by_roster,
+        QueueMirror, dropped_in, position_in_queue, queue_id, queue_in, request_of_runs,
+        schedule_arguments, schedule_id, schedule_in, workflows_by_roster,
     };
     #[pymodule_export]
     use crate::workflows::history::{RecordedCall, RunHistory};

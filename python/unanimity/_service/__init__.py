@@ -462,12 +462,29 @@ class CoordinationService(AuditedService, ICoordinationService):
 
     @_documented_like(AuditedService.resolve)
     async def resolve(self, coordination_id: str, outcome: str, reason: str) -> CoordinationResult:
+        if outcome == "commit" and await self._dismiss(coordination_id, reason):
+            # Retention may have removed the transaction.
+            return await self._status_of(coordination_id) or CoordinationResult(
+                coordination_id, True, TransactionState.COMMITTED, None, 0, [], 0, 0
+            )
         step = await self._step(coordination_id) if outcome in ("commit", "abort") else None
         if step is None:
             return await super().resolve(coordination_id, outcome, reason)
         from .._workflows.client.step_records import resolve_step
 
         return await resolve_step(self, step, outcome, checked_text(reason, "reason"))
+
+    async def _dismiss(self, id: str, reason: str) -> bool:
+        """Dismiss the dropped work with this id, unless its transaction is still open."""
+        from .._coordination.dropped_work import dismiss, read_dropped
+
+        record = await self._describe(checked_text(id, "coordination_id"))
+        if record is not None and record.state is not TransactionState.COMMITTED:
+            return False
+        if all(it.id != id for it in await read_dropped(Internals(self))):
+            return False
+        await dismiss(Internals(self), id, checked_text(reason, "reason"))
+        return True
 
     @_documented_like(AuditedService.abort_coordination)
     async def abort_coordination(self, coordination_id: str, reason: str) -> bool:

@@ -105,6 +105,13 @@ class CommitResult:
 
 
 @dataclass
+class PartialCommitResult(CommitResult):
+    """A successful commit without some operations, which `error_message` describes."""
+
+    dropped: int = 0
+
+
+@dataclass
 class AbortResult:
     """The response to an abort: "SUCCESS", or "FAILED" if the store can never roll back.
 

@@ -257,6 +257,8 @@ def unknown_id(arguments: Namespace) -> InvalidRequest:
 def resolve_verb(arguments: Namespace) -> int:
     """Record an operator's decision."""
     reject_dispatcher(arguments.id)
+    if _dismiss(arguments):
+        return 0
     if arguments.dry_run:
         return _preview(arguments)
     with open_reader(arguments.journal) as reader:
@@ -283,6 +285,21 @@ def _resolve_step(reader: Reader, arguments: Namespace, outcome: str) -> dict[st
         # The process that has the run, or the next one that takes it, applies the decision.
         return {**row, "decision": outcome.upper(), "state": "preparing"}
     return row
+
+
+def _dismiss(arguments: Namespace) -> bool:
+    """Dismiss the dropped work with the given id. Returns False if there is none."""
+    from .._engine import DISMISSED_TOPIC, DROPPED_ID
+    from .._operate.control.source import is_dismissal
+
+    with open_reader(arguments.journal) as reader:
+        if not is_dismissal(reader, arguments.id, arguments.outcome):
+            return False
+        if not arguments.dry_run:
+            reader.send(DROPPED_ID, DISMISSED_TOPIC, signed_reason(arguments.reason), arguments.id)
+    result = {"coordination_id": arguments.id, "dismissed": not arguments.dry_run}
+    report(arguments, result, f"the dropped work {'would be' if arguments.dry_run else 'was'} dismissed")
+    return True
 
 
 def _preview(arguments: Namespace) -> int:

@@ -8,14 +8,15 @@
 //! Invariant: a machine cannot tell the difference. Its other effects, and the responses to its
 //! writes, keep their order, and none follows a record that was rejected.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use crate::base::sync::lock;
 use crate::journal::Append;
-use crate::model::ids::InstanceId;
+use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{CoordinationResult, OutcomeKind};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationRequest;
+use crate::model::workflow::dispatcher::{DROPPED, queue_id};
 use crate::model::workflow::run::MessageBody;
 use crate::model::workflow::schedule::ScheduleCommand;
 use crate::protocol::workflow::{Outgoing, RunEffect, RunInput, Sent};
@@ -27,6 +28,8 @@ use crate::engine::core::{Core, Message};
 use crate::engine::drive::EngineState;
 use crate::engine::error::EngineError;
 use crate::engine::table::{PendingRecord, SlotKey};
+
+static DROPPED_ID: LazyLock<CoordinationId> = LazyLock::new(|| queue_id(DROPPED));
 
 /// The writes of one [`crate::protocol::workflow::RunEffect::Send`]. The machine gets one response,
 /// when they have all ended and [`Sending::release`] has been called.
@@ -146,6 +149,7 @@ impl Core {
         let Record::Message { message, .. } = &append.record else { return reply };
         let reply = self.attending(&message.body, reply);
         let resend = match message.body {
+            MessageBody::Value { .. } if append.id == *DROPPED_ID => Self::send_to_new_dispatcher,
             MessageBody::Value { .. } | MessageBody::Cancel { .. } => Self::send_to_joined,
             MessageBody::Report(_)
             | MessageBody::Declare(..)

@@ -217,15 +217,7 @@ impl Member {
             let until = Instant::now() + self.inner.options.publish_timeout;
             match parked::park(&self.server, &self.inner.names, record, until).await {
                 Ok(()) => return self.answer(sequence, AckKind::Ack).await,
-                Err(error @ EventBusError::Refused { .. }) => {
-                    let id = &record.parked.event.id;
-                    tracing::error!(
-                        id,
-                        "could not move a failed event to the parked events, so it was dropped: \
-                         {error}"
-                    );
-                    return self.answer(sequence, AckKind::Term).await;
-                }
+                // Even a rejection is retried, because an operator can raise the server's limit.
                 Err(error) => tracing::warn!(
                     "could not move a failed event to the parked events; retrying: {error}"
                 ),

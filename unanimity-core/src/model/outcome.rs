@@ -113,6 +113,14 @@ pub enum Vote {
 pub enum Acknowledgement {
     /// Done, by this call or an earlier one.
     Done,
+    /// Response to commit: done, except for operations whose targets are gone. The participant has
+    /// recorded those for an operator.
+    Dropped {
+        /// Their number.
+        operations: u32,
+        /// Which they are, and why they were dropped.
+        message: String,
+    },
     /// The participant has irrevocably made the opposite decision.
     Failed {
         /// The participant's message.

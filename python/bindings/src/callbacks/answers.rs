@@ -50,6 +50,7 @@ pub(crate) fn vote_of(answer: &Bound<'_, PyAny>, origin: impl Fn() -> String) ->
 
 /// The methods' result classes, used to detect a result of the wrong class.
 static COMMIT_RESULT: Class = Class::new("unanimity._stores", "CommitResult");
+static PARTIAL_COMMIT: Class = Class::new("unanimity._stores", "PartialCommitResult");
 static ABORT_RESULT: Class = Class::new("unanimity._stores", "AbortResult");
 
 /// The result returned by a participant that has no function for an operation.
@@ -73,6 +74,10 @@ pub(crate) fn acknowledgement_of(
                  committed, or \"FAILED\" if it can never be committed";
             Acknowledgement::Unknown { message: unexpected(answer, &origin(), expected) }
         }
+        Some("SUCCESS") if is_a(answer, &PARTIAL_COMMIT) => Acknowledgement::Dropped {
+            operations: answer.getattr("dropped").and_then(|it| it.extract()).unwrap_or(1),
+            message: text_of(answer, "error_message").unwrap_or_default(),
+        },
         Some("SUCCESS") => {
             if decision == Decision::Abort && is_a(answer, &COMMIT_RESULT) {
                 // Only warn: version 0.1.0 accepted this, and many stores use one result class for

@@ -334,6 +334,7 @@ impl NativeStore {
         let reply = Reply::new(move |answer: Acknowledgement| {
             let (status, message) = match answer {
                 Acknowledgement::Done => ("SUCCESS", None),
+                Acknowledgement::Dropped { message, .. } => ("SUCCESS", Some(message)),
                 Acknowledgement::Failed { message } => ("FAILED", Some(message)),
                 Acknowledgement::Unknown { message } | Acknowledgement::StoreBug { message } => {
                     ("UNKNOWN", Some(message))

@@ -15,6 +15,7 @@ use unanimity::model::workflow::dispatcher::{
     self, KEYS_PREFIX, OTHER_WORKFLOWS, QUEUE, REGISTRY, SCHEDULE,
 };
 use unanimity::model::workflow::queue::QueueSpec;
+use unanimity::model::workflow::run::MessageBody;
 use unanimity::model::workflow::run::RunLog;
 use unanimity::model::workflow::schedule::{
     Plan, REMOTE_ARGUMENTS, ScheduleCommand, ScheduleDefinition,
@@ -168,10 +169,23 @@ pub(crate) fn workflows_by_roster(
     Ok((!roster.has_unlisted).then(|| names.partition(|name| !roster.has(name))))
 }
 
+/// The id, the time and the description of each item in the list of dropped work, from `read_run`.
+#[pyfunction]
+pub(crate) fn dropped_in(py: Python<'_>, text: &str) -> PyResult<Vec<(String, i64, Py<PyAny>)>> {
+    let rows = dispatch::dropped_in(&log_of(text)?).into_iter().filter_map(|it| {
+        let MessageBody::Value { value, .. } = &it.body else { return None };
+        Some(from_value(py, value).map(|value| (it.id.to_string(), it.sent_at.0, value)))
+    });
+    rows.collect()
+}
+
 pub(super) fn add_constants(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("CALL_KEY", CALL_KEY)?;
     module.add("INCARNATION_KEY", INCARNATION_KEY)?;
     module.add("COMPACT_TOPIC", COMPACT_TOPIC)?;
+    module.add("DISMISSED_TOPIC", dispatch::DISMISSED_TOPIC)?;
+    module.add("DROPPED_ID", dispatcher::queue_id(dispatcher::DROPPED).as_str())?;
+    module.add("DROPPED_TOPIC", dispatch::DROPPED_TOPIC)?;
     module.add("KEYS_PREFIX", KEYS_PREFIX)?;
     module.add("OPTIONS_KEY", OPTIONS_KEY)?;
     module.add("OTHER_WORKFLOWS", OTHER_WORKFLOWS)?;

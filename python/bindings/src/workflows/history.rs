@@ -140,6 +140,10 @@ impl RunHistory {
         Some(self.0.options.as_ref()?.parameters.iter().map(|name| &**name).collect())
     }
 
+    fn has_message(&self, id: &str) -> bool {
+        self.0.has_message(id)
+    }
+
     fn patches(&self) -> Vec<&str> {
         self.0.patches.iter().map(|name| &**name).collect()
     }

@@ -89,6 +89,12 @@ impl Runs {
             .ask(py, future, plain, |engine, reply| engine.has_worker(workflow, warns, reply))
     }
 
+    /// The id of the tombstone with which the journal would reject a request now.
+    fn tombstone_id(&self, request: &Bound<'_, PyAny>) -> PyResult<Option<String>> {
+        let now = self.engine.get(request.py())?.run_time();
+        Ok(request_of(request)?.tombstone_id(now).map(|id| id.to_string()))
+    }
+
     fn keep_place(&self, request: &Bound<'_, PyAny>, future: Py<PyAny>) -> PyResult<()> {
         let run = request_of(request)?;
         self.engine.ask(request.py(), future, plain, |engine, reply| engine.keep_place(&run, reply))
@@ -377,6 +383,7 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     )?;
     let outline = stored.outline().map(|it| serde_json::to_string(&it));
     row.set_item("outline", outline.transpose().map_err(json_error)?)?;
+    row.set_item("is_sealed", stored.run.as_ref().is_some_and(|run| run.is_sealed))?;
     row.set_item("is_stuck", status.is_stuck)?;
     row.set_item("is_past_pivot", status.is_past_pivot)?;
     row.set_item("is_recorded", stored.run.as_ref().is_some_and(|run| run.batches > 0))?;

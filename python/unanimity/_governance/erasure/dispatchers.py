@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING
 from ..._base.formatting import count_of
 from ..._base.ids import mint
 from ..._base.workflow_names import is_dispatcher
+from ..._coordination.dropped_work import dismiss, read_dropped
 from ..._coordination.internals import Internals
-from ..._engine import COMPACT_TOPIC, QUEUE_WORKFLOW, Runs, queue_in
+from ..._engine import COMPACT_TOPIC, DROPPED_ID, QUEUE_WORKFLOW, Runs, queue_in
 from .leftovers import REVIEW, listed
 from .person import CERTAIN, Scope
 
@@ -45,7 +46,9 @@ class Dispatchers:
         traces = await self._person.find(run_ids) if run_ids else found
         traces = [it for it in traces if is_dispatcher(it.id)]
         for trace in traces:
-            if trace.mention and trace.id.startswith(f"{QUEUE_WORKFLOW}/"):
+            if trace.id == DROPPED_ID:
+                await self._erase_dropped(run_ids)
+            elif trace.mention and trace.id.startswith(f"{QUEUE_WORKFLOW}/"):
                 await self._erase_reasons(trace.id)
             await internals.notify(trace.id, COMPACT_TOPIC, request_id)
         ids = [it.id for it in traces if it.mention or it.has_id]
@@ -71,6 +74,13 @@ class Dispatchers:
         receipt.locations += [person.location("journal", it.id) for it in traces]
         receipt.left += self._left(traces, request_id)
 
+    async def _erase_dropped(self, run_ids: Collection[str]) -> None:
+        """Dismiss the dropped work that was meant for the person's runs, or whose id is theirs."""
+        internals = Internals(self._service)
+        for item in await read_dropped(internals):
+            if self._person.mention_in(item.id) == CERTAIN or not set(run_ids).isdisjoint(item.runs):
+                await dismiss(internals, item.id, "erased")
+
     async def _erase_reasons(self, id: str) -> None:
         """Erase the reasons for a queue's changes that name the person, or note them for review."""
         internals, person = Internals(self._service), self._person
@@ -88,11 +98,17 @@ class Dispatchers:
         defined = [it.id for it in traces if it.is_defined_by_subject]
         obsolete = sum(request_id in it.messages for it in traces if it.id not in defined)
         others = [it.id for it in traces if it.id not in defined and request_id not in it.messages]
+        has_dropped = DROPPED_ID in others
         reasons = [
             self._person.location("journal", it) for it in others if it in self._with_reasons
         ]
-        in_use = len(others) - len(reasons)
+        in_use = len(others) - len(reasons) - has_dropped
         left = []
+        if has_dropped:
+            left.append(
+                "dropped starts or messages that may be about the person; review and dismiss them "
+                f"as `{Internals(self._service).command('stuck')}` says, then erase again"
+            )
         if reasons:
             left.append(
                 f"the reasons for a pause or an override of {count_of(len(reasons), 'queue')}, "

@@ -16,7 +16,8 @@ from ..._base.arguments import NAME_MAX, checked_text
 from ..._base.contexts import contextmanager
 from ..._base.ids import mint
 from ..._base.workflow_names import call_in
-from ..._engine import CANCEL_TOPIC, RETRY_TOPIC
+from ..._coordination.dropped_work import items_in
+from ..._engine import DISMISSED_TOPIC, DROPPED_ID, CANCEL_TOPIC, RETRY_TOPIC
 from ..._exceptions import InvalidRequest, InvalidUse
 from ..._observe.history.steps import cause_of
 from ..._workflows.client.run_listing import reject_dispatcher, summary_of
@@ -36,6 +37,14 @@ if TYPE_CHECKING:
 
 SENT_BY_OPERATOR = ", sent by an operator: "
 """Precedes the reason in the id of an operator's message, which is how the journal records it."""
+
+
+def is_dismissal(reader: Reader, id: str, outcome: str) -> bool:
+    """Whether `resolve` is meant for dropped work, and not for a transaction that is still open."""
+    if outcome != "commit" or all(it.id != id for it in items_in(reader.read_run(DROPPED_ID))):
+        return False
+    row = reader.describe(id)
+    return row is None or row["completed_at"] is not None
 
 
 @dataclass(frozen=True)
@@ -112,6 +121,10 @@ class Source:
 
     def resolve(self, coordination_id: str, outcome: str, reason: str) -> None:
         """Record an operator's decision about a coordination, or about a step of a run."""
+        if is_dismissal(self.reader, coordination_id, outcome):
+            with self.open_for_writing() as reader:
+                reader.send(DROPPED_ID, DISMISSED_TOPIC, reason, coordination_id)
+            return
         call = self._call_of(coordination_id)
         if call is None:
             with self._driver_of(coordination_id) as driver:

@@ -27,7 +27,8 @@ from ..._base.workflow_names import (
     store_name,
     workflows_in,
 )
-from ..._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
+from ..._coordination.dropped_work import items_in
+from ..._engine import DROPPED_ID, QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
 from ..._exceptions import JournalError, UnanimityError
 from ..._observe.history.disk_space import full_disk
 from ..._observe.history.operators import is_retry_note
@@ -70,6 +71,7 @@ _CONSEQUENCES = {
     "orphaned": ("is orphaned", "are orphaned"),
     "operator": ("needs an operator", "need an operator"),
     "parked": ("is parked", "are parked"),
+    "dropped": ("is incomplete", "are incomplete"),
 }
 
 
@@ -79,8 +81,9 @@ class Stuck:
 
     `kind` is "parked" (a step whose retries are exhausted), "operator" (a store's final response
     contradicts the decision), "in doubt" (it is unknown whether a decision was made), "orphaned"
-    (its process is dead), or "waiting" (no progress for a while, or past its timeout). `cause` is
-    shared by all items that `next_for_all` fixes together, and `store` is the store responsible.
+    (its process is dead), "waiting" (no progress for a while, or past its timeout), or "dropped" (a
+    start or a message had no effect). `cause` is shared by all items that `next_for_all` fixes
+    together, and `store` is the store responsible.
     """
 
     kind: str
@@ -190,6 +193,8 @@ def find_open_work(
         ]
     noted = [it for it in _noted(running, after_seconds) if only_id in (None, it.coordination_id)]
     stuck = _with_causes(stuck, noted)
+    if only is None:
+        stuck += _dropped(reader, most)
     # Only a reader of a file journal has `is_backup`.
     if getattr(reader, "is_backup", bool)():
         stuck = [_as_backup_entry(one) for one in stuck]
@@ -211,6 +216,25 @@ def _entry(
 ) -> Stuck:
     """Create an entry whose next step also applies to all others with its cause."""
     return Stuck(kind, id, None, state, since, why, step, cause or why, store, step)
+
+
+def _dropped(reader: Reader, most: int) -> Iterator[Stuck]:
+    """Yield the starts and messages that were acknowledged, but had no effect."""
+
+    def step(id: str) -> str:
+        dismiss = command("resolve", id, "commit", reason="why")
+        return f"do the work in another way if it is still needed, then dismiss this: `{dismiss}`"
+
+    try:
+        items = items_in(reader.read_run(DROPPED_ID))
+    except JournalError:
+        if full_disk(reader.status()["location"]) is None:
+            raise
+        return
+    cause = "a start or a message was dropped"
+    for item in items[:most]:
+        entry = _entry(item.id, "committed", item.at, "dropped", item.why, step(item.id), cause)
+        yield replace(entry, next_for_all=step("ID"))
 
 
 def _noted(services: Mapping[str, Service], after_seconds: float) -> Iterator[Stuck]:

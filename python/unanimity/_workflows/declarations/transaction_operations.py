@@ -1,19 +1,22 @@
 """The workflow operations that take effect when a transaction commits: starts and messages.
 
 Invariant: prepare rejects everything that the engine would reject after the commit, because the
-delivery would then be repeated forever.
+delivery would then be repeated forever. An operation that is dropped nevertheless is recorded before
+the commit is acknowledged.
 """
 
 from __future__ import annotations
 
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import proxy
 
 from ..._base.arguments import NAME_MAX, checked_text
+from ..._base.log import logger
 from ..._base.module_names import keep_module_name
 from ..._base.workflow_names import INBOX_STORE
+from ..._coordination.dropped_work import record_dropped
 from ..._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, check_request
 from ..._exceptions import InvalidRequest
 from ..._stores import (
@@ -22,11 +25,12 @@ from ..._stores import (
     IStorageStore,
     OperationRequest,
     OperationResult,
+    PartialCommitResult,
     PrepareRequest,
     PrepareResult,
 )
 from ..._types import CoordinationRequest, CoordinationType
-from ..replay.legacy_messages import forward
+from ..replay.legacy_messages import forward, is_older_release_running
 from ..replay.recorded_values import is_same, plain
 from .string_limits import limited_text
 
@@ -34,9 +38,19 @@ if TYPE_CHECKING:
     from ..worker.service_workflows import Workflows
     from .decorators import WorkflowFunction
 
+_logger = logger("unanimity.workflows")
+
 _ID_MAX = 100
+_DESCRIBED_MAX = 20
 # A rerun follows its original by a microsecond, and must still precede the next start.
 _RIVAL_MICROS = 16
+
+
+class _Loss(NamedTuple):
+    """An operation that can never take effect."""
+
+    run: str
+    why: str
 
 
 class Inbox(IStorageStore):
@@ -54,8 +68,12 @@ class Inbox(IStorageStore):
         self._workflows = proxy(self._workflows)
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
-        """Deliver a message that is stored in the format of an earlier release."""
-        await forward(self._workflows, request.operation)
+        """Apply an eventual operation, or deliver a message in an earlier release's format."""
+        operation = request.operation
+        if operation["type"] not in ("start", "send"):
+            await forward(self._workflows, operation)
+        elif dropped := await self._apply(request.transaction_id, [operation]):
+            await self._record(f"{request.transaction_id}//{request.operation_id}", dropped)
         return OperationResult(self.store_name, "SUCCESS")
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
@@ -73,6 +91,12 @@ class Inbox(IStorageStore):
                 if not _is_message(operation):
                     return "a message needs a topic, a value and an id; use tx.send()"
                 if start is not None:
+                    run = operation["run"]
+                    if await self._workflows.is_too_late(run, operation["message_id"], if_missing=False):
+                        return (
+                            f"the run '{run}' has already finished, so it can neither start again "
+                            f"nor receive the message '{operation['topic']}'; give the run a new id"
+                        )
                     continue
             elif start is not operation and not _is_same_start(operation, starts[operation["run"]]):
                 return (
@@ -88,21 +112,60 @@ class Inbox(IStorageStore):
         record = await self._workflows.internals.describe(transaction_id)
         operations = [] if record is None else record.operations
         own = [it for it in operations if it["store"] == self.store_name]
-        workflows, at = self._workflows, None
-        rivals: Counter[tuple[str, str]] = Counter()
-        # Runs start first, because a message may be for one of them.
-        for operation in sorted(own, key=lambda it: it["type"] != "start"):
-            options = json.loads(operation.get("options", "{}"))
-            if "succession" not in options and "is_remote" not in options:
-                await workflows.do_with_commit(operation)
-                continue
-            # With debounce or replace, the transaction that was decided last wins, however late its
-            # run is recorded. Within a transaction, the last start of a key wins.
-            at = at or await workflows.call(workflows.runs.commit_time, transaction_id)
-            key = (operation["workflow"], options.get("key", ""))
-            await workflows.do_with_commit(operation, at + rivals[key])
-            rivals[key] += _RIVAL_MICROS
+        if dropped := await self._apply(transaction_id, own):
+            why = await self._record(transaction_id, dropped)
+            return PartialCommitResult(self.store_name, "SUCCESS", why, dropped=len(dropped))
         return CommitResult(self.store_name, "SUCCESS")
+
+    async def _apply(self, transaction_id: str, operations: list[dict[str, Any]]) -> list[_Loss]:
+        """Apply the operations, and describe those that can never take effect."""
+        dropped = []
+        unstarted = {}
+        # Runs start first, because a message may be for one of them.
+        starts = [it for it in operations if it["type"] == "start"]
+        for start, at in zip(starts, await self._start_times(transaction_id, starts), strict=True):
+            if problem := await self._workflows.start_with_commit(start, at):
+                why = f"the start of {start['workflow']}() was dropped: {problem}"
+                dropped.append(_Loss(start["run"], why))
+                # Its messages must not go to the run that has the id instead.
+                unstarted[start["run"]] = f"the run '{start['run']}' was not started"
+        for message in (it for it in operations if it["type"] != "start"):
+            problem = unstarted.get(message["run"]) or await self._workflows.send_with_commit(message)
+            if problem:
+                why = f"the message '{message['topic']}' was dropped: {problem}"
+                dropped.append(_Loss(message["run"], why))
+        return dropped
+
+    async def _start_times(self, transaction_id: str, starts: list[dict[str, Any]]) -> list[int | None]:
+        """Return the time of each start, or None for the time at which it is recorded.
+
+        With debounce or replace, the transaction that was decided last wins, however late its run
+        is recorded. Within a transaction, the starts of a key keep their order.
+        """
+        options = [json.loads(it.get("options", "{}")) for it in starts]
+        # A remote start may share its key with any other.
+        has_remote = any("is_remote" in it for it in options)
+        if not has_remote and not any("succession" in it for it in options):
+            return [None] * len(starts)
+        at = await self._workflows.call(self._workflows.runs.commit_time, transaction_id)
+        rivals: Counter[tuple[str, str] | None] = Counter()
+        times = []
+        for start, own in zip(starts, options, strict=True):
+            key = None if has_remote else (start["workflow"], own.get("key", ""))
+            times.append(at + rivals[key] if has_remote or "succession" in own else None)
+            rivals[key] += _RIVAL_MICROS
+        return times
+
+    async def _record(self, id: str, dropped: list[_Loss]) -> str:
+        """Add dropped operations to those that `stuck` lists, and return their description."""
+        more = len(dropped) - _DESCRIBED_MAX
+        why = "; ".join(it.why for it in dropped[:_DESCRIBED_MAX])
+        why += f"; and {more} more" if more > 0 else ""
+        _logger.warning("the transaction %s has committed, but %s", id, why)
+        # The journal has no such list until that release has exited.
+        if not await is_older_release_running(self._workflows):
+            await record_dropped(self._workflows.internals, id, why, [it.run for it in dropped])
+        return why
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
         """Do nothing, because prepare has no effects."""

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextvars import Context
+from enum import Enum, auto
 from functools import lru_cache
 from time import monotonic
 from typing import TYPE_CHECKING, Any, cast
@@ -28,6 +29,7 @@ from ..._engine import (
     REMOTE_ARGUMENTS,
     RERUN_KEY,
     RETRY_TOPIC,
+    RunHistory,
     check_request,
     is_small,
     request_of_runs,
@@ -53,6 +55,7 @@ from .task_dispatcher import WorkflowStore
 if TYPE_CHECKING:
     from ..._coordination.service import ServiceCore
     from ..._engine import Coordinator, Runs
+    from ..._observe.history.records import CoordinationRecord
     from ..._observe.tracing import Tracing
 
 _logger = logger("unanimity.workflows")
@@ -81,6 +84,28 @@ def _start_in(
     if (at := operation.get("at", at)) is not None:
         metadata[WORKFLOW_KEY] = at
     return operation["workflow"], operation["arguments"], operation["run"], metadata
+
+
+class IdUse(Enum):
+    """What the journal has under the id of a start."""
+
+    FREE = auto()
+    SAME_CALL = auto()
+    OTHER_WORK = auto()
+    ERASED = auto()
+
+
+def _obstacle(use: IdUse, run_id: str) -> str:
+    """Say why a run cannot be started with an id that is taken or erased."""
+    if use is IdUse.ERASED:
+        return (
+            f"the run '{run_id}' has already finished, and was erased with a person's data; to "
+            "start it again, for example for a person who has returned, give the run a new id"
+        )
+    return (
+        f"the id '{run_id}' was used before with another workflow or other arguments; repeat "
+        "the original call exactly, or use a new id"
+    )
 
 
 # Marks requests as coming from an attempt, so that they need no concurrency slot.
@@ -229,21 +254,34 @@ class Workflows:
         run_id = run_id or mint()
         if problem := await problem_with(locks_to_confirm()):
             raise LockLost(f"not started: {problem}", coordination_id=run_id)
+        metadata = known.metadata(arguments)
         try:
-            await self.start(known.name, arguments, run_id, known.metadata(arguments))
+            await self.start(known.name, arguments, run_id, metadata)
         except InvalidRequest as error:
-            if error.code != "request.conflict" or not await self._has_run(
-                known, arguments, run_id
-            ):
+            if error.code != "request.conflict":
+                raise
+            request = self._request(known.name, arguments, run_id, metadata)
+            if await self._use_of(request) is not IdUse.SAME_CALL:
                 raise
         return WorkflowRun(self, run_id)
 
-    async def _has_run(
-        self, workflow: WorkflowFunction[..., Any], arguments: dict[str, Any], run_id: str
+    async def _use_of(self, request: CoordinationRequest) -> IdUse:
+        """Look up the id of a start, as the journal does when it records one."""
+        if (record := await self.internals.describe(request.coordination_id)) is not None:
+            call = request.operations[0]
+            workflow = self.definition_of(call["type"]) or RemoteWorkflow(call["type"])
+            is_same_run = self._is_call(record, workflow, call["arguments"])
+            return IdUse.SAME_CALL if is_same_run else IdUse.OTHER_WORK
+        # An erasure writes the tombstone before it removes the run, so one read finds it.
+        tombstone = self.runs.tombstone_id(request)
+        is_erased = tombstone is not None and await self.internals.describe(tombstone) is not None
+        return IdUse.ERASED if is_erased else IdUse.FREE
+
+    def _is_call(
+        self, record: CoordinationRecord, workflow: WorkflowFunction[..., Any], arguments: dict[str, Any]
     ) -> bool:
-        """Whether the id belongs to the same call, even if other code recorded it."""
-        record = await self.internals.describe(run_id)
-        first = record.operations[0] if record and WORKFLOW_KEY in record.metadata else {}
+        """Whether a record is the same call, even if other code has recorded it."""
+        first = record.operations[0] if WORKFLOW_KEY in record.metadata else {}
         if first.get("type") != workflow.name:
             return False
         recorded = first["arguments"]
@@ -489,48 +527,59 @@ class Workflows:
         name, run_id = operation["workflow"], operation["run"]
         if not self._can_start(name):
             return f"the workflow '{name}' is not registered with this service"
+        request = self._request(*_start_in(operation))
         try:
-            await self._check(self._request(*_start_in(operation)))
+            await self._check(request)
         except InvalidRequest as error:
             return f"the run {run_id!r} cannot be started: {error}"
-        if await self.internals.describe(run_id) is None:
-            return None
-        if "rerun" in operation:
+        use = await self._use_of(request)
+        if use is not IdUse.FREE and "rerun" in operation:
             return f"the id '{run_id}' is already in use; give the rerun another"
-        workflow = self.definition_of(name) or RemoteWorkflow(name)
-        if await self._has_run(workflow, operation["arguments"], run_id):
-            return None
-        return (
-            f"the id '{run_id}' was used before with another workflow or other arguments; repeat "
-            "the original call exactly, or use a new id"
-        )
+        return None if use in (IdUse.FREE, IdUse.SAME_CALL) else _obstacle(use, run_id)
 
-    async def do_with_commit(self, operation: dict[str, Any], at: int | None = None) -> None:
-        """Start a run or send a message for a committed transaction. `at` is the start time."""
-        if operation["type"] == "start":
-            try:
-                await self.start(*_start_in(operation, at))
-            except InvalidRequest as refusal:
-                if refusal.code not in ("request.conflict", "request.erased"):
-                    raise
-                # Another caller has used the id since the vote, without a transaction. Retrying
-                # cannot help.
-                _logger.warning("a transaction could not start its workflow run: %s", refusal)
-        else:
-            run, topic, value = (operation[name] for name in ("run", "topic", "value"))
-            try:
-                if await self.deliver(run, topic, value, operation["message_id"]):
-                    return
-                # Also possible if the message was received, and the commit is being repeated.
-                fate = "already finished"
-            except InvalidRequest as refusal:
-                if refusal.code != "request.not_found":
-                    raise
-                # The run existed at the time of the vote. Retrying cannot bring it back.
-                fate = "been removed"
-            _logger.warning(
-                "the run %s had %s when a transaction sent it the message '%s'", run, fate, topic
-            )
+    async def is_too_late(self, run_id: str, message_id: str, *, if_missing: bool) -> bool:
+        """Whether a run has finished without this message. A joined run forwards its messages."""
+        seen: set[str] = set()
+        while run_id not in seen:
+            record = await self.internals.describe(run_id)
+            if record is None:
+                return if_missing or bool(seen)
+            seen.add(run_id)
+            run = record._run or {}
+            if record.completed_at is None and not run.get("is_sealed"):
+                return False
+            records = await self.internals.run_records(run_id)
+            if records is not None and RunHistory(records).has_message(message_id):
+                return False
+            run_id = run.get("joined") or run_id
+        return True
+
+    async def start_with_commit(self, operation: dict[str, Any], at: int | None) -> str | None:
+        """Start the run of a committed transaction. Returns why that can never succeed, if so."""
+        start = _start_in(operation, at)
+        try:
+            if (await self.start(*start)).outcome is Outcome.UNKNOWN:
+                return None
+        except InvalidRequest as refusal:
+            if refusal.code not in ("request.conflict", "request.erased"):
+                raise
+        # Since the vote, a caller without a transaction may have used the id.
+        use = await self._use_of(self._request(*start))
+        return None if use is IdUse.SAME_CALL else _obstacle(use, operation["run"])
+
+    async def send_with_commit(self, operation: dict[str, Any]) -> str | None:
+        """Like `start_with_commit`, for a message."""
+        run_id = operation["run"]
+        message_id = operation["message_id"]
+        try:
+            if await self.deliver(run_id, operation["topic"], operation["value"], message_id):
+                return None
+        except InvalidRequest as refusal:
+            if refusal.code != "request.not_found":
+                raise
+            return f"there is no run '{run_id}'"
+        is_lost = await self.is_too_late(run_id, message_id, if_missing=True)
+        return f"the run '{run_id}' had already finished" if is_lost else None
 
     # ---- the end ---------------------------------------------------------------------------------
 

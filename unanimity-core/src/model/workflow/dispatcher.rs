@@ -18,6 +18,8 @@ pub const SCHEDULE: &str = "unanimity.schedule";
 pub const KEYS_PREFIX: &str = "unanimity.keys ";
 /// The name under which the journal stores the registry of workers, as if it were a queue.
 pub const REGISTRY: &str = "unanimity.workers";
+/// Likewise for the list of dropped work. Because of its prefix, no release shows it as a queue.
+pub const DROPPED: &str = "unanimity.keys unanimity.dropped";
 /// The store that stands for every workflow that a process does not execute.
 pub const OTHER_WORKFLOWS: &str = "workflow unanimity.other";
 

@@ -676,6 +676,13 @@ impl TwoPhase {
                 self.participants[participant].acknowledged(now);
                 self.settle(now, Rule::Acknowledged, &mut effects);
             }
+            Acknowledgement::Dropped { operations, message } => {
+                let store = &mut self.participants[participant];
+                store.dropped = operations;
+                store.note = Some(message);
+                store.acknowledged(now);
+                self.settle(now, Rule::Acknowledged, &mut effects);
+            }
             Acknowledgement::Unknown { message } => {
                 self.participants[participant].has_store_bug = false;
                 self.retry_delivery(now, participant, message);

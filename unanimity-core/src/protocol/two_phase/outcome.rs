@@ -136,7 +136,28 @@ impl TwoPhase {
             _ => (OutcomeKind::Unknown, None, None),
         };
         let (operations_completed, operations_failed) = self.operation_counts(kind);
-        Outcome { kind, state, code, message, operations_completed, operations_failed }
+        self.with_dropped(Outcome {
+            kind,
+            state,
+            code,
+            message,
+            operations_completed,
+            operations_failed,
+        })
+    }
+
+    /// Adds the operations that stores have dropped at the commit.
+    fn with_dropped(&self, mut outcome: Outcome) -> Outcome {
+        for participant in self.participants.iter().filter(|it| it.dropped > 0) {
+            outcome.operations_completed =
+                outcome.operations_completed.saturating_sub(participant.dropped);
+            outcome.operations_failed += participant.dropped;
+            outcome.code.get_or_insert_with(|| "transaction.dropped".to_owned());
+            let parts: Vec<_> =
+                outcome.message.take().into_iter().chain(participant.note.clone()).collect();
+            outcome.message = Some(parts.join("; "));
+        }
+        outcome
     }
 
     fn committing_report(&self) -> (OutcomeKind, Option<String>, Option<String>) {

@@ -101,6 +101,8 @@ pub(super) struct ParticipantState {
     pub(super) has_contradicted: bool,
     /// Whether the store's last response was an error in its own code.
     pub(super) has_store_bug: bool,
+    /// The number of operations that the store has dropped at the commit. The note names them.
+    pub(super) dropped: u32,
     /// Meaningful only if the store voted ABORT.
     pub(super) abort_cause: AbortCause,
     /// The reason for the vote, or the last error.
@@ -123,6 +125,7 @@ impl ParticipantState {
             attempts: 0,
             has_contradicted: false,
             has_store_bug: false,
+            dropped: 0,
             abort_cause: AbortCause::Refused,
             note: None,
             receipt: None,

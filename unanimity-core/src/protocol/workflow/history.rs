@@ -373,6 +373,11 @@ impl History {
         self.first_messages.get(id)
     }
 
+    /// Whether a message with this id has reached the run, in this generation or a recent one.
+    pub fn has_message(&self, id: &str) -> bool {
+        self.first_messages.contains_key(id) || self.received_earlier.contains(id)
+    }
+
     /// The messages for the function in order, without repeats, each with whether it was delivered.
     pub fn messages(&self) -> impl Iterator<Item = (&Arc<Message>, bool)> {
         let mut seen = BTreeSet::new();

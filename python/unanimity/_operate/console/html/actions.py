@@ -306,6 +306,12 @@ def resolve_step(step_id: str) -> list[Markup]:
     ]
 
 
+def dismiss(id: str) -> Markup:
+    """Create the button that removes dropped work from the list."""
+    explanation = "Removes this entry. The dropped work is not repeated."
+    return action("Dismiss", explanation, "resolve", id=id, outcome="commit")
+
+
 def for_record(record: CoordinationRecord) -> list[Markup]:
     """Create the buttons that apply to a coordination in its current state."""
     if record.completed_at is None and record.state is TransactionState.FAILED:

@@ -19,6 +19,7 @@ from ...control.stuck import AFTER_SECONDS, Cause, OpenWork, Stuck, causes_of, f
 from ..html.actions import (
     actions,
     cancel_run,
+    dismiss,
     for_record,
     redrive,
     redrive_store,
@@ -191,7 +192,9 @@ class OpenWorkView:
             buttons += for_record(record)
         run_id, kind = self.run_of(one), self.kind_of(one)
         advice = _next_step(one, bool(buttons))
-        if run_id is not None and record is None:
+        if one.kind == "dropped":
+            buttons.append(dismiss(one.coordination_id))
+        elif run_id is not None and record is None:
             buttons += resolve_step(one.coordination_id)
         elif record is not None and record._run is not None and kind == "parked":
             buttons = [retry_run(one.coordination_id)]

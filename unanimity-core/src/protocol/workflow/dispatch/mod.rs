@@ -4,7 +4,7 @@
 //! a message, and it is suspended while it has nothing to do. This file reads its inbox, records
 //! its decisions and sends them. `queue` and `schedule` make the decisions, and `registry` knows
 //! which processes can act on them. `controls` has the changes of operators, and `watchdog`
-//! detects a frozen owner.
+//! detects a frozen owner. `dropped` uses the same storage for a list.
 //!
 //! Invariants: a decision is sent only after the journal has accepted its record from this owner,
 //! and is sent until it has arrived. It needs no sync, because nothing leaves the journal before a
@@ -12,6 +12,7 @@
 //! messages that were sent before that time.
 
 mod controls;
+mod dropped;
 mod lanes;
 mod latest;
 mod mirror;
@@ -24,6 +25,7 @@ mod tests;
 mod timetable;
 mod watchdog;
 
+pub use dropped::{DISMISSED_TOPIC, DROPPED_TOPIC, dropped_in};
 pub use mirror::QueueMirror;
 pub(crate) use occupancy::{Limit, Occupancy};
 pub use queue::{load_of_queue, position_in_queue};
@@ -35,6 +37,7 @@ pub use watchdog::{Progress, Remedy, Watchdog};
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::dropped::DroppedWork;
 use self::queue::Queue;
 use self::registry::Registry;
 use super::boundary::{Outgoing, RunEffect, RunInput, Sent};
@@ -44,7 +47,7 @@ use super::{Lifecycle, PAUSE, Phase, RunMachine, Settings, Suspension, batches, 
 use crate::model::ids::InstanceId;
 use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
-use crate::model::workflow::dispatcher::{QUEUE, REGISTRY};
+use crate::model::workflow::dispatcher::{DROPPED, QUEUE, REGISTRY};
 use crate::model::workflow::history::{Entry, HISTORY_VERSION};
 use crate::model::workflow::run::{Kept, Message, MessageBody, RunLog, RunStatus};
 use crate::model::workflow::sleep::READY;
@@ -106,6 +109,7 @@ enum Kind {
     Queue(Box<Queue>),
     Schedule(Box<Schedule>),
     Registry(Registry),
+    Dropped(DroppedWork),
 }
 
 impl Kind {
@@ -114,6 +118,7 @@ impl Kind {
             Self::Queue(queue) => &**queue,
             Self::Schedule(schedule) => &**schedule,
             Self::Registry(registry) => registry,
+            Self::Dropped(list) => list,
         }
     }
 }
@@ -198,6 +203,7 @@ impl Dispatcher {
     ) -> Self {
         let kind = match assignment.request.id.as_str().split_once('/') {
             Some((QUEUE, REGISTRY)) => Kind::Registry(Registry::default()),
+            Some((QUEUE, DROPPED)) => Kind::Dropped(DroppedWork::default()),
             Some((QUEUE, name)) => Kind::Queue(Box::new(Queue::new(name.into()))),
             _ => Kind::Schedule(Box::default()),
         };
@@ -237,6 +243,7 @@ impl Dispatcher {
             Kind::Queue(queue) => &mut **queue,
             Kind::Schedule(schedule) => &mut **schedule,
             Kind::Registry(registry) => registry,
+            Kind::Dropped(list) => list,
         }
     }
 
@@ -291,7 +298,8 @@ impl Dispatcher {
             self.apply(Lifecycle::Loaded);
         }
         self.entries += log.messages.len();
-        self.receive(time, log.messages.get(handled..).unwrap_or_default());
+        let first = if matches!(self.kind, Kind::Dropped(_)) { 0 } else { handled };
+        self.receive(time, log.messages.get(first..).unwrap_or_default());
     }
 
     fn receive(&mut self, time: Timestamp, messages: &[Arc<Message>]) {

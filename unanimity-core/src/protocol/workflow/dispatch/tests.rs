@@ -1,5 +1,6 @@
 //! Tests dispatchers with a journal that accepts every record immediately.
 
+mod dropped;
 mod queues;
 mod schedules;
 mod workers;

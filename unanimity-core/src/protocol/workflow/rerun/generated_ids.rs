@@ -102,7 +102,7 @@ impl Contents {
 impl EarlierCall {
     /// Whether its record cannot show the generated ids that it has.
     fn may_hide_ids(&self) -> bool {
-        self.arguments.is_none() || self.is_draft("") || self.is_closure() && !self.is_positional()
+        self.arguments.is_none() || self.is_draft("")
     }
 }
 

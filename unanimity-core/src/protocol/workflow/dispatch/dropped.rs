@@ -1,0 +1,71 @@
+//! The list of work that was acknowledged and then dropped. It is stored like a queue.
+//!
+//! An item is a message, and stays until another message with its id dismisses it. Invariant: the
+//! state is the latest snapshot and all messages since, even those that are marked as handled,
+//! because an owner of an earlier release handles them without effect.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{Rules, entries_of};
+use crate::model::time::Timestamp;
+use crate::model::value::Text;
+use crate::model::workflow::history::Entry;
+use crate::model::workflow::run::{Message, MessageBody, RunLog, RunState, RunStatus};
+
+/// The topic of a message that adds an item. Its value says what was dropped, and why.
+pub const DROPPED_TOPIC: &str = "dropped";
+/// The topic of a message that removes an item. Its value is the reason.
+pub const DISMISSED_TOPIC: &str = "dismissed";
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct DroppedWork {
+    items: BTreeMap<Text, Arc<Message>>,
+}
+
+/// The items in these records that have not been dismissed, oldest first.
+pub fn dropped_in(log: &RunLog) -> Vec<Arc<Message>> {
+    let mut list = DroppedWork::default();
+    list.load(&mut entries_of(log));
+    for message in &log.messages {
+        list.receive(message.sent_at, message);
+    }
+    let mut items: Vec<_> = list.items.into_values().collect();
+    items.sort_by_key(|it| it.sent_at);
+    items
+}
+
+impl Rules for DroppedWork {
+    fn load(&mut self, entries: &mut dyn Iterator<Item = &Entry>) {
+        for entry in entries {
+            if let Entry::Imported(message) = entry {
+                self.items.insert(message.id.clone(), Arc::clone(message));
+            }
+        }
+    }
+
+    fn receive(&mut self, _: Timestamp, message: &Message) {
+        let MessageBody::Value { topic, .. } = &message.body else { return };
+        if topic == DROPPED_TOPIC {
+            self.items.insert(message.id.clone(), Arc::new(message.clone()));
+        } else if topic == DISMISSED_TOPIC {
+            self.items.remove(&message.id);
+        }
+    }
+
+    fn take_changes(&mut self, _: bool) -> Vec<Entry> {
+        Vec::new()
+    }
+
+    fn snapshot(&self) -> Vec<Entry> {
+        self.items.values().cloned().map(Entry::Imported).collect()
+    }
+
+    fn entries_max(&self) -> usize {
+        16 + 3 * self.items.len()
+    }
+
+    fn status(&self) -> RunStatus {
+        RunStatus { state: RunState::Waiting, ..RunStatus::default() }
+    }
+}
