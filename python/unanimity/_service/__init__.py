@@ -18,6 +18,7 @@ from .._base.arguments import checked_text
 from .._base.timeouts import with_timeout
 from .._base.workflow_names import call_in
 from .._config import CoordinationConfig, config_of
+from .._coordination.internals import Internals
 from .._coordination.protocols import AlertSender, EventPublisher, MetricsRecorder
 from .._coordination.service import DEFAULT_JOURNAL
 from .._coordination.transactions.block import Transaction
@@ -29,6 +30,7 @@ from .._stores import IStorageStore
 from .._types import (
     CoordinationRequest,
     CoordinationResult,
+    TransactionState,
 )
 from .._workflows.client.start_signatures import checks_workflow_arguments
 

@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::super::relay::{Offer, Relay, ResumeGuard, Settle};
-use super::super::{BusEvent, EventBusError};
+use super::super::BusEvent;
 use super::names::Source;
 use super::parked::{self, Record};
 use super::progress::{Position, Progress, SAVE_INTERVAL};
@@ -198,7 +198,7 @@ impl Member {
         let held = lock(&self.held).remove(&sequence);
         self.room.notify_one();
         let Some(Held { acker, position, progress }) = held else { return };
-        if matches!(kind, AckKind::Ack | AckKind::Term) {
+        if matches!(kind, AckKind::Ack) {
             progress.reached(position);
         }
         // If the acknowledgement is lost, the event is redelivered.

@@ -15,8 +15,7 @@ use unanimity::model::workflow::dispatcher::{
     self, KEYS_PREFIX, OTHER_WORKFLOWS, QUEUE, REGISTRY, SCHEDULE,
 };
 use unanimity::model::workflow::queue::QueueSpec;
-use unanimity::model::workflow::run::MessageBody;
-use unanimity::model::workflow::run::RunLog;
+use unanimity::model::workflow::run::{MessageBody, RunLog};
 use unanimity::model::workflow::schedule::{
     Plan, REMOTE_ARGUMENTS, ScheduleCommand, ScheduleDefinition,
 };

@@ -136,6 +136,8 @@ class Run:
     )
     _has_warned = False
     _refused_calls = 0
+    on_skip: Callable[[str, str, str], None] | None = None
+    """Receives the run's id, the topic and the problem of a message that cannot be read."""
     options: str | None = None
     """The run's recorded options, as JSON."""
     generation = 0
@@ -659,14 +661,8 @@ class Run:
                 if earlier is not NotImplemented and self._was_delivered(topic):
                     return earlier
                 # This is the sender's error, so it must neither fail the run nor park it.
-                if not self.is_replaying:
-                    _logger.warning(
-                        "the run %s skips a message on the topic '%s' because it cannot be read: "
-                        "%s",
-                        self.id,
-                        topic,
-                        problem,
-                    )
+                if not self.is_replaying and self.on_skip is not None:
+                    self.on_skip(self.id, topic, str(problem))
 
     def _record_receive(self, topic: str) -> None:
         """Record the position of a call among the calls of its task, for a replay to compare."""

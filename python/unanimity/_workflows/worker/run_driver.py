@@ -226,6 +226,7 @@ class Driver:
             run.begin(arguments)
         else:
             self.targets.clear()
+            run.on_skip = self.workflows.note_skipped
             self._replaying = replay(run, arguments, *job[1:])
         return run
 
@@ -281,6 +282,7 @@ class Driver:
                     self.targets.pop(job[2], None)
         elif kind == "message":
             message, at = Message(*job[2][:3]), max(job[1], self._now)
+            run.on_skip = self.workflows.note_skipped
             self._commands.append(("message", at, message.id))
             run.deliver_message(message, at)
 

@@ -20,6 +20,7 @@ from ..._base.forks import cached_property
 from ..._base.ids import mint
 from ..._base.log import logger
 from ..._base.workflow_names import WORKFLOW_KEY, store_name, workflows_in
+from ..._coordination.dropped_work import record_dropped
 from ..._coordination.internals import Internals
 from ..._engine import (
     CANCEL_TOPIC,
@@ -498,6 +499,17 @@ class Workflows:
                 raise
             message = f"there is no run '{run_id}'; start it before you send it messages"
             raise InvalidRequest(message, code=error.code) from None
+
+    def note_skipped(self, run_id: str, topic: str, problem: str) -> None:
+        """Record that a run has skipped a message. Any thread and event loop may call this."""
+        why = f"the run {run_id} skips a message on the topic '{topic}' because it cannot be read"
+        _logger.warning("%s: %s", why, problem)
+
+        def record() -> None:
+            # The problem may quote the message, which the run's history has anyway.
+            self.in_background(record_dropped(self.internals, f"{run_id}//skipped", why, [run_id]))
+
+        self.loop.call_soon_threadsafe(record, context=Context())
 
     async def cancel(self, run_id: str, reason: str) -> bool:
         """Cancel a run. Returns False if it has finished, or is parked after its pivot."""
