@@ -142,6 +142,9 @@ class OpenConnection:
     async def flush(self) -> None:
         """Flush a session's pending changes."""
 
+    async def lock_changed_rows(self) -> None:
+        """Flush a session that has pending updates or deletes, so that it holds their row locks."""
+
     async def row(self, text: str, *parameters: object) -> Sequence[Any] | None:
         """Run a statement with `?` placeholders, and return its first row."""
         raise NotImplementedError
@@ -534,6 +537,12 @@ class _SqlAlchemy(OpenConnection):
     async def flush(self) -> None:
         if self._is_session:
             await self._run_with_sync(self._flush)
+
+    async def lock_changed_rows(self) -> None:
+        plain = self._sync_connection()
+        # New objects alone lock nothing, and may be incomplete. A listener cannot nest a flush.
+        if self._is_session and (plain.dirty or plain.deleted) and not plain._flushing:
+            await self._run_with_sync(lambda session: session.flush())
 
     def _flush(self, session: Any) -> None:
         session.flush()

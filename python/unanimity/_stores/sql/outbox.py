@@ -80,6 +80,9 @@ async def write_intent(
             f"{driver.dialect} database"
         )
     await driver.check_in_transaction()
+    # SQLite's write lock already orders the requests like the commits.
+    if driver.dialect != "sqlite":
+        await driver.lock_changed_rows()
     is_postgres = driver.dialect == "postgresql"
     values = (
         request.coordination_id,
