@@ -17,15 +17,17 @@ from __future__ import annotations
 
 import os
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from ._base.arguments import brief
 from ._engine import values_to_json
 from ._exceptions import ConfigError
-from ._stores.listing import pages_of
+from ._stores import is_async
+from ._stores.listing import Keys, pages_of
 from ._stores.operations import AddOperation, KeyValueOperations
 from ._stores.staged.area import Change, CheckFailed, Refused
+from ._stores.staged.async_methods import completed
 from ._stores.staged.duties import StagedDuties, in_thread, staging_at
 from ._stores.staged.sqlite_area import TextStaging
 
@@ -35,8 +37,8 @@ __all__ = ["StagedStore"]
 class StagedStore(StagedDuties):
     """A base class that adds transactions to a simple key-value store.
 
-    Implement `read`, `write` and `delete` as synchronous methods. They run in threads, and may be
-    called concurrently for different keys.
+    Implement `read`, `write` and `delete`. Synchronous methods run in threads, and async ones on
+    the service's event loop. They may be called concurrently for different keys.
 
     All writes to the store must go through this class. Other writes are neither checked nor
     isolated. Each key's change is visible as soon as `write` returns, so a reader can see a
@@ -93,22 +95,22 @@ class StagedStore(StagedDuties):
         """Return the value of a key, or None if there is none."""
 
     @abstractmethod
-    def write(self, key: str, value: Any) -> None:
+    def write(self, key: str, value: Any) -> Any:
         """Durably set the value of a key. Must be idempotent."""
 
     @abstractmethod
-    def delete(self, key: str) -> None:
+    def delete(self, key: str) -> Any:
         """Durably delete a key. Must succeed even if the key does not exist."""
 
-    def write_many(self, values: dict[str, Any]) -> None:
+    def write_many(self, values: dict[str, Any]) -> Any:
         """Durably set the values of several keys. Must be idempotent.
 
         By default, this calls `write` for each key. Override it if the store has a batch operation.
         """
         for key, value in values.items():
-            self.write(key, value)
+            completed(self.write(key, value))
 
-    def read_keys(self, prefix: str) -> Iterator[str]:
+    def read_keys(self, prefix: str) -> Keys:
         """Yield the keys that have a value, in any order. Duplicates are allowed.
 
         This is needed only for comparing the store with other stores. Implement it as a generator
@@ -119,7 +121,7 @@ class StagedStore(StagedDuties):
             "prefix) to yield them"
         )
 
-    def check_value(self, key: str, value: Any) -> None:
+    def check_value(self, key: str, value: Any) -> Any:
         """Raise ValueError if `write` would not accept this value.
 
         This is called before the vote, so an invalid value aborts the transaction. If `write`
@@ -127,7 +129,7 @@ class StagedStore(StagedDuties):
         for an operator.
         """
 
-    def check_many(self, values: dict[str, Any]) -> None:
+    def check_many(self, values: dict[str, Any]) -> Any:
         """Raise ValueError if `write_many` would reject these values, individually or together.
 
         This is called once per transaction. By default, it calls `check_value` for each key.
@@ -135,20 +137,20 @@ class StagedStore(StagedDuties):
         """
         for key, value in values.items():
             try:
-                self.check_value(key, value)
+                completed(self.check_value(key, value))
             except ValueError as error:
                 raise ValueError(f"invalid value for {key}: {error}") from None
 
-    def load_staging(self) -> str | None:
+    def load_staging(self) -> Any:
         """Return the last saved text, or None if there is none. Used only if `staging` is None."""
         raise ConfigError(
             f"the store '{self.store_name}' has no staging area; pass a path as staging, or "
             "implement load_staging() and save_staging()"
         )
 
-    def save_staging(self, text: str) -> None:
+    def save_staging(self, text: str) -> Any:
         """Save the text durably and atomically, replacing the previous one."""
-        self.load_staging()
+        completed(self.load_staging())
 
     def operations_for(self, add: AddOperation) -> KeyValueOperations:
         """Return the store's operations as methods. Called by `Transaction.on`."""
@@ -156,7 +158,7 @@ class StagedStore(StagedDuties):
 
     async def get(self, key: str) -> Any:
         """Return the committed value of a key, or None if there is none."""
-        return await in_thread(self.read, key)
+        return await (self.read(key) if is_async(self.read) else in_thread(self.read, key))
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
         """Yield the keys from `read_keys` in pages."""
@@ -173,13 +175,13 @@ class StagedStore(StagedDuties):
 
     def _read_each(self, keys: list[str]) -> dict[str, Any]:
         """Return the values of the keys that exist."""
-        values = {key: self.read(key) for key in keys}
+        values = {key: completed(self.read(key)) for key in keys}
         return {key: value for key, value in values.items() if value is not None}
 
     def _delete_each(self, keys: list[str]) -> None:
         """Durably delete several keys, whether or not they exist."""
         for key in keys:
-            self.delete(key)
+            completed(self.delete(key))
 
     def _mistake_in(self, operation: dict[str, Any]) -> str | None:
         """Return why the store would reject an operation regardless of its data, or None."""
@@ -205,7 +207,7 @@ class StagedStore(StagedDuties):
         puts = [operation for operation in operations if operation.get("type") == "put"]
         if values := {operation["key"]: _checked_value(operation) for operation in puts}:
             try:
-                self.check_many(values)
+                completed(self.check_many(values))
             except ValueError as error:
                 if self._refusal_of(error) is None:
                     # The client uses this ValueError to report that the server did not respond.
@@ -233,7 +235,7 @@ class StagedStore(StagedDuties):
         if deleted := [one.key for one in changes if one.value is None]:
             self._delete_each(deleted)
         if written := {one.key: one.value for one in changes if one.value is not None}:
-            self.write_many(written)
+            completed(self.write_many(written))
 
 
 def key_of(operation: dict[str, Any]) -> str:

@@ -5,6 +5,7 @@ Invariant: each error names the argument and says which values are valid.
 
 from __future__ import annotations
 
+import inspect
 from datetime import datetime, timezone
 
 from .._exceptions import ConfigError, InvalidRequest
@@ -20,6 +21,16 @@ def brief(value: object, length_max: int = 100) -> str:
     """Return the `repr` of an invalid argument, shortened for an error message."""
     text = repr(value)
     return text if len(text) <= length_max else f"{text[:length_max]}... ({len(text):,} characters)"
+
+
+def check_synchronous(function: object, name: str) -> None:
+    """Reject an async callback whose result is needed where nothing can be awaited."""
+    if callable(function) and any(
+        map(inspect.iscoroutinefunction, (function, type(function).__call__))
+    ):
+        raise ConfigError(
+            f"{name} must be a synchronous function, got {brief(function)}; define it with `def`"
+        )
 
 
 def parse_time(option: str, text: str | None) -> datetime | None:

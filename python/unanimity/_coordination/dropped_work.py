@@ -40,7 +40,9 @@ async def read_dropped(internals: Internals) -> list[Dropped]:
 
 async def record_dropped(internals: Internals, id: str, why: str, runs: list[str]) -> None:
     """Durably add an item, or replace the one with this id."""
-    await internals.call_engine(Runs.send, DROPPED_ID, id, DROPPED_TOPIC, {"why": why, "runs": runs})
+    await internals.call_engine(
+        Runs.send, DROPPED_ID, id, DROPPED_TOPIC, {"why": why, "runs": runs}
+    )
 
 
 async def dismiss(internals: Internals, id: str, reason: str) -> None:

@@ -52,6 +52,7 @@ from .._exceptions import (
 )
 from .._observe.alert_watch import AlertWatch, Watched
 from .._observe.alerting import LogAlerting
+from .._observe.collector_calls import CollectorCalls
 from .._observe.prometheus import EngineMetrics, PrometheusMetrics, reads_engine
 from .._runtime.affinity import LoopBound
 from .._runtime.attempt import CURRENT, AttemptGroup
@@ -168,6 +169,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             self.metrics = PrometheusMetrics()
         if is_measured and reads_engine(self.metrics):
             self.metrics._watch(self._engine_metrics)
+        self._collector_calls: CollectorCalls | None = None
         self._settings = settings_of(self.config, only_given=self.config is not config)
         self._owned_parts: list[Any] = []
         self._own_locks: IDistributedLockManager | None = None
@@ -373,6 +375,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         bridge = bridge_for_running_loop(self._settings.get("coordination_worker_threads"))
         self._tracing = tracing_of(self.config, bridge, self.stores)
         is_measured = self.config.monitoring.metrics_enabled
+        if is_measured and self.metrics is not None and not reads_engine(self.metrics):
+            self._collector_calls = CollectorCalls(self.metrics)
         if any(getattr(type(it), "_starts_without_stores", False) for it in self.stores.values()):
             self._settings["starts_without_stores"] = True
         self._coordinator = Coordinator(
@@ -386,7 +390,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             durable_bus=(
                 self.event_bus._native() if isinstance(self.event_bus, NativeEventBus) else None
             ),
-            metrics=self.metrics if is_measured and not reads_engine(self.metrics) else None,
+            metrics=self._collector_calls,
             alerting=self.alerting,
             is_measured=is_measured,
             tracer=None if self._tracing is None else self._tracing.native,

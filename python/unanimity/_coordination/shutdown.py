@@ -162,7 +162,7 @@ class Shutdown:
             # If the loop ends first, the stores stay open, because a thread is still using them.
             await asyncio.wait([self._journal_closed])
             stack.push_async_callback(_close_stores, service)
-            for part in (*service._owned_parts, service._workflows):
+            for part in (service._collector_calls, *service._owned_parts, service._workflows):
                 if part is not None:
                     stack.push_async_callback(part.close)
             stack.push_async_callback(self._wait_for_events)

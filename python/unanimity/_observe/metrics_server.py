@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable
 from types import TracebackType
 
+from .._base.arguments import check_synchronous
 from .._base.log import logger
 from .._base.module_names import keep_module_name
 from .._exceptions import ConfigError
@@ -33,6 +34,7 @@ class MetricsServer:
 
     def __init__(self, render: Callable[[], str], host: str, port: int) -> None:
         """Serve from a background thread. Raises ConfigError if the port cannot be bound."""
+        check_synchronous(render, "render")
         self._render = render
         listener = listen(host, port, "metrics")
         self.host: str = host

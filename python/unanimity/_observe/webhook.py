@@ -19,6 +19,7 @@ from types import TracebackType
 from typing import Any
 from urllib.parse import urlsplit
 
+from .._base.arguments import check_synchronous
 from .._base.module_names import keep_module_name
 from .._base.secrets import Secrets
 from .._exceptions import ConfigError
@@ -74,6 +75,7 @@ class WebhookAlerting(IAlertingService):
     ) -> None:
         """Validate the arguments. No connection is opened until the first alert."""
         self._origin = _checked_url(url)
+        check_synchronous(payload, "payload")
         self._payload = payload
         if payload is not None and not callable(payload):
             raise ConfigError(

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from .._base.module_names import keep_module_name
+from .._base.timeouts import awaited
 from .._config import CoordinationConfig
 
 if TYPE_CHECKING:
@@ -72,18 +73,18 @@ class CoordinationEventHandler:
     async def _handle_coordination_started(self, event: Mapping[str, Any]) -> None:
         kind = str(event.get("coordination_type", "unknown"))
         if "hop_of" not in event:
-            self._count("coordination_transactions_started_total", {"type": kind})
+            await self._count("coordination_transactions_started_total", {"type": kind})
         logger.debug("coordination %s started (%s)", event.get("coordination_id"), kind)
 
     async def _handle_coordination_completed(self, event: Mapping[str, Any]) -> None:
         success = str(event.get("success", False))
         is_request = "hop_of" not in event
         if is_request:
-            self._count("coordination_transactions_completed_total", {"success": success})
+            await self._count("coordination_transactions_completed_total", {"success": success})
         duration_ms = event.get("execution_duration_ms")
         if is_request and self._counts() and isinstance(duration_ms, (int, float)):
             name = "coordination_transaction_duration_seconds"
-            self.metrics.record_histogram(name, duration_ms / 1000.0)
+            await awaited(self.metrics.record_histogram(name, duration_ms / 1000.0))
         logger.debug(
             "coordination %s completed (success: %s, %s ms)",
             event.get("coordination_id"),
@@ -95,12 +96,12 @@ class CoordinationEventHandler:
         coordination_id, message = event.get("coordination_id"), event.get("error_message")
         if event.get("rejected"):
             code = str(event.get("code", "request.refused"))
-            self._count("coordination_transactions_refused_total", {"code": code})
+            await self._count("coordination_transactions_refused_total", {"code": code})
             # Nothing began, and the caller has received the error, so there is no need for an
             # alert.
             logger.info("coordination %s was rejected: %s", coordination_id, message)
             return
-        self._count("coordination_transactions_failed_total")
+        await self._count("coordination_transactions_failed_total")
         logger.error("coordination %s is waiting for an operator: %s", coordination_id, message)
         if self._service_alerts():
             return
@@ -112,7 +113,7 @@ class CoordinationEventHandler:
         )
 
     async def _handle_deadlock_detected(self, event: Mapping[str, Any]) -> None:
-        self._count("coordination_deadlocks_detected_total")
+        await self._count("coordination_deadlocks_detected_total")
         victim, cycle = event.get("victim_transaction"), event.get("deadlock_cycle")
         logger.warning("deadlock detected, victim: %s, cycle: %s", victim, cycle)
         if self._service_alerts():
@@ -125,7 +126,7 @@ class CoordinationEventHandler:
         )
 
     async def _handle_partition_detected(self, event: Mapping[str, Any]) -> None:
-        self._count("coordination_partitions_detected_total")
+        await self._count("coordination_partitions_detected_total")
         node, unreachable = event.get("node_id"), event.get("unreachable")
         logger.error("node %s cannot reach a majority; unreachable: %s", node, unreachable)
         await self._alert(
@@ -150,13 +151,13 @@ class CoordinationEventHandler:
         is_ours = isinstance(getattr(service, "config", None), CoordinationConfig)
         return is_ours and getattr(service, "alerting", None) is self.alerting
 
-    def _count(self, name: str, labels: dict[str, str] | None = None) -> None:
+    async def _count(self, name: str, labels: dict[str, str] | None = None) -> None:
         if not self._counts():
             return
         if labels is None:
-            self.metrics.increment_counter(name)
+            await awaited(self.metrics.increment_counter(name))
         else:
-            self.metrics.increment_counter(name, labels=labels)
+            await awaited(self.metrics.increment_counter(name, labels=labels))
 
     async def _alert(
         self, severity: str, title: str, message: str, details: dict[str, Any]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Iterable, Iterator
 from itertools import islice
 from typing import Any, Protocol, runtime_checkable
 
+from .._base.timeouts import awaited
 from .._runtime.bridge import in_thread
 
+Keys = Iterable[str] | AsyncIterable[str] | Awaitable[Iterable[str]]
 KEYS_PER_PAGE = 1000
 # The file store's metadata directory.
 _OWN_FOLDER = ".unanimity"
@@ -44,9 +46,18 @@ class IKeyListing(Protocol):
         """Return the committed value of a key, or None if there is none."""
 
 
-async def pages_of(keys: Iterable[str]) -> AsyncIterator[list[str]]:
-    """Yield the keys of a synchronous iterator in pages, advancing it in threads."""
-    iterator = iter(keys)
+async def pages_of(keys: Keys) -> AsyncIterator[list[str]]:
+    """Yield keys in pages. A synchronous iterator is advanced in threads."""
+    source = await awaited(keys)
+    if isinstance(source, AsyncIterable):
+        page = []
+        async for key in source:
+            page.append(key)
+            if len(page) == KEYS_PER_PAGE:
+                yield page
+                page = []
+        source = page
+    iterator = iter(source)
     while page := await in_thread(_next_page, iterator):
         yield page
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from .._base.arguments import check_synchronous
 from .._exceptions import ConfigError
 from .._types import Event
 from .._values.tags import untagged
@@ -65,6 +66,7 @@ def upcast(event_type: str, version: int) -> Callable[[_Upcaster], _Upcaster]:
         )
 
     def register(function: _Upcaster) -> _Upcaster:
+        check_synchronous(function, "an upcaster")
         # A module that is reloaded registers its functions again.
         known[version - 1 : version] = [function]
         return function

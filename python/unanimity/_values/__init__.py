@@ -29,6 +29,7 @@ from typing import Any, TypeAlias, TypeVar
 from uuid import UUID, SafeUUID
 from zoneinfo import ZoneInfo
 
+from .._base.arguments import check_synchronous
 from .._exceptions import ConfigError
 from .caching import clear_class_caches
 from .kinds.lazy_objects import advice_for, is_mapped, load_columns
@@ -76,6 +77,8 @@ def register_type(
         )
     if not callable(encode) or not callable(decode):
         raise ConfigError("encode and decode must be functions of one argument")
+    check_synchronous(encode, "encode")
+    check_synchronous(decode, "decode")
     module, mark = _module_of(kind)
     known = f"{module}.{kind.__qualname__}{mark}" if name is None else name
     if not isinstance(known, str) or not known:

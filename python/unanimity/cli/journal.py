@@ -298,7 +298,11 @@ def _dismiss(arguments: Namespace) -> bool:
         if not arguments.dry_run:
             reader.send(DROPPED_ID, DISMISSED_TOPIC, signed_reason(arguments.reason), arguments.id)
     result = {"coordination_id": arguments.id, "dismissed": not arguments.dry_run}
-    report(arguments, result, f"the dropped work {'would be' if arguments.dry_run else 'was'} dismissed")
+    report(
+        arguments,
+        result,
+        f"the dropped work {'would be' if arguments.dry_run else 'was'} dismissed",
+    )
     return True
 
 

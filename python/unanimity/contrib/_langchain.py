@@ -20,6 +20,7 @@ from langchain_core.documents import Document
 from langchain_core.embeddings import Embeddings
 from langchain_core.vectorstores import VectorStore
 
+from .._base.arguments import check_synchronous
 from .._exceptions import InvalidRequest
 from .._memory.search.ranking import FUSED_SCORE_MAX
 from .._memory.search.searcher import Query
@@ -212,6 +213,7 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
         where: dict[str, Any] = {}
         is_match: Callable[[Document], bool] | None = None
         if callable(filter):
+            check_synchronous(filter, "filter")
             is_match = filter
         else:
             wanted = plain_metadata(filter, "filter")

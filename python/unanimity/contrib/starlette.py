@@ -12,13 +12,14 @@ then stop all other workers too.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 from starlette.requests import HTTPConnection
 
 from .._base.contexts import asynccontextmanager
+from .._base.timeouts import awaited
 from .._exceptions import InvalidUse
 from .._service import CoordinationService
 from .._service.running import running
@@ -29,7 +30,9 @@ _STATE = "unanimity_service"
 
 
 def service_lifespan(
-    make_service: Callable[[], CoordinationService], *, drain_seconds: float | None = None
+    make_service: Callable[[], CoordinationService | Awaitable[CoordinationService]],
+    *,
+    drain_seconds: float | None = None,
 ) -> Callable[[Any], AbstractAsyncContextManager[dict[str, Any]]]:
     """Create the `lifespan` for an application that uses a service.
 
@@ -63,7 +66,7 @@ def service_lifespan(
 
     @asynccontextmanager
     async def lifespan(app: Any) -> AsyncIterator[dict[str, Any]]:
-        service: Any = make_service()
+        service: Any = await awaited(make_service())
         if not isinstance(service, CoordinationService):
             kind = type(service)
             raise InvalidUse(

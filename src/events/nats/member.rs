@@ -19,8 +19,8 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::super::relay::{Offer, Relay, ResumeGuard, Settle};
 use super::super::BusEvent;
+use super::super::relay::{Offer, Relay, ResumeGuard, Settle};
 use super::names::Source;
 use super::parked::{self, Record};
 use super::progress::{Position, Progress, SAVE_INTERVAL};

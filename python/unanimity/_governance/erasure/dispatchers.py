@@ -78,7 +78,9 @@ class Dispatchers:
         """Dismiss the dropped work that was meant for the person's runs, or whose id is theirs."""
         internals = Internals(self._service)
         for item in await read_dropped(internals):
-            if self._person.mention_in(item.id) == CERTAIN or not set(run_ids).isdisjoint(item.runs):
+            if self._person.mention_in(item.id) == CERTAIN or not set(run_ids).isdisjoint(
+                item.runs
+            ):
                 await dismiss(internals, item.id, "erased")
 
     async def _erase_reasons(self, id: str) -> None:

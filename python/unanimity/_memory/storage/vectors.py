@@ -25,6 +25,7 @@ from ..._runtime.bridge import in_thread
 from ..._stores.key_pattern import KeyPattern
 from ..._stores.similarity import similarity
 from ..._stores.sql.pgvector import nearest_rows
+from ..._stores.staged import duties
 from ..._tables import Operation, Table
 from ...staged import StagedStore
 from ...stores import PostgresStore, SqlStore
@@ -152,7 +153,7 @@ class KeyedVectors(Vectors):
     async def read(self, ids: Sequence[str]) -> dict[str, Any]:
         """Read the values of the keys."""
         if isinstance(self.store, StagedStore) and ids:
-            by_key = await in_thread(self.store._read_each, list(map(self.key_of, ids)))
+            by_key = await duties.in_thread(self.store._read_each, list(map(self.key_of, ids)))
             return {id: by_key[key] for id in ids if (key := self.key_of(id)) in by_key}
         found: dict[str, Any] = {}
         for some in batches(list(ids), _KEYS_PER_BATCH):

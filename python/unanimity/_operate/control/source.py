@@ -17,7 +17,7 @@ from ..._base.contexts import contextmanager
 from ..._base.ids import mint
 from ..._base.workflow_names import call_in
 from ..._coordination.dropped_work import items_in
-from ..._engine import DISMISSED_TOPIC, DROPPED_ID, CANCEL_TOPIC, RETRY_TOPIC
+from ..._engine import CANCEL_TOPIC, DISMISSED_TOPIC, DROPPED_ID, RETRY_TOPIC
 from ..._exceptions import InvalidRequest, InvalidUse
 from ..._observe.history.steps import cause_of
 from ..._workflows.client.run_listing import reject_dispatcher, summary_of

@@ -14,7 +14,6 @@ import os
 from abc import abstractmethod
 from collections.abc import Callable
 from contextvars import copy_context
-from functools import partial
 from typing import Any, TypeVar
 
 from ..._base.journal_address import refuse_address
@@ -46,6 +45,7 @@ from .area import (
     StepRecord,
     holder_of_step,
 )
+from .async_methods import CALLING_LOOP
 from .postgres_area import PostgresStaging
 from .sqlite_area import FileStaging
 
@@ -77,11 +77,17 @@ _thread_by_pid: dict[int, Threads] = {}
 
 async def in_thread(function: Callable[..., _Answer], *arguments: Any) -> _Answer:
     """Run a synchronous function in one of the package's threads."""
+    loop = asyncio.get_running_loop()
+
+    def call() -> _Answer:
+        # The thread has its own copy of the context.
+        CALLING_LOOP.set(loop)
+        return function(*arguments)
+
     if is_replaced():
         thread = _thread_by_pid.setdefault(os.getpid(), Threads(1, "unanimity-client"))
-        call = partial(copy_context().run, function, *arguments)
-        return await asyncio.get_running_loop().run_in_executor(thread, call)
-    answer: _Answer = await bridge.in_thread(function, *arguments)
+        return await loop.run_in_executor(thread, copy_context().run, call)
+    answer: _Answer = await bridge.in_thread(call)
     return answer
 
 

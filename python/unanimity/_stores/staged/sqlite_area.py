@@ -14,7 +14,9 @@ from ..._base.contexts import contextmanager
 from ..._engine import make_private_file, make_private_folder
 from ..._exceptions import StoreError
 from ..._runtime.system import holding_lock
+from .. import is_async
 from .area import TABLES, Staging
+from .async_methods import completed
 
 _TABLES = TABLES.format(time="TEXT", large="INTEGER", options="WITHOUT ROWID")
 _BUSY_SECONDS = 30
@@ -28,11 +30,11 @@ class _SqliteStaging(Staging):
 
     _OLDER_THAN = "changed_at < datetime('now', '-{} days')"
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_lazy: bool = False) -> None:
         super().__init__()
         # Protects the connection. It is never held during calls to the store.
         self._lock = threading.Lock()
-        self._connection: sqlite3.Connection | None = self._open()
+        self._connection: sqlite3.Connection | None = None if is_lazy else self._open()
 
     @abstractmethod
     def _open(self) -> sqlite3.Connection:
@@ -117,10 +119,10 @@ class TextStaging(_SqliteStaging):
     overwrites it, just as after a crash.
     """
 
-    def __init__(self, load: Callable[[], str | None], save: Callable[[str], None]) -> None:
-        """Load the saved text."""
+    def __init__(self, load: Callable[[], object], save: Callable[[str], object]) -> None:
+        """Load the saved text; with an async function, on first use."""
         self._load, self._save = load, save
-        super().__init__()
+        super().__init__(is_lazy=is_async(load))
 
     def locked(self, transaction_id: str) -> AbstractContextManager[object]:
         """Lock a transaction against other threads. No other process uses this area."""
@@ -128,11 +130,11 @@ class TextStaging(_SqliteStaging):
 
     def _open(self) -> sqlite3.Connection:
         connection = _connect(":memory:")
-        connection.executescript(self._load() or _TABLES)
+        connection.executescript(completed(self._load()) or _TABLES)
         return connection
 
     def _persist(self) -> None:
-        self._save("\n".join(self._opened().iterdump()))
+        completed(self._save("\n".join(self._opened().iterdump())))
 
 
 class _Connection(sqlite3.Connection):

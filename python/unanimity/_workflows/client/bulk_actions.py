@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 from ..._base.arguments import checked_text
 from ..._base.formatting import count_of
 from ..._base.module_names import keep_module_name
+from ..._base.timeouts import awaited
 from ..._base.times import utc_time
 from ..._base.workflow_names import WORKFLOW_KEY, store_name
 from ..._coordination.transactions.retry_attempts import ANSWER_KEY
@@ -213,7 +214,7 @@ async def _apply(
     note = None if matched else await _note_on_name(workflows, selection)
     result = replace(result, matched=matched, note=note)
     if progress is not None:
-        progress(result)
+        await awaited(progress(result))
     # Reruns keep their order. Cancellations begin with the runs that would leave a queue last.
     is_cancel, passes = result.action == "cancel", [chosen]
     step = 1 if is_cancel else -1
@@ -236,7 +237,7 @@ async def _apply(
             # A run that this call has cancelled may be visited again, so the total must tell.
             result = replace(result, skipped=0)
         if progress is not None:
-            progress(result)
+            await awaited(progress(result))
     # Some runs may have left the filter since the count, or have entered it.
     total = max(matched, result.changed + result.skipped + result.failed)
     return replace(result, matched=total, skipped=total - result.changed - result.failed)

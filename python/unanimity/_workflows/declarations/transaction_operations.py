@@ -92,7 +92,9 @@ class Inbox(IStorageStore):
                     return "a message needs a topic, a value and an id; use tx.send()"
                 if start is not None:
                     run = operation["run"]
-                    if await self._workflows.is_too_late(run, operation["message_id"], if_missing=False):
+                    if await self._workflows.is_too_late(
+                        run, operation["message_id"], if_missing=False
+                    ):
                         return (
                             f"the run '{run}' has already finished, so it can neither start again "
                             f"nor receive the message '{operation['topic']}'; give the run a new id"
@@ -130,13 +132,17 @@ class Inbox(IStorageStore):
                 # Its messages must not go to the run that has the id instead.
                 unstarted[start["run"]] = f"the run '{start['run']}' was not started"
         for message in (it for it in operations if it["type"] != "start"):
-            problem = unstarted.get(message["run"]) or await self._workflows.send_with_commit(message)
+            problem = unstarted.get(message["run"]) or await self._workflows.send_with_commit(
+                message
+            )
             if problem:
                 why = f"the message '{message['topic']}' was dropped: {problem}"
                 dropped.append(_Loss(message["run"], why))
         return dropped
 
-    async def _start_times(self, transaction_id: str, starts: list[dict[str, Any]]) -> list[int | None]:
+    async def _start_times(
+        self, transaction_id: str, starts: list[dict[str, Any]]
+    ) -> list[int | None]:
         """Return the time of each start, or None for the time at which it is recorded.
 
         With debounce or replace, the transaction that was decided last wins, however late its run

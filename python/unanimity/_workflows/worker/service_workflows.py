@@ -279,7 +279,10 @@ class Workflows:
         return IdUse.ERASED if is_erased else IdUse.FREE
 
     def _is_call(
-        self, record: CoordinationRecord, workflow: WorkflowFunction[..., Any], arguments: dict[str, Any]
+        self,
+        record: CoordinationRecord,
+        workflow: WorkflowFunction[..., Any],
+        arguments: dict[str, Any],
     ) -> bool:
         """Whether a record is the same call, even if other code has recorded it."""
         first = record.operations[0] if WORKFLOW_KEY in record.metadata else {}

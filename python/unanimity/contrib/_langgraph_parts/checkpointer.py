@@ -27,6 +27,7 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
+from ..._base.arguments import check_synchronous
 from ..._base.module_names import keep_module_name
 from ..._coordination.internals import TransactionInternals
 from ..._exceptions import InvalidRequest, TransactionAborted
@@ -55,6 +56,7 @@ class _Owners:
     """Maps conversations to subjects for an erasure. Shared by LangGraph's checkpointer copies."""
 
     def __init__(self, rows: Any, subject: Callable[[str], str | None] | None) -> None:
+        check_synchronous(subject, "subject")
         self.rows, self._subject = rows, subject
 
     def subject_of(self, thread: str) -> str | None:

@@ -36,6 +36,7 @@ from langgraph.store.base import (
     tokenize_path,
 )
 
+from ..._base.arguments import check_synchronous
 from ..._base.module_names import keep_module_name
 from ..._exceptions import InvalidRequest
 from ..._governance.erasure.conversations import erasure_mark
@@ -92,6 +93,7 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         ttl: TTLConfig | None = None,
     ) -> None:
         """Use `memory`, which may also contain other facts."""
+        check_synchronous(subject, "subject")
         self._either = EitherMemory(memory)
         core = self._either.core
         self._stores, self._editor = core.stores, core.editor
