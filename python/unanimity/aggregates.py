@@ -27,12 +27,15 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 from ._base.forks import cached_property
 from ._base.log import logger
+from ._coordination.internals import Internals
 from ._coordination.transactions.retry_loop import retry
+from ._engine import Streams
 from ._exceptions import ConfigError, InvalidRequest, InvalidUse, LockLost, TransactionAborted
-from ._stores.upcasting import SCHEMA_VERSION, latest_version, tagged_data, upcast
+from ._stores.upcasting import AGGREGATE_CLASS, SCHEMA_VERSION, latest_version, tagged_data, upcast
 from ._types import CoordinationType
 from ._values.capture import Arguments
 from ._values.compare import is_same
@@ -58,6 +61,8 @@ _VERSION_CONFLICT = "transaction.aborted.version"
 _EVENTS_PER_PAGE = 1000
 
 _logger = logger("unanimity.aggregates")
+# The classes for which each service has had an `Aggregates`, by name.
+_classes: WeakKeyDictionary[object, dict[str, type]] = WeakKeyDictionary()
 
 
 class _Effect:
@@ -100,6 +105,7 @@ class _Changes:
     """The bookkeeping for an aggregate instance: its stream, stored version and unsaved events."""
 
     def __init__(self) -> None:
+        self.class_name = ""
         self.stream: str | None = None
         self.version = 0
         self.snapshot_version = 0
@@ -200,6 +206,15 @@ def _effects_of(kind: type) -> dict[str, _Effect]:
     return {effect.event_type: effect for effect in effects if isinstance(effect, _Effect)}
 
 
+def _name_of(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _family_of(kind: type) -> set[str]:
+    """Return the names of a class and of all its subclasses."""
+    return {_name_of(kind)}.union(*map(_family_of, type.__subclasses__(kind)))
+
+
 class Aggregates(Generic[_Aggregate]):
     """Loads and saves the aggregates of one class, each as a stream in a service's journal.
 
@@ -261,18 +276,24 @@ class Aggregates(Generic[_Aggregate]):
         self._effects = _effects_of(kind)
         if not self._effects:
             raise ConfigError(f"{kind.__name__} has no method decorated with @event")
+        self._classes = _classes.setdefault(service, {})
+        self._classes[_name_of(kind)] = kind
 
     async def get(self, stream_id: str) -> _Aggregate:
         """Load an aggregate.
 
         Raises:
-            LookupError: The stream has no events.
+            LookupError: The stream has no events, or belongs to an unrelated class of the service.
         """
         aggregate, version = await self._from_snapshot(stream_id)
         changes = _changes_of(aggregate)
+        if version:
+            await self._check_class(stream_id)
         # An undecorated `__init__` has just reapplied its events, which begin the stream.
         applied, changes.events = dict(enumerate(changes.events, 1)), []
         while page := await self._service.read_stream(stream_id, version + 1, _EVENTS_PER_PAGE):
+            if not version:
+                await self._check_class(stream_id)
             for found in page:
                 again = applied.get(found.version)
                 if again is None or not is_same(again, (found.event_type, tagged_data(found))):
@@ -282,6 +303,21 @@ class Aggregates(Generic[_Aggregate]):
             raise LookupError(f"{self._kind.__name__} {stream_id!r} does not exist")
         changes.stream, changes.version = stream_id, version
         return aggregate
+
+    async def _check_class(self, stream_id: str) -> None:
+        """Reject the stream of another class. An unknown name may be a former one of this class."""
+        others = set[str]().union(*map(_family_of, list(self._classes.values())))
+        others -= _family_of(self._kind).union(map(_name_of, self._kind.__mro__))
+        if not others:
+            return
+        first: list[Event] = await Internals(self._service).call_engine(
+            Streams.read, stream_id, 1, 1
+        )
+        if (name := first[0].metadata.get(AGGREGATE_CLASS)) in others:
+            raise LookupError(
+                f"{self._kind.__name__} {stream_id!r} does not exist, because that stream belongs "
+                f"to {name}; give the streams of each class their own prefix"
+            )
 
     async def add(self, stream_id: str, aggregate: _Aggregate) -> None:
         """Save a new aggregate.
@@ -295,6 +331,7 @@ class Aggregates(Generic[_Aggregate]):
         if not changes.events:
             raise InvalidUse("the aggregate has no events; call one of its @event methods first")
         changes.stream = stream_id
+        changes.class_name = _name_of(type(aggregate))
         try:
             await self.save(aggregate)
         except (TransactionAborted, InvalidRequest, LockLost):
@@ -461,4 +498,6 @@ def _operations(changes: _Changes) -> Iterator[tuple[str, dict[str, Any]]]:
         version = latest_version(event_type)
         if version > 1:
             fields["metadata"] = {SCHEMA_VERSION: version}
+        if number == changes.version == 0:
+            fields.setdefault("metadata", {})[AGGREGATE_CLASS] = changes.class_name
         yield event_type, fields

@@ -19,6 +19,8 @@ from . import is_async
 SCHEMA_VERSION = "schema_version"
 """The key of the schema version in an event's metadata."""
 
+AGGREGATE_CLASS = "unanimity.aggregate"
+"""The metadata key for the class that has created a stream. `upcasted` removes it."""
 _TAGGED_DATA = "_tagged_data"
 
 _Upcaster = TypeVar("_Upcaster", bound=Callable[[dict[str, Any]], dict[str, Any]])
@@ -83,10 +85,12 @@ def upcasted(event: Event) -> Event:
     """Return the event with its data in the latest version, and without type tags."""
     event = _latest(event)
     data = untagged(event.data)
-    if data is event.data:
+    if data is event.data and AGGREGATE_CLASS not in event.metadata:
         return event
-    plain = replace(event, data=data)
-    vars(plain)[_TAGGED_DATA] = event.data
+    plain = replace(event, data=data, metadata=dict(event.metadata))
+    plain.metadata.pop(AGGREGATE_CLASS, None)
+    if data is not event.data:
+        vars(plain)[_TAGGED_DATA] = event.data
     return plain
 
 
