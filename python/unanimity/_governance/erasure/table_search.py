@@ -10,7 +10,7 @@ import json
 import re
 import sqlite3
 from collections.abc import Callable, Collection, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import partial
 from itertools import count
@@ -21,6 +21,7 @@ from ..._exceptions import UnanimityError
 from ..._runtime.bridge import in_thread
 from ..._tables import Table
 from ...stores import SqliteStore, SqlStore
+from ..facts.marks import LANGGRAPH_ITEM
 from ..keys.store_keys import as_text, encoding_of
 from .leftovers import Location
 from .person import CERTAIN, POSSIBLE, IdMentions, Scope
@@ -171,7 +172,9 @@ class TableSearch:
         if not self._person.is_short_number:
             return self._person.mention_in([row[it] for it in columns])
         # Nearly every table has a small number somewhere.
-        return CERTAIN * (self._person.mention_in({it: row[it] for it in columns}) > POSSIBLE)
+        if self._person.mention_in({it: row[it] for it in columns}) > POSSIBLE:
+            return CERTAIN
+        return POSSIBLE * any(self._person.masked(it) != it for it in _unowned_namespace(row))
 
     async def _scan(
         self, sql: Table, table: tuple[str, ...], columns: list[str], stops: Callable[[_Row], bool]
@@ -209,6 +212,16 @@ class TableSearch:
             if len(rows) < _ROWS_PER_PAGE:
                 break
         return False
+
+
+def _unowned_namespace(fact: _Row) -> list[str]:
+    """Return the namespace of a LangGraph item without a subject. Empty for any other row."""
+    metadata = fact.get("metadata") if fact.get("subject") is None else None
+    # Other tables may have anything in a column of this name.
+    with suppress(ValueError, TypeError, KeyError):
+        fields: Any = json.loads(metadata) if isinstance(metadata, str) else metadata
+        return list(map(str, fields[LANGGRAPH_ITEM]["namespace"]))
+    return []
 
 
 async def _identity(store: SqlStore | None) -> object:

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from ..._governance.facts.marks import LANGGRAPH_ITEM
+
 if TYPE_CHECKING:
     from .rows import Rows
 
 
-ITEM_KEY = "langgraph_item"
+ITEM_KEY = LANGGRAPH_ITEM
 """The metadata key that describes a LangGraph item; the other keys are its value."""
 
 

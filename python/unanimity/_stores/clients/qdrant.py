@@ -2,7 +2,8 @@
 
 A point's id is an integer or a UUID. A key that is the string form of such an id maps directly to
 it, so that points written by other programs have keys too. Any other key is stored in the point's
-payload.
+payload, under a hashed id. That includes other spellings of a UUID, such as LangChain's without
+hyphens, unless a point with that UUID exists: the key then means that point.
 
 Before voting, the store validates the points against the server's description of the collection. It
 also deletes a nonexistent point, which tests for write permission. The client's local mode is more
@@ -18,6 +19,7 @@ import threading
 import uuid
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, nullcontext
+from itertools import chain
 from typing import Any
 
 from ..._base.batches import batches, batches_by_size
@@ -48,6 +50,7 @@ _IDS_PER_REQUEST = 10_000
 _UNUSED_POINT_ID = "5c1f7f0e-5a5b-4d0e-9d0c-000000000000"
 _KEYS_PER_REQUEST = 1000
 _NUMBER_MAX = (1 << 64) - 1
+_UUID = re.compile(r"[0-9a-f]{32}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.I)
 _EXACT_MAX = 1 << 53
 _NO_COLLECTION = (
     "the collection '{}' does not exist; create it with the client's create_collection()"
@@ -134,30 +137,53 @@ class QdrantStore(PointStore):
         """Return the store's operations as methods. Called by `Transaction.on`."""
         return VectorOperations(add)
 
-    def _read_each(self, keys: list[str]) -> dict[str, Any]:
-        """Return the points for several keys, in batched requests."""
-        keys_by_id = {_id_of(key): key for key in keys}
-        found: list[Any] = []
-        for some in batches(list(keys_by_id), _KEYS_PER_REQUEST):
+    def _ids_of(self, key: str) -> list[int | str]:
+        """Return the ids under which a key's point may be stored, beginning with the usual one."""
+        ids = [_id_of(key)]
+        if _UUID.fullmatch(key):
+            # The server normalizes a UUID, whereas local mode may keep its spelling.
+            ids += [str(uuid.UUID(key)), *([key, uuid.UUID(key).hex] if self._is_local else [])]
+        return list(dict.fromkeys(ids))
+
+    def _other_spellings(self, key: str) -> list[str]:
+        if not _UUID.fullmatch(key):
+            return []
+        forms = str(uuid.UUID(key)), uuid.UUID(key).hex
+        return [it for it in (*forms, *map(str.upper, forms)) if it != key]
+
+    def _keys_to_hold(self, operations: list[dict[str, Any]]) -> set[str]:
+        keys = super()._keys_to_hold(operations)
+        return keys | {str(uuid.UUID(key)) for key in keys if _UUID.fullmatch(key)}
+
+    def _find(self, keys: list[str], *, with_values: bool) -> dict[str, list[Any]]:
+        """Return the points of each key, in the order of `_ids_of`."""
+        ids = {key: self._ids_of(key) for key in keys}
+        found = {}
+        for some in batches(list(dict.fromkeys(chain(*ids.values()))), _KEYS_PER_REQUEST):
             with self._client_lock:
-                found += self.client.retrieve(
+                points = self.client.retrieve(
                     self._collection,
                     some,
-                    with_payload=True,
-                    with_vectors=True,
+                    with_payload=with_values,
+                    with_vectors=with_values,
                     consistency=self._models.ReadConsistencyType.MAJORITY,
                 )
+            found.update({point.id: point for point in points})
+        return {key: [found[id] for id in own if id in found] for key, own in ids.items()}
+
+    def _read_each(self, keys: list[str]) -> dict[str, Any]:
+        """Return the points for several keys, in batched requests."""
         return {
-            keys_by_id[point.id]: {
-                "vector": _as_put(point.vector),
-                "payload": _without_key(point.payload),
-            }
-            for point in found
+            key: {"vector": _as_put(points[0].vector), "payload": _without_key(points[0].payload)}
+            for key, points in self._find(keys, with_values=True).items()
+            if points
         }
 
     def write_many(self, values: dict[str, Any]) -> None:
         """Write points in batches of a few hundred."""
-        points = [self._point(key, value) for key, value in values.items()]
+        found = self._find([key for key in values if len(self._ids_of(key)) > 1], with_values=False)
+        ids = {key: points[-1].id for key, points in found.items() if points}
+        points = [self._point(key, ids.get(key, _id_of(key)), it) for key, it in values.items()]
         for some in batches_by_size(points, _bytes_of, self._points_per_request, _REQUEST_BYTES):
             with self._client_lock:
                 done = self.client.upsert(
@@ -167,10 +193,15 @@ class QdrantStore(PointStore):
                     ordering=self._models.WriteOrdering.STRONG,
                 )
             self._check_completed(done)
+        # Earlier releases have stored a second point instead of replacing the first.
+        for copies in batches(
+            [it.id for own in found.values() for it in own[:-1]], _IDS_PER_REQUEST
+        ):
+            self._delete_ids(copies)
 
     def _delete_each(self, keys: list[str]) -> None:
         """Delete points in batched requests."""
-        for some in batches([_id_of(key) for key in keys], _IDS_PER_REQUEST):
+        for some in batches([id for key in keys for id in self._ids_of(key)], _IDS_PER_REQUEST):
             self._delete_ids(some)
 
     def _delete_ids(self, ids: list[int | str]) -> None:
@@ -296,18 +327,20 @@ class QdrantStore(PointStore):
         wanted = plain_json(vector)
         others = self._filter(where) if isinstance(where, Mapping) else where
         if keys is None:
-            return self._query(wanted, limit, others, using)
+            return self._query(wanted, limit, others, using, {})
         with self._client_lock:
             config = self.client.get_collection(self._collection).config
         # Versions before 1.13 have no strict mode.
         strict = getattr(config, "strict_mode_config", None)
         found: list[Match] = []
         size = getattr(strict, "condition_max_size", None) or _KEYS_PER_REQUEST
-        for some in batches(list(dict.fromkeys(keys)), size):
+        stored = self._find([key for key in keys if len(self._ids_of(key)) > 1], with_values=False)
+        keys_by_id = {stored[key][0].id if stored.get(key) else _id_of(key): key for key in keys}
+        for some in batches(list(keys_by_id), size):
             # `should` with a single condition makes that condition mandatory.
-            ids = models.HasIdCondition(has_id=[_id_of(key) for key in some])
+            ids = models.HasIdCondition(has_id=list(some))
             filter = models.Filter(should=[ids], must=None if others is None else [others])
-            matches = self._query(wanted, limit, filter, using)
+            matches = self._query(wanted, limit, filter, using, keys_by_id)
             if (
                 len(matches) < min(limit, len(some))
                 and not self._is_local
@@ -315,7 +348,7 @@ class QdrantStore(PointStore):
             ):
                 # In a large collection, a filtered index search can miss points.
                 exact = models.SearchParams(exact=True)
-                matches = self._query(wanted, limit, filter, using, search_params=exact)
+                matches = self._query(wanted, limit, filter, using, keys_by_id, search_params=exact)
             found += matches
         if len(keys) > size or len(found) > limit:
             is_distance = _distance_of(config.params, using) in ("Euclid", "Manhattan")
@@ -323,7 +356,13 @@ class QdrantStore(PointStore):
         return found[:limit]
 
     def _query(
-        self, vector: Any, limit: int, filter: Any, using: str | None, **more: Any
+        self,
+        vector: Any,
+        limit: int,
+        filter: Any,
+        using: str | None,
+        keys_by_id: Mapping[int | str, str],
+        **more: Any,
     ) -> list[Match]:
         # A put takes a sparse vector as a dict, but the client's search does not.
         if isinstance(vector, Mapping) and vector.keys() == {"indices", "values"}:
@@ -350,7 +389,9 @@ class QdrantStore(PointStore):
                 f"client.create_payload_index({self._collection!r}, {field!r}, {kind!r})"
             ) from error
         return [
-            Match(_key_of(point), point.score, _without_key(point.payload))
+            Match(
+                keys_by_id.get(point.id) or _key_of(point), point.score, _without_key(point.payload)
+            )
             for point in found.points
         ]
 
@@ -413,9 +454,8 @@ class QdrantStore(PointStore):
 
         return models.Filter(must=[condition(name, value) for name, value in where.items()])
 
-    def _point(self, key: str, value: Any) -> Any:
+    def _point(self, key: str, id: int | str, value: Any) -> Any:
         point = plain_point(value)
-        id = _id_of(key)
         payload = point["payload"] if str(id) == key else {**point["payload"], _KEY: key}
         return self._models.PointStruct(id=id, vector=point["vector"], payload=payload)
 
