@@ -164,6 +164,10 @@ class StagedStore(StagedDuties):
         """Yield the keys from `read_keys` in pages."""
         return pages_of(self.read_keys(prefix))
 
+    def _other_spellings(self, key: str) -> list[str]:
+        """Return the other keys that may mean the same value."""
+        return []
+
     def _clean_traces(self, keys: list[str]) -> list[str]:
         """Purge leftover data of deleted keys. Returns descriptions of whatever remains."""
         return []

@@ -132,7 +132,7 @@ class _Adopter:
             self._unlinked = await GraphComparer(self._core).outdated()
             report.to_link = len(self._unlinked)
         if stores.vectors is not None:
-            known = await self._embedded()
+            known = await self._embedded(ids)
             report.embeddings = len(known)
             await self._find_moves(ids, known)
             missing = ids - known - set(self._moves.values())
@@ -168,12 +168,17 @@ class _Adopter:
                 report.problems.append(f"{found['rows']} rows have invalid JSON in {column}")
         return await self._ids_in(self._stores.names["rows"])
 
-    async def _embedded(self) -> set[str]:
-        """Read the ids of the embeddings."""
+    async def _embedded(self, ids: Collection[str]) -> set[str]:
+        """Read the ids of the embeddings, spelled like these ids of the rows."""
         vectors = self._stores.vectors
         if isinstance(vectors, VectorTable):
             return await vectors.ids()
-        return await self._ids_in(self._stores.names["vectors"])
+        name = self._stores.names["vectors"]
+        [store] = keys_of(self._stores.service.stores, {name: self._stores.keys[name]}, {})
+        found = await self._ids_in(name)
+        return {
+            next((it for it in (id, *store.other_spellings(id)) if it in ids), id) for id in found
+        }
 
     async def _ids_in(self, name: str, location: str | None = None) -> set[str]:
         keys = {name: location or self._stores.keys[name]}

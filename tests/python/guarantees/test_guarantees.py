@@ -255,6 +255,9 @@ RETRIED = Cell("differs", "`Permanent` is retried like any other error.", {"is_r
 SET_ASIDE = Cell(
     "differs", "The event is parked, and its stream continues.", {"is_overtaken": True}
 )
+DROPPED = Cell(
+    "yes", "If its run has finished, a message is dropped, and listed until it is dismissed."
+)
 
 # The columns are in the order of the events.
 MATRIX = {
@@ -270,6 +273,7 @@ MATRIX = {
     "event handler": (YES, PUBLISHED, YES, YES, YES, YES, SET_ASIDE, YES),
     "prepare of a Python store": (TWO_ABORTS, YES, ABORTED, YES, ABORTED, ABORTED, YES, YES),
     "commit of a Python store": (YES, DECIDED, YES, YES, YES, YES, RETRIED, YES),
+    "start and message in a transaction": (YES, DECIDED, YES, YES, YES, YES, DROPPED, YES),
 }
 
 
@@ -278,7 +282,7 @@ def _cases():
     gate, others = [], []
     for journal, (kind, cells) in product(("file", "postgres", "cluster"), MATRIX.items()):
         for title, cell in zip(EVENTS, cells, strict=True):
-            for style in ("thread", "sync", "async") if cell.verdict != "n/a" else ():
+            for style in KINDS[kind].styles if cell.verdict != "n/a" else ():
                 is_in_gate = journal == "file" and (style == "thread" or kind == "workflow step")
                 marks = [] if is_in_gate else [pytest.mark.long]
                 if cell.verdict == "**no**":

@@ -93,7 +93,7 @@ class Comparer:
                 )
             while suspects := await in_thread(spool.suspects):
                 differing = await self._read_until_stable(suspects)
-                repairs = list(self._repairs(differing, rebuild))
+                repairs = await self._without_aliases(list(self._repairs(differing, rebuild)))
                 for difference in await self._resolve(repairs, is_repair):
                     self.report.add(difference, limit)
         finally:
@@ -171,6 +171,15 @@ class Comparer:
         for some in batches(repairs, 1 if is_serial else _REPAIR_CONCURRENCY):
             differences += await asyncio.gather(*[one.run(is_repair) for one in some])
         return differences
+
+    async def _without_aliases(self, repairs: list[Repair]) -> list[Repair]:
+        """Omit the orphans that the source of truth has under another spelling of their id."""
+        spellings = [
+            it.store.other_spellings(it.id) if it.expected is None else [] for it in repairs
+        ]
+        ids = sorted(set[str]().union(*spellings))
+        known = set(await self._stores[self._truth].present(ids) if ids else ())
+        return [it for it, own in zip(repairs, spellings, strict=True) if known.isdisjoint(own)]
 
     def _repairs(self, differing: _Found, rebuild: Mapping[str, Rebuild]) -> Iterator[Repair]:
         truth = self._stores[self._truth]

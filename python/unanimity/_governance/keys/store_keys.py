@@ -104,6 +104,10 @@ class StoreKeys(ABC):
         """Return the name under which operations and drafts list an id."""
         return id
 
+    def other_spellings(self, id: str) -> list[str]:
+        """Return the ids that this store may not distinguish from one that it lists."""
+        return []
+
     async def guarded(
         self, id: str, found: StoredContent | None, write: Operation
     ) -> list[Operation]:
@@ -163,6 +167,12 @@ class KeyValueKeys(StoreKeys):
     def key_of(self, id: str) -> str:
         """Return the key for an id."""
         return self._pattern.key_of(id)
+
+    def other_spellings(self, id: str) -> list[str]:
+        """Ask the store, if it has several keys for a value."""
+        spell = own_method(self._store, "_other_spellings")
+        keys = [] if spell is None else spell(self.key_of(id))
+        return [it for it in map(self._pattern.id_of, keys) if it]
 
     def ids_in(self, change: Change) -> Iterator[str]:
         """Yield the id in the operation's key."""

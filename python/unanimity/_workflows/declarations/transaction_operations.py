@@ -1,8 +1,8 @@
 """The workflow operations that take effect when a transaction commits: starts and messages.
 
 Invariant: prepare rejects everything that the engine would reject after the commit, because the
-delivery would then be repeated forever. An operation that is dropped nevertheless is recorded before
-the commit is acknowledged.
+delivery would then be repeated forever. An operation that is dropped nevertheless is recorded
+before the commit is acknowledged.
 """
 
 from __future__ import annotations

@@ -35,6 +35,7 @@ from unanimity import (
     RaftConsensusService,
     durable,
 )
+from unanimity._workflows.worker.service_workflows import Workflows
 from unanimity.stores import SqliteStore
 from waiting import PATIENCE, eventually, until
 
@@ -50,6 +51,8 @@ class Work:
     """Whether later work on the same key must wait for it."""
     is_undone = True
     """Whether it is undone after a cancellation or a failure. If not, it is already decided."""
+
+    styles = ("thread", "sync", "async")
 
     def __init_subclass__(cls, title):
         KINDS[title] = cls
@@ -365,6 +368,56 @@ class Prepare(Commit, title="prepare of a Python store"):
         store.prepare_transaction = self.call(lambda it: it.transaction_id, vote)
         store.commit_transaction = self.logs("next", CommitResult("own", "SUCCESS"))
         self.timeouts = {"prepare_phase_timeout_seconds": 2}
+
+
+class StartAndMessage(Work, title="start and message in a transaction"):
+    """The call under test is the delivery of the message, after the run has been started."""
+
+    type = CoordinationType.TWO_PHASE_COMMIT
+    is_undone = False
+    styles = ("thread", "async")
+    topic = "lost if the target rejects it"
+
+    def define(self):
+        call = self.call()
+        send = Workflows.send_with_commit
+        topic = self.topic
+
+        @durable.workflow
+        async def order():
+            return await durable.receive(topic)
+
+        async def send_after_call(workflows, operation):
+            try:
+                await call("work")
+            except Permanent:
+                await self.service.get_workflow("order").cancel("it ends before the message")
+                await self.service.wait_for("order")
+            return await send(workflows, operation)
+
+        Workflows.send_with_commit = send_after_call
+        self.workflows = [order]
+        self.timeouts = {"commit_phase_timeout_seconds": TIMEOUT}
+
+    async def start(self, id):
+        async def commit():
+            async with self.service.transaction(id, timeout_seconds=PATIENCE) as tx:
+                tx.start_workflow(self.workflows[0], id="order")
+                tx.send("order", self.topic, 90)
+
+        self.spawn(commit())
+
+    async def finish(self, id="work"):
+        outcome = await super().finish(id)
+        if id == "work":
+            assert await self.service.get_workflow("order").result(PATIENCE) == 90
+            assert "dropped" not in await self.stuck()
+        return outcome
+
+    async def stuck(self):
+        if Path("error").exists():
+            await self.service.wait_for("work", PATIENCE)
+        return await super().stuck()
 
 
 def resources():

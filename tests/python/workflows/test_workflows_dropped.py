@@ -1,0 +1,176 @@
+"""A transaction's starts and messages happen, are rejected with it, or are listed as dropped."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from operating import cli_process
+from unanimity import (
+    CoordinationResult,
+    CoordinationService,
+    CoordinationType,
+    InvalidRequest,
+    SqliteStore,
+    TransactionAborted,
+    durable,
+)
+from unanimity._coordination.internals import Internals
+from unanimity._engine import DROPPED_ID
+from unanimity._operate.control.handler import source_of
+from waiting import PATIENCE, until
+from workflow_journals import NewService, on_journal, quick_suspension, until_suspended  # noqa: F401
+
+
+@durable.workflow
+async def order(user: str) -> int:
+    return await durable.receive("payment", int)
+
+
+@pytest.fixture
+async def service(tmp_path: Path) -> AsyncIterator[CoordinationService]:
+    stores = {"users": SqliteStore(tmp_path / "users.db")}
+    async with CoordinationService(
+        stores, journal=tmp_path / "journal.db", workflows=[order]
+    ) as it:
+        async with it.transaction() as tx:
+            tx.on("users").execute("CREATE TABLE users (id TEXT, subject TEXT)")
+        yield it
+
+
+async def sign_up(
+    service: CoordinationService, id: str, message_id: str | None = None, workflow: Any = order
+) -> CoordinationResult:
+    async with service.transaction() as tx:
+        if "users" in service.stores:
+            tx.on("users").execute("INSERT INTO users VALUES ('ann', 'ann')")
+        tx.start_workflow(workflow, "ann", id=id)
+        tx.send(id, "payment", 90, id=message_id)
+    assert await service.get_workflow(id).result(PATIENCE) == 90
+    return tx.result
+
+
+async def pay(service: CoordinationService, id: str, **options: Any) -> CoordinationResult:
+    async with service.transaction(id, **options) as tx:
+        tx.send("order-1", "payment", 5)
+    return tx.result
+
+
+async def dropped(service: CoordinationService) -> dict[str, str]:
+    return {it.coordination_id: it.why for it in await service.stuck() if it.kind == "dropped"}
+
+
+@pytest.mark.parametrize("workflow", [order, durable.remote("order")])
+async def test_an_erased_run_is_rejected_with_its_transaction_and_a_new_id_works(
+    service: CoordinationService, workflow: Any
+) -> None:
+    await sign_up(service, "order-1", workflow=workflow)
+    assert (await service.erase("ann", {"users": "users.id"})).is_complete
+    with pytest.raises(TransactionAborted, match=r"was erased.*new id"):
+        await sign_up(service, "order-1", workflow=workflow)
+    with pytest.raises(InvalidRequest, match="has returned, use a new id"):
+        await service.start_workflow(workflow, "ann", id="order-1")
+    assert not await service.stores["users"].fetch("SELECT * FROM users")
+    await sign_up(service, "order-2", workflow=workflow)
+
+
+async def test_a_finished_run_is_started_and_messaged_only_as_a_repeat(
+    on_journal: NewService,
+) -> None:
+    async with on_journal(workflows=[order]) as service:
+        await sign_up(service, "order-1", "first")
+        with pytest.raises(TransactionAborted, match=r"already finished.*new id"):
+            await sign_up(service, "order-1", "second")
+        assert (await sign_up(service, "order-1", "first")).code is None
+        assert not await dropped(service)
+
+
+@pytest.mark.usefixtures("quick_suspension")
+async def test_a_late_message_commits_and_is_listed_until_it_is_dismissed(
+    on_journal: NewService,
+) -> None:
+    async with on_journal(workflows=[order]) as service:
+        await sign_up(service, "order-1")
+        for id in ("pay-1", "pay-1", "pay-2"):
+            result = await pay(service, id)
+            assert result.success
+            assert (result.code, result.operations_failed) == ("transaction.dropped", 1)
+            assert "the run 'order-1' had already finished" in result.error_message
+        await until_suspended(service, DROPPED_ID)
+    async with on_journal(workflows=[order]) as service:
+        assert list(await dropped(service)) == ["pay-1", "pay-2"]
+        assert not await service.list_queues()
+        assert (await service.resolve("pay-1", "commit", "refunded")).success
+        await Internals(service).remove_finished(0)
+        assert list(await dropped(service)) == ["pay-2"]
+        assert (await service.resolve("pay-2", "commit", "refunded")).success
+        assert not await service.stuck()
+
+
+async def test_the_console_and_the_command_line_dismiss_dropped_work(
+    service: CoordinationService, tmp_path: Path
+) -> None:
+    await sign_up(service, "order-1")
+    await pay(service, "pay-1")
+    await pay(service, "pay-2")
+    source = source_of(service, asyncio.get_running_loop())
+    await asyncio.to_thread(source.resolve, "pay-1", "commit", "refunded")
+    await service.close()
+    journal = "--journal", str(tmp_path / "journal.db")
+    assert "unanimity resolve pay-2 commit" in cli_process.run("stuck", *journal).stdout
+    done = cli_process.run("resolve", "pay-2", "commit", "--reason", "refunded", *journal)
+    assert "was dismissed" in done.stdout
+    assert cli_process.run("stuck", *journal).returncode == 0
+
+
+@pytest.mark.parametrize(("user", "count"), [("bob", 2), ("ann", 0)])
+async def test_an_id_that_other_work_takes_after_the_vote_gets_neither_run_nor_message(
+    service: CoordinationService, monkeypatch: pytest.MonkeyPatch, user: str, count: int
+) -> None:
+    start = service._workflows.start_with_commit
+
+    async def start_second(*arguments: Any) -> str | None:
+        await service.start_workflow(durable.remote("order"), user, id="order-1")
+        return await start(*arguments)
+
+    monkeypatch.setattr(service._workflows, "start_with_commit", start_second)
+    async with service.transaction() as tx:
+        tx.start_workflow(order, "ann", id="order-1")
+        tx.send("order-1", "payment", 90)
+    assert tx.result.operations_failed == count
+    assert bool(await dropped(service)) == bool(count)
+    await service.send("order-1", "payment", 1)
+    assert await service.get_workflow("order-1").result(PATIENCE) == (1 if count else 90)
+
+
+async def test_a_late_eventual_message_is_listed(service: CoordinationService) -> None:
+    await sign_up(service, "order-1")
+    await pay(service, "pay-1", coordination_type=CoordinationType.EVENTUAL_CONSISTENCY)
+    await service.wait_for("pay-1", PATIENCE)
+    assert list(await dropped(service)) == ["pay-1//pay-1:0"]
+
+
+async def test_an_unreadable_message_is_listed(service: CoordinationService) -> None:
+    await service.start_workflow(order, "ann", id="order-1")
+    await service.send("order-1", "payment", "ninety")
+    await until(lambda: dropped(service))
+    await service.resolve("order-1//skipped", "commit", "sent again")
+    assert not await dropped(service)
+
+
+async def test_an_erasure_removes_the_dropped_work_of_its_runs(
+    service: CoordinationService,
+) -> None:
+    await sign_up(service, "order-1")
+    await pay(service, "pay-1")
+    await service.erase("ann", {"users": "users.id"})
+    assert not await dropped(service)
+
+    async def is_gone() -> bool:
+        return "order-1" not in await Internals(service).run_records(DROPPED_ID)
+
+    await until(is_gone)

@@ -1,0 +1,91 @@
+"""The runs of a key begin in the order of their starts, wherever the key is computed."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+
+import suite
+from unanimity import durable
+from unanimity._workflows.worker.task_dispatcher import WorkflowStore
+from waiting import PATIENCE
+from workflow_journals import NewService, on_journal, on_one_journal  # noqa: F401
+
+ACCOUNTS = durable.Queue("accounts", max_per_key=1)
+booked: list[tuple[str, int]] = []
+
+
+@durable.step
+async def book(account: str, number: int) -> None:
+    booked.append((account, number))
+
+
+@durable.workflow(queue=ACCOUNTS, key="account")
+async def credit(account: str, number: int) -> None:
+    await book(account, number)
+
+
+@durable.workflow(queue=ACCOUNTS, key="account")
+async def debit(account: str, number: int) -> None:
+    await book(account, number)
+
+
+@pytest.mark.parametrize("workers", ["separate", "new", "restarted"])
+@pytest.mark.parametrize(
+    "on_journal", ["file", pytest.param("postgres", marks=pytest.mark.long)], indirect=True
+)
+async def test_random_starts_keep_their_order(
+    on_journal: NewService, monkeypatch: pytest.MonkeyPatch, workers: str
+) -> None:
+    chance = random.Random(suite.seed())
+    resolve = WorkflowStore._resolve
+    numbers = range(suite.sized(gate=24, long=300))
+    booked.clear()
+
+    def resolve_late(*arguments: Any) -> None:
+        asyncio.get_running_loop().call_later(chance.random() / 4, resolve, *arguments)
+
+    def call(number: int) -> tuple[Any, str, int]:
+        workflow = chance.choice([credit, debit])
+        remote = [durable.remote(workflow.name, queue=it) for it in (None, "accounts")]
+        return chance.choice([workflow, *remote]), chance.choice("abc"), number
+
+    monkeypatch.setattr(WorkflowStore, "_resolve", resolve_late)
+    async with AsyncExitStack() as stack:
+        for workflow in [] if workers == "new" else [credit, debit]:
+            await stack.enter_async_context(on_journal(workflows=[workflow]))
+        if workers == "restarted":
+            await stack.aclose()
+        web = await stack.enter_async_context(on_journal(workflows=[]))
+        for first in numbers[::3]:
+            await web.start_workflow(*call(first), id=f"run-{first}")
+            async with web.transaction() as tx:
+                for number in (first + 1, first + 2):
+                    tx.start_workflow(*call(number), id=f"run-{number}")
+        if workers != "separate":
+            both = [on_journal(workflows=[credit, debit]) for _ in range(2)]
+            await asyncio.gather(*map(stack.enter_async_context, both))
+        for number in numbers:
+            await web.get_workflow(f"run-{number}").result(PATIENCE)
+    assert sorted(booked, key=lambda it: it[0]) == sorted(booked)
+
+
+@on_one_journal
+async def test_a_run_without_a_worker_or_with_a_new_definition_delays_no_other(
+    on_journal: NewService,
+) -> None:
+    @durable.workflow(name="credit")
+    async def without_queue(account: str, number: int) -> None:
+        await durable.receive("approval")
+
+    async with on_journal(workflows=[credit]):
+        pass
+    async with on_journal(workflows=[debit]) as service:
+        await service.start_workflow(durable.remote("credit"), "a", 0)
+        await (await service.start_workflow(debit, "a", 1)).result(PATIENCE)
+        async with on_journal(workflows=[without_queue, debit]):
+            await (await service.start_workflow(debit, "a", 2)).result(PATIENCE)

@@ -1,0 +1,102 @@
+"""A rerun reaches the effects that have generated ids, and never reuses a cancelled code."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+from uuid import UUID, uuid5
+
+import pytest
+
+from unanimity import CoordinationService, MemoryStore, UnanimityError, durable
+from waiting import PATIENCE
+
+CUSTOMER = "6f1c2d3e-4a5b-4c6d-8e7f-901234567890"
+TENANT = UUID("0b9e1f52-77aa-4c1e-9d43-5e2f8a6c1b07")
+
+
+def after_other_draws() -> str:
+    durable.random().sample(range(10**6), 500)
+    return durable.uuid4().hex.upper()
+
+
+def after_seeding() -> UUID:
+    durable.random().seed(7)
+    return durable.uuid4()
+
+
+VALUES = {
+    "argument": lambda: CUSTOMER,
+    "constant id": lambda: TENANT,
+    "constant": lambda: "room 12",
+    "short": lambda: durable.uuid4().hex[:8],
+    "suffix": lambda: "B-" + durable.uuid4().hex[-6:].upper(),
+    "number": lambda: durable.random().randrange(10**12),
+    "id": durable.uuid4,
+    "nested": lambda: {"files": [f"a/face-{durable.uuid4()}.pdf"]},
+    "late": after_other_draws,
+    "seeded": after_seeding,
+    "derived": lambda: uuid5(durable.uuid4(), "invoice"),
+}
+RANDOM_CODES = ["short", "suffix", "number", "id", "derived"]
+CASES = [
+    *((code, it, True) for code in RANDOM_CODES for it in ("argument", "constant id")),
+    *(("constant", it, True) for it in ("id", "nested", "late", "seeded")),
+    *(("argument", it, True) for it in ("id", "derived")),
+    *((code, "id", False) for code in ("short", "suffix", "id", "derived")),
+    pytest.param(
+        "number",
+        "id",
+        False,
+        marks=pytest.mark.xfail(
+            strict=True,
+            raises=AssertionError,
+            reason="the history does not show that a number came from durable.random()",
+        ),
+    ),
+]
+
+
+@pytest.mark.parametrize(("code", "recorded", "completes"), CASES)
+async def test_only_generated_ids_keep_the_random_values(
+    code: str, recorded: str, completes: bool
+) -> None:
+    bookings = []
+    records = []
+    results = []
+    is_broken = True
+
+    async def cancel(code: Any) -> None:
+        pass
+
+    @durable.step(compensation=cancel)
+    async def book(code: Any) -> None:
+        bookings.append(code)
+
+    @durable.transaction
+    async def record(tx: Any, value: Any) -> None:
+        records.append(value)
+        tx.on("guests").put("guest", "known")
+
+    @durable.step(max_retries=0)
+    async def confirm() -> None:
+        if is_broken:
+            raise ValueError("no template")
+
+    @durable.workflow
+    async def stay(customer: str) -> None:
+        await book(VALUES[code]())
+        await record(VALUES[recorded]())
+        await confirm()
+
+    async with CoordinationService(
+        {"guests": MemoryStore()}, journal="memory:", workflows=[stay]
+    ) as service:
+        run = await service.start_workflow(stay, CUSTOMER)
+        with pytest.raises(ValueError, match="no template"):
+            await run.result(PATIENCE)
+        is_broken = False
+        with suppress(UnanimityError, durable.StepFailed):
+            results.append(await (await run.rerun()).result(PATIENCE))
+    assert (bool(results), len(records)) == (completes, 1)
+    assert code not in RANDOM_CODES or len(set(bookings)) == len(bookings)
