@@ -198,6 +198,28 @@ async def test_an_async_collector_that_fails_or_hangs_affects_nothing() -> None:
     assert len(calls) >= 2
 
 
+async def test_lock_managers_consensus_services_and_drafts(form: Form, tmp_path: Path) -> None:
+    locks = form.methods(
+        acquire_lock=lambda request: SimpleNamespace(success=True, lock_id=request.resource_id),
+        release_lock=lambda _: True,
+    )
+    consensus = form.methods(propose_coordination_decision=lambda *_, **__: True)
+    async with new_service(
+        {"stock": MemoryStore()},
+        lock_manager=SimpleNamespace(**locks, check_lock_status=lambda _: None),
+        consensus_service=SimpleNamespace(**consensus, get_consensus_status=lambda _: None),
+    ) as service:
+        async with service.transaction(consistency_level="strong") as tx:
+            tx.on("stock").put("lamp", 2)
+        await until(lambda: not form.uncalled)
+    async with (
+        new_service({"rows": SqliteStore(tmp_path / "rows.db")}) as service,
+        service.draft() as draft,
+    ):
+        await draft.add(form("change", lambda tx: None))
+    assert not form.uncalled
+
+
 async def test_event_handlers(form: Form) -> None:
     metrics = SimpleNamespace(increment_counter=form("count"), record_histogram=form("record"))
     handler = CoordinationEventHandler(None, metrics, SimpleNamespace(send_alert=form("alert")))
@@ -263,6 +285,7 @@ async def test_the_functions_of_memories_repairs_and_lifespans(form: Form, tmp_p
 
 
 async def test_a_callback_that_cannot_be_awaited_is_rejected(tmp_path: Path) -> None:
+    from unanimity.contrib.langchain import LangChainStore
     from unanimity.contrib.langgraph import LangGraphCheckpointer, LangGraphStore
 
     async def function(value: Any) -> Any:
@@ -288,6 +311,8 @@ async def test_a_callback_that_cannot_be_awaited_is_rejected(tmp_path: Path) -> 
         with pytest.raises(ConfigError, match=r"synchronous|async"):
             use()
     async with new_service({"audit": SimpleNamespace(apply_event=lambda _: None)}) as service:
+        with pytest.raises(ConfigError, match="filter must be a synchronous"):
+            await LangChainStore(memory).asimilarity_search("tea", filter=function)
         doors = Aggregates(service, Door, "audit")
         await doors.add("front", Door())
         with pytest.raises(InvalidUse, match="async"):

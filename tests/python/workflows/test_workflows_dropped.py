@@ -23,7 +23,9 @@ from unanimity._coordination.internals import Internals
 from unanimity._engine import DROPPED_ID
 from unanimity._operate.control.handler import source_of
 from waiting import PATIENCE, until
-from workflow_journals import NewService, on_journal, quick_suspension, until_suspended  # noqa: F401
+from workflow_journals import NewService, until_suspended
+from workflow_journals import on_journal as on_journal
+from workflow_journals import quick_suspension as quick_suspension
 
 
 @durable.workflow

@@ -13,7 +13,8 @@ import suite
 from unanimity import durable
 from unanimity._workflows.worker.task_dispatcher import WorkflowStore
 from waiting import PATIENCE
-from workflow_journals import NewService, on_journal, on_one_journal  # noqa: F401
+from workflow_journals import NewService, on_one_journal
+from workflow_journals import on_journal as on_journal
 
 ACCOUNTS = durable.Queue("accounts", max_per_key=1)
 booked: list[tuple[str, int]] = []
