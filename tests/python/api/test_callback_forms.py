@@ -177,7 +177,7 @@ async def test_stores_and_observers(form: Form) -> None:
             await fail(CoordinationType.SAGA_ORCHESTRATION, "own", "shop")
         await service.read(form("read"))
         await service.recover()
-    await until(lambda: not form.uncalled)
+    assert not form.uncalled
 
 
 async def test_an_async_collector_that_fails_or_hangs_affects_nothing() -> None:
@@ -200,8 +200,8 @@ async def test_an_async_collector_that_fails_or_hangs_affects_nothing() -> None:
 
 async def test_lock_managers_consensus_services_and_drafts(form: Form, tmp_path: Path) -> None:
     locks = form.methods(
-        acquire_lock=lambda request: SimpleNamespace(success=True, lock_id=request.resource_id),
-        release_lock=lambda _: True,
+        acquire_lock=lambda resource, *_: SimpleNamespace(success=True, lock_id=resource),
+        release_lock=lambda *_: True,
     )
     consensus = form.methods(propose_coordination_decision=lambda *_, **__: True)
     async with new_service(
@@ -232,6 +232,7 @@ async def test_event_handlers(form: Form) -> None:
         await until(lambda: not form.uncalled)
 
 
+@pytest.mark.parametrize("form", ["def", "async"], indirect=True)
 async def test_the_calls_of_workflows_and_the_progress_of_bulk_actions(form: Form) -> None:
     step = durable.step(compensation=form("undo", lambda: None))(form("step", lambda: None))
     change = durable.transaction(compensation=form("revert", lambda tx: None))(
@@ -259,7 +260,9 @@ async def test_the_functions_of_memories_repairs_and_lifespans(form: Form, tmp_p
     from unanimity.contrib.starlette import service_lifespan
 
     embed = form("embed", lambda texts: [[1.0, 0.0] for _ in texts])
-    async with Memory(SqliteStore(tmp_path / "facts.db"), embed=embed, journal="memory:") as memory:
+    async with Memory(
+        SqliteStore(tmp_path / "facts.db"), vectors=MemoryStore(), embed=embed, journal="memory:"
+    ) as memory:
         await memory.remember("drink", "tea")
         await memory.revise(
             "drink",
@@ -318,4 +321,4 @@ async def test_a_callback_that_cannot_be_awaited_is_rejected(tmp_path: Path) -> 
         with pytest.raises(InvalidUse, match="async"):
             await doors.change("front", function)
         with pytest.raises(TypeError, match="async"):
-            await service.retry(lambda tx: None)
+            await service.retry("first", lambda tx: None)

@@ -105,7 +105,7 @@ async def test_a_late_message_commits_and_is_listed_until_it_is_dismissed(
         await until_suspended(service, DROPPED_ID)
     async with on_journal(workflows=[order]) as service:
         assert list(await dropped(service)) == ["pay-1", "pay-2"]
-        assert not await service.list_queues()
+        assert not await service.queues()
         assert (await service.resolve("pay-1", "commit", "refunded")).success
         await Internals(service).remove_finished(0)
         assert list(await dropped(service)) == ["pay-2"]

@@ -20,7 +20,7 @@ const CODE_DIGITS: usize = 4;
 const CODE_WORDS: usize = 32;
 
 /// Returns this number of leading 32-bit words of each generator that a seed determines.
-pub type Sequences<'a> = &'a dyn Fn(&Seed, usize) -> Vec<Vec<u32>>;
+type Sequences<'a> = &'a dyn Fn(&Seed, usize) -> Vec<Vec<u32>>;
 
 /// Where the values of a run came from, besides its history.
 #[derive(Clone, Copy)]
@@ -36,7 +36,7 @@ fn add_scalars(value: &Value, found: &mut BTreeSet<String>) {
         Value::List(items) => items.iter().for_each(|it| add_scalars(it, found)),
         Value::Map(items) => items.iter().for_each(|it| add_scalars(&it.1, found)),
         Value::Typed(typed) => add_scalars(&typed.value, found),
-        Value::Text(text) => drop(found.insert(text.to_ascii_lowercase())),
+        Value::Text(text) => drop(found.insert(text.as_str().to_ascii_lowercase())),
         Value::Null | Value::Bool(_) => {}
         other => drop(found.insert(other.to_json())),
     }
