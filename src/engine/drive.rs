@@ -440,8 +440,8 @@ impl EngineState {
             Answer::Exists(stored) if stored.request.id.is_tombstone() => {
                 let message = format!(
                     "the request '{}' has already finished, and its result was erased with a \
-                     person's data; it was not executed again. To do this work again, for example for \
-                     a person who has returned, use a new id",
+                     person's data; it was not executed again. To do this work again, for \
+                     example for a person who has returned, use a new id",
                     entry.id()
                 );
                 self.begin_refused(core, key, "request.erased", message);

@@ -168,7 +168,7 @@ class _Adopter:
                 report.problems.append(f"{found['rows']} rows have invalid JSON in {column}")
         return await self._ids_in(self._stores.names["rows"])
 
-    async def _embedded(self, ids: Collection[str]) -> set[str]:
+    async def _embedded(self, ids: Collection[str] = ()) -> set[str]:
         """Read the ids of the embeddings, spelled like these ids of the rows."""
         vectors = self._stores.vectors
         if isinstance(vectors, VectorTable):

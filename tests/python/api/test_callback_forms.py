@@ -143,7 +143,6 @@ async def test_stores_and_observers(form: Form) -> None:
         execute_operation=lambda _: done,
         compensate_operation=lambda _: done,
         apply_event=lambda _: None,
-        projected_position=lambda: 0,
         close=lambda: None,
     )
     shop = Participant("shop")
@@ -200,7 +199,7 @@ async def test_an_async_collector_that_fails_or_hangs_affects_nothing() -> None:
 
 async def test_lock_managers_consensus_services_and_drafts(form: Form, tmp_path: Path) -> None:
     locks = form.methods(
-        acquire_lock=lambda resource, *_: SimpleNamespace(success=True, lock_id=resource),
+        acquire_lock=lambda resource, *_: unanimity.LockAcquisitionResult(True, resource),
         release_lock=lambda *_: True,
     )
     consensus = form.methods(propose_coordination_decision=lambda *_, **__: True)
@@ -217,6 +216,18 @@ async def test_lock_managers_consensus_services_and_drafts(form: Form, tmp_path:
         service.draft() as draft,
     ):
         await draft.add(form("change", lambda tx: None))
+    assert not form.uncalled
+
+
+async def test_the_position_of_a_projection(form: Form, tmp_path: Path) -> None:
+    view = SimpleNamespace(apply_event=form("apply"), projected_position=form("read", lambda: 1))
+    for _ in range(2):
+        service = CoordinationService({"view": view}, journal=tmp_path / "journal.db")
+        async with (
+            service,
+            service.transaction(coordination_type=CoordinationType.EVENT_SOURCING) as tx,
+        ):
+            tx.add("view", "sold", stream="lamp")
     assert not form.uncalled
 
 

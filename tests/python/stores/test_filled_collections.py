@@ -32,7 +32,7 @@ def fill_with_langchain(client: str, store: Any, folder: Path) -> list[str]:
     elif client == "chromadb":
         from langchain_chroma import Chroma
 
-        theirs = Chroma("texts", embeddings(), client=store.client)
+        theirs = Chroma("texts", embeddings(), client=store._client.get())
     else:
         from langchain_community.vectorstores import LanceDB
 
@@ -51,7 +51,7 @@ def fill_with_llama_index(client: str, store: Any, folder: Path) -> list[str]:
     elif client == "chromadb":
         from llama_index.vector_stores.chroma import ChromaVectorStore
 
-        theirs = ChromaVectorStore(store.client.get_or_create_collection("texts"))
+        theirs = ChromaVectorStore(store.collection)
     else:
         from llama_index.vector_stores.lancedb import LanceDBVectorStore
 

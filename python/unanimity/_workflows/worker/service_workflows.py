@@ -592,7 +592,7 @@ class Workflows:
         except InvalidRequest as refusal:
             if refusal.code != "request.not_found":
                 raise
-            return f"there is no run '{run_id}'"
+            return f"the run {run_id} had been removed, or was never started"
         is_lost = await self.is_too_late(run_id, message_id, if_missing=True)
         return f"the run '{run_id}' had already finished" if is_lost else None
 
