@@ -102,9 +102,11 @@ async def adopt(
 async def unowned_embeddings(core: MemoryCore) -> int:
     """Count the embeddings whose fact has no row."""
     reader = _Adopter(core, None)
-    found = await reader._embedded() - await reader._ids_in(core.stores.names["rows"])
+    found = await reader._embedded()
+    ids = await reader._ids_in(core.stores.names["rows"])
+    found -= ids
     # Read again, because a fact may have been forgotten between the two reads.
-    return len(found & await reader._embedded()) if found else 0
+    return len(found & await reader._embedded(ids)) if found else 0
 
 
 class _Adopter:
