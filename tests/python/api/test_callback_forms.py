@@ -213,9 +213,8 @@ async def test_lock_managers_consensus_services_and_drafts(form: Form, tmp_path:
         await until(lambda: not form.uncalled)
     async with (
         new_service({"rows": SqliteStore(tmp_path / "rows.db")}) as service,
-        service.draft("prices") as draft,
     ):
-        await draft.add(form("change", lambda tx: None))
+        await service.draft("prices").add(form("change", lambda tx: None))
     assert not form.uncalled
 
 
