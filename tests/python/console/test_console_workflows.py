@@ -21,7 +21,7 @@ from operating.console_runs import WORKFLOWS, result_of, start, wait_for_state
 from operating.console_service import TOKEN, RunningService, running_service
 from unanimity import durable
 from unanimity._base.workflow_names import WORKFLOW_KEY
-from unanimity._engine import REGISTRY_ID
+from unanimity._engine import DROPPED_ID, REGISTRY_ID
 from unanimity._observe.history.records import CoordinationRecord, history_filter
 from unanimity._operate.console.html.frame import PAGES
 from unanimity._operate.console.pages import run_page, workflows
@@ -142,7 +142,9 @@ def test_the_list_filters_and_pages_without_reading_histories(
         id = f"https://example.org/{number}-?a=%20"
         start(running, workflow, 0 if number % 3 else "", id=id, until=state)
         known.insert(0, {"id": id, "workflow": name, "state": state, "label": f"team={label}"})
-    monkeypatch.setattr(ServiceReader, "read_run", lambda _, id: {REGISTRY_ID: None}[id])
+    monkeypatch.setattr(
+        ServiceReader, "read_run", lambda _, id: {REGISTRY_ID: None, DROPPED_ID: None}[id]
+    )
     ask = served_by(running)
     for chosen in (
         {},
