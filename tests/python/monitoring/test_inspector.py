@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 import sys
 import time
@@ -207,6 +208,21 @@ async def test_a_role_with_only_select_suffices(postgres: PostgresCluster, tmp_p
         stuck = await inspector.stuck(after_seconds=0)
         assert "hunter2" not in f"{inspector!r} {overview} {overview.to_json()} {stuck}"
         assert "ERROR" not in postgres.log()[logged:]
+
+
+@pytest.mark.parametrize("backend", [None, pytest.param("zookeeper", marks=pytest.mark.long)])
+async def test_an_address_alone_shows_the_locks_or_names_their_server(
+    postgres: PostgresCluster, tmp_path: Path, backend: str | None, request: Any
+) -> None:
+    dsn = journal_dsn(postgres)
+    hosts = backend and request.getfixturevalue(backend).hosts
+    server = {"connection_string": hosts, "lock_root_path": "/inspected"}
+    config = write_config(tmp_path, journal=dsn, lock_manager={"zookeeper": server})
+    async with incident(config, **REMOTE):
+        locks = await Inspector(dsn).locks()
+        assert str(os.getpid()) in locks.processes["stalled"]
+        assert hosts in locks.note if backend else locks.note is None
+        assert await Inspector(config if backend else dsn).locks_graph() == {"blocked": ["stalled"]}
 
 
 async def test_it_says_what_an_unreachable_process_alone_knows(tmp_path: Path) -> None:

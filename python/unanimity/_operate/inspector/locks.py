@@ -7,18 +7,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from sys import maxsize
 from typing import cast
 
 from ..._backends.locks import LockInfo
 from ..._backends.locks.native import NativeLockManager
+from ..._backends.locks.services import holders_in, note_of_unlisted, parse
 from ..._backends.locks.views import LockTable, WaitGraph
 from ..._config import CoordinationConfig
 from ..._coordination.builders import is_shared, lock_manager_of
-from ..._engine import read_postgres_locks
+from ..._engine import JournalReader, read_postgres_locks
 from ..._exceptions import LockError
+from ..control.client import ServiceClient
 from .reading import Reading
+
+_NO_SERVICE = (
+    "waiters and locks outside transactions may be missing, because no service on this machine is "
+    "responding"
+)
 
 
 @dataclass(frozen=True)
@@ -28,11 +35,13 @@ class Locks:
     infos: list[LockInfo]
     waits: dict[str, list[str]]
     note: str | None = None
+    processes: dict[str, str] = field(default_factory=dict)
 
     def table(self) -> LockTable:
         """Return the holders and the waiters."""
         table = LockTable(self.infos)
         table.note = self.note
+        table.processes = self.processes
         return table
 
     def graph(self) -> WaitGraph:
@@ -45,21 +54,40 @@ class Locks:
 def read_locks(reading: Reading) -> Locks:
     """Read the locks from the best available source."""
     config = reading.deployment.config
-    if config.lock_manager.backend == "postgres":
-        own = config.lock_manager.postgres.connection_string
-        return _in_postgres(own or config.database.connection_string)
+    if not is_shared(config) and reading.services():
+        return _merged(map(_of_service, reading.services().values()))
+    reader = reading.reader
+    records = parse(reader.services()) if isinstance(reader, JournalReader) else []
     if is_shared(config):
-        return asyncio.run(_on_server(config))
-    if services := reading.services().values():
-        return _merged(Locks(it.locks(), it.waits()["waits"]) for it in services)
-    found = [Locks(reading.reader.locks(), {})]
-    if (database := reading.deployment.database) is not None:
-        found.insert(0, _in_postgres(database))
-    note = (
-        "waiters and locks outside transactions may be missing, because no service on this "
-        "machine is responding; pass a configuration that names the lock server"
-    )
-    return _merged(found, note)
+        found = _on_server(config)
+        kind = config.lock_manager.backend or "zookeeper"
+        note = note_of_unlisted(it for it in records if it.kind != kind)
+    else:
+        database = reading.deployment.database
+        found = Locks([], {}) if database is None else _in_postgres(database)
+        # A recorded address is only named, because here it may belong to another server.
+        note = note_of_unlisted(it for it in records if not it.is_default)
+        readable = {it.instance for it in records if it.kind == "postgres"}
+        if note is not None:
+            note += "; pass a configuration that names it"
+        elif reading.processes().keys() - readable:
+            note = _NO_SERVICE
+        if note is not None or not records:
+            found = _merged([found, Locks(reader.locks(), {})])
+    return replace(found, note=note, processes=holders_in(reader, found.infos, records))
+
+
+def _of_service(service: ServiceClient) -> Locks:
+    found = service.waits()
+    # Earlier releases report only the waits.
+    return Locks(service.locks(), found["waits"], found.get("note"), found.get("processes", {}))
+
+
+def _on_server(config: CoordinationConfig) -> Locks:
+    if config.lock_manager.backend != "postgres":
+        return asyncio.run(_in_zookeeper(config))
+    own = config.lock_manager.postgres.connection_string
+    return _in_postgres(own or config.database.connection_string)
 
 
 def _in_postgres(dsn: str) -> Locks:
@@ -67,17 +95,21 @@ def _in_postgres(dsn: str) -> Locks:
     return Locks(found["locks"], dict(found["waits"].take(maxsize)))
 
 
-async def _on_server(config: CoordinationConfig) -> Locks:
+async def _in_zookeeper(config: CoordinationConfig) -> Locks:
     async with cast(NativeLockManager, lock_manager_of(config)) as manager:
         return Locks(await manager.list_locks(), await manager.wait_for_graph())
 
 
-def _merged(sources: Iterable[Locks], note: str | None = None) -> Locks:
+def _merged(sources: Iterable[Locks]) -> Locks:
     """Combine sources that may list the same locks. The first to list a lock wins."""
-    infos: list[LockInfo] = []
-    waits: dict[str, list[str]] = {}
+    found = Locks([], {})
     for source in sources:
-        known = {(it.resource_id, it.requester_id) for it in infos}
-        infos += [it for it in source.infos if (it.resource_id, it.requester_id) not in known]
-        waits = source.waits | waits
-    return Locks(infos, waits, note)
+        known = {(it.resource_id, it.requester_id) for it in found.infos}
+        new = [it for it in source.infos if (it.resource_id, it.requester_id) not in known]
+        found = Locks(
+            found.infos + new,
+            source.waits | found.waits,
+            found.note or source.note,
+            source.processes | found.processes,
+        )
+    return found

@@ -71,9 +71,10 @@ class DeploymentOverview(Overview):
             return None
 
     def _view(self) -> View:
-        locks = self.locks or ()
+        locks = self.locks or LockTable()
         wanted = {it.resource_id for it in locks if it.state == "waiting"}
         contended = LockTable(it for it in locks if it.resource_id in wanted)
+        contended.processes = locks.processes
         tables = [
             *_tables("stuck", self.stuck),
             self._active_table(),
