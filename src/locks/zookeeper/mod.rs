@@ -175,7 +175,11 @@ impl SharedManager {
             let Some(read) = session.until_ended(reading).await else { continue };
             match read {
                 Ok(snapshots) => return Ok(snapshots),
-                Err(error) if ErrorKind::of(&error) == ErrorKind::SessionEnded => {}
+                // The driver fails without yielding, so an immediate retry would starve the task
+                // that replaces the session.
+                Err(error) if ErrorKind::of(&error) == ErrorKind::SessionEnded => {
+                    session.ended().await;
+                }
                 Err(error) => return Err(self.sessions.server.unavailable(&describe(&error))),
             }
         }
