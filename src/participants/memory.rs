@@ -118,7 +118,7 @@ struct State {
     committed: HashSet<CoordinationId, RandomState>,
     committed_order: VecDeque<CoordinationId>,
     /// The highest tokens of every resource that a prepare has held a lock on.
-    fences: HashMap<ResourceId, HighestTokens>,
+    fences: BTreeMap<ResourceId, HighestTokens>,
     cluster: Option<ClusterId>,
     barrier: Barrier,
     /// The store's name in the service.

@@ -12,7 +12,7 @@
 //! of it is obsolete, which bounds its size at twice the number of resources above the floor, or
 //! about a thousand entries.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -53,7 +53,7 @@ struct CachedLog {
     /// The length of the valid prefix, in bytes.
     length: u64,
     entries: usize,
-    resources: HashMap<ResourceId, HighestTokens>,
+    resources: BTreeMap<ResourceId, HighestTokens>,
 }
 
 impl FenceLog {

@@ -18,7 +18,8 @@ pub struct ServiceRecord {
     /// Tells the services of one process apart.
     pub id: String,
     /// The host and the process id.
-    pub process: String,
+    #[serde(rename = "process")]
+    pub name: String,
     /// "journal", "postgres", "raft", "zookeeper", "local" or "python".
     pub kind: String,
     /// The lock manager, for messages.
@@ -40,7 +41,7 @@ impl ServiceRecord {
     pub fn has_other_locks_than(&self, other: &Self) -> bool {
         let spaces = self.space.as_ref().zip(other.space.as_ref());
         self.kind != other.kind
-            || self.kind == "local" && self.process != other.process
+            || self.kind == "local" && self.name != other.name
             || spaces.map_or(self.root != other.root, |(own, theirs)| own != theirs)
     }
 
@@ -66,7 +67,7 @@ impl ServiceRecord {
             "the service in process {} uses {}, but this service uses {}, so they do not see each \
              other's locks; pass the same lock_manager= to both, or set lock_manager.backend in \
              their configuration",
-            other.process, other.label, self.label
+            other.name, other.label, self.label
         )
     }
 }

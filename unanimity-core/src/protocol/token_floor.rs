@@ -9,7 +9,7 @@
 //! Invariant: tokens of different spaces are not comparable, so each space has a separate floor. A
 //! store does not know the space of a key's token, and forgets only what is below all its floors.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use crate::model::ids::StoreName;
 use crate::model::lock::{Fence, LockInfo, LockMode, ResourceId};
@@ -76,7 +76,7 @@ impl TokenFloor {
     }
 
     /// Raises the floor, and forgets the keys below the limit.
-    pub fn apply(&self, remembered: &mut HashMap<ResourceId, HighestTokens>) {
+    pub fn apply(&self, remembered: &mut BTreeMap<ResourceId, HighestTokens>) {
         remembered.entry(self.resource.clone()).or_default().raise(LockMode::Exclusive, self.token);
         let limit = self.limit(remembered.iter().flat_map(|(resource, highest)| {
             highest.tokens().map(|(mode, token)| (resource.as_str(), mode, token))
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
     use crate::protocol::fence::check;
 
-    type Remembered = HashMap<ResourceId, HighestTokens>;
+    type Remembered = BTreeMap<ResourceId, HighestTokens>;
 
     fn is_admitted(remembered: &mut Remembered, space: &str, token: u64) -> bool {
         let store = StoreName::new("rows").unwrap();
