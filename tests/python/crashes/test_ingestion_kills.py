@@ -11,7 +11,7 @@ import pytest
 
 import forked
 import suite
-from programs import ingestion
+from crash import ingestion
 
 
 def job(root, count, **variables):

@@ -285,7 +285,7 @@ impl Workflow {
                     claim: Claim::default(),
                     stage: Stage::Released,
                     is_reported: false,
-                })))
+                })));
             }
             (Notice::Joined(run), _) if self.is_queued() => {
                 // An earlier cancellation must not be forwarded to the later run.
