@@ -233,7 +233,7 @@ impl EngineState {
                 return;
             };
             match effect {
-                Effect::Record { record, durability } if entry.needs_confirmation(&record) => {
+                Effect::Record { record, durability } if self.held_back.delays(entry, &record) => {
                     return self.hold_back(core, key, record, durability);
                 }
                 Effect::Record { record, durability } => {
@@ -262,7 +262,7 @@ impl EngineState {
             }
             if let Some(ticket) = &entry.locks.ticket {
                 entry.origin.record_in(Arc::make_mut(request), &ticket.id);
-            } else if entry.standing == Standing::Beginning {
+            } else if entry.standing == Standing::Beginning && !entry.locks.was_held_back {
                 // The record has waited for the run's first call.
                 at = entry.machine.began_at();
             }

@@ -163,6 +163,7 @@ impl EngineState {
         // Which manager a service has makes no difference to a request that relies on no lock.
         if let Some(message) = core.services.objection_to(&submission.request)
             && !(submission.origin.locks.is_empty()
+                && submission.request.read_locks().next().is_none()
                 && core.planned_locks(&submission.request).is_empty())
         {
             if !submission.has_compared_services {

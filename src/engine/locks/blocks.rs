@@ -4,10 +4,11 @@
 //! rest of the engine, this looks like a slow journal. The guards then join the coordination's
 //! other grants, and are kept, left behind and released with them.
 //!
-//! Invariants: held-back records reach the journal in their original order. A ticket is released
-//! only when its begin record can no longer be written.
+//! Invariants: held-back records reach the journal in their original order, and no later request
+//! overtakes one on a key or a stream. A ticket is released only when its begin record can no
+//! longer be written.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +21,11 @@ use crate::base::tasks::SpawnBoxed;
 use crate::locks::{Grant, LockError, LockId, LockManager, LockRequest, RequesterId};
 use crate::model::ids::CoordinationId;
 use crate::model::record::{Durability, Record};
+use crate::model::request::CoordinationRequest;
 use crate::protocol::Effect;
-use crate::protocol::lock_block::{guards_in, is_guard, is_ticket, revocation, ticket_for};
+use crate::protocol::lock_block::{
+    guards_in, is_guard, is_ticket, ordered_names, revocation, ticket_for,
+};
 
 use super::locking::release_grants;
 use crate::engine::Coordinator;
@@ -49,7 +53,36 @@ impl Ticket {
 
 /// The requests whose begin records are held back, oldest first.
 #[derive(Default)]
-pub(crate) struct HeldBack(VecDeque<SlotKey>);
+pub(crate) struct HeldBack {
+    queue: VecDeque<(SlotKey, Arc<CoordinationRequest>)>,
+    /// The latest of them for each key or stream.
+    latest: HashMap<String, SlotKey>,
+}
+
+impl HeldBack {
+    /// Whether a record must wait for its own blocks to be confirmed, or for an earlier record.
+    pub(crate) fn delays(&self, entry: &Entry, record: &Record) -> bool {
+        let Record::Begin { request, .. } = record else { return false };
+        !entry.locks.was_held_back
+            && !request.is_withdrawn()
+            && (entry.needs_confirmation()
+                || ordered_names(request).any(|name| self.latest.contains_key(name)))
+    }
+
+    fn push(&mut self, key: SlotKey, request: &Arc<CoordinationRequest>) {
+        self.latest.extend(ordered_names(request).map(|name| (name.to_owned(), key)));
+        self.queue.push_back((key, Arc::clone(request)));
+    }
+
+    fn pop(&mut self) {
+        let Some((key, request)) = self.queue.pop_front() else { return };
+        for name in ordered_names(&request) {
+            if self.latest.get(name) == Some(&key) {
+                self.latest.remove(name);
+            }
+        }
+    }
+}
 
 /// What a request has acquired, and why it must not begin.
 struct Confirmation {
@@ -59,11 +92,10 @@ struct Confirmation {
 }
 
 impl Entry {
-    /// Whether its blocks must be confirmed before this record is written.
-    pub(crate) fn needs_confirmation(&self, record: &Record) -> bool {
+    /// Whether it has blocks that are not confirmed yet.
+    fn needs_confirmation(&self) -> bool {
         (!self.origin.locks.is_empty() || self.origin.problem.is_some())
             && self.locks.ticket.is_none()
-            && matches!(record, Record::Begin { request, .. } if !request.is_withdrawn())
     }
 
     /// Releases what only the begin record has needed, now that the journal has responded.
@@ -113,6 +145,7 @@ impl EngineState {
         let Some(entry) = self.table.get_mut(key) else { return };
         let at = self.begin_times.next(core.clock.now());
         entry.standing = Standing::Beginning;
+        entry.locks.was_held_back = true;
         entry.pending_record = Some(PendingRecord {
             durability,
             is_begin: true,
@@ -130,7 +163,10 @@ impl EngineState {
         let Some(manager) = core.ports.locks.clone() else {
             return self.block_lost(core, key, "this service has no lock manager");
         };
-        self.held_back.0.push_back(key);
+        self.held_back.push(key, entry.machine.request());
+        if !entry.needs_confirmation() {
+            return;
+        }
         let id = entry.id().clone();
         let ticket = ticket_for(&id, core.ports.journal.instance(), at);
         let limit = entry.machine.request().timeout.min(core.ports.options.lock_answer_timeout());
@@ -173,14 +209,14 @@ impl EngineState {
     }
 
     fn send_confirmed(&mut self, core: &Core) {
-        while let Some(&key) = self.held_back.0.front() {
+        while let Some(&(key, _)) = self.held_back.queue.front() {
             if let Some(entry) = self.table.get_mut(key) {
-                if entry.locks.ticket.is_none() {
+                if entry.needs_confirmation() {
                     return;
                 }
                 entry.pending_record = None;
             }
-            self.held_back.0.pop_front();
+            self.held_back.pop();
             self.pump(core, key);
         }
     }
@@ -274,6 +310,16 @@ impl Core {
 }
 
 impl Coordinator {
+    /// Lists the changes that are first in the queues of a delivery's keys.
+    pub fn first_in_queues(&self, id: CoordinationId, reply: EngineReply<Vec<String>>) {
+        self.core.post_work(move |state, _| {
+            let entry = state.table.recorded(&id).and_then(|key| state.table.get(key));
+            let keys = entry.and_then(|it| it.queued_keys.as_deref()).unwrap_or_default();
+            let first = keys.iter().filter_map(|key| state.key_order.queues.tickets(key).next());
+            reply.send(Ok(first.map(|(_, id)| id.as_str().to_owned()).collect()));
+        });
+    }
+
     /// Revokes the tickets of earlier holders of a lock. Each of their requests is then in the
     /// journal, or never will be.
     pub fn revoke(&self, tickets: Vec<CoordinationId>, reply: EngineReply<()>) {

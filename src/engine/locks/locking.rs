@@ -76,6 +76,8 @@ pub(crate) struct HeldLocks {
     pub(crate) has_lost: bool,
     /// Whether the coordination has locked the guards of blocks, here or in an earlier process.
     pub(crate) has_guards: bool,
+    /// Whether its begin record has been held back.
+    pub(crate) was_held_back: bool,
     /// Held from the confirmation of its blocks until the journal responds to its begin record.
     pub(crate) ticket: Option<Box<Ticket>>,
     /// The locks that were lost before the manager's response arrived, with the reasons.

@@ -53,8 +53,12 @@ impl Services {
     /// Why a request cannot rely on this service's locks.
     pub(crate) fn objection_to(&self, request: &CoordinationRequest) -> Option<String> {
         let findings = lock(&self.0);
-        request.stores.iter().find_map(|store| {
-            let why = findings.protected.get(store)?;
+        if findings.protected.is_empty() {
+            return None;
+        }
+        let read = request.read_locks().map(|(store, ..)| store);
+        request.stores.iter().cloned().chain(read).find_map(|store| {
+            let why = findings.protected.get(&store)?;
             Some(format!("store '{store}' is protected by another lock manager: {why}"))
         })
     }
@@ -144,6 +148,21 @@ impl Core {
 }
 
 impl Coordinator {
+    /// Whether the latest read has found a store that another lock manager protects.
+    pub fn has_protected_store(&self) -> bool {
+        !lock(&self.core.services.0).protected.is_empty()
+    }
+
+    /// Reads the records again, and says why this service must not use its locks.
+    pub fn lock_objections(&self, reply: EngineReply<Vec<String>>) {
+        let core = Arc::clone(&self.core);
+        self.core.ports.runtime.spawn_boxed(async move {
+            drop(timeout(READ_MAX, core.compare_services()).await);
+            let objections = lock(&core.services.0).protected.values().cloned().collect();
+            reply.send(Ok(objections));
+        });
+    }
+
     /// Reads the records of the live services.
     pub fn services(&self, reply: EngineReply<Vec<ServiceEntry>>) {
         self.core.ports.journal.services(None, reply.from_answer(|found| Ok(found?)));

@@ -12,6 +12,7 @@ use crate::base::reply::answer_of;
 use crate::locks::{LockManager, LockMode, LockRequest, RequesterId, ResourceId};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationType;
+use crate::protocol::lock_block::is_block;
 use crate::protocol::token_floor::{FLOOR_PREFIX, TokenFloor};
 
 use super::locking::release_grants;
@@ -20,13 +21,17 @@ use crate::engine::core::Core;
 /// How long a grant may take to become visible.
 const SETTLING_TIME: Duration = Duration::from_secs(60);
 const SETTLING_TIME_MIN: Duration = Duration::from_secs(1);
+/// The first round comes early, because a process may not live for a whole interval.
+const FIRST_WAIT: Duration = Duration::from_secs(10);
 
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// Runs until the engine is closed.
 pub(crate) async fn run(core: Weak<Core>, interval: Duration) {
+    let mut wait = interval.min(FIRST_WAIT);
     loop {
-        tokio::time::sleep(interval).await;
+        tokio::time::sleep(wait).await;
+        wait = interval;
         let raised = raise_floors(&core, interval.clamp(SETTLING_TIME_MIN, SETTLING_TIME)).await;
         if Core::running(&core).is_none() {
             return;
@@ -52,6 +57,8 @@ async fn raise_floors(core: &Weak<Core>, settling_time: Duration) -> Result<(), 
         return Ok(());
     }
     held.retain(|lock| lock.fencing_token.is_some_and(|token| token < issued));
+    // A transaction shows no token for a lock that it has borrowed from a block.
+    held.retain(|lock| !is_block(lock.requester.as_str()));
     let ids = held.iter().filter_map(|lock| CoordinationId::new(lock.requester.as_str()).ok());
     let ids: Vec<CoordinationId> = ids.collect();
     let found = answer_of(|reply| core.ports.journal.find_all(ids, reply)).await?;

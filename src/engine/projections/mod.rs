@@ -29,14 +29,16 @@ use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::streams::{Projection, Streams};
 use crate::journal::{Journal, JournalError};
-use crate::model::ids::StoreName;
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::request::CoordinationType;
 use crate::protocol::Input;
 
+use super::Coordinator;
 use super::core::Core;
 use super::drive::EngineState;
 use super::error::EngineError;
 use super::table::SlotKey;
+use super::visibility::Lookup;
 
 /// How often to poll for changes by other processes.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -107,6 +109,24 @@ struct StoreWaits {
     is_parked: bool,
     /// Maps the awaited position and the coordination to the store's index in the request.
     waiting: BTreeMap<(u64, SlotKey), usize>,
+}
+
+impl Coordinator {
+    /// Responds to a request once its events are stored, because a projection now waits for it.
+    pub fn stop_awaiting_projections(&self, id: CoordinationId) {
+        self.core.post_work(move |state, core| {
+            let key = match state.table.lookup(&id) {
+                Lookup::Absent => return,
+                Lookup::Waiting(key) | Lookup::Beginning(key) | Lookup::Recorded(key) => key,
+            };
+            let Some(entry) = state.table.get_mut(key) else { return };
+            entry.origin.is_projection = true;
+            if entry.events_through.is_some() && entry.pending_record.is_none() {
+                let outcome = entry.machine.outcome();
+                state.answer(core, key, &outcome, false);
+            }
+        });
+    }
 }
 
 impl EngineState {

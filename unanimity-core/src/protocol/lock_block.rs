@@ -49,6 +49,24 @@ pub fn is_awaited(kind: CoordinationType, level: ConsistencyLevel, is_projection
     }
 }
 
+/// The keys or streams on which a request is ordered by its begin record.
+pub fn ordered_names(request: &CoordinationRequest) -> impl Iterator<Item = &str> {
+    request.operations.iter().filter_map(move |operation| match request.kind {
+        CoordinationType::EventualConsistency => operation.resource(),
+        CoordinationType::EventSourcing => operation.body.get("stream")?.as_text(),
+        CoordinationType::TwoPhaseCommit
+        | CoordinationType::SagaOrchestration
+        | CoordinationType::SagaChoreography => None,
+    })
+}
+
+/// Whether a requester has the form that `service.lock` generates: `host:pid:<16 hex digits>`.
+pub fn is_block(requester: &str) -> bool {
+    let parts: Vec<&str> = requester.rsplitn(3, ':').collect();
+    let [random, pid, _] = parts.as_slice() else { return false };
+    random.len() == 16 && u64::from_str_radix(random, 16).is_ok() && pid.parse::<u32>().is_ok()
+}
+
 /// The guard of a lock.
 pub fn guard_of(name: &str) -> ResourceId {
     let guard = format!("{GUARD_PREFIX}{}", &Value::from(name).digest()[..32]);

@@ -42,7 +42,7 @@ impl ServiceRecord {
         let spaces = self.space.as_ref().zip(other.space.as_ref());
         self.kind != other.kind
             || self.kind == "local" && self.name != other.name
-            || spaces.map_or(self.root != other.root, |(own, theirs)| own != theirs)
+            || spaces.map_or(self.root != other.root, |(own, theirs)| !is_same_space(own, theirs))
     }
 
     /// The stores for which this service must not use its locks while `other` is running.
@@ -72,6 +72,11 @@ impl ServiceRecord {
     }
 }
 
+/// A role that may not read its server's identity leaves out the last part of the space.
+fn is_same_space(one: &str, other: &str) -> bool {
+    one.split('-').zip(other.split('-')).all(|(a, b)| a == b)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -92,6 +97,7 @@ mod tests {
         assert_eq!(protected(&[default, elsewhere, (":5", ":6")]), 1);
         assert_eq!(protected(&[default, ("//db", "//10.0.0.1")]), 0);
         assert_eq!(protected(&[default, ("\"postgres\"", "\"local\"")]), 0);
+        assert_eq!(protected(&[default, ("1-2-3", "1-2")]), 0);
         assert_eq!(protected(&[elsewhere]), 0);
     }
 }

@@ -388,6 +388,11 @@ pub(crate) fn is_awaited_by_next_holder(kind: &str, level: &str, is_projection: 
     known.is_none_or(|(kind, level)| lock_block::is_awaited(kind, level, is_projection))
 }
 
+/// Converts a list of strings.
+pub(crate) fn texts(py: Python<'_>, texts: Vec<String>) -> PyResult<Py<PyAny>> {
+    Ok(texts.into_pyobject(py)?.into_any().unbind())
+}
+
 /// Converts the records of services to pairs of an instance id and JSON.
 pub(crate) fn services(py: Python<'_>, entries: Vec<ServiceEntry>) -> PyResult<Py<PyAny>> {
     let pairs = entries.into_iter().map(|entry| (entry.instance.to_string(), entry.record));

@@ -288,6 +288,24 @@ impl Coordinator {
         self.engine.ask(py, future, locks::services, |engine, reply| engine.services(reply))
     }
 
+    fn has_protected_store(&self, py: Python<'_>) -> PyResult<bool> {
+        Ok(self.engine.get(py)?.has_protected_store())
+    }
+
+    fn lock_objections(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        self.engine.ask(py, future, locks::texts, |engine, reply| engine.lock_objections(reply))
+    }
+
+    fn first_in_queues(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
+        let id = checked_id(py, id)?;
+        self.engine.ask(py, future, locks::texts, |engine, reply| engine.first_in_queues(id, reply))
+    }
+
+    fn stop_awaiting_projections(&self, py: Python<'_>, id: &str) -> PyResult<()> {
+        self.engine.get(py)?.stop_awaiting_projections(checked_id(py, id)?);
+        Ok(())
+    }
+
     fn fail_step(&self, py: Python<'_>, id: &str, reason: String) -> PyResult<()> {
         self.engine.get(py)?.fail_step(checked_id(py, id)?, reason);
         Ok(())
