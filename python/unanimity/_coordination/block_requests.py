@@ -6,7 +6,7 @@ The rule, the guards and the tickets are described in `protocol/lock_block.rs`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING
 
 from .._backends.locks.block_locks import DELIVERY_SECONDS, LentLock, is_called_under
 from .._backends.locks.native import NativeLockManager
+from .._base.contexts import contextmanager
 from .._base.formatting import enum_value
-from .._base.ids import mint
+from .._base.ids import mint_requester
 from .._base.timeouts import with_timeout
 from .._engine import TICKET_PREFIX, Coordinator, Streams, guard_of, is_awaited_by_next_holder
 from .._exceptions import ConsensusError, JournalError, LockError, LockTimeout, UnanimityError
 from .._runtime.attempt import is_in_projection
-from .._runtime.cleanup import run_later, run_to_completion
+from .._runtime.cleanup import run_later
 from .._types import (
     CoordinationRequest,
     CoordinationResult,
@@ -30,9 +31,11 @@ from .._types import (
     Outcome,
     TransactionState,
 )
+from .lock_holders import details_of
 from .transactions.retry_loop import Backoff, retry
 
 if TYPE_CHECKING:
+    from .._backends.locks import ActiveLock
     from .._observe.history.records import CoordinationRecord
     from .service import ServiceCore
 
@@ -42,8 +45,10 @@ _POLL_SECONDS = (0.002, 0.05)
 _PARKED_POLL_SECONDS = 0.5
 # A finished request may still hold its guard. Finding that out must cause no timeout.
 _GUARD_SECONDS_MIN = 2.0
-# Begins the requester that holds a guard during the first attempts of a block's deliveries.
+# Begins the requester that holds a guard while only first attempts keep a block's lock.
 _DELIVERING = "unanimity.delivering/"
+# How long the release of a lock may take after those attempts.
+_RELEASE_SECONDS = 2.0
 _HOP_KEY = "unanimity.stop"
 _PRUNE_MIN = 64
 
@@ -65,8 +70,8 @@ def uncover_later(
             # A projection's own events cannot be delivered before it has returned.
             if not _is_over(response) and not is_projection:
                 for lock in locks:
-                    deliveries = lock.deliveries.setdefault(service, Deliveries(service))
-                    deliveries.add(request.coordination_id)
+                    new = Deliveries(service, lock.resource_id)
+                    lock.deliveries.setdefault(service, new).add(request.coordination_id)
         finally:
             ending.set_result(None)
 
@@ -153,9 +158,10 @@ async def _has_parked_hop(service: ServiceCore, saga: str) -> bool:
 class Deliveries:
     """The requests that a block has submitted to one service, and has chosen not to await."""
 
-    def __init__(self, service: ServiceCore) -> None:
+    def __init__(self, service: ServiceCore, lock_name: str) -> None:
         """Start without requests. Must be called on the service's event loop."""
         self._service = service
+        self._lock_name = lock_name
         self._loop = asyncio.get_running_loop()
         self._ids: set[str] = set()
         self._prune_at = _PRUNE_MIN
@@ -180,6 +186,8 @@ class Deliveries:
         with suppress(UnanimityError):
             for id in [*self._ids]:
                 while not await self._was_attempted(id):
+                    if self._lock_name in self._service._wanted_by_deliveries:
+                        return None
                     await backoff.sleep()
 
     async def _was_attempted(self, id: str) -> bool:
@@ -191,44 +199,83 @@ class Deliveries:
                 it.store_name for it in await self._service.projections() if it.error_message
             }
             return all(it.acknowledged_at or it.store in failing for it in record.stores)
-        return all(it.state == "completed" or it.note is not None for it in record.steps)
+        # An operation gets no attempt while an earlier one on its key keeps failing.
+        firsts: list[str] = await self._service._call_coordinator(Coordinator.first_in_queues, id)
+        failing = _unfinished_stores(record, only_failed=True)
+        for first in set(firsts) - {id}:
+            if (earlier := await self._service._describe(first)) is not None:
+                failing |= _unfinished_stores(earlier, only_failed=True)
+        return _unfinished_stores(record, only_failed=False) <= failing
+
+
+def _unfinished_stores(record: CoordinationRecord, *, only_failed: bool) -> set[str]:
+    return {
+        operation["store"]
+        for operation, step in zip(record.operations, record.steps, strict=False)
+        if step.state != "completed" and (step.note is not None or not only_failed)
+    }
+
+
+@contextmanager
+def wanting(service: ServiceCore, name: str) -> Iterator[None]:
+    """Keep a lock from waiting for first attempts while one of them may be waiting for it."""
+    wanted = service._wanted_by_deliveries if is_in_projection() or is_called_under(name) else []
+    wanted.append(name)
+    try:
+        yield
+    finally:
+        wanted.remove(name)
 
 
 class Guard:
     """What a `service.lock` block learns from earlier holders, and leaves for the next one."""
 
-    def __init__(self, service: ServiceCore, manager: NativeLockManager, lock: LentLock) -> None:
-        """Wrap a lock that has just been granted."""
+    def __init__(
+        self, service: ServiceCore, manager: NativeLockManager, name: str, mode: LockType
+    ) -> None:
+        """Set the name and the mode of the block's lock."""
         self._service = service
         self._manager = manager
-        self._held = lock.held
-        self._name = guard_of(lock.resource_id)
+        self._lock_name = name
+        self._mode = mode
+        self._name = guard_of(name)
+
+    async def await_first_attempts(self, timeout: float | None) -> None:
+        """Before a short wait for the lock, wait until no ended block keeps it for deliveries."""
+        limit = DELIVERY_SECONDS + _RELEASE_SECONDS
+        if not isinstance(timeout, (int, float)) or timeout >= limit:
+            return
+
+        async def notices() -> set[str]:
+            holders = await with_timeout(self._holders(), _GUARD_SECONDS_MIN)
+            return {it for it in holders if it.startswith(_DELIVERING)}
+
+        until = monotonic() + limit
+        backoff = Backoff(*_POLL_SECONDS)
+        # If the server is unavailable, the request for the lock reports that.
+        with suppress(LockError, asyncio.TimeoutError):
+            earlier = await notices()
+            while earlier and monotonic() < until:
+                await backoff.sleep()
+                earlier &= await notices()
 
     async def await_earlier_blocks(self, timeout: float | None) -> None:
         """Wait for the requests of earlier holders. Raises LockTimeout if they do not finish."""
-        name = self._held.resource_id
-        until = monotonic() + DELIVERY_SECONDS
         limit = None if timeout is None else max(timeout, _GUARD_SECONDS_MIN)
-        holders = await self._holders()
-        if requests := [it for it in holders if not it.startswith(_DELIVERING)]:
+        if requests := [it for it in await self._holders() if not it.startswith(_DELIVERING)]:
             try:
                 await with_timeout(self._await_requests(requests), limit)
             except asyncio.TimeoutError:
-                ids = ", ".join(it for it in requests if not it.startswith(TICKET_PREFIX))
+                ids = [it for it in requests if not it.startswith(TICKET_PREFIX)]
+                processes = (await details_of(self._service, ids)).processes
+                where = f" in process {', '.join(sorted({*processes.values()}))}"
                 raise LockTimeout(
-                    f"an earlier holder of the lock '{name}' left {ids} unfinished; "
-                    "`unanimity stuck` shows why"
+                    f"an earlier holder of the lock '{self._lock_name}' left {', '.join(ids)} "
+                    f"unfinished{where if processes else ''}; `unanimity stuck` shows why"
                 ) from None
-        # The caller may be one of those deliveries.
-        if is_in_projection() or is_called_under(name):
-            return
-        backoff = Backoff(*_POLL_SECONDS)
-        while any(it.startswith(_DELIVERING) for it in holders) and monotonic() < until:
-            await backoff.sleep()
-            holders = await self._holders()
 
     async def _holders(self) -> list[str]:
-        is_exclusive = self._held.lock_type is LockType.EXCLUSIVE
+        is_exclusive = self._mode is LockType.EXCLUSIVE
         return [
             it.requester_id
             for it in await self._manager.check_lock_status(self._name)
@@ -249,22 +296,21 @@ class Guard:
                 if is_awaited_by_next_holder(kind, record.consistency_level, is_in_projection()):
                     await _until_settled(service, id)
 
-    async def hold_during(self, first_attempts: Callable[[], Awaitable[None]]) -> None:
-        """Make the next holder wait for the block's deliveries, although it gets the lock."""
-        is_shared = self._held.lock_type is LockType.SHARED
+    async def give_notice(self) -> Callable[[], Awaitable[None]]:
+        """Tell the next block that the lock is about to be free. Returns the withdrawal."""
+        is_shared = self._mode is LockType.SHARED
         mode = LockType.INTENT_SHARED if is_shared else LockType.INTENT_EXCLUSIVE
-        requester = _DELIVERING + mint()
+        requester = _DELIVERING + mint_requester()
+        held: list[ActiveLock] = []
 
-        async def hold(lock_id: str) -> None:
-            try:
-                await first_attempts()
-            finally:
+        async def withdraw() -> None:
+            for it in held:
                 with suppress(LockError):
-                    await run_to_completion(self._manager.release_lock(lock_id, requester))
+                    await self._manager.release_lock(it.lock_id, requester)
 
         # If the server is unavailable, the release of the block's lock reports that.
         with suppress(LockError):
-            [held] = await self._manager.acquire_many(
+            held += await self._manager.acquire_many(
                 [(self._name, mode)], requester, DELIVERY_SECONDS, lease_seconds=30
             )
-            run_later(hold(held.lock_id))
+        return withdraw

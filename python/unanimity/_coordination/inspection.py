@@ -133,7 +133,10 @@ class ServiceInspection:
         wants = (
             LockTable(await manager.list_locks()).wants() if hasattr(manager, "list_locks") else {}
         )
-        return WaitGraph(await manager.wait_for_graph(), wants)
+        graph = WaitGraph(await manager.wait_for_graph(), wants)
+        if graph:
+            graph.processes = (await details_of(self, {*graph}.union(*graph.values()))).processes
+        return graph
 
     async def latency(
         self,

@@ -172,6 +172,10 @@ class Internals:
         """Start the service if necessary, and return its engine."""
         return self._service._coordinator_if_ready() or await self._service._ready()
 
+    def awaited_by_projections(self) -> list[str]:
+        """Return the coordinations that calls of `apply_event` are waiting for."""
+        return self._service._projection_waits.awaited
+
     def submit(self, request: CoordinationRequest) -> asyncio.Future[CoordinationResult]:
         """Submit a request to a started service, without listing it as active."""
         service = self._service

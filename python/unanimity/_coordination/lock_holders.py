@@ -170,9 +170,14 @@ async def details_of(service: ServiceInspection, requesters: Iterable[str]) -> H
 
 async def name_blockers(service: ServiceCore, error: LockTimeout) -> None:
     """Add their processes to the transactions that a timeout's message names."""
-    head, separator, blockers = str(error.args[0]).rpartition(_BLOCKED_BY)
+    error.args = (await with_blockers_named(service, str(error.args[0])), *error.args[1:])
+
+
+async def with_blockers_named(service: ServiceCore, message: str) -> str:
+    """Return the message of a lock timeout, with the processes of the blocking transactions."""
+    head, separator, blockers = message.rpartition(_BLOCKED_BY)
     ids = [it for it in _QUOTED.findall(blockers) if not _OF_BLOCK.fullmatch(it)]
     if separator and ids:
         for id, process in (await details_of(service, ids)).processes.items():
             blockers = blockers.replace(f"'{id}'", f"'{id}' (process {process})")
-        error.args = (head + separator + blockers, *error.args[1:])
+    return head + separator + blockers

@@ -55,7 +55,7 @@ from .._observe.alerting import LogAlerting
 from .._observe.collector_calls import CollectorCalls
 from .._observe.prometheus import EngineMetrics, PrometheusMetrics, reads_engine
 from .._runtime.affinity import LoopBound
-from .._runtime.attempt import CURRENT, AttemptGroup
+from .._runtime.attempt import CURRENT, AttemptGroup, is_in_projection
 from .._runtime.blocking import async_of
 from .._runtime.bridge import bridge_for_running_loop
 from .._runtime.portions import taken
@@ -93,8 +93,9 @@ from .builders import (
 )
 from .consistent_reads import ServiceReads
 from .internals import Internals
-from .lock_holders import showing_wait
+from .lock_holders import showing_wait, with_blockers_named
 from .outcome_lookup import add_recorded_cause, end_for_caller, note_free_id, status_for_caller
+from .projection_waits import ProjectionWaits
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
 from .refusals import Refusals
 from .service_locks import ServiceLock
@@ -120,6 +121,7 @@ _Decider = tuple[str, Callable[[str, str, str, str], Awaitable[Any]]]
 _Made = TypeVar("_Made")
 # The batch size for redriving parked steps. Each is a journal write, and a batch shares one fsync.
 _REDRIVE_BATCH_SIZE = 256
+_APPENDS = (CoordinationType.EVENT_SOURCING, CoordinationType.EVENT_SOURCING.value)
 _DRAIN_SECONDS_MAX = 365 * 86_400
 _ENGINE_PARTS: dict[object, Any] = {Runs: Coordinator.runs, Streams: Coordinator.streams}
 
@@ -199,6 +201,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         if (alerts := self.config.monitoring.alerts).enabled:
             self._settings["slow_after_ms"] = alerts.high_latency_threshold_ms
             self._watch = AlertWatch(self, watched, alerts, self._settings.get("node_id"))
+        self._projection_waits = ProjectionWaits()
+        self._wanted_by_deliveries: list[str] = []
         self._in_flight: dict[str, tuple[CoordinationRequest, float]] = {}
         self._refusals = Refusals()
         self._draft_layers: dict[str, Any] = {}
@@ -548,6 +552,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
     async def _note_failure(self, result: CoordinationResult) -> None:
         self._refusals.note(result)
+        if result.code == "transaction.aborted.lock_timeout" and result.error_message:
+            result.error_message = await with_blockers_named(self, result.error_message)
         await add_recorded_cause(self, result)
         await note_free_id(self, result)
 
@@ -566,6 +572,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         else:
             context = copy_context()
             self._tracing.coordinate(coordinator, request, context, future, decider)
+        if request.coordination_type in _APPENDS:
+            self._projection_waits.note_append(coordination_id, future)
         if not isinstance(coordination_id, str) or coordination_id in self._in_flight:
             return future, None
         self._in_flight[coordination_id] = (request, time())
@@ -723,6 +731,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         `retry`, the result is that of the last attempt.
         """
         checked_text(coordination_id, "coordination_id")
+        if is_in_projection():
+            with self._projection_waits.awaiting(await self._ready(), coordination_id):
+                return await with_timeout(end_for_caller(self, coordination_id), timeout)
         return await with_timeout(end_for_caller(self, coordination_id), timeout)
 
     async def _end_of(self, coordination_id: str) -> CoordinationResult:

@@ -22,11 +22,18 @@ from .._backends.locks import ActiveLock, IDistributedLockManager, LockAcquisiti
 from .._backends.locks.block_locks import LentLock, is_listed
 from .._backends.locks.native import NativeLockManager
 from .._base.ids import mint_requester
-from .._exceptions import DeadlockDetected, InvalidUse, LockError, LockLost, LockTimeout
+from .._exceptions import (
+    DeadlockDetected,
+    InvalidRequest,
+    InvalidUse,
+    LockError,
+    LockLost,
+    LockTimeout,
+)
 from .._runtime.attempt import join_threads
 from .._runtime.cleanup import run_to_completion
 from .._types import LockType
-from .block_requests import Guard
+from .block_requests import Guard, wanting
 from .lock_holders import Hold, holds_in, name_blockers, note_hold, showing_wait
 
 if TYPE_CHECKING:
@@ -99,6 +106,12 @@ class ServiceLock:
         manager = await self._service._locks()
         name, mode, _ = self._names
         self._requester = self._requester or _Requester()
+        guard = None
+        if self.covers and isinstance(manager, NativeLockManager):
+            await _check_lock_manager(self._service, name)
+            guard = Guard(self._service, manager, name, mode)
+            with wanting(self._service, name):
+                await guard.await_first_attempts(self._timeout)
         self._names = (name, mode, self._requester.next_id())
         if isinstance(manager, NativeLockManager):
             self._holding = manager.lock(*self._names, self._timeout)
@@ -106,10 +119,10 @@ class ServiceLock:
             self._holding = _CustomManagerLock(manager, self._names, self._timeout, self.covers)
         began = monotonic()
         try:
-            with showing_wait(self._service, self._names[2]):
+            with showing_wait(self._service, self._names[2]), wanting(self._service, name):
                 held: ActiveLock = await self._holding.__aenter__()
-                if self.covers and isinstance(manager, NativeLockManager):
-                    await self._await_guard(manager, began)
+                if guard is not None:
+                    await self._await_guard(guard, began)
         except LockTimeout as error:
             self._service._refusals.note_lock(self._names[2], error, self._timeout)
             await name_blockers(self._service, error)
@@ -119,10 +132,9 @@ class ServiceLock:
         self.note_held_by(asyncio.current_task())
         return held
 
-    async def _await_guard(self, manager: NativeLockManager, began: float) -> None:
+    async def _await_guard(self, guard: Guard, began: float) -> None:
         """Wait for the requests of earlier holders. Releases the lock on failure."""
-        guard = Guard(self._service, manager, self._holding.lent)
-        self._holding.lent.hold_guard = guard.hold_during
+        self._holding.lent.give_notice = guard.give_notice
         timeout = None if self._timeout is None else self._timeout - (monotonic() - began)
         try:
             await guard.await_earlier_blocks(timeout)
@@ -265,6 +277,16 @@ class KeyLocks:
     async def _release(self, held: list[ActiveLock]) -> None:
         for lock in reversed(held):
             await self._manager.release_lock(lock.lock_id, self._requester_id)
+
+
+async def _check_lock_manager(service: ServiceCore, name: str) -> None:
+    """Raise InvalidRequest if a lock would not exclude another service that has the same stores."""
+    if (await service._ready()).has_protected_store():
+        reasons: list[str] = await service._call_coordinator(_engine.Coordinator.lock_objections)
+        if reasons:
+            raise InvalidRequest(
+                f"cannot acquire the lock '{name}': {reasons[0]}", code="request.other_lock_manager"
+            )
 
 
 async def _acquired(

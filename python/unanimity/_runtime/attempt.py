@@ -40,23 +40,27 @@ _SILENT_SECONDS = 10.0
 CURRENT: ContextVar[Attempt | None] = ContextVar("unanimity_attempt", default=None)
 CALL_SPAN: ContextVar[Any] = ContextVar("unanimity_call_span", default=None)
 """The span of the current call of a store, if it is traced."""
-_projection: ContextVar[Attempt | None] = ContextVar("unanimity_projection", default=None)
+HOLDS_UP_PROJECTION: ContextVar[Callable[[], bool] | None] = ContextVar(
+    "unanimity_projection", default=None
+)
+"""Tests whether a call of `apply_event` may be waiting for the current task."""
 
 
 def as_projection(apply: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Wrap an async `apply_event`, so that everything that it calls is `is_in_projection`."""
 
     async def apply_event(event: Any) -> Any:
-        _projection.set(CURRENT.get())
+        attempt = CURRENT.get()
+        HOLDS_UP_PROJECTION.set(lambda: attempt is not None and not attempt.is_over)
         return await apply(event)
 
     return apply_event
 
 
 def is_in_projection() -> bool:
-    """Whether the caller was started by a call of `apply_event` that has not ended."""
-    attempt = _projection.get()
-    return attempt is not None and not attempt.is_over
+    """Whether a running `apply_event` has started the caller, or awaits the caller's run."""
+    holds_up = HOLDS_UP_PROJECTION.get()
+    return holds_up is not None and holds_up()
 
 
 class AbandonedStep(Exception):

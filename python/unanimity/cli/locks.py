@@ -9,15 +9,17 @@ from __future__ import annotations
 
 import asyncio
 from argparse import Namespace
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from .._backends.locks import LockInfo
 from .._backends.locks.managers import PostgresLockManager, ZooKeeperLockManager
-from .._backends.locks.services import table_of_journal
+from .._backends.locks.services import holders_in, note_of_unlisted, parse, table_of_journal
 from .._backends.locks.views import LockTable, WaitGraph
 from .._coordination.builders import is_shared, lock_manager_of
-from .._exceptions import JournalError
+from .._engine import JournalReader
+from .._exceptions import JournalError, UnanimityError
 from .journal import open_reader
 from .output import UsageError, print_json, report
 from .services import services_of
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
 def locks_verb(arguments: Namespace) -> int:
     """List lock holders and waiters. Returns 1 if the given resource has none."""
     if _has_server(arguments):
-        table = LockTable(asyncio.run(_read_locks(arguments))[0])
+        table = _table_of_server(arguments, asyncio.run(_read_locks(arguments))[0])
     else:
         with open_reader(arguments.journal) as reader:
             table = table_of_journal(reader)
@@ -44,7 +46,9 @@ def deadlocks_verb(arguments: Namespace) -> int:
     """Show the wait-for graph. Returns 1 if there is a deadlock."""
     if _has_server(arguments):
         infos, waits = asyncio.run(_read_locks(arguments))
-        graph = WaitGraph(waits, LockTable(infos).wants())
+        table = _table_of_server(arguments, infos)
+        graph = WaitGraph(waits, table.wants())
+        graph.processes = table.processes
     else:
         graph = _graph_of_services(arguments)
     if arguments.svg is not None:
@@ -73,11 +77,29 @@ def _graph_of_services(arguments: Namespace) -> WaitGraph:
         )
     waits: dict[str, list[str]] = {}
     wants: dict[str, list[str]] = {}
+    processes: dict[str, str] = {}
     for service in services:
         found = service.waits()
         waits.update(found["waits"])
         wants.update(found["wants"])
-    return WaitGraph(waits, wants)
+        processes.update(found.get("processes", {}))
+    graph = WaitGraph(waits, wants)
+    graph.processes = processes
+    return graph
+
+
+def _table_of_server(arguments: Namespace, infos: list[LockInfo]) -> LockTable:
+    """Add what the journal knows to a server's locks. A lock manager needs no journal."""
+    table = LockTable(infos)
+    if arguments.postgres is not None or arguments.zookeeper is not None:
+        kind = "zookeeper" if arguments.postgres is None else "postgres"
+    else:
+        kind = arguments.settings.lock_manager.backend or "zookeeper"
+    with suppress(UnanimityError, UsageError), open_reader(arguments.journal) as reader:
+        records = parse(reader.services()) if isinstance(reader, JournalReader) else []
+        table.processes = holders_in(reader, infos, records)
+        table.note = note_of_unlisted(it for it in records if it.kind != kind)
+    return table
 
 
 def _has_server(arguments: Namespace) -> bool:

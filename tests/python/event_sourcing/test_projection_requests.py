@@ -5,7 +5,15 @@ from contextlib import nullcontext
 
 import pytest
 
-from unanimity import CoordinationRequest, CoordinationType, Participant, Saga, TransactionState
+from unanimity import (
+    CoordinationRequest,
+    CoordinationType,
+    Participant,
+    Saga,
+    TransactionState,
+    durable,
+)
+from waiting import until
 
 
 def event(id, type):
@@ -66,3 +74,40 @@ async def test_a_task_that_outlives_its_projection_waits_as_usual(make_service):
         await service.coordinate_transaction(event("order", "placed"))
         has_returned.set()
         assert (await tasks[0]).final_state is TransactionState.COMMITTED
+
+
+@pytest.mark.parametrize("way", ["at_once", "after_append", "child", "never"])
+async def test_a_run_waits_for_projections_unless_one_awaits_it(way, make_service):
+    applied = []
+
+    @durable.step(name=f"reserve_{way}")
+    async def reserve() -> bool:
+        for id in ("lamp", "desk"):
+            async with service.lock("stock"):
+                assert (await service.coordinate_transaction(event(id, "reserved"))).success
+        return "reserved" in applied
+
+    @durable.workflow
+    async def child() -> bool:
+        return await reserve()
+
+    @durable.workflow
+    async def order() -> bool:
+        return await (child() if way == "child" else reserve())
+
+    class Shop:
+        async def apply_event(self, found):
+            applied.append(found.event_type)
+            if found.event_type == "placed":
+                self.run = await service.start_workflow(order)
+                if way in ("after_append", "never"):
+                    await until(lambda: service.stream_version("lamp"))
+                if way != "never":
+                    await self.run.result()
+
+    shop = Shop()
+    async with make_service({"shop": shop}, workflows=[order, child]) as service:
+        await asyncio.wait_for(service.coordinate_transaction(event("order", "placed")), 20)
+        assert await shop.run.result() == (way == "never")
+        await service.wait_for("desk")
+        assert applied == ["placed", "reserved", "reserved"]

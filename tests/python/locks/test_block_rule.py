@@ -183,7 +183,7 @@ async def test_the_next_holder_waits_for_a_request_whose_lock_was_lost_later(
                 task = asyncio.create_task(service.coordinate_transaction(write(kind, "first", 1)))
                 await counter.is_called.wait()
                 await lose(service, held)
-        with pytest.raises(LockTimeout, match="left first unfinished"):
+        with pytest.raises(LockTimeout, match=f"left first unfinished in .*:{os.getpid()}"):
             await service.lock("job", shared=True, timeout_seconds=0).__aenter__()
         counter.is_open.set()
         async with service.lock("job"):
@@ -242,13 +242,14 @@ async def test_jobs_continue_during_an_outage(kind, outage, serving, counter, re
         counter.error = ConnectionRefusedError("down")
     else:
         counter.is_open.clear()
+    numbers = (1, 2, 3, 4) if outage == "fails" else (1, 2)
     async with serving() as service:
-        for number in (1, 2):
+        for number in numbers:
             async with service.lock("job", timeout_seconds=0):
                 await service.coordinate_transaction(write(kind, str(number), number))
         counter.error = None
         counter.is_open.set()
-        await until(lambda: counter.writes() == {"1": 1, "2": 2})
+        await until(lambda: counter.writes() == {str(it): it for it in numbers})
         await until(lambda: has_no_locks(service))
 
 
@@ -258,6 +259,69 @@ async def test_concurrent_deliveries_of_a_block_keep_their_order(manager, servin
         requests = [write("eventual_consistency/session", str(it), it) for it in range(30)]
         await asyncio.gather(*map(service.coordinate_transaction, requests))
     assert list(counter.writes().values()) == list(range(30))
+
+
+@pytest.mark.parametrize("kind", DELIVERIES)
+async def test_every_next_holder_waits_for_a_first_attempt_but_the_caller_does_not(
+    kind, serving, counter, patient
+):
+    counter.is_open.clear()
+    async with serving() as service:
+        async with service.lock("counter/n"):
+            await service.coordinate_transaction(write(kind, "first", 1))
+        # Earlier releases also see nothing but the lock itself.
+        with pytest.raises(LockTimeout):
+            await service._manager().lock("counter/n", "shared", "other", 0).__aenter__()
+        counter.is_open.set()
+        async with service.transaction() as tx:
+            await tx.lock("counter", "n")
+            assert counter.read() == 1
+        await until(lambda: has_no_locks(service))
+
+
+@pytest.mark.parametrize("kind", DELIVERIES)
+async def test_a_delivery_can_take_the_lock_of_its_block(kind, serving, counter, patient):
+    apply = counter._apply
+
+    async def apply_locked(id):
+        async with service.lock("job", timeout_seconds=None):
+            await apply(id)
+
+    counter._apply = apply_locked
+    async with serving() as service:
+        async with service.lock("job"):
+            await service.coordinate_transaction(write(kind, "first", 1))
+        await service.wait_for("first", 20)
+
+
+@pytest.mark.parametrize("kind", DELIVERIES)
+async def test_a_later_request_does_not_overtake_one_of_a_block(kind, serving, counter):
+    outside = copy_context()
+    async with serving("postgres") as service, service.lock(fresh()):
+        calls = [service.coordinate_transaction(write(kind, str(it), it)) for it in range(10)]
+        contexts = [copy_context(), outside] * 5
+        pairs = zip(contexts, calls, strict=True)
+        await asyncio.gather(*(it.run(asyncio.create_task, call) for it, call in pairs))
+        await until(lambda: len(counter.writes()) == 10)
+    assert list(counter.writes().values()) == list(range(10))
+
+
+async def test_a_task_that_outlives_a_call_of_a_store_needs_the_lock(serving, counter):
+    tasks = []
+    is_lost = asyncio.Event()
+
+    async def later():
+        await is_lost.wait()
+        return await service.coordinate_transaction(write(KINDS[0], "late", 2))
+
+    counter.reach = lambda _: tasks or tasks.append(asyncio.create_task(later()))
+    async with serving() as service:
+        with suppress(LockLost):
+            async with service.lock("job") as held:
+                await service.coordinate_transaction(write(KINDS[0], "first", 1))
+                await lose(service, held)
+                is_lost.set()
+                assert (await tasks[0]).code == "request.lock_lost"
 
 
 JOB = """

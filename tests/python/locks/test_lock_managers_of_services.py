@@ -19,6 +19,7 @@ from unanimity import (
     MemoryStore,
     PostgresLockManager,
     RaftConsensusService,
+    TransactionAborted,
     ZooKeeperLockManager,
 )
 from unanimity.cli import main
@@ -60,16 +61,24 @@ async def test_a_default_manager_yields_for_as_long_as_the_other_service_runs(
                 await put(notebook)
             assert raised.value.code == "request.other_lock_manager"
             with pytest.raises(InvalidRequest, match="lock_manager="):
-                async with notebook.lock("job"):
-                    await put(notebook, consistency_level="session")
-            await put(notebook, consistency_level="session")
+                await notebook.lock("job").__aenter__()
+            with pytest.raises(InvalidRequest, match="lock_manager="):
+                async with notebook.transaction(consistency_level="session") as tx:
+                    await tx.lock("notes", "read")
+                    tx.on("own").put("copy", "text")
+            # Such a request ignores locks, whichever manager its service has.
+            await locks.acquire_lock("notes", "exclusive", "job")
+            for each in (service, notebook):
+                await put(each, consistency_level="session")
+            await locks.release_all("job")
             await put(notebook, "own")
             await put(notebook, "cache")
             await put(service)
             shown = (await notebook.locks("free")).to_text()
             assert "no locks" not in shown and manager in shown.lower()
             await service.close()
-            await put(notebook)
+            async with notebook.lock("job"):
+                await put(notebook)
             assert "no locks are held" in (await notebook.locks("free")).to_text()
     await node.close()
 
@@ -147,6 +156,16 @@ async def test_holders_are_named_and_leave_nothing_in_zookeeper_after_a_kill(
                 await asyncio.to_thread(main, ["locks", "--journal", journal])
                 shown = capsys.readouterr().out
                 assert name in shown and "ZooKeeper" in shown
+                server = ["--zookeeper", zookeeper.hosts, "--root", locks.lock_root_path]
+                await asyncio.to_thread(main, ["locks", "--journal", journal, *server])
+                assert f"order-1 ({name})" in capsys.readouterr().out
+                waiter = asyncio.create_task(locks.acquire_lock("notes/read", "shared", "w", 600))
+                await until(service.locks_graph)
+                assert name in (await service.locks_graph()).to_text()
+                waiter.cancel()
+                with pytest.raises(TransactionAborted, match=name):
+                    async with service.transaction(timeout_seconds=1) as tx:
+                        tx.on("notes").put("read", 1)
             finally:
                 process.kill()
         assert (await service.wait_for("order-1")).success

@@ -126,3 +126,51 @@ async def test_writers_are_not_disturbed_while_their_tokens_are_removed(kind, re
     ):
         await change("first")
         await until(is_forgotten)
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        "block",
+        pytest.param("first_interval", marks=pytest.mark.long),
+        pytest.param(
+            "unused_manager",
+            marks=pytest.mark.xfail(
+                strict=True,
+                raises=AssertionError,
+                reason="a store cannot know that a manager will never be used again",
+            ),
+        ),
+    ],
+)
+async def test_tokens_are_removed_despite(obstacle, request, tmp_path):
+    _, arguments, operation = make_store("sqlite", request, tmp_path)
+    name = fresh()
+    is_raised = asyncio.Event()
+    tokens = []
+
+    class Observed(SqliteStore):
+        # Without this, the engine would bypass the subclass.
+        async def prepare_transaction(self, request):
+            return await super().prepare_transaction(request)
+
+        async def _raise_token_floor(self, resource, token, keys):
+            await super()._raise_token_floor(resource, token, keys)
+            if tokens and token > tokens[0]:
+                is_raised.set()
+
+    store = Observed(*arguments)
+    config = {} if obstacle == "first_interval" else CONFIG
+    async with (
+        make_manager("postgres", request) as locks,
+        CoordinationService({name: store}, None, locks, journal="memory:", config=config) as it,
+        it.lock(f"{name}/leader" if obstacle == "block" else fresh()),
+    ):
+        if obstacle == "unused_manager":
+            await store._raise_token_floor(f"unanimity.floor/{name}/earlier", 1, f"{name}/")
+        async with it.transaction() as tx:
+            tx.add(name, key="old", **operation)
+        query = f"SELECT token FROM unanimity_fencing_tokens WHERE resource = '{name}/old'"
+        tokens.append(max(row["token"] for row in await store.fetch(query)))
+        await is_raised.wait()
+        assert not await store.fetch(query)

@@ -23,8 +23,8 @@ from ..._base.log import logger
 from ..._base.timeouts import with_timeout
 from ..._engine import HELD_LOCKS_KEY, ORIGIN_KEY, RUN_KEY, WORKFLOW_KEY, resource_of_key
 from ..._exceptions import LockError
-from ..._runtime.attempt import is_in_projection
-from ..._runtime.cleanup import run_later
+from ..._runtime.attempt import CURRENT, is_in_projection
+from ..._runtime.cleanup import run_later, run_to_completion
 from ..._types import CoordinationRequest, LockType
 from . import ActiveLock
 
@@ -55,10 +55,11 @@ class LentLock:
         "_loop",
         "_server",
         "_use",
+        "_withdraw_notice",
         "deliveries",
         "endings",
+        "give_notice",
         "held",
-        "hold_guard",
         "manager",
         "resource_id",
     )
@@ -79,8 +80,9 @@ class LentLock:
         self.endings: set[Future[None]] = set()
         """The ends of transactions that rely on the lock. They may run on other event loops."""
         self.deliveries: dict[object, PendingDeliveries] = {}
-        self.hold_guard: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]] | None = None
-        """Makes the next holder wait for a function, if that holder reads the lock's guard."""
+        self.give_notice: Callable[[], Awaitable[Callable[[], Awaitable[None]]]] | None = None
+        """Announces that only deliveries keep the lock. Returns a function that withdraws that."""
+        self._withdraw_notice: Callable[[], Awaitable[None]] | None = None
 
     async def is_lost(self) -> bool:
         """Ask the lock's manager, unless that belongs to another event loop, which may be busy."""
@@ -92,7 +94,10 @@ class LentLock:
         )
 
     async def hand_over(self) -> None:
-        """Before the release, give the block's deliveries time for their first attempts."""
+        """Keep the lock during the first attempts of the block's deliveries.
+
+        If the next block can be told to wait for them, they become one of the `endings`.
+        """
         pending = [*self.deliveries.values()]
         self.deliveries.clear()
 
@@ -104,8 +109,13 @@ class LentLock:
             with suppress(asyncio.TimeoutError):
                 await with_timeout(each(), DELIVERY_SECONDS)
 
-        if pending:
-            await (first_attempts() if self.hold_guard is None else self.hold_guard(first_attempts))
+        if pending and self.give_notice is None:
+            await first_attempts()
+        elif pending and self.give_notice is not None and (ending := cover({self})):
+            try:
+                self._withdraw_notice = await self.give_notice()
+            finally:
+                run_later(first_attempts()).add_done_callback(lambda _: ending.set_result(None))
 
     def offer(self) -> None:
         """Lend the lock to transactions that the current task or thread starts from now on."""
@@ -126,9 +136,10 @@ class LentLock:
         """Release the lock after its transactions. A block that has timed out must not wait."""
 
         async def after_endings() -> None:
-            for ending in [*self.endings]:
-                await asyncio.wrap_future(ending)
-            await self.hand_over()
+            while self.endings or self.deliveries:
+                for ending in [*self.endings]:
+                    await asyncio.wrap_future(ending)
+                await self.hand_over()
             try:
                 if not await release():
                     _LOG.warning(
@@ -137,6 +148,9 @@ class LentLock:
             except LockError as error:
                 if error.code != "lock.closed":
                     _LOG.warning("failed to release lock %s: %s", lock_id, error)
+            finally:
+                if self._withdraw_notice is not None:
+                    await run_to_completion(self._withdraw_notice())
 
         run_later(after_endings())
 
@@ -174,12 +188,18 @@ def locks_to_confirm() -> list[LentLock]:
 
     A step of an accepted request must be able to finish, so it relies on that confirmation.
     """
-    return [it for it in _lent.get() if not it._is_over and it not in _confirmed.get()]
+    return [it for it in _lent.get() if not it._is_over and it not in _of_request()]
+
+
+def _of_request() -> tuple[LentLock, ...]:
+    """Return the locks that were confirmed for the current call of a store, until it has ended."""
+    attempt = CURRENT.get()
+    return () if attempt is not None and attempt.is_over else _confirmed.get()
 
 
 def is_called_under(name: str) -> bool:
     """Whether the current task is a store's call for a request of a block with this lock."""
-    return any(it.resource_id == name for it in _confirmed.get())
+    return any(it.resource_id == name for it in _of_request())
 
 
 @contextmanager

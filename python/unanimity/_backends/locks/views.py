@@ -101,6 +101,9 @@ class WaitGraph(dict[str, list[str]], Drawn):
         [['ann', 'bob']]
     """
 
+    processes: Mapping[str, str] = MappingProxyType({})
+    """The host and process of each requester, unless its id contains them or they are unknown."""
+
     def __init__(
         self,
         waits: Mapping[str, Iterable[str]],
@@ -123,7 +126,11 @@ class WaitGraph(dict[str, list[str]], Drawn):
         data = {"deadlocks": circles, "waits": dict(self), "wants": self.wants}
         deadlocks = [("deadlock", " -> ".join([*circle, circle[0]])) for circle in circles]
         rows = [
-            (name, ", ".join(blockers), ", ".join(self.wants.get(name, ())))
+            (
+                with_process(name, self.processes),
+                ", ".join(with_process(it, self.processes) for it in blockers),
+                ", ".join(self.wants.get(name, ())),
+            )
             for name, blockers in self.items()
         ]
         table = Table("", ("waiter", "blocked by", "wants"), rows)
@@ -132,14 +139,16 @@ class WaitGraph(dict[str, list[str]], Drawn):
 
     def to_text(self) -> str:
         """Format the graph for a terminal: one line per wait, followed by the cycles."""
-        return draw_waits(self, self.wants, "text")
+        shown = {*self}.union(*self.values()) & self.processes.keys()
+        legend = [f"{it} is in process {self.processes[it]}" for it in sorted(shown)]
+        return "\n".join([draw_waits(self, self.wants, "text"), *legend])
 
     def __repr__(self) -> str:
         circles = count_of(len(self.circles()), "deadlock")
         return f"WaitGraph({count_of(len(self), 'requester')} waiting, {circles})"
 
     def __reduce__(self) -> tuple[object, ...]:
-        return WaitGraph, (dict(self), self.wants)
+        return WaitGraph, (dict(self), self.wants), {"processes": dict(self.processes)}
 
 
 keep_module_name(__name__)

@@ -48,7 +48,9 @@ class Locks:
         """Return the wait-for graph, unless it might hide a deadlock."""
         if self.note is not None:
             raise LockError(f"the wait-for graph is unknown: {self.note}")
-        return WaitGraph(self.waits, self.table().wants())
+        graph = WaitGraph(self.waits, self.table().wants())
+        graph.processes = self.processes
+        return graph
 
 
 def read_locks(reading: Reading) -> Locks:

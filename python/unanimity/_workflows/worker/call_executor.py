@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ..._runtime.attempt import CURRENT
+from ..._runtime.attempt import CURRENT, HOLDS_UP_PROJECTION
 from ..._runtime.django_connections import await_like_request, uses_django
 from ..declarations.decorators import UNNAMED_MODULES, StepFunction, known_step, may_be_unimported
 from ..declarations.step_binding import bind_step, object_at
@@ -64,6 +64,7 @@ class CallExecutor:
         if driver and driver.variables and not (task.is_compensation or kind == "child"):
             set_variables(driver.variables.get(task.path, []))
         CURRENT_TASK.set(running)
+        HOLDS_UP_PROJECTION.set(lambda: workflows.holds_up_projection(task.run_id))
         work = self._isolate(task) if task.purpose == "isolate" else _HANDLERS[kind](self, task)
         if uses_django():
             work = await_like_request(work)

@@ -37,7 +37,7 @@ from ..._engine import (
     values_to_json,
 )
 from ..._exceptions import ConfigError, InvalidRequest, LockLost, UnanimityError
-from ..._runtime.attempt import CURRENT, Attempt
+from ..._runtime.attempt import CURRENT, Attempt, is_in_projection
 from ..._runtime.cleanup import run_to_completion
 from ..._stores import PythonStore
 from ..._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
@@ -235,6 +235,13 @@ class Workflows:
         """Forget the driver of a run that has finished or has left this process."""
         if self.drivers.get(driver.run_id) is driver:
             del self.drivers[driver.run_id]
+
+    def holds_up_projection(self, run_id: str | None) -> bool:
+        """Whether a projection of this service waits for a run, or for one of its ancestors."""
+        awaited = self.internals.awaited_by_projections()
+        while awaited and run_id is not None and run_id not in awaited:
+            run_id = self._parent_of(run_id)
+        return run_id in awaited
 
     def _parent_of(self, run_id: str) -> str | None:
         driver = self.drivers.get(run_id)
@@ -465,7 +472,7 @@ class Workflows:
         try:
             if self._is_in_memory:
                 ended = await self.mistakes.unless_found(run_id, service.wait_for(run_id, timeout))
-            elif timeout is None and driver is not None:
+            elif timeout is None and driver is not None and not is_in_projection():
                 ended = await self.call(coordinator.wait_for, run_id)
             else:
                 ended = await service.wait_for(run_id, timeout)
