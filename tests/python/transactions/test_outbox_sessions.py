@@ -86,9 +86,10 @@ def test_incomplete_objects_listeners_and_second_binds_do_not_fail(
     with Session(engine, binds={Product: engine.execution_options()}) as session:
         lamp = session.get(Product, "lamp")
         session.add(chair := Product(id="chair"))
+        lamp.price = 2
         publish(dsn, session)
         chair.price = 3
-        lamp.price = 2
         event.listen(session, "after_flush", publish_change)
         publish(dsn, session)
+        session.flush()
         assert session.scalar(text("SELECT count(*) FROM unanimity_outbox")) == 3

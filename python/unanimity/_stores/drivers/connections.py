@@ -34,6 +34,7 @@ from .quirks import (
     text_for_driver,
     tuple_cursor,
 )
+from .session_locks import lock_changed_rows
 
 _SUPPORTED = (
     "pass an asyncpg, psycopg, psycopg2, sqlite3 or aiosqlite connection, or a SQLAlchemy "
@@ -143,7 +144,7 @@ class OpenConnection:
         """Flush a session's pending changes."""
 
     async def lock_changed_rows(self) -> None:
-        """Flush a session that has pending updates or deletes, so that it holds their row locks."""
+        """Lock the rows of a session's pending updates and deletes."""
 
     async def row(self, text: str, *parameters: object) -> Sequence[Any] | None:
         """Run a statement with `?` placeholders, and return its first row."""
@@ -539,10 +540,8 @@ class _SqlAlchemy(OpenConnection):
             await self._run_with_sync(self._flush)
 
     async def lock_changed_rows(self) -> None:
-        plain = self._sync_connection()
-        # New objects alone lock nothing, and may be incomplete. A listener cannot nest a flush.
-        if self._is_session and (plain.dirty or plain.deleted) and not plain._flushing:
-            await self._run_with_sync(lambda session: session.flush())
+        if self._is_session:
+            await self._run_with_sync(lock_changed_rows)
 
     def _flush(self, session: Any) -> None:
         session.flush()
