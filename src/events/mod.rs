@@ -35,6 +35,7 @@ pub mod on_demand;
 pub mod postgres;
 pub mod relay;
 mod request;
+mod trace;
 
 use std::sync::Arc;
 use std::time::Duration;

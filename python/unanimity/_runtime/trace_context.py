@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from opentelemetry.propagators.textmap import TextMapPropagator
 
-# The engine uses the same key, in `model/trace.rs`.
+# The engine uses the same key, in `model/trace.rs`. It is never stored or sent in a body.
 _EVENT_KEY = "unanimity.trace"
 
 
@@ -46,6 +46,22 @@ def without_trace(event: dict[str, Any]) -> dict[str, Any]:
     if not isinstance(event, dict) or _EVENT_KEY not in event:
         return event
     return {key: value for key, value in event.items() if key != _EVENT_KEY}
+
+
+def headers_of(event: dict[str, Any]) -> dict[str, str]:
+    """Return an event's trace as the headers of a message."""
+    return _trace_in(event.get(_EVENT_KEY))
+
+
+def with_headers(event: dict[str, Any], headers: dict[str, Any]) -> dict[str, Any]:
+    """Return an event with the trace in the headers of its message."""
+    trace = _trace_in(headers)
+    return {**event, _EVENT_KEY: trace} if trace else event
+
+
+def _trace_in(headers: object) -> dict[str, str]:
+    given = headers if isinstance(headers, dict) else {}
+    return {it: given[it] for it in ("traceparent", "tracestate") if isinstance(given.get(it), str)}
 
 
 def continue_trace(event: dict[str, Any]) -> None:

@@ -10,9 +10,8 @@ use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::events::claims::{ClaimedEvent, Park, Report, StreamBatch};
 use crate::events::request::UNCLAIMED;
-use crate::events::{BusEvent, ParkedEvent, Unclaimed};
+use crate::events::{BusEvent, ParkedEvent, Unclaimed, trace};
 use crate::model::time::Timestamp;
-use crate::model::value::Value;
 
 pub(super) type Sql<T> = rusqlite::Result<T>;
 
@@ -52,7 +51,7 @@ impl<'a> Publication<'a> {
                 event.id,
                 event.stream,
                 event.kind,
-                event.body.to_json(),
+                trace::to_column(&event.body),
                 self.at.0
             ])?;
         if added == 0 {
@@ -372,9 +371,7 @@ fn item(row: &Row) -> Sql<ClaimedEvent> {
 /// Reads an event whose columns start at index `at`.
 fn event(row: &Row, at: usize) -> Sql<BusEvent> {
     let body: String = row.get(at + 3)?;
-    // A body that this version cannot parse is delivered as a string. Its handler then rejects it,
-    // and it is parked.
-    let body = Value::from_json(&body).unwrap_or(Value::Text(body.into()));
+    let body = trace::from_column(&body);
     Ok(BusEvent { id: row.get(at)?, stream: row.get(at + 1)?, kind: row.get(at + 2)?, body })
 }
 

@@ -7,7 +7,9 @@
 use sha2::{Digest as _, Sha256};
 
 use super::super::BusEvent;
+use super::super::trace::without_trace;
 use crate::model::ids::hex;
+use crate::model::trace::EVENT_TRACE_KEY;
 use crate::model::value::{Entry, Value};
 
 /// What a consumer delivers.
@@ -152,18 +154,23 @@ pub(super) fn entry(key: &str, value: Value) -> Entry {
 }
 
 pub(super) fn encode(event: &BusEvent) -> Value {
-    Value::Map(vec![
+    let mut entries = vec![
         entry("id", event.id.as_str().into()),
         entry("kind", event.kind.as_str().into()),
         entry("stream", event.stream.as_str().into()),
-        entry("body", event.body.clone()),
-    ])
+        entry("body", without_trace(&event.body)),
+    ];
+    entries.extend(event.body.get(EVENT_TRACE_KEY).map(|it| entry("trace", it.clone())));
+    Value::Map(entries)
 }
 
 /// Decodes an event. Returns `None` if the value is not a bus event.
 pub(super) fn decode(value: &Value) -> Option<BusEvent> {
     let text = |key: &str| value.get(key).and_then(Value::as_text).map(str::to_owned);
-    let body = value.get("body")?.clone();
+    let mut body = value.get("body")?.clone();
+    if let (Value::Map(entries), Some(trace)) = (&mut body, value.get("trace")) {
+        entries.push(entry(EVENT_TRACE_KEY, trace.clone()));
+    }
     Some(BusEvent { id: text("id")?, kind: text("kind")?, stream: text("stream")?, body })
 }
 

@@ -13,7 +13,7 @@ use super::shared::{Connection, QueryError, SharedBus};
 use crate::events::BusEvent;
 use crate::events::claims::{ClaimedEvent, Report, StreamBatch};
 use crate::events::member::Member;
-use crate::model::value::Value;
+use crate::events::trace;
 
 pub(super) const POLL: &str = "SELECT * FROM unanimity_bus_turn($1, $2, $3, $4, $5, $6, $7, $8, \
      $9, $10, $11, $12, $13, $14, $15)";
@@ -197,12 +197,6 @@ fn claimed(rows: &[Row], members: &[&Arc<Member>]) -> Vec<(Arc<Member>, Vec<Stre
 fn item(row: &Row) -> Option<ClaimedEvent> {
     let position = row.get::<_, Option<i64>>(2)?;
     let (id, stream, kind) = (row.get(3), row.get(1), row.get(4));
-    let event = Arc::new(BusEvent { id, stream, kind, body: body(row.get(5)) });
+    let event = Arc::new(BusEvent { id, stream, kind, body: trace::from_column(row.get(5)) });
     Some(ClaimedEvent { position, is_redriven: row.get(6), event })
-}
-
-/// A body that this version cannot parse is delivered as a string. Its handler then rejects it, and
-/// it is parked.
-pub(super) fn body(text: &str) -> Value {
-    Value::from_json(text).unwrap_or_else(|_| text.into())
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio_postgres::Statement;
 
 use super::shared::{Connection, QueryError, Session, SharedBus, connect};
-use crate::events::EventBusError;
+use crate::events::{EventBusError, trace};
 use crate::protocol::retry::{Backoff, Delays};
 
 const BATCH_MAX: usize = 1_000;
@@ -71,7 +71,7 @@ async fn send(
         let ids: Vec<_> = batch.iter().map(|it| it.event.id.as_str()).collect();
         let streams: Vec<_> = batch.iter().map(|it| it.event.stream.as_str()).collect();
         let kinds: Vec<_> = batch.iter().map(|it| it.event.kind.as_str()).collect();
-        let bodies: Vec<_> = batch.iter().map(|it| it.event.body.to_json()).collect();
+        let bodies: Vec<_> = batch.iter().map(|it| trace::to_column(&it.event.body)).collect();
         let sent = connection.query(statement, &[&ids, &streams, &kinds, &bodies]).await;
         match sent {
             Ok(_) => {

@@ -12,7 +12,7 @@ use super::shared::{Connection, QueryError, SharedBus};
 use crate::events::check::PRIVATE_GROUP_PREFIX;
 use crate::events::member::Member;
 use crate::events::request::{BusQueue, PendingRequest, Request, RequestResult, UNCLAIMED};
-use crate::events::{BusEvent, ParkedEvent, SubscribeRequest, Unclaimed};
+use crate::events::{BusEvent, ParkedEvent, SubscribeRequest, Unclaimed, trace};
 use crate::model::time::Timestamp;
 
 /// A new group starts with all retained events, which can take a long time to set up.
@@ -166,7 +166,7 @@ async fn parked(connection: &Connection, limit: usize) -> Result<Vec<ParkedEvent
             id: row.get(0),
             stream: row.get(1),
             kind: row.get(2),
-            body: poll::body(row.get(3)),
+            body: trace::from_column(row.get(3)),
         },
         group: row.get(4),
         attempts: u32::try_from(row.get::<_, i32>(5)).unwrap_or(0),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sqlite3
 import subprocess
 import sys
@@ -764,3 +765,38 @@ async def test_the_events_of_a_request_continue_its_trace_only_on_a_built_in_bus
             await until(lambda: len(seen) == 3)
             assert set(seen) == {current_trace()}
     assert "unanimity.trace" not in await custom.next()
+
+
+async def test_subclasses_and_other_readers_of_a_bus_see_no_trace_in_an_event(
+    spans: Spans, make_service: Make, tmp_path: Path
+) -> None:
+    published = []
+
+    class Logged(JournalEventBus):
+        async def publish_event(self, event: dict[str, Any]) -> None:
+            published.append(event)
+
+    event = {"type": "PAID", "event_id": "traced"}
+    with trace.get_tracer("shop").start_as_current_span("POST"):
+        async with Logged(tmp_path / "journal.db") as bus:
+            await JournalEventBus.publish_event(bus, event)
+            async with make_service({"left": MemoryStore()}, event_bus=bus) as service:
+                assert await service.coordinate_transaction(request("t", "left"))
+                await until(lambda: published)
+    assert "traceparent" not in str(published)
+    with closing(sqlite3.connect(tmp_path / "journal.db-bus")) as connection:
+        assert json.loads(connection.execute("SELECT body FROM bus_events").fetchone()[0]) == event
+
+
+async def test_nats_carries_the_trace_next_to_the_body(
+    spans: Spans, nats: Any, request: pytest.FixtureRequest
+) -> None:
+    event = {"type": "PAID", "event_id": "outside"}
+    reader, writer = await asyncio.open_connection("127.0.0.1", nats.port)
+    with closing(writer), trace.get_tracer("shop").start_as_current_span("POST"):
+        writer.write(b"CONNECT {}\r\nSUB > 1\r\nPING\r\n")
+        await reader.readuntil(b"PONG")
+        async with make_bus(bus_source("nats", request)) as bus:
+            await bus.publish_event(event)
+        envelope = await anext(json.loads(it) async for it in reader if b'"outside"' in it)
+    assert envelope["body"] == event

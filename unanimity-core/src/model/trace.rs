@@ -10,8 +10,8 @@ pub const TRACEPARENT: &str = "traceparent";
 /// The `metadata` key for vendor-specific trace data.
 pub const TRACESTATE: &str = "tracestate";
 
-/// The key under which the built-in buses carry an event's trace context. Handlers do not see it.
-const EVENT_TRACE_KEY: &str = "unanimity.trace";
+/// The key of an event's trace context within a process. It is never stored or sent in a body.
+pub const EVENT_TRACE_KEY: &str = "unanimity.trace";
 
 /// The entry with which an event continues the trace in a request's metadata.
 pub fn event_trace(metadata: &Value) -> Option<Entry> {

@@ -92,7 +92,7 @@ pub(crate) struct PythonListeners {
     /// The counters for the alert rules, if there are any rules.
     alert_counters: Option<Arc<AlertCounters>>,
     publish: Option<Arc<Method>>,
-    /// Whether the bus is a built-in one, which hides the trace context from its handlers.
+    /// Whether `publish_event` is a built-in one, which takes the trace context out of the body.
     carries_traces: bool,
     alerting: Option<Arc<PythonAlerting>>,
     counts: Arc<ListenerCounts>,
@@ -112,8 +112,9 @@ impl PythonListeners {
         let collector = metrics.map(|metrics| Arc::new(Collector::new(bridge, metrics)));
 
         let counts = Arc::new(ListenerCounts { collector, ..ListenerCounts::default() });
-        let carries_traces =
-            bus.map_or(Ok(false), |bus| bus.get_type().hasattr("_carries_traces"))?;
+        let method = |name: &str| bus?.get_type().getattr(name).ok();
+        let methods = method("publish_event").zip(method("_publish_traced"));
+        let carries_traces = methods.is_some_and(|(own, built_in)| own.is(&built_in));
         Ok(Self {
             tally: Arc::clone(tally),
             alert_counters,

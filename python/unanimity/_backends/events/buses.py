@@ -33,7 +33,6 @@ class NativeEventBus(AsyncResource, IEventBus):
     defaults to the event's "coordination_id", or else to its type.
     """
 
-    _carries_traces = True
     _kind: ClassVar[str]
     """The kind's name in `python/bindings/src/events/kinds.rs`, which also lists the settings."""
 
@@ -78,6 +77,9 @@ class NativeEventBus(AsyncResource, IEventBus):
         the event may or may not have been published.
         """
         await call_engine(self._native().publish, traced_event(event))
+
+    # The engine adds a trace to its events only if a subclass has not replaced the method.
+    _publish_traced = publish_event
 
     async def subscribe(
         self,

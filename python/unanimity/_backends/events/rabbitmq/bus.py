@@ -21,7 +21,7 @@ from ...._runtime.affinity import LoopBound
 from ...._runtime.cleanup import run_to_completion
 from ...._runtime.loop_thread import LoopThread
 from ...._runtime.resource import AsyncResource
-from ...._runtime.trace_context import traced_event
+from ...._runtime.trace_context import headers_of, traced_event, without_trace
 from .. import EventHandler, IEventBus, ParkedEvent, Subscription
 from ..async_handler import (
     DEFAULT_ATTEMPTS,
@@ -63,7 +63,6 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         >>> bus = RabbitMqEventBus("amqp://app:secret@localhost/shop")
     """
 
-    _carries_traces = True
     _DISPLAY_NAME: ClassVar[str] = "event bus"
 
     def __init__(
@@ -142,6 +141,9 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         """
         message = self._message_of(traced_event(event))
         await self._run(self._server.publish, message, self._timeout_seconds)
+
+    # The engine adds a trace to its events only if a subclass has not replaced the method.
+    _publish_traced = publish_event
 
     async def subscribe(
         self,
@@ -225,8 +227,9 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
             raise _invalid("event['type'] is required and must be a str")
         event_id = _text_of(event, "event_id") or mint()
         stream = _text_of(event, "stream") or stream_of(event)
+        published = {**without_trace(event), "event_id": event_id}
         try:
-            body = _engine.values_to_json({**event, "event_id": event_id}, "event").encode()
+            body = _engine.values_to_json(published, "event").encode()
         except ValueError as error:
             raise _invalid(str(error)) from error
         for what, name in (("id", event_id), ("type", kind), ("stream", stream)):
@@ -238,6 +241,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
             exchange=self._names.exchange,
             message_id=short(event_id),
             kind=short(kind),
+            headers=headers_of(event) or None,
         )
 
     def __repr__(self) -> str:

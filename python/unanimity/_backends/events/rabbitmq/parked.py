@@ -19,6 +19,7 @@ from typing import Any
 
 from .... import _engine
 from ...._base.contexts import asynccontextmanager
+from ...._runtime.trace_context import headers_of, without_trace
 from .. import ParkedEvent
 from ..async_handler import stream_of
 from ..relay import Offer
@@ -69,8 +70,9 @@ class ParkedEvents:
             "attempts": offer.attempts,
             "error": offer.trouble,
             "parked_at": time.time_ns() // 1000,
+            "trace": headers_of(offer.event),
         }
-        body = _engine.values_to_json(offer.event, "event").encode()
+        body = _engine.values_to_json(without_trace(offer.event), "event").encode()
         queue, headers = self._server.names.parked, {"parked": json.dumps(about)}
         await self._server.publish(Message(body, queue, headers=headers), self._timeout_seconds)
 
@@ -98,7 +100,11 @@ class ParkedEvents:
                     queue,
                     message_id=short(event_id),
                     kind=short(str(event.get("type"))),
-                    headers={"group": group, "redriven": uuid.uuid4().hex},
+                    headers={
+                        "group": group,
+                        "redriven": uuid.uuid4().hex,
+                        **about.get("trace", {}),
+                    },
                 )
                 await self._server.publish(again, self._timeout_seconds)
                 await await_response(channel.basic_ack(message.delivery.delivery_tag))

@@ -18,6 +18,7 @@ from .... import _engine
 from ...._base.log import logger
 from ...._base.timeouts import with_timeout
 from ...._runtime.together import together
+from ...._runtime.trace_context import with_headers
 from ..async_handler import stream_of
 from ..relay import Offer, Relay
 from .log import Log
@@ -211,7 +212,7 @@ class Partition:
             return
         event_id = properties.message_id or f"{self._queue}:{offset}"
         event_id = str(event.setdefault("event_id", event_id))
-        offer = Offer(event, event_id, stream_of(event), offset)
+        offer = Offer(with_headers(event, headers), event_id, stream_of(event), offset)
         if exact is None:
             offer.event = {"type": event["type"], "event_id": event_id, "raw_message": message.body}
             offer.trouble, offer.is_invalid = "the message is not valid UTF-8", True
