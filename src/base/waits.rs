@@ -95,19 +95,37 @@ impl Waits {
     }
 }
 
-/// The error of the latest call to a dependency. It expires, because no call may follow.
+/// The error of a dependency whose two latest calls failed. It expires, because no call may follow.
 #[derive(Default)]
-pub struct LatestError(Mutex<Option<(String, Instant)>>);
+pub struct LatestError(Mutex<Option<Failure>>);
+
+struct Failure {
+    message: String,
+    expires: Instant,
+    is_repeated: bool,
+}
 
 impl LatestError {
     /// Notes the error of a call, or its success.
     pub fn set(&self, error: Option<String>) {
-        *lock(&self.0) = error.map(|message| (message, Instant::now() + UNTIL_RETRY));
+        let mut latest = lock(&self.0);
+        let is_repeated = latest.is_some();
+        *latest = error.map(|message| Failure {
+            message,
+            expires: Instant::now() + UNTIL_RETRY,
+            is_repeated,
+        });
     }
 
-    /// The error, unless it has expired.
+    /// Whether the latest call failed.
+    pub fn has_failed(&self) -> bool {
+        lock(&self.0).is_some()
+    }
+
+    /// The error, unless it is a single one or has expired.
     pub fn get(&self) -> Option<String> {
-        let (message, expires) = lock(&self.0).clone()?;
-        (Instant::now() < expires).then_some(message)
+        let latest = lock(&self.0);
+        let failure = latest.as_ref().filter(|it| it.is_repeated && Instant::now() < it.expires)?;
+        Some(failure.message.clone())
     }
 }

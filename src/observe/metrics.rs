@@ -165,7 +165,7 @@ metrics! {
     STALLED_WAITS = "coordination_stalled_waits", Kind::Gauge, "", [], Sum,
         "Stores, keys, outbox rows, projections, events and schedules that have stalled for 30 s.";
     UNAVAILABLE = "coordination_dependency_unavailable", Kind::Gauge, "", ["dependency"], Highest,
-        "1 if the latest call to the `lock_manager`, `consensus` or `event_bus` failed.";
+        "1 if the two latest calls to the `lock_manager`, `consensus` or `event_bus` failed.";
 "Workflows":
     RUNS_STARTED = "coordination_workflow_runs_started_total", Kind::Counter, "", [], Sum,
         "Workflow runs that started, including child workflows.";

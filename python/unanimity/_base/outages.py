@@ -123,6 +123,11 @@ def is_outage(error: BaseException) -> bool:
     return _is_outage(error, _CAUSES_MAX)
 
 
+def is_timeout(error: BaseException) -> bool:
+    """Whether a call has exceeded its time."""
+    return any(name == "TimeoutError" for _, name in _classes(error))
+
+
 def is_closed(error: BaseException) -> bool:
     """Whether a closed service or bus has rejected a call, as happens during a shutdown."""
     return any(isinstance(it, UnanimityError) and it.code in _CLOSED for it in members_of(error))

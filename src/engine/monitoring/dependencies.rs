@@ -1,7 +1,7 @@
 //! Tracks whether the lock manager, the consensus service and the event bus are available.
 //!
 //! `journal_health` and `stores/outages` do this for the journal and the stores. Invariant: a
-//! dependency is unavailable only if its latest call failed, and that call was recent.
+//! dependency is unavailable only if its two latest calls failed, and the last one was recent.
 
 use std::time::Duration;
 
@@ -78,7 +78,7 @@ impl Coordinator {
             };
             if let Some(core) = this.upgrade() {
                 let probe = &core.dependencies.lock_probe;
-                if error.is_none() && probe.get().is_some() {
+                if error.is_none() && probe.has_failed() {
                     // The outage that the requests met is over.
                     core.note_locks(None);
                 }

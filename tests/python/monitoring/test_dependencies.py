@@ -93,11 +93,29 @@ async def test_custom_parts_are_named_one_after_the_other(tmp_path: Path) -> Non
         ):
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(part, attribute, trouble)
-                writing = asyncio.ensure_future(it.write())
+                writing = asyncio.gather(it.write(), it.write())
                 await it.names(name)
             await writing
             assert await it.write()
         await until(lambda: not any(dict(it.service._coordinator.dependencies()).values()))
+
+
+async def test_single_errors_are_no_outage_but_repeated_timeouts_are(tmp_path: Path) -> None:
+    store = Ledger("notes")
+    it = Deployment(tmp_path, store)
+
+    async def is_named() -> bool:
+        assert not await it.write(timeout_seconds=0.1)
+        return bool(it.heard.of("dependency", "firing"))
+
+    async with it.service:
+        for answer in (ConnectionResetError(), None) * 2:
+            store.answer = answer
+            await it.write()
+            assert not it.service._coordinator.prepare_outages()
+        store.gate = asyncio.Event()
+        await until(is_named)
+        await it.names("notes")
 
 
 @pytest.mark.long
@@ -140,7 +158,8 @@ async def test_a_redis_store_is_named(tmp_path: Path) -> None:
         async with it.service:
             server.kill()
             put = {"store": "notes", "type": "put", "key": "k", "value": "v"}
-            assert not await it.write(operations=[put], timeout_seconds=5)
+            for _ in range(2):
+                assert not await it.write(operations=[put], timeout_seconds=5)
             await it.names("notes")
 
 
@@ -152,7 +171,8 @@ async def test_a_postgres_store_is_named(prepared: int, tmp_path: Path) -> None:
         async with it.service:
             server.kill()
             create = {"store": "notes", "type": "execute", "statement": "CREATE TABLE t ()"}
-            assert not await it.write(operations=[create], timeout_seconds=5)
+            for _ in range(2):
+                assert not await it.write(operations=[create], timeout_seconds=5)
             await it.names("notes")
 
 

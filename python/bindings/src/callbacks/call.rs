@@ -155,7 +155,7 @@ pub(crate) struct Method {
     pub(crate) owner: String,
     /// The method's name in messages, such as `prepare_transaction`.
     pub(crate) name: &'static str,
-    /// For `prepare_transaction`: the exception of its latest call, if that was an outage.
+    /// For `prepare_transaction`: the exception of its latest call, if an outage or a timeout.
     pub(crate) outage: LatestError,
 }
 
@@ -548,7 +548,8 @@ impl PendingCall {
         }
         match self.reply {
             CallReply::Vote(reply) => {
-                self.method.outage.set(passes(&IS_OUTAGE, error).then(|| message.clone()));
+                let is_unavailable = passes(&IS_OUTAGE, error) || passes(&IS_TIMEOUT, error);
+                self.method.outage.set(is_unavailable.then(|| message.clone()));
                 reply.send(Vote::Unknown { reason: message });
             }
             CallReply::Acknowledgement(_, reply) => reply.send(if is_store_bug {
@@ -600,6 +601,7 @@ fn failure_of(error: &Bound<'_, PyAny>, message: String) -> StepAnswer {
 
 static IS_PERMANENT: Class = Class::new("unanimity._stores.errors", "is_permanent");
 static IS_OUTAGE: Class = Class::new("unanimity._base.outages", "is_outage");
+static IS_TIMEOUT: Class = Class::new("unanimity._base.outages", "is_timeout");
 static IS_CLOSED: Class = Class::new("unanimity._base.outages", "is_closed");
 
 fn passes(test: &'static Class, error: &Bound<'_, PyAny>) -> bool {
