@@ -217,10 +217,9 @@ class CoordinationResult(Viewed):
         from ._views.model import Facts, State, View
 
         is_open = self.final_state.value not in ("committed", "aborted", "failed")
+        is_open = is_open or self.outcome is Outcome.HEURISTIC
         counts = f"{self.operations_completed} completed, {self.operations_failed} failed"
-        if not (self.operations_completed or self.operations_failed) and (
-            is_open or self.outcome is Outcome.HEURISTIC
-        ):
+        if not (self.operations_completed or self.operations_failed) and is_open:
             # Only the process that drives a coordination knows which stores have responded.
             counts = "not known yet"
         elapsed = duration(timedelta(milliseconds=self.execution_duration_ms))

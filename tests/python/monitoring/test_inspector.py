@@ -25,6 +25,7 @@ from unanimity import (
     CommitResult,
     ConfigError,
     CoordinationRequest,
+    CoordinationResult,
     CoordinationService,
     CoordinationType,
     Inspector,
@@ -34,6 +35,7 @@ from unanimity import (
     OperationResult,
     PrepareResult,
     TransactionAborted,
+    TransactionState,
     durable,
     sync,
 )
@@ -360,3 +362,29 @@ async def test_a_missing_journal_is_reported_and_not_created(
         Inspector("memory:")
     assert list(tmp_path.iterdir()) == []
     assert postgres.query(name, "SELECT 1 FROM pg_tables WHERE schemaname = 'public'") == []
+
+
+async def test_a_lock_server_is_read_without_the_journal(
+    postgres: PostgresCluster, tmp_path: Path
+) -> None:
+    manager = {"backend": "postgres", "postgres": {"connection_string": journal_dsn(postgres)}}
+    config = write_config(tmp_path, journal=str(tmp_path / "journal.db"), lock_manager=manager)
+    async with incident(config, **REMOTE):
+        inspector = Inspector(config, journal=str(tmp_path / "missing.db"))
+        assert "the journal cannot be read" in (await inspector.locks()).note
+        assert await inspector.locks_graph() == {"blocked": ["stalled"]}
+
+
+async def test_the_locks_are_incomplete_while_a_live_process_is_silent(tmp_path: Path) -> None:
+    journal = tmp_path / "journal.db"
+    async with CoordinationService({}, journal=journal):
+        assert (await Inspector(journal).locks()).note is None
+        async with CoordinationService({}, journal=journal, config=REMOTE):
+            assert "not responding" in (await Inspector(journal).locks()).note
+
+
+def test_a_heuristic_failure_is_still_open() -> None:
+    result = CoordinationResult(
+        "t", False, TransactionState.FAILED, "", 5, [], 0, 0, code="transaction.heuristic"
+    )
+    assert "open for" in result._repr_html_()

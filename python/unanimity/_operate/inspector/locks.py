@@ -13,12 +13,12 @@ from typing import cast
 
 from ..._backends.locks import LockInfo
 from ..._backends.locks.native import NativeLockManager
-from ..._backends.locks.services import holders_in, note_of_unlisted, parse
+from ..._backends.locks.services import ServiceRecord, holders_in, note_of_unlisted, parse
 from ..._backends.locks.views import LockTable, WaitGraph
 from ..._config import CoordinationConfig
 from ..._coordination.builders import is_shared, lock_manager_of
 from ..._engine import JournalReader, read_postgres_locks
-from ..._exceptions import LockError
+from ..._exceptions import JournalError, LockError
 from ..control.client import ServiceClient
 from .reading import Reading
 
@@ -26,6 +26,10 @@ _NO_SERVICE = (
     "waiters and locks outside transactions may be missing, because no service on this machine is "
     "responding"
 )
+_SILENT = (
+    "the locks and waiters of a live process may be missing, because it is not responding here"
+)
+_NO_JOURNAL = "only the configured lock server is shown, because the journal cannot be read"
 
 
 @dataclass(frozen=True)
@@ -46,7 +50,7 @@ class Locks:
 
     def graph(self) -> WaitGraph:
         """Return the wait-for graph, unless it might hide a deadlock."""
-        if self.note is not None:
+        if self.note not in (None, _NO_JOURNAL):
             raise LockError(f"the wait-for graph is unknown: {self.note}")
         graph = WaitGraph(self.waits, self.table().wants())
         graph.processes = self.processes
@@ -56,27 +60,44 @@ class Locks:
 def read_locks(reading: Reading) -> Locks:
     """Read the locks from the best available source."""
     config = reading.deployment.config
-    if not is_shared(config) and reading.services():
-        return _merged(map(_of_service, reading.services().values()))
-    reader = reading.reader
-    records = parse(reader.services()) if isinstance(reader, JournalReader) else []
     if is_shared(config):
-        found = _on_server(config)
-        kind = config.lock_manager.backend or "zookeeper"
-        note = note_of_unlisted(it for it in records if it.kind != kind)
-    else:
-        database = reading.deployment.database
-        found = Locks([], {}) if database is None else _in_postgres(database)
-        # A recorded address is only named, because here it may belong to another server.
-        note = note_of_unlisted(it for it in records if not it.is_default)
-        readable = {it.instance for it in records if it.kind == "postgres"}
-        if note is not None:
-            note += "; pass a configuration that names it"
-        elif reading.processes().keys() - readable:
-            note = _NO_SERVICE
-        if note is not None or not records:
-            found = _merged([found, Locks(reader.locks(), {})])
-    return replace(found, note=note, processes=holders_in(reader, found.infos, records))
+        return _with_records(reading, _on_server(config))
+    records = _records(reading)
+    readable = {it.instance for it in records if it.kind == "postgres"}
+    if services := reading.services():
+        found = _merged(map(_of_service, services.values()))
+        # Every service of a cluster knows all of its locks.
+        silent = {} if reading.deployment.journal is None else reading.processes()
+        known = {*readable, *services, *(it.instance for it in records if it.kind == "raft")}
+        return replace(found, note=found.note or _SILENT) if silent.keys() - known else found
+    database = reading.deployment.database
+    found = Locks([], {}) if database is None else _in_postgres(database)
+    # A recorded address is only named, because here it may belong to another server.
+    note = note_of_unlisted(it for it in records if not it.is_default)
+    if note is not None:
+        note += "; pass a configuration that names it"
+    elif reading.processes().keys() - readable:
+        note = _NO_SERVICE
+    if note is not None or not records:
+        found = _merged([found, Locks(reading.reader.locks(), {})])
+    return replace(found, note=note, processes=holders_in(reading.reader, found.infos, records))
+
+
+def _records(reading: Reading) -> list[ServiceRecord]:
+    reader = reading.reader
+    return parse(reader.services()) if isinstance(reader, JournalReader) else []
+
+
+def _with_records(reading: Reading, found: Locks) -> Locks:
+    """Add the holders' processes and the other lock managers, if the journal can be read."""
+    try:
+        records = _records(reading)
+        processes = holders_in(reading.reader, found.infos, records)
+    except JournalError:
+        return replace(found, note=_NO_JOURNAL)
+    kind = reading.deployment.config.lock_manager.backend or "zookeeper"
+    note = note_of_unlisted(it for it in records if it.kind != kind)
+    return replace(found, note=note, processes=processes)
 
 
 def _of_service(service: ServiceClient) -> Locks:
