@@ -41,6 +41,8 @@ class CoordinationEventHandler:
         >>> subscription = await bus.subscribe("*", handler.handle_coordination_event)
     """
 
+    _has_warned = False
+
     def __init__(
         self,
         coordination_service: ICoordinationService | None,
@@ -96,7 +98,7 @@ class CoordinationEventHandler:
         coordination_id, message = event.get("coordination_id"), event.get("error_message")
         if event.get("rejected"):
             code = str(event.get("code", "request.refused"))
-            await self._count("coordination_transactions_refused_total", {"code": code})
+            await self._count_rejection(code)
             # Nothing began, and the caller has received the error, so there is no need for an
             # alert.
             logger.info("coordination %s was rejected: %s", coordination_id, message)
@@ -111,6 +113,15 @@ class CoordinationEventHandler:
             f"Coordination {coordination_id} failed: {message}",
             {"coordination_id": coordination_id, "failed_at": event.get("failed_at")},
         )
+
+    async def _count_rejection(self, code: str) -> None:
+        try:
+            await self._count("coordination_transactions_refused_total", {"code": code})
+        except Exception as error:
+            # A collector may know only the counters of the original interface.
+            if not self._has_warned:
+                self._has_warned = True
+                logger.warning("the metrics collector cannot count rejected requests: %r", error)
 
     async def _handle_deadlock_detected(self, event: Mapping[str, Any]) -> None:
         await self._count("coordination_deadlocks_detected_total")

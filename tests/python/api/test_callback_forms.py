@@ -66,7 +66,9 @@ class Form:
         return {name: self(name, it) for name, it in functions.items()}
 
 
-@pytest.fixture(params=["def", "async", "decorated"])
+@pytest.fixture(
+    params=["async", *(pytest.param(it, marks=pytest.mark.long) for it in ("def", "decorated"))]
+)
 def form(request: pytest.FixtureRequest) -> Form:
     return Form(request.param)
 
@@ -332,3 +334,35 @@ async def test_a_callback_that_cannot_be_awaited_is_rejected(tmp_path: Path) -> 
             await doors.change("front", function)
         with pytest.raises(TypeError, match="async"):
             await service.retry("first", lambda tx: None)
+
+
+async def test_async_methods_may_wait_for_the_threads_of_other_stores(tmp_path: Path) -> None:
+    class Secrets(StagedStore):
+        def read(self, key: str) -> Any:
+            return "secret"
+
+        write = delete = print
+
+    class Documents(Secrets):
+        async def write(self, key: str, value: Any) -> None:
+            await asyncio.wait_for(secrets.get(key), PATIENCE)
+            written.append(key)
+
+    written: list[str] = []
+    secrets = Secrets(tmp_path / "secrets.db")
+    stores = {"documents": Documents(tmp_path / "documents.db"), "secrets": secrets}
+    config = {"performance": {"coordination_worker_threads": 1}}
+    async with CoordinationService(stores, journal="memory:", config=config) as service:
+        async with service.transaction() as tx:
+            tx.on("documents").put("a", 1)
+        assert written == ["a"]
+
+
+async def test_a_collector_need_not_know_the_counter_of_rejections(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    collector = SimpleNamespace(increment_counter=lambda name, labels: {}[name])
+    handler = CoordinationEventHandler(None, collector, None)
+    for _ in range(2):
+        await handler.handle_coordination_event({"type": "COORDINATION_FAILED", "rejected": True})
+    assert caplog.text.count("cannot count rejected requests") == 1

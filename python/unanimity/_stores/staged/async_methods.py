@@ -14,6 +14,7 @@ from threading import Event
 from typing import Any
 
 from ..._exceptions import InvalidUse
+from ..._runtime.threads import waiting_in_thread
 
 CALLING_LOOP: ContextVar[asyncio.AbstractEventLoop] = ContextVar("unanimity_staged_loop")
 _POLL_SECONDS = 0.5
@@ -37,8 +38,10 @@ def completed(result: Any) -> Any:
     future = asyncio.run_coroutine_threadsafe(_await(result), loop)
     ended = Event()
     future.add_done_callback(lambda _: ended.set())
-    while not ended.wait(_POLL_SECONDS) and not loop.is_closed():
-        pass
+    # The method may need a thread of the same pool.
+    with waiting_in_thread():
+        while not ended.wait(_POLL_SECONDS) and not loop.is_closed():
+            pass
     if not future.done() or future.cancelled():
         raise ConnectionError("the store's method was interrupted, so its outcome is unknown")
     return future.result()
