@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ from unanimity._coordination.internals import Internals
 from unanimity._engine import DROPPED_ID
 from unanimity._operate.control.handler import source_of
 from waiting import PATIENCE, until
-from workflow_journals import NewService, until_suspended
+from workflow_journals import NewService, on_one_journal, until_suspended
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
 
@@ -66,7 +67,9 @@ async def dropped(service: CoordinationService) -> dict[str, str]:
     return {it.coordination_id: it.why for it in await service.stuck() if it.kind == "dropped"}
 
 
-@pytest.mark.parametrize("workflow", [order, durable.remote("order")])
+@pytest.mark.parametrize(
+    "workflow", [order, pytest.param(durable.remote("order"), marks=pytest.mark.long)]
+)
 async def test_an_erased_run_is_rejected_with_its_transaction_and_a_new_id_works(
     service: CoordinationService, workflow: Any
 ) -> None:
@@ -80,6 +83,7 @@ async def test_an_erased_run_is_rejected_with_its_transaction_and_a_new_id_works
     await sign_up(service, "order-2", workflow=workflow)
 
 
+@on_one_journal
 async def test_a_finished_run_is_started_and_messaged_only_as_a_repeat(
     on_journal: NewService,
 ) -> None:
@@ -113,6 +117,7 @@ async def test_a_late_message_commits_and_is_listed_until_it_is_dismissed(
         assert not await service.stuck()
 
 
+@pytest.mark.long
 async def test_the_console_and_the_command_line_dismiss_dropped_work(
     service: CoordinationService, tmp_path: Path
 ) -> None:
@@ -176,3 +181,55 @@ async def test_an_erasure_removes_the_dropped_work_of_its_runs(
         return "order-1" not in await Internals(service).run_records(DROPPED_ID)
 
     await until(is_gone)
+
+
+async def test_a_message_that_arrives_during_the_last_step_is_listed(
+    on_journal: NewService,
+) -> None:
+    is_sent = asyncio.Event()
+
+    @durable.step
+    async def ship() -> None:
+        await is_sent.wait()
+
+    @durable.workflow
+    async def shipping() -> None:
+        await ship()
+
+    async with on_journal(workflows=[shipping]) as service:
+        run = await service.start_workflow(shipping, id="order-1")
+        await pay(service, "pay-1")
+        is_sent.set()
+        await run.result(PATIENCE)
+        assert "'payment' (1)" in (await dropped(service))["order-1//unread"]
+        await service.resolve("order-1//unread", "commit", "refunded")
+        assert not await dropped(service)
+
+
+async def test_an_eventual_message_does_not_go_to_another_run_with_the_id(
+    service: CoordinationService,
+) -> None:
+    run = await service.start_workflow(order, "bob", id="order-1")
+    async with service.transaction(
+        "t", coordination_type=CoordinationType.EVENTUAL_CONSISTENCY
+    ) as tx:
+        tx.start_workflow(order, "ann", id="order-1")
+        tx.send("order-1", "payment", 90)
+    await service.wait_for("t", PATIENCE)
+    assert len(await dropped(service)) == 2
+    await service.send("order-1", "payment", 1)
+    assert await run.result(PATIENCE) == 1
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, reason="an eventual request has no vote; stuck lists the message")
+async def test_an_eventual_start_and_message_for_a_finished_run_is_rejected(
+    service: CoordinationService,
+) -> None:
+    await sign_up(service, "order-1")
+    tx = service.transaction(coordination_type=CoordinationType.EVENTUAL_CONSISTENCY)
+    with suppress(InvalidRequest, TransactionAborted):
+        async with tx:
+            tx.start_workflow(order, "ann", id="order-1")
+            tx.send("order-1", "payment", 5)
+    assert not tx.result

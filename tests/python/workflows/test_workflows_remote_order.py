@@ -35,7 +35,10 @@ async def debit(account: str, number: int) -> None:
     await book(account, number)
 
 
-@pytest.mark.parametrize("workers", ["separate", "new", "restarted"])
+@pytest.mark.parametrize(
+    "workers",
+    ["new", *(pytest.param(it, marks=pytest.mark.long) for it in ("separate", "restarted"))],
+)
 @pytest.mark.parametrize(
     "on_journal", ["file", pytest.param("postgres", marks=pytest.mark.long)], indirect=True
 )
@@ -44,7 +47,7 @@ async def test_random_starts_keep_their_order(
 ) -> None:
     chance = random.Random(suite.seed())
     resolve = WorkflowStore._resolve
-    numbers = range(suite.sized(gate=24, long=300))
+    numbers = range(suite.sized(gate=12, long=300))
     booked.clear()
 
     def resolve_late(*arguments: Any) -> None:

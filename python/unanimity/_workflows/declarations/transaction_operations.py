@@ -72,9 +72,21 @@ class Inbox(IStorageStore):
         operation = request.operation
         if operation["type"] not in ("start", "send"):
             await forward(self._workflows, operation)
-        elif dropped := await self._apply(request.transaction_id, [operation]):
+        elif dropped := await self._apply(request.transaction_id, await self._with_start(request)):
             await self._record(f"{request.transaction_id}//{request.operation_id}", dropped)
         return OperationResult(self.store_name, "SUCCESS")
+
+    async def _with_start(self, request: OperationRequest) -> list[dict[str, Any]]:
+        """Return an operation, after the start on which it depends. Repeating that is harmless."""
+        operation = request.operation
+        others = await self._recorded(request.transaction_id) if operation["type"] == "send" else []
+        starts = [it for it in others if it["type"] == "start" and it["run"] == operation["run"]]
+        return [*starts[:1], operation]
+
+    async def _recorded(self, transaction_id: str) -> list[dict[str, Any]]:
+        record = await self._workflows.internals.describe(transaction_id)
+        operations = [] if record is None else record.operations
+        return [it for it in operations if it["store"] == self.store_name]
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
         """Check that every run can be started, and every message sent."""
@@ -111,9 +123,7 @@ class Inbox(IStorageStore):
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
         """Apply the recorded operations. This is idempotent: the record determines all ids."""
-        record = await self._workflows.internals.describe(transaction_id)
-        operations = [] if record is None else record.operations
-        own = [it for it in operations if it["store"] == self.store_name]
+        own = await self._recorded(transaction_id)
         if dropped := await self._apply(transaction_id, own):
             why = await self._record(transaction_id, dropped)
             return PartialCommitResult(self.store_name, "SUCCESS", why, dropped=len(dropped))

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::boundary::{Outgoing, RunEffect, Sent};
+use super::dispatch::dropped_item;
 use super::function::Function;
 use super::rules::function::Rule;
 use super::steps::open_calls::Group;
@@ -27,6 +28,7 @@ use crate::model::value::{Text, Value};
 use crate::model::workflow::dispatcher::schedule_id;
 use crate::model::workflow::history::{CANCELLED, CallNumber, Cause, Completion, Entry};
 use crate::model::workflow::queue::{Holder, Stage};
+use crate::model::workflow::rerun::RESUMPTION_TOPIC;
 use crate::model::workflow::run::{Message, MessageBody, RunState, RunStatus, call_number_in};
 use crate::model::workflow::schedule::ScheduleCommand;
 use crate::protocol::{Effect, Machine};
@@ -147,8 +149,12 @@ impl Workflow {
             // The journal orders the messages after the seal, so the seal needs no sync.
             effects.early.push(Effect::Record { record, durability: Durability::Accepted });
             effects.early.push(Effect::Run(RunEffect::Send(messages)));
-            // In a chain, the end depends on the messages. Only forwarding one may take two writes.
-            if self.settings.has_chains && self.status.joined.is_none() {
+            // In a chain, the end depends on the messages. Forwarding one may take two writes, and
+            // so may the first item of dropped work.
+            if self.settings.has_chains
+                && self.status.joined.is_none()
+                && self.status.unread.is_empty()
+            {
                 self.end(now, effects);
             }
         }
@@ -194,7 +200,17 @@ impl Workflow {
             let unread = self.history.undelivered();
             all.extend(unread.map(|it| Outgoing::Message(run.clone(), Arc::clone(it))));
         }
+        all.extend(self.unread_warning().map(|why| dropped_item(&request.id, "unread", why, time)));
         all
+    }
+
+    fn unread_warning(&self) -> Option<String> {
+        let id = &self.assignment.request.id;
+        let unread = self.status.unread.iter().filter(|(topic, _)| topic != RESUMPTION_TOPIC);
+        let counts: Vec<_> = unread.map(|(topic, count)| format!("'{topic}' ({count})")).collect();
+        (!counts.is_empty()).then(|| {
+            shortened(format!("the run {id} finished with unread messages: {}", counts.join(", ")))
+        })
     }
 
     pub(crate) fn end_reported(&mut self, now: Timestamp, results: &[Sent], effects: &mut Effects) {
@@ -216,13 +232,7 @@ impl Workflow {
         self.apply(Lifecycle::End);
         let out = &mut effects.early;
         out.push(Effect::Record { record, durability: Durability::Forced });
-        if !self.status.unread.is_empty() {
-            let counts =
-                self.status.unread.iter().map(|(topic, count)| format!("'{topic}' ({count})"));
-            let counts = counts.collect::<Vec<_>>().join(", ");
-            let warning = format!("the run {id} finished with unread messages: {counts}");
-            out.push(Effect::Run(RunEffect::Warn(shortened(warning))));
-        }
+        out.extend(self.unread_warning().map(|it| Effect::Run(RunEffect::Warn(it))));
         let (success, state) = (outcome.is_success(), outcome.state.as_str());
         let completed = CoordinationEvent::Completed {
             id,

@@ -7,9 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Rules, entries_of};
+use super::{Outgoing, Rules, entries_of};
+use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
-use crate::model::value::Text;
+use crate::model::value::{Text, Value};
+use crate::model::workflow::dispatcher::{DROPPED, queue_id};
 use crate::model::workflow::history::Entry;
 use crate::model::workflow::run::{Message, MessageBody, RunLog, RunState, RunStatus};
 
@@ -21,6 +23,20 @@ pub const DISMISSED_TOPIC: &str = "dismissed";
 #[derive(Clone, Debug, Default)]
 pub(super) struct DroppedWork {
     items: BTreeMap<Text, Arc<Message>>,
+}
+
+/// The message that adds the item `RUN//PART`.
+pub(crate) fn dropped_item(
+    run: &CoordinationId,
+    part: &str,
+    why: String,
+    sent_at: Timestamp,
+) -> Outgoing {
+    let runs = Value::List(vec![run.as_str().into()]);
+    let value = Value::Map(vec![("why".into(), Value::Text(why.into())), ("runs".into(), runs)]);
+    let body = MessageBody::Value { topic: DROPPED_TOPIC.into(), value };
+    let message = Message { id: format!("{run}//{part}").into(), sent_at, body };
+    Outgoing::Message(queue_id(DROPPED), Arc::new(message))
 }
 
 /// The items in these records that have not been dismissed, oldest first.

@@ -25,6 +25,7 @@ mod tests;
 mod timetable;
 mod watchdog;
 
+pub(crate) use dropped::dropped_item;
 pub use dropped::{DISMISSED_TOPIC, DROPPED_TOPIC, dropped_in};
 pub use mirror::QueueMirror;
 pub(crate) use occupancy::{Limit, Occupancy};
