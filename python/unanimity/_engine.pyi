@@ -587,8 +587,8 @@ class Policy:
 # Jobs: ("start",), ("replay", history), ("convert",), ("result", at, path, outcome),
 # ("message", at, (id, topic, value, at)) and ("time", at).
 # Commands: ("result", at, path), ("message", at, id), ("time", at), ("ended", at),
-# ("schedule", path, policy, arguments, undoing), ("resume", path, policy), ("abandon", path),
-# ("compensate", paths), ("patch", name) and ("publish", stream, value).
+# ("schedule", path, policy, arguments, undoing, draws), ("resume", path, policy),
+# ("abandon", path), ("compensate", paths), ("patch", name) and ("publish", stream, value).
 # Converted entries: ("scheduled", at, call, path, policy, arguments, undoing, undoes,
 # is_after_pivot), ("failed", at, call, attempt, message), ("parked", at, call),
 # ("child", at, call), ("completed", at, call, attempts, outcome), ("patched", at, name),
@@ -743,8 +743,8 @@ class RunHistory:
     def events(self) -> list[tuple[str, int, str]]: ...
     # The id, the topic, the value and the time.
     def message(self, id: str) -> tuple[str, str, Any, int] | None: ...
-    # The id, the topic, the time, and whether it was delivered.
     def has_message(self, id: str) -> bool: ...
+    # The id, the topic, the time, and whether it was delivered.
     def messages(self) -> list[tuple[str, str, int, bool]]: ...
 
 @final
@@ -807,7 +807,6 @@ def plan_rerun(
     children: dict[str, dict[str, Any]],
     answers: tuple[str | None, list[str], list[str]] | None,
     arguments: object,
-    sequences: Callable[[str, int, int], list[tuple[int, ...]]],
 ) -> dict[str, Any]: ...
 def dropped_in(text: str) -> list[tuple[str, int, dict[str, Any]]]: ...
 def slot_stalls(

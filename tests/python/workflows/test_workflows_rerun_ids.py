@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from hashlib import sha256
 from typing import Any
 from uuid import UUID, uuid5
 
@@ -37,30 +38,34 @@ VALUES = {
     "late": after_other_draws,
     "seeded": after_seeding,
     "derived": lambda: uuid5(durable.uuid4(), "invoice"),
+    "digest": lambda: sha256(durable.uuid4().bytes).hexdigest(),
+    "bytes": lambda: durable.random().randbytes(16).hex(),
+    "digits": lambda: "".join(durable.random().choices("0123456789abcdef", k=32)),
+    "remainder": lambda: durable.uuid4().int % 10**8,
+    "large": lambda: "x y " * 100_000,
 }
-RANDOM_CODES = ["short", "suffix", "number", "id", "derived"]
+RANDOM_CODES = ["short", "suffix", "number", "remainder", "id", "derived"]
 CASES = [
-    *((code, it, True) for code in RANDOM_CODES for it in ("argument", "constant id")),
-    *(("constant", it, True) for it in ("id", "nested", "late", "seeded")),
+    *((code, it, True) for code in RANDOM_CODES for it in ("argument", "constant id", "large")),
+    *(("constant", it, True) for it in ("id", "nested", "late", "seeded", "derived")),
+    *(("constant", it, True) for it in ("digest", "bytes", "digits")),
     *(("argument", it, True) for it in ("id", "derived")),
-    *((code, "id", False) for code in ("short", "suffix", "id", "derived")),
-    pytest.param(
-        "number",
-        "id",
-        False,
-        marks=pytest.mark.xfail(
-            strict=True,
-            raises=AssertionError,
-            reason="the history does not show that a number came from durable.random()",
-        ),
-    ),
+    *((code, "id", False) for code in RANDOM_CODES),
 ]
+IN_GATE = {("constant", "digest"), ("number", "id"), ("short", "constant id")}
 
 
-@pytest.mark.parametrize(("code", "recorded", "completes"), CASES)
+@pytest.mark.parametrize("draws_first", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("code", "recorded", "completes"),
+    [pytest.param(*it, marks=() if it[:2] in IN_GATE else pytest.mark.long) for it in CASES],
+)
 async def test_only_generated_ids_keep_the_random_values(
-    code: str, recorded: str, completes: bool
+    code: str, recorded: str, completes: bool, draws_first: bool, request: pytest.FixtureRequest
 ) -> None:
+    if draws_first and recorded in ("late", "digits"):
+        reason = "it stops, because the history does not show that the code is not the drawn number"
+        request.applymarker(pytest.mark.xfail(strict=True, raises=AssertionError, reason=reason))
     bookings = []
     records = []
     results = []
@@ -85,8 +90,9 @@ async def test_only_generated_ids_keep_the_random_values(
 
     @durable.workflow
     async def stay(customer: str) -> None:
+        early = VALUES[recorded]() if draws_first else None
         await book(VALUES[code]())
-        await record(VALUES[recorded]())
+        await record(early or VALUES[recorded]())
         await confirm()
 
     async with CoordinationService(

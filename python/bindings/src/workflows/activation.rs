@@ -10,7 +10,7 @@ use pyo3::types::{PyList, PyTuple};
 use unanimity::model::notes::{OPTIONS_KEY, RERUN_KEY, TIME_PARAMETER_KEY, WORKFLOW_KEY};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
-use unanimity::model::workflow::history::{Author, CallKind, Target};
+use unanimity::model::workflow::history::{Author, CallKind, Draws, Target};
 use unanimity::participants::workflows::DrivenRun;
 use unanimity::protocol::workflow::{
     self, ActivationReply, Command, Delays, Delivery, Job, NewCall, Wait,
@@ -307,10 +307,16 @@ fn command_of(command: &Bound<'_, PyTuple>, bytes_max: usize) -> PyResult<Comman
             let undoing =
                 undoing.map(|it| recordable(&it, "compensation", bytes_max)).transpose()?;
             let mut call = NewCall { undoing, ..NewCall::new(path, policy, arguments) };
-            if command.len() > 5 {
-                call.same_as = Some(text(5)?).filter(|it| !it.is_empty());
-                call.is_in_handler = item(6)?.extract()?;
-                call.is_in_loop = item(7)?.extract()?;
+            let draws = item(5)?;
+            if !draws.is_none() {
+                let ids = draws.getattr("ids")?.extract()?;
+                let has_others = draws.getattr("has_others")?.extract()?;
+                call.draws = Some(Box::new(Draws { ids, has_others }));
+            }
+            if command.len() > 6 {
+                call.same_as = Some(text(6)?).filter(|it| !it.is_empty());
+                call.is_in_handler = item(7)?.extract()?;
+                call.is_in_loop = item(8)?.extract()?;
             }
             Ok(Command::Schedule(call))
         }

@@ -339,6 +339,7 @@ fn entry_of(entry: &Bound<'_, PyTuple>) -> PyResult<Entry> {
             undoes: item(7)?.extract()?,
             is_after_pivot: item(8)?.extract()?,
             origin: None,
+            draws: None,
         }),
         "failed" => Entry::AttemptFailed {
             call: item(2)?.extract()?,

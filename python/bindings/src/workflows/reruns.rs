@@ -1,6 +1,5 @@
 //! Plans reruns. An inheritance crosses the boundary in the form that a request's metadata has.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use pyo3::prelude::*;
@@ -8,9 +7,9 @@ use unanimity::model::notes::RERUN_KEY;
 use unanimity::model::request::CoordinationRequest;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
-use unanimity::model::workflow::rerun::{Inheritance, Seed};
+use unanimity::model::workflow::rerun::Inheritance;
 use unanimity::model::workflow::run::RunLog;
-use unanimity::protocol::workflow::{self, Answers, Original, Sources};
+use unanimity::protocol::workflow::{self, Answers, Original};
 
 use super::history::log_of;
 use super::values::{json_error, recordable};
@@ -33,7 +32,6 @@ pub(crate) fn children_in(py: Python<'_>, run_id: &str, text: &str) -> PyResult<
 
 /// Plans the rerun of a finished run. `run` has its id, its incarnation and its own inheritance.
 /// `answers` has `from_step`, `keep` and `allow`. A child has none, and gets only its facts.
-/// `sequences` takes the two parts of a seed and a number of words.
 #[pyfunction]
 pub(crate) fn plan_rerun(
     run: (String, i64, Option<Bound<'_, PyAny>>),
@@ -42,7 +40,6 @@ pub(crate) fn plan_rerun(
     children: BTreeMap<String, Bound<'_, PyAny>>,
     answers: Option<(Option<String>, Vec<String>, Vec<String>)>,
     arguments: &Bound<'_, PyAny>,
-    sequences: Py<PyAny>,
 ) -> PyResult<Py<PyAny>> {
     let (py, (id, incarnation, inherited)) = (error.py(), run);
     let names = |all: Vec<String>| all.into_iter().map(Into::into).collect();
@@ -63,30 +60,18 @@ pub(crate) fn plan_rerun(
     });
     let (children, error) = (children.collect::<PyResult<_>>()?, value_of(error)?);
     let arguments = value_of(arguments)?;
-    let mut failure = None;
     let planned = py.detach(|| {
-        let failure = Cell::from_mut(&mut failure);
-        // This is the caller's own thread, so it may attach again.
-        let sequences = &move |seed: &Seed, count: usize| {
-            let call = (seed.run.as_str(), seed.number, count);
-            let words =
-                Python::attach(|py| sequences.call1(py, call)?.extract::<Vec<Vec<u32>>>(py));
-            words.map_err(|error| failure.set(Some(error))).unwrap_or_default()
-        };
-        let plan = |facts, answers| {
-            workflow::plan(facts, answers, Sources { arguments: &arguments, sequences })
-        };
         let (batches, messages) = serde_json::from_str(text).map_err(|it| it.to_string())?;
         let log = RunLog { batches, messages, ..RunLog::default() };
         let original = Original { request: &request, log: &log, error: &error };
         let facts = workflow::facts(original, children)?;
+        let plan = |facts, answers| workflow::plan(facts, answers, &arguments);
         let value = answers.iter().try_fold(facts, plan)?.to_value();
         // A run that could not read it would never start.
         let readable = value.and_then(|value| Inheritance::from_value(&value).map(|_| value));
         readable
             .map_err(|error| format!("its children or its values are nested too deeply ({error})"))
     });
-    failure.map_or(Ok(()), Err)?;
     let value = planned.map_err(|problem| {
         errors::invalid(py, format!("the run '{id}' cannot be run again: {problem}"))
     })?;

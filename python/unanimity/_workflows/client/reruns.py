@@ -33,7 +33,7 @@ from ..._exceptions import InvalidRequest
 from ..._views.model import Facts, Table, View
 from ..._views.viewed import Printed
 from ..declarations.transaction_operations import checked_new_id
-from ..replay.run_identity import id_of_rerun, sequences_of
+from ..replay.run_identity import id_of_rerun
 from .legacy_runs import Describe, outcome_of
 
 if TYPE_CHECKING:
@@ -212,7 +212,7 @@ async def _inheritance(
     given = None if answers is None else (answers.from_step, answers.keep, answers.allow)
     original = (run_id, started, run.metadata.get(RERUN_KEY))
     arguments = run.operations[0]["arguments"]
-    return plan_rerun(original, records, error, children, given, arguments, sequences_of)
+    return plan_rerun(original, records, error, children, given, arguments)
 
 
 def _new_id(run: CoordinationRecord, id: str | None) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 import re
-import struct
+from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 _CLOCK_SKEW_SECONDS = 60
 # With its suffix, the id of a rerun has at most 100 characters.
 _NAME_OF_RERUN_MAX = 85
+# A draw of this many bits is an id.
+_ID_BITS = 96
+_IDS_PER_CALL = 8
 
 
 def marks_of(task: Task) -> dict[str, Any]:
@@ -57,20 +60,48 @@ def id_generator_of(run_id: str, number: int) -> random.Random:
     return random.Random(f"ids of {run_id} {number}")
 
 
-def sequences_of(run_id: str, number: int, count: int) -> list[tuple[int, ...]]:
-    """Return the first 32-bit words of both generators, of which a run's ids consist."""
-    generators = generator_of(run_id, number), id_generator_of(run_id, number)
-    return [struct.unpack(f"<{count}I", it.randbytes(4 * count)) for it in generators]
+@dataclass(slots=True)
+class Draws:
+    """What a function has drawn since its previous call. The history records it for reruns."""
+
+    ids: list[list[int]] = field(default_factory=list)
+    """The first and the last 32 bits of the first few ids."""
+    has_others: bool = False
 
 
 class RunRandom(random.Random):
-    """The generator of a run, which notices when the workflow function sets its state."""
+    """The generator of a run, which notices when the workflow function draws or sets its state."""
 
     def __init__(self, seed: str | None = None) -> None:
         """Start the sequence that is unique to a run."""
         super().__init__(seed)
         self.is_unique = True
         """Whether no other run can have the same sequence."""
+        self.draws = Draws()
+
+    def random(self) -> float:
+        """Like `random.Random.random`."""
+        self.draws.has_others |= self.is_unique
+        return super().random()
+
+    def getrandbits(self, k: int, /) -> int:
+        """Like `random.Random.getrandbits`."""
+        bits = super().getrandbits(k)
+        return self.noted(bits, k) if self.is_unique else bits
+
+    def noted(self, bits: int, count: int) -> int:
+        """Note that the function has drawn `count` bits, and return them."""
+        if count < _ID_BITS:
+            self.draws.has_others = True
+        elif len(self.draws.ids) < _IDS_PER_CALL:
+            self.draws.ids.append([bits >> (count - 32), bits & 0xFFFFFFFF])
+        return bits
+
+    def take_draws(self) -> Draws | None:
+        """Return the draws since the previous call of this method, if there are any."""
+        draws = self.draws
+        self.draws = Draws()
+        return draws if draws.ids or draws.has_others else None
 
     def seed(self, *args: Any, **kwargs: Any) -> None:
         """Like `random.Random.seed`."""

@@ -36,7 +36,7 @@ from .event_loop import RunLoop, RunTask, Timers, unwind
 from .inline_step_fingerprints import LongValues
 from .mailbox import Mailbox, Message
 from .recorded_values import error_from_record, record_of_error, unchecked_message
-from .run_identity import RunRandom, generator_of, id_generator_of, id_of_rerun
+from .run_identity import Draws, RunRandom, generator_of, id_generator_of, id_of_rerun
 from .sync_thread import BLOCKS, TURNS, run_in_turns
 
 if TYPE_CHECKING:
@@ -112,6 +112,7 @@ class Call:
     """The record of its error. `failures` finds it through the frame of `Run.call`."""
     failed_at: float = 0
     is_in_handler: bool = False
+    draws: Draws | None = None
 
 
 @dataclass(eq=False)
@@ -135,6 +136,7 @@ class Run:
         *("published", "used_mailbox", "used_timers", "handlers"),
     )
     _has_warned = False
+    _has_random = False
     _refused_calls = 0
     on_skip: Callable[[str, str, str], None] | None = None
     """Receives the run's id, the topic and the problem of a message that cannot be read."""
@@ -235,6 +237,7 @@ class Run:
 
     @cached_property
     def _random(self) -> RunRandom:
+        self._has_random = True
         return generator_of(*self.seed)
 
     @cached_property
@@ -246,7 +249,7 @@ class Run:
         generator = self.random
         if self._random.is_unique or not self.patched("unanimity.unique ids"):
             return generator.getrandbits(count)
-        return self._ids.getrandbits(count)
+        return self._random.noted(self._ids.getrandbits(count), count)
 
     @property
     def random(self) -> random.Random:
@@ -324,7 +327,7 @@ class Run:
             # A generator that the function has kept must not continue the original's sequence.
             self._seed = run_id, number
             self.__dict__.pop("_ids", None)
-            if "_random" in self.__dict__ and self._random.is_unique:
+            if self._has_random and self._random.is_unique:
                 self._random.setstate(generator_of(run_id, number).getstate())
                 self._random.is_unique = True
 
@@ -460,6 +463,9 @@ class Run:
     def deliver_time(self, at: int) -> None:
         """Advance the clock, and fire the timers that are due."""
         self.now = max(self.now, at / 1e6)
+        if self._has_random:
+            # A random delay belongs to its timer, and not to the next call.
+            self._random.draws.has_others = False
         for handle in self.timers.take_due(self.now):
             self.loop.call_soon(handle._run)
 
@@ -611,6 +617,8 @@ class Run:
             call_path, name, arguments, options, future, work, blocks, current_variables() or None
         )
         self.open_calls += 1
+        if self._has_random:
+            call.draws = self._random.take_draws()
         if task is not None and (handler := task.handling()) is not None:
             call.is_in_handler = True
             self.handlers.setdefault(handler[0], []).append((handler[1], self.now, call_path))

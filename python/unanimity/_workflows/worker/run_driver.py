@@ -393,7 +393,8 @@ class Driver:
                 call.is_started, work = True, call.work
                 self._offer(call)
                 command = ("schedule", call.call_path, work.policy, call.arguments, work.undoing)
-                commands.append(command if run.origin is None else command + _in_rerun(run, call))
+                more = () if run.origin is None else _in_rerun(run, call)
+                commands.append((*command, call.draws, *more))
                 # The history has them now, and stores what calls share only once.
                 call.arguments = None
         if run.has_deferred_cancel and run.awaits_pivot:

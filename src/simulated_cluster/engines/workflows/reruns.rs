@@ -21,7 +21,7 @@ use crate::model::workflow::history::{CallKind, Entry};
 use crate::model::workflow::rerun::{ENDING_KEY, Fate, Inheritance};
 use crate::model::workflow::run::RunLog;
 use crate::protocol::replica::Coordination;
-use crate::protocol::workflow::{Answers, Call, Original, Sources, Task, children_of, facts, plan};
+use crate::protocol::workflow::{Answers, Call, Original, Task, children_of, facts, plan};
 
 /// The request of a run, with what it inherits.
 pub(super) fn inheriting(
@@ -85,16 +85,15 @@ impl Workflows {
 
     /// The plan for a run. If the operator is asked, everything is kept.
     fn plan(&self, row: &Coordination) -> Option<Inheritance> {
-        let sources = Sources { arguments: &Value::Null, sequences: &|_, _| Vec::new() };
         let facts = self.facts(row)?;
         let keep = names_in(&facts).into_iter().chain([TOPIC.into()]).collect();
         let answers = Answers { keep, ..Answers::default() };
         if history(row).is_stopped() {
             self.network.count("stopped reruns");
-        } else if let Ok(planned) = plan(facts.clone(), &Answers::default(), sources) {
+        } else if let Ok(planned) = plan(facts.clone(), &Answers::default(), &Value::Null) {
             return Some(planned);
         }
-        plan(facts, &answers, sources).map_err(|problem| self.network.fail(problem)).ok()
+        plan(facts, &answers, &Value::Null).map_err(|problem| self.network.fail(problem)).ok()
     }
 
     /// Reruns a finished run, unless it is a child, has a rerun, or the faults have ended.

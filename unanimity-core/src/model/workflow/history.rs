@@ -147,6 +147,24 @@ impl Target {
     }
 }
 
+/// The random values that a function has drawn since its previous call.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Draws {
+    /// The first and the last 32 bits of the first few ids.
+    pub ids: Vec<[u32; 2]>,
+    /// Whether it has drawn anything but ids.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_others: bool,
+}
+
+impl Draws {
+    /// Whether nothing was drawn, or an earlier release has recorded the call.
+    pub fn is_empty(&self) -> bool {
+        self.ids.is_empty() && !self.has_others
+    }
+}
+
 /// A scheduled call.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Scheduled {
@@ -172,6 +190,9 @@ pub struct Scheduled {
     /// In a rerun: its relation to a call of the original.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Box<Origin>>,
+    /// What the function drew before it, if anything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub draws: Option<Box<Draws>>,
 }
 
 /// The parts of an idempotency key.

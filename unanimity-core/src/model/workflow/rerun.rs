@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::history::{Completion, Key, StoreIdentities, Target};
+use super::history::{Completion, Draws, Key, StoreIdentities, Target};
 use super::run::Message;
 use crate::model::ids::CoordinationId;
 use crate::model::is_default;
@@ -75,6 +75,9 @@ pub struct EarlierCall {
     pub digest: Text,
     /// The arguments, for the worker to read with the current types, unless they are too large.
     pub arguments: Option<Value>,
+    /// What the function drew before it.
+    #[serde(skip_serializing_if = "Draws::is_empty")]
+    pub draws: Draws,
     /// The digests of the other arguments with which earlier runs have used its key.
     pub former_digests: Vec<Text>,
     /// The idempotency key. Every stored call has one.

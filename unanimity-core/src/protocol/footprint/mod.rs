@@ -243,6 +243,7 @@ impl<'a> Footprint<'a> {
             path: _,
             digest: _,
             former_digests: _,
+            draws: _,
             made_at: _,
             is_abandoned: _,
             is_cleanup: _,
@@ -379,6 +380,7 @@ impl<'a> Footprint<'a> {
                 path: _,
                 undoes: _,
                 is_after_pivot: _,
+                draws: _,
                 origin,
             }) => {
                 self.ids.extend(origin.iter().flat_map(|it| &it.key).map(|it| it.run.as_str()));

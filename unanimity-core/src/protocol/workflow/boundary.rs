@@ -26,7 +26,7 @@ use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
-use crate::model::workflow::history::{CallNumber, Completion, Entry, Key, Target};
+use crate::model::workflow::history::{CallNumber, Completion, Draws, Entry, Key, Target};
 use crate::model::workflow::queue::{QueueSpec, RunOptions};
 use crate::model::workflow::rerun::Inheritance;
 use crate::model::workflow::run::{Message, MessageBody, RunLog};
@@ -135,6 +135,8 @@ pub struct NewCall {
     pub arguments: Arc<Value>,
     /// For a transaction block: the operations that compensate it.
     pub undoing: Option<Value>,
+    /// What the function drew before it, if anything.
+    pub draws: Option<Box<Draws>>,
     /// In a rerun: the digest of the original's arguments that the current code reads as these.
     pub same_as: Option<Text>,
     /// In a rerun: whether the function is handling an error.
@@ -151,6 +153,7 @@ impl NewCall {
             policy,
             arguments,
             undoing: None,
+            draws: None,
             same_as: None,
             is_in_handler: false,
             is_in_loop: false,

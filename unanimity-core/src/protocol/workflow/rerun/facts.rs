@@ -206,6 +206,7 @@ fn earlier_call(
         is_fatal: reused.is_some_and(|it| it.is_fatal),
         is_cleanup: history.abort_reason.is_some() && reused.is_some_and(|it| it.is_cleanup),
         key: Some(key),
+        draws: call.scheduled.draws.as_deref().cloned().unwrap_or_default(),
         if_changed: "fail".into(),
         path,
         target,

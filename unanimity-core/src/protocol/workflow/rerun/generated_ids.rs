@@ -1,35 +1,19 @@
 //! Decides whether a rerun keeps the random values of its original after a call that runs again.
 //!
 //! A later effect that has a generated id can be reached only with the same values, but a call that
-//! runs again must get new ones. The seed says which ids a run has generated: their digits are
-//! words of its sequence. Without the values, an effect that is not reached stops the rerun.
+//! runs again must get new ones. The history says what the function drew before each call, but not
+//! what it computed from that. Without the values, an effect that is not reached stops the rerun.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::model::value::Value;
 use crate::model::workflow::history::Completion;
-use crate::model::workflow::rerun::{EarlierCall, Inheritance, Seed};
+use crate::model::workflow::rerun::{EarlierCall, Inheritance};
 
-/// How many words a function may have drawn for other purposes, before its ids are no longer found.
-const OTHER_WORDS_MAX: usize = 1 << 16;
 /// The hexadecimal digits of a word, of a UUID, and of the shortest code that is cut from one.
 const WORD_DIGITS: usize = 8;
 const UUID_DIGITS: usize = 32;
 const CODE_DIGITS: usize = 4;
-/// How many words after the last id that was found may be the source of such a code.
-const CODE_WORDS: usize = 32;
-
-/// Returns this number of leading 32-bit words of each generator that a seed determines.
-type Sequences<'a> = &'a dyn Fn(&Seed, usize) -> Vec<Vec<u32>>;
-
-/// Where the values of a run came from, besides its history.
-#[derive(Clone, Copy)]
-pub struct Sources<'a> {
-    /// The arguments of its function.
-    pub arguments: &'a Value,
-    /// Its random values.
-    pub sequences: Sequences<'a>,
-}
 
 fn add_scalars(value: &Value, found: &mut BTreeSet<String>) {
     match value {
@@ -66,22 +50,10 @@ impl Contents {
         self.digits.iter().any(|it| it.len() >= UUID_DIGITS)
     }
 
-    /// The positions in a sequence at which the ids among these values end.
-    fn ids_in(&self, sequence: &[u32]) -> BTreeSet<usize> {
-        let word = |digits: &str, index: usize| {
-            u32::from_str_radix(digits.get(index * WORD_DIGITS..)?.get(..WORD_DIGITS)?, 16).ok()
-        };
-        let mut by_first_word = BTreeMap::new();
-        for digits in &self.digits {
-            let tails = (0..digits.len().saturating_sub(2 * WORD_DIGITS)).map(|at| &digits[at..]);
-            by_first_word.extend(tails.filter_map(|it| Some((word(it, 0)?, it))));
-        }
-        // The last word comes first. A UUID's version and variant change the two in its middle.
-        let is_id = |end: &usize| {
-            let Some(digits) = by_first_word.get(&sequence[*end]) else { return false };
-            (1..=3.min(*end)).any(|back| word(digits, back) == Some(sequence[end - back]))
-        };
-        (0..sequence.len()).filter(is_id).collect()
+    /// The words with which an id in these values could begin.
+    fn words(&self) -> BTreeSet<u32> {
+        let parts = self.digits.iter().flat_map(|it| it.as_bytes().windows(WORD_DIGITS));
+        parts.filter_map(|it| u32::from_str_radix(std::str::from_utf8(it).ok()?, 16).ok()).collect()
     }
 
     /// Whether a value may have been cut from an id with one of these words.
@@ -120,34 +92,47 @@ impl Inheritance {
     }
 
     /// Whether only required calls have ids that were generated from the event `first` on.
-    pub(super) fn needs_seed(&self, first: usize, sources: Sources<'_>) -> bool {
-        let later = self.calls.iter().filter(|it| it.made >= first && it.may_change());
-        let (required, others): (Vec<_>, Vec<_>) = later.partition(|it| it.is_required);
-        let is_unclear = others.iter().any(|it| it.may_hide_ids() || it.is_closure());
-        let Some(seed) = self.seed.as_ref().filter(|_| !required.is_empty() && !is_unclear) else {
+    pub(super) fn needs_seed(&self, first: usize, arguments: &Value) -> bool {
+        let later: Vec<_> = self.calls.iter().filter(|it| it.made >= first).collect();
+        let (required, others): (Vec<&EarlierCall>, Vec<_>) =
+            later.iter().copied().filter(|it| it.may_change()).partition(|it| it.is_required);
+        if required.is_empty() || others.iter().any(|it| it.may_hide_ids() || it.is_closure()) {
             return false;
-        };
-        let known = self.contents_before(first, sources.arguments);
+        }
+        let known = self.contents_before(first, arguments);
         let kept = Contents::of(required.iter().flat_map(|it| &it.arguments), &known);
         let renewed = Contents::of(others.iter().flat_map(|it| &it.arguments), &known);
-        let mut has_id = required.iter().any(|it| it.may_hide_ids());
-        if renewed.has_long_digits() || !has_id && !kept.has_long_digits() {
-            return false;
+        (kept.has_long_digits() || required.iter().any(|it| it.may_hide_ids()))
+            && !renewed.has_long_digits()
+            && !may_repeat_code(&later, &known, &kept)
+    }
+}
+
+/// Whether a call that runs again has a part of an id, or follows a draw that no effect explains.
+fn may_repeat_code(calls: &[&EarlierCall], known: &Contents, kept: &Contents) -> bool {
+    let kept_words = kept.words();
+    let is_kept = |id: &[u32; 2]| kept_words.contains(&id[0]);
+    // An effect without an id or a draw of its own may have the digest of an earlier id.
+    let may_have_digest = kept.has_long_digits()
+        && !calls
+            .iter()
+            .any(|it| it.draws.ids.iter().any(is_kept) || it.is_required && !it.draws.is_empty());
+    let mut has_spare_id = false;
+    let mut has_spare_value = false;
+    for call in calls {
+        if !call.is_required || call.draws.ids.iter().any(is_kept) {
+            has_spare_id |= !call.draws.ids.iter().all(is_kept);
+            has_spare_value |= call.draws.has_others;
         }
-        if renewed.scalars.is_empty() {
-            // No other call has a random value, so keeping them does no harm.
-            return true;
-        }
-        let count = OTHER_WORDS_MAX + 4 * (known.digits.len() + kept.digits.len());
-        for sequence in (sources.sequences)(seed, count) {
-            let earlier = known.ids_in(&sequence).pop_last();
-            let last = kept.ids_in(&sequence).pop_last().max(earlier);
-            has_id |= last > earlier;
-            let end = sequence.len().min(last.unwrap_or(0) + CODE_WORDS);
-            if renewed.has_part_of(&sequence[earlier.map_or(0, |it| it + 1)..end]) {
-                return false;
+        if call.runs_again() && call.may_change() {
+            let own = Contents::of(call.arguments.iter(), known);
+            let may_have_id = has_spare_id && !(may_have_digest && own.digits.is_empty());
+            if !own.scalars.is_empty() && (has_spare_value || may_have_id) {
+                return true;
             }
         }
-        has_id
     }
+    let words: Vec<u32> = calls.iter().flat_map(|it| &it.draws.ids).flatten().copied().collect();
+    let repeated = calls.iter().filter(|it| it.runs_again() && it.may_change());
+    Contents::of(repeated.flat_map(|it| &it.arguments), known).has_part_of(&words)
 }

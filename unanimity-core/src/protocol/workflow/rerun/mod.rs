@@ -20,7 +20,6 @@ mod script;
 mod stops;
 
 pub use facts::{Original, children_of, facts};
-pub use generated_ids::Sources;
 pub(crate) use matching::Progress;
 pub use matching::digest_of;
 pub use plan::{Answers, plan};

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::facts::{Earliest, lineage, task_of};
-use super::generated_ids::Sources;
 use super::script::topic_of;
 use super::stops::{advice, listed};
 use crate::model::time::Timestamp;
@@ -34,7 +33,7 @@ pub struct Answers {
 pub fn plan(
     mut all: Inheritance,
     answers: &Answers,
-    sources: Sources<'_>,
+    arguments: &Value,
 ) -> Result<Inheritance, String> {
     // A new answer for a name replaces the one that a stopped rerun has passed on.
     all.keep.retain(|it| !answers.allow.contains(it) && answers.from_step.as_ref() != Some(it));
@@ -45,7 +44,7 @@ pub fn plan(
         all.choose(name)?;
     }
     let (mut doubts, mut room) = (Names::new(), ARGUMENT_BYTES_MAX);
-    let source = all.settle(&mut doubts, &mut room, sources);
+    let source = all.settle(&mut doubts, &mut room, arguments);
     if doubts.is_empty() {
         return Ok(all);
     }
@@ -85,7 +84,7 @@ impl Inheritance {
     }
 
     /// Completes the plan, and collects what needs an answer. Returns a `from_step` that is one.
-    fn settle(&mut self, doubts: &mut Names, room: &mut usize, sources: Sources<'_>) -> Names {
+    fn settle(&mut self, doubts: &mut Names, room: &mut usize, arguments: &Value) -> Names {
         self.link_messages();
         let mut source = None;
         for call in &mut self.calls {
@@ -110,7 +109,7 @@ impl Inheritance {
                     inner.is_stale |= is_stale;
                 }
                 let arguments = call.arguments.as_ref().unwrap_or(&Value::Null);
-                child.settle(doubts, room, Sources { arguments, ..sources });
+                child.settle(doubts, room, arguments);
             } else if let Some(child) = &mut call.child {
                 child.shrink();
             }
@@ -122,7 +121,7 @@ impl Inheritance {
         }
         self.mark_handled();
         self.choose_messages(doubts);
-        self.cut_script(sources);
+        self.cut_script(arguments);
         let mut tasks = BTreeMap::<Text, (usize, Names)>::new();
         for call in &self.calls {
             let (count, tasks) = tasks.entry(call.target.name.clone()).or_default();
@@ -264,7 +263,7 @@ impl Inheritance {
     }
 
     /// Gives the first call with a new key the present time and new random values.
-    fn cut_script(&mut self, sources: Sources<'_>) {
+    fn cut_script(&mut self, arguments: &Value) {
         let is_fresh = |it: &&EarlierCall| it.fate.is_fresh_start() && !it.is_handled;
         let first = self.calls.iter().filter(is_fresh).map(|it| it.made).min();
         self.keeps_seed = false;
@@ -273,7 +272,7 @@ impl Inheritance {
             self.script_end = *at;
         }
         self.script.truncate(first.saturating_sub(1));
-        self.keeps_seed = self.needs_seed(first, sources);
+        self.keeps_seed = self.needs_seed(first, arguments);
         if first == 0 {
             let seed = self.seed.take().filter(|_| self.keeps_seed);
             self.seed = seed.map(|it| Seed { began_at: None, ..it });

@@ -148,7 +148,7 @@ impl Workflow {
     }
 
     pub(crate) fn schedule(&mut self, now: Timestamp, new: NewCall, origin: Option<Origin>) {
-        let NewCall { path, policy, arguments, undoing, .. } = new;
+        let NewCall { path, policy, arguments, undoing, draws, .. } = new;
         let call = self.history.next_call;
         let scheduled = Scheduled {
             call,
@@ -160,6 +160,7 @@ impl Workflow {
             undoes: None,
             is_after_pivot: self.history.is_past_pivot,
             origin: origin.map(Box::new),
+            draws,
         };
         self.note(Entry::Scheduled(scheduled));
         if policy.queue.is_some() {
@@ -191,6 +192,7 @@ impl Workflow {
                 undoes: self.execution.to_undo.pop_front(),
                 is_after_pivot: false,
                 origin: None,
+                draws: None,
             };
             self.note(Entry::Scheduled(scheduled));
             return self
