@@ -5,7 +5,7 @@
 use crate::model::trace::EVENT_TRACE_KEY;
 use crate::model::value::Value;
 
-const ID_KEY: &str = "event_id";
+const TYPE_KEY: &str = "type";
 
 /// A body as it was published.
 pub(super) fn without_trace(body: &Value) -> Value {
@@ -16,14 +16,14 @@ pub(super) fn without_trace(body: &Value) -> Value {
 /// The text for the `body` column of a SQL bus.
 ///
 /// Earlier releases insert rows by position, so the tables cannot get another column. The trace is
-/// therefore a first value of the id's key, which the id replaces when they build the dict.
+/// therefore a first value of the key "type", which the type replaces when they build the dict.
 pub(super) fn to_column(body: &Value) -> String {
     let Some(trace) = body.get(EVENT_TRACE_KEY) else { return body.to_json() };
     let mut stored = without_trace(body);
     if let Value::Map(entries) = &mut stored
-        && let Some(at) = entries.iter().position(|(key, _)| key == ID_KEY)
+        && let Some(at) = entries.iter().position(|(key, _)| key == TYPE_KEY)
     {
-        entries.insert(at, (ID_KEY.into(), trace.clone()));
+        entries.insert(at, (TYPE_KEY.into(), trace.clone()));
     }
     stored.to_json()
 }
@@ -33,7 +33,8 @@ pub(super) fn to_column(body: &Value) -> String {
 pub(super) fn from_column(text: &str) -> Value {
     let mut body = Value::from_json(text).unwrap_or_else(|_| text.into());
     if let Value::Map(entries) = &mut body
-        && let Some(at) = entries.windows(2).position(|it| it.iter().all(|(key, _)| key == ID_KEY))
+        && let Some(at) =
+            entries.windows(2).position(|it| it.iter().all(|(key, _)| key == TYPE_KEY))
     {
         entries[at].0 = EVENT_TRACE_KEY.into();
     }
