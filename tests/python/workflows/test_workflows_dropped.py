@@ -222,7 +222,11 @@ async def test_an_eventual_message_does_not_go_to_another_run_with_the_id(
 
 
 @pytest.mark.long
-@pytest.mark.xfail(strict=True, reason="an eventual request has no vote; stuck lists the message")
+@pytest.mark.xfail(
+    strict=True,
+    raises=AssertionError,
+    reason="an eventual request has no vote; stuck lists the message",
+)
 async def test_an_eventual_start_and_message_for_a_finished_run_is_rejected(
     service: CoordinationService,
 ) -> None:
