@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from http.client import HTTPConnection
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 import pytest
@@ -116,6 +117,23 @@ async def test_single_errors_are_no_outage_but_repeated_timeouts_are(tmp_path: P
         store.gate = asyncio.Event()
         await until(is_named)
         await it.names("notes")
+
+
+async def test_a_synchronous_store_that_hangs_is_named(tmp_path: Path) -> None:
+    released = Event()
+    store: Any = Ledger("notes")
+    store.prepare_transaction = lambda _: released.wait()
+    it = Deployment(tmp_path, store)
+
+    async def is_named() -> bool:
+        assert not await it.write(timeout_seconds=0.1)
+        return any("notes" in one["message"] for one in it.heard.of("dependency", "firing"))
+
+    async with it.service:
+        try:
+            await until(is_named)
+        finally:
+            released.set()
 
 
 @pytest.mark.long

@@ -15,7 +15,6 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
 use unanimity::base::reply::Reply;
 use unanimity::base::sync::lock;
-use unanimity::base::waits::LatestError;
 use unanimity::consensus::{DecisionStatus, Proposal};
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::lock::Fence;
@@ -29,6 +28,7 @@ use unanimity::participants::{self, Attachment, ExecuteCall, ParticipantError, P
 use crate::callbacks::answers::{
     acknowledgement_of, decision_status_of, done_of, ids_of, step_answer_of, vote_of,
 };
+use crate::callbacks::prepare_health::PrepareHealth;
 use crate::errors;
 use crate::observe::traces::TracedCall;
 use crate::service::streams;
@@ -155,8 +155,8 @@ pub(crate) struct Method {
     pub(crate) owner: String,
     /// The method's name in messages, such as `prepare_transaction`.
     pub(crate) name: &'static str,
-    /// For `prepare_transaction`: the exception of its latest call, if an outage or a timeout.
-    pub(crate) outage: LatestError,
+    /// Used only for `prepare_transaction`.
+    pub(crate) health: PrepareHealth,
 }
 
 impl Method {
@@ -169,7 +169,7 @@ impl Method {
         name: &'static str,
     ) -> Arc<Self> {
         let (bridge, owner) = (Arc::clone(bridge), owner.to_owned());
-        Arc::new(Self { bridge, callable, is_async, owner, name, outage: LatestError::default() })
+        Arc::new(Self { bridge, callable, is_async, owner, name, health: PrepareHealth::default() })
     }
 
     /// Looks up the bound method with this name, and whether calling it returns a coroutine.
@@ -197,6 +197,9 @@ impl Method {
         timeout: Duration,
         reply: CallReply,
     ) {
+        if matches!(reply, CallReply::Vote(_)) {
+            self.health.called(timeout);
+        }
         let method = Arc::clone(self);
         self.bridge.push(Item::Call(Call { method, argument, attachment, timeout, reply }));
     }
@@ -460,7 +463,7 @@ impl PendingCall {
         let origin = || format!("{}: {}()", self.method.owner, self.method.name);
         match self.reply {
             CallReply::Vote(reply) => {
-                self.method.outage.set(None);
+                self.method.health.responded(None);
                 let vote = vote_of(answer, origin);
                 if let (Vote::Abort { .. }, Some(caller)) = (&vote, &self.attachment)
                     && let Ok(id) =
@@ -549,7 +552,7 @@ impl PendingCall {
         match self.reply {
             CallReply::Vote(reply) => {
                 let is_unavailable = passes(&IS_OUTAGE, error) || passes(&IS_TIMEOUT, error);
-                self.method.outage.set(is_unavailable.then(|| message.clone()));
+                self.method.health.responded(is_unavailable.then(|| message.clone()));
                 reply.send(Vote::Unknown { reason: message });
             }
             CallReply::Acknowledgement(_, reply) => reply.send(if is_store_bug {

@@ -4,4 +4,5 @@ pub(super) mod answers;
 pub(super) mod call;
 pub(super) mod enlisted;
 pub(super) mod ports;
+mod prepare_health;
 pub(super) mod python_store;

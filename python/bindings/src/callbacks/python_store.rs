@@ -188,7 +188,7 @@ impl Participant for PythonStore {
     }
 
     fn prepare_outage(&self) -> Option<String> {
-        self.prepare.as_ref()?.outage.get()
+        self.prepare.as_ref()?.health.outage()
     }
 
     fn needs_type(&self) -> bool {
