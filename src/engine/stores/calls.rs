@@ -19,6 +19,7 @@ use crate::model::step::{StepAnswer, TransientCause, Work};
 use crate::model::value::Value;
 use crate::observe::{Activity, Alert, Severity};
 use crate::participants::{DeliveryCall, ExecuteCall, PrepareCall};
+use crate::protocol::two_phase::timeout_for_store;
 use crate::protocol::{Effect, Input, TwoPhaseCall};
 
 use crate::engine::core::Core;
@@ -92,6 +93,7 @@ impl EngineState {
                 core.post_input(key, Input::Voted { participant, vote });
             });
             let fences = core.fences(entry, participant);
+            let timeout = timeout_for_store(timeout);
             let call = PrepareCall { request, store, timeout, attachment, fences };
             return adapter.prepare(call, reply);
         }

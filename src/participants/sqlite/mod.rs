@@ -65,6 +65,7 @@ use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::DecisionStatus;
 use crate::protocol::token_floor::TokenFloor;
+use crate::protocol::two_phase::timeout_for_store;
 
 /// How long opening and reading wait for another writer.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -411,7 +412,10 @@ impl LastResource for SqliteStore {
     }
 
     fn decide(&self, call: DecideCall, reply: Reply<DecideAnswer>) {
-        self.submit(call.work.timeout, Job::Decide { call: Box::new(call), reply });
+        self.submit(
+            timeout_for_store(call.work.timeout),
+            Job::Decide { call: Box::new(call), reply },
+        );
     }
 
     fn forbid(&self, call: RowCall, reply: Reply<DecisionStatus>) {

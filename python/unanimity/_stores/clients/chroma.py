@@ -45,6 +45,7 @@ _RECORDS_PER_REQUEST = 300
 _METADATA_FIELDS_MAX = 32
 # The server accepts requests of up to 40 MiB.
 _REQUEST_BYTES = 16 << 20
+_TIMEOUT_SECONDS = 20.0
 _NUMBER_BYTES = 8
 _INTEGER_MAX = (1 << 63) - 1
 _ACCEPTED_SIZES_MAX = 10_000
@@ -422,7 +423,29 @@ def _connect(package: Any, location: str) -> Any:
     url = urlsplit(location)
     is_secure = url.scheme == "https"
     port = url.port or (443 if is_secure else 8000)
-    return package.HttpClient(host=url.hostname, port=port, ssl=is_secure)
+
+    class LimitedClient(package.api.client.Client):  # type: ignore[misc]
+        """Chroma has no setting for a timeout, and its constructor already makes requests."""
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            super().__setattr__(name, value)
+            for session in _sessions(self):
+                session.timeout = _TIMEOUT_SECONDS
+
+    settings = package.Settings(
+        chroma_api_impl="chromadb.api.fastapi.FastAPI",
+        chroma_server_host=url.hostname,
+        chroma_server_http_port=port,
+        chroma_server_ssl_enabled=is_secure,
+    )
+    return LimitedClient(settings=settings)
+
+
+def _sessions(client: Any) -> Iterator[Any]:
+    """Yield the HTTP sessions of a client, and of the admin client inside it."""
+    for part in (client, getattr(client, "_admin_client", None)):
+        if (session := getattr(getattr(part, "_server", None), "_session", None)) is not None:
+            yield session
 
 
 def _is_logged(file: str, keys: list[str]) -> bool:
@@ -442,10 +465,9 @@ def _is_logged(file: str, keys: list[str]) -> bool:
 def _close(client: Any) -> None:
     if hasattr(client, "close"):
         client.close()
-    # Chroma's HTTP client leaves its connections open, and so does the admin client inside it.
-    for part in (client, getattr(client, "_admin_client", None)):
-        if (session := getattr(getattr(part, "_server", None), "_session", None)) is not None:
-            session.close()
+    # Chroma's HTTP client leaves its connections open.
+    for session in _sessions(client):
+        session.close()
 
 
 def _filter(where: Mapping[str, Any]) -> Any:

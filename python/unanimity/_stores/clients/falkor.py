@@ -25,6 +25,8 @@ from ..staged.area import Change, CheckFailed, Refused
 from ..staged.duties import StagedDuties, in_thread, staging_at
 from ..vectors import plain_json
 
+# A query may take long. The options of a URL take precedence.
+_TIMEOUTS = {"socket_connect_timeout": 10, "socket_timeout": 300}
 _MARK = "mark"
 _DONE = "UnanimityDone"
 
@@ -98,7 +100,7 @@ class FalkorStore(StagedDuties):
             raise ConfigError(f"client must be a URL or a FalkorDB instance, got {client!r}")
         self._client = Client(
             given,
-            lambda: package.FalkorDB.from_url(client),
+            lambda: package.FalkorDB.from_url(client, **_TIMEOUTS),
             lambda made: made.connection.close(),
         )
         self._name = checked_text(graph, "graph")

@@ -23,6 +23,13 @@ from .area import TABLES, Refused, Staging
 _PREFIX = "unanimity_staging_"
 _NAME_BYTES_MAX = 63
 _CONNECTIONS_MAX = 12
+# Unless the address says otherwise, a server whose machine is silent is given up after 30 seconds.
+_TIMEOUTS = {
+    "keepalives_idle": 10,
+    "keepalives_interval": 5,
+    "keepalives_count": 4,
+    "tcp_user_timeout": 30_000,
+}
 
 # These override the role and database settings. If a machine goes down, the keepalives release its
 # lock after about 30 seconds.
@@ -219,8 +226,10 @@ class _Connections:
                 self._keep(session.connection)
 
     def _connect(self) -> Any:
+        given = self._driver.conninfo.conninfo_to_dict(self._dsn)
+        timeouts = {name: value for name, value in _TIMEOUTS.items() if name not in given}
         return self._driver.connect(
-            self._dsn, autocommit=True, prepare_threshold=None, client_encoding="utf8"
+            self._dsn, autocommit=True, prepare_threshold=None, client_encoding="utf8", **timeouts
         )
 
     def _keep(self, connection: Any) -> None:

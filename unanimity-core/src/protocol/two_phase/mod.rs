@@ -49,6 +49,8 @@ mod rules;
 
 pub use rules::{Rule, State, TRANSITIONS, Transition};
 
+pub use outcome::timeout_for_store;
+
 use std::time::Duration;
 
 use crate::model::ids::StoreName;
@@ -143,7 +145,7 @@ impl TwoPhase {
         if self.lifecycle.state == State::Locking {
             effects = self.lifecycle.locking_time_reached(now, self.lock_until);
         } else if self.lifecycle.state == State::Preparing && now >= self.prepare_until {
-            let reason = self.timeout_reason();
+            let reason = self.timeout_reason(None);
             let rules = (Rule::PrepareTimedOut, Rule::PrepareTimedOutPropose);
             effects = self.decide_abort(now, reason, rules);
         } else if self.lifecycle.state == State::InDoubt && now >= self.read_again_at {
@@ -275,7 +277,11 @@ impl TwoPhase {
         }
         match vote_kind {
             VoteKind::Abort | VoteKind::Unknown => {
-                let reason = self.vote_reason(participant, vote_kind);
+                let reason = if self.has_given_up(now, participant) {
+                    self.timeout_reason(Some(participant))
+                } else {
+                    self.vote_reason(participant, vote_kind)
+                };
                 let rules = (Rule::VoteAgainst, Rule::VoteAgainstPropose);
                 self.decide_abort(now, reason, rules)
             }

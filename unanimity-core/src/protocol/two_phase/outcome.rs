@@ -4,10 +4,12 @@
 //! contradicted the decision is named.
 
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use crate::model::ids::StoreName;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Durability, Reason, Record};
+use crate::model::time::Timestamp;
 
 use crate::protocol::lifecycle;
 
@@ -30,6 +32,15 @@ pub fn contradicted_outcome(standing: Decision, decision: Decision, reason: &str
     );
     Outcome::for_all_operations(OutcomeKind::Heuristic, TransactionState::Failed, 0)
         .because(lifecycle::RESOLVED, message)
+}
+
+/// The part of the first phase that a store gets, so that its reason for a timeout arrives in time.
+pub fn timeout_for_store(timeout: Duration) -> Duration {
+    timeout.saturating_sub(margin_of(timeout))
+}
+
+fn margin_of(timeout: Duration) -> Duration {
+    (timeout / 20).min(Duration::from_millis(250))
 }
 
 impl TwoPhase {
@@ -83,11 +94,26 @@ impl TwoPhase {
         Reason::new(code, message)
     }
 
-    pub(super) fn timeout_reason(&self) -> Reason {
-        let silent =
-            names(self.participants.iter().filter(|participant| participant.is_preparing()));
-        let waited = self.prepare_until.since(self.prepare_from);
-        let message = format!("timed out: no vote within {waited:?} from {silent}");
+    /// Whether a store that has just failed to prepare has used up [`timeout_for_store`].
+    pub(super) fn has_given_up(&self, now: Timestamp, participant: usize) -> bool {
+        // The store's timer may be coarser than this one.
+        let margin = margin_of(self.prepare_until.since(self.prepare_from)) * 5 / 4;
+        now + margin >= self.prepare_until
+            && !matches!(self.participants[participant].abort_cause, AbortCause::CommittedBefore)
+    }
+
+    /// The reason for a timeout, with that of the participant that has given up, if one has.
+    pub(super) fn timeout_reason(&self, given_up: Option<usize>) -> Reason {
+        let given_up = given_up.map(|index| &self.participants[index]);
+        let silent = names(self.participants.iter().filter(|participant| {
+            participant.is_preparing() || given_up.is_some_and(|it| it.store == participant.store)
+        }));
+        let micros = (self.prepare_until.0 - self.prepare_from.0).max(0).unsigned_abs();
+        let waited = Duration::from_millis(micros.div_ceil(10_000) * 10);
+        let cause = given_up
+            .and_then(|it| Some(format!("; store '{}' reports: {}", it.store, it.note.as_deref()?)))
+            .unwrap_or_default();
+        let message = format!("timed out: no vote within {waited:?} from {silent}{cause}");
         Reason::new("transaction.aborted.timeout", message)
     }
 
