@@ -64,7 +64,7 @@ PAGES = (
             "ServiceDraft DraftOutdated "
             "idempotency_key logger Backoff RetryAfter WorkflowRun WorkflowDescription "
             "WorkflowStep WorkflowFailure WorkflowMessage WorkflowSummary StepFailed "
-            "WorkflowCancelled",
+            "WorkflowCancelled WorkflowTimedOut heartbeat info WorkflowInfo",
         ),
     ),
     Page(

@@ -57,6 +57,7 @@ from ._workflows.declarations.decorators import (
     WorkflowFunction,
     check_compensation,
     step_options,
+    with_timeout_of,
 )
 from ._workflows.declarations.fan_out import ChildRun
 from ._workflows.declarations.inline_steps import call_function
@@ -65,10 +66,11 @@ from ._workflows.declarations.remote_workflows import remote_workflow
 from ._workflows.declarations.retry_policy import Backoff, RetryAfter
 from ._workflows.declarations.run_options import RunOptions
 from ._workflows.declarations.step_binding import as_function
+from ._workflows.declarations.step_context import WorkflowInfo, current_info, send_heartbeat
 from ._workflows.declarations.streams import StreamItem
 from ._workflows.declarations.string_limits import limited_text
 from ._workflows.declarations.transactions import TransactionBlock, TransactionFunction
-from ._workflows.errors import StepFailed, WorkflowCancelled
+from ._workflows.errors import StepFailed, WorkflowCancelled, WorkflowTimedOut
 from ._workflows.replay.context_variables import CURRENT_TASK
 from ._workflows.replay.run_state import current_run, run_here
 from ._workflows.replay.sync_thread import BLOCKS, awaited
@@ -83,6 +85,8 @@ __all__ = [
     "WorkflowSummary",
     "StepFailed",
     "WorkflowCancelled",
+    "WorkflowTimedOut",
+    "WorkflowInfo",
     "WorkflowRun",
     "ChildRun",
     "Draft",
@@ -105,7 +109,9 @@ __all__ = [
     "continue_as_new",
     "publish",
     "start_child",
+    "heartbeat",
     "idempotency_key",
+    "info",
     "logger",
     "map",
     "now",
@@ -153,6 +159,7 @@ def workflow(
     debounce_seconds: float | timedelta | None = None,
     debounce_max_seconds: float | timedelta | None = None,
     replace: bool = False,
+    timeout_seconds: float | timedelta | None = None,
 ) -> Callable[
     [Callable[_Parameters, Awaitable[_Result]]], WorkflowFunction[_Parameters, _Result]
 ]: ...
@@ -166,6 +173,7 @@ def workflow(
     debounce_seconds: float | timedelta | None = None,
     debounce_max_seconds: float | timedelta | None = None,
     replace: bool = False,
+    timeout_seconds: float | timedelta | None = None,
 ) -> Any:
     """Decorate an `async def` function as a workflow.
 
@@ -178,6 +186,9 @@ def workflow(
     subject. With `debounce_seconds`, the starts of one key become one run, which begins when none
     has arrived for that long, or `debounce_max_seconds` after the first. With `replace`, a start
     cancels the open run of its key.
+
+    A run that is still open `timeout_seconds` after its start, or after its `start_at`, is
+    cancelled, and fails with `WorkflowTimedOut`.
 
     Examples:
         >>> from unanimity import durable
@@ -192,7 +203,9 @@ def workflow(
         >>> await run.result()
         'hello ann'
     """
-    options = RunOptions(queue, key, debounce_seconds, debounce_max_seconds, replace)
+    options = RunOptions(
+        queue, key, debounce_seconds, debounce_max_seconds, replace, timeout_seconds=timeout_seconds
+    )
     if function is None:
         return lambda given: WorkflowFunction(given, name, options)
     return WorkflowFunction(function, name, options)
@@ -211,7 +224,7 @@ def step(
     pivot: bool = False,
     read_only: bool = False,
     max_retries: int | None = None,
-    timeout_seconds: float | None = None,
+    timeout_seconds: float | timedelta | None = None,
     permanent: tuple[type[BaseException], ...] = (),
     name: str | None = None,
     backoff: Backoff | None = None,
@@ -227,7 +240,7 @@ def step(
     pivot: bool = False,
     read_only: bool = False,
     max_retries: int | None = None,
-    timeout_seconds: float | None = None,
+    timeout_seconds: float | timedelta | None = None,
     permanent: tuple[type[BaseException], ...] = (),
     name: str | None = None,
     backoff: Backoff | None = None,
@@ -281,7 +294,6 @@ def step(
         compensation=compensation,
         is_pivot=pivot,
         is_read_only=read_only,
-        timeout_seconds=timeout_seconds,
         queue=queue,
         key=key,
     )
@@ -290,7 +302,7 @@ def step(
         given = as_function(given, name)
         if compensation is not None:
             check_compensation(compensation, given)
-        return StepFunction(given, options, name)
+        return StepFunction(given, with_timeout_of(given, options, timeout_seconds), name)
 
     return make if function is None else make(function)
 
@@ -300,7 +312,7 @@ def call(
     function: Callable[[], Any],
     *,
     max_retries: int | None = None,
-    timeout_seconds: float | None = None,
+    timeout_seconds: float | timedelta | None = None,
     permanent: tuple[type[BaseException], ...] = (),
     backoff: Backoff | None = None,
     queue: Queue | None = None,
@@ -320,9 +332,12 @@ def call(
         >>> await run.result()
         'HELLO'
     """
-    options = step_options(
-        max_retries, permanent, backoff, timeout_seconds=timeout_seconds, queue=queue
-    )
+    if isinstance(timeout_seconds, (int, float)) and timeout_seconds <= 0:
+        # The caller may pass the time that it has left, in which case the call times out at once.
+        options = step_options(max_retries, permanent, backoff, timeout_seconds=0, queue=queue)
+    else:
+        options = step_options(max_retries, permanent, backoff, queue=queue)
+        options = with_timeout_of(function, options, timeout_seconds)
     return call_function(name, function, options)
 
 
@@ -743,6 +758,48 @@ def idempotency_key() -> str:
             "idempotency_key() can be used only inside a step that a workflow has called"
         )
     return running.key
+
+
+def info() -> WorkflowInfo:
+    """Describe the current run and, in a step, transaction or compensation, the current attempt.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.step
+        ... async def charge() -> str:
+        ...     info = durable.info()
+        ...     return f"{info.workflow}, {info.step}, attempt {info.attempt}"
+        >>> @durable.workflow
+        ... async def order() -> str:
+        ...     return await charge()
+        >>> await (await memory_service(workflows=[order]).start_workflow(order)).result()
+        'order, charge, attempt 1'
+    """
+    return current_info()
+
+
+def heartbeat(checkpoint: Any = ...) -> None:
+    """Report that a step is making progress, which restarts its `timeout_seconds`. Do not await it.
+
+    It raises a `BaseException` if the attempt was cancelled, has timed out, or has outlasted the
+    drain time of its service. The next attempt finds the last recorded `checkpoint` in `info()`.
+    One is recorded at most every ten seconds, and when the attempt ends.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.step(timeout_seconds=60)
+        ... def export() -> None:
+        ...     for page in range(durable.info().checkpoint or 0, 3):
+        ...         durable.heartbeat(page + 1)
+        >>> @durable.workflow
+        ... async def backup() -> None:
+        ...     await export()
+        >>> run = await memory_service(workflows=[backup]).start_workflow(backup)
+        >>> await run.result()
+        >>> (await run.describe()).steps[0].checkpoint
+        3
+    """
+    send_heartbeat(checkpoint)
 
 
 class _SilentInReplays(logging.Filter):

@@ -17,7 +17,7 @@ use super::lock_file::LockFile;
 use super::{private, process};
 use crate::base::sync::lock;
 use crate::model::ids::{ClusterId, InstanceId};
-use crate::model::workflow::sleep::REGISTERS;
+use crate::model::workflow::level::Level;
 
 /// The suffix appended to the file's name to form the folder's name.
 pub const FOLDER: &str = "-instances";
@@ -41,8 +41,8 @@ fn random_hex(prefix: &[u8]) -> io::Result<String> {
 pub fn mint_instance_id() -> io::Result<InstanceId> {
     let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let bytes = u64::try_from(millis).unwrap_or(u64::MAX).to_be_bytes();
-    let text =
-        random_hex(&[&bytes[2..], &READS_RUNS.to_be_bytes(), &REGISTERS.to_be_bytes()].concat())?;
+    let mut text = random_hex(&[&bytes[2..], &READS_RUNS.to_be_bytes()].concat())?;
+    text.replace_range(20..25, &Level::mark());
     InstanceId::new(&text).map_err(io::Error::other)
 }
 

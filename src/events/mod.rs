@@ -46,6 +46,10 @@ use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
+/// Begins the message of an event that is parked only so that later ones can pass. Its subscription
+/// redrives it. This is a stored format.
+pub const SET_ASIDE: &str = "set aside until its next attempt: ";
+
 /// Receives the events of coordinations.
 pub trait EventSink: Send + Sync {
     /// Accepts an event, with the request that it is about.

@@ -158,6 +158,7 @@ mod _engine {
         module.add("POSTGRES_BARRIER", postgres::CREATE_BARRIER)?;
         module.add("SQLITE_BARRIER", sqlite::CREATE_BARRIER)?;
         crate::workflows::add_constants(module)?;
+        crate::events::add_constants(module)?;
         crate::threading::runtime::register(module)
     }
 }

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import ref
 
 from .._backends.events.buses import InProcessEventBus
 from .._base.formatting import command
@@ -297,3 +298,9 @@ class TransactionInternals:
     def expect_await(self, call: CoroutineType[Any, Any, None]) -> None:
         """Fail the transaction if this call has not been awaited by the end of its block."""
         self._tx._note_call(call)
+
+
+def waits_of(service: ServiceCore) -> Callable[[], Waits]:
+    """Return `Internals.waits` as a function that does not keep the service alive."""
+    reference = ref(service)
+    return lambda: Waits() if (alive := reference()) is None else Internals(alive).waits()

@@ -92,7 +92,7 @@ from .builders import (
     tracing_of,
 )
 from .consistent_reads import ServiceReads
-from .internals import Internals
+from .internals import Internals, waits_of
 from .lock_holders import showing_wait, with_blockers_named
 from .outcome_lookup import add_recorded_cause, end_for_caller, note_free_id, status_for_caller
 from .projection_waits import ProjectionWaits
@@ -179,7 +179,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._build_from_config(node_id)
         self._default_timeout = self._settings.pop("default_transaction_timeout_seconds", 300)
         self._drain_seconds = self._settings.pop("drain_seconds", 8)
-        self._attempts = AttemptGroup()
+        self._attempts = AttemptGroup(waits_of(self))
         if node_id is not None:
             self._settings["node_id"] = checked_text(node_id, "node_id")
         self._coordinator: Coordinator | None = None

@@ -208,7 +208,7 @@ class AlertWatch:
         if self._is_stopped or future.cancelled():
             return
         from .alert_rules import Reading
-        from .dependencies import unavailable_parts, unavailable_stores
+        from .dependencies import unavailable_parts, unavailable_stores, unavailable_targets
 
         try:
             now = asyncio.get_running_loop().time()
@@ -216,6 +216,7 @@ class AlertWatch:
             reading = Reading.from_engine(future.result(), engine.outages() if engine else ())
             if engine is not None:
                 errors = unavailable_parts(self._service(), engine) | unavailable_stores(engine)
+                errors |= unavailable_targets(engine)
                 reading = replace(reading, unavailable=tuple(errors.items()))
             if self._runs is not None:
                 reading = replace(reading.with_runs(*self._runs), repaired=self._repaired)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from .._base.workflow_names import workflows_in
+from .._engine import HOLDS_UP
 
 if TYPE_CHECKING:
     from .._engine import Coordinator
@@ -42,6 +43,14 @@ def unavailable_stores(coordinator: Coordinator) -> dict[str, str]:
         for store, error in errors.items()
         if store not in paused and not workflows_in([store])
     }
+
+
+def unavailable_targets(coordinator: Coordinator) -> dict[str, str]:
+    """Return the error of an event handler whose outage holds up later events, if there is one."""
+    for subject, cause, remedy, _ in coordinator.waits().rows():
+        if remedy == HOLDS_UP:
+            return {"the target of an event handler": f"{subject}: {cause}; {remedy}"}
+    return {}
 
 
 def describe(errors: Mapping[str, str]) -> str:

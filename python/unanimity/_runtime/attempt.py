@@ -2,6 +2,7 @@
 
 An attempt has ended only when its function and the threads that it awaits have ended. The engine
 gets no response before that, so it neither retries, compensates, unlocks nor hands over the call.
+The threads of a read-only attempt are exempt.
 
 Invariants: an attempt is cancelled at most once, so that it can clean up; a synchronous function
 that has begun is not cancelled, and its result is used.
@@ -22,7 +23,7 @@ from weakref import WeakSet, ref
 
 from .._base.error_groups import members_of
 from .._base.log import logger
-from .._engine import StepThreads
+from .._engine import StepThreads, Waits
 from .._exceptions import InvalidUse, Permanent
 from .cleanup import run_to_completion
 from .loop_thread import waiting_thread
@@ -35,6 +36,12 @@ _NEVER_SECONDS = 100 * 365 * 86_400
 _RESULT_ITERATIONS = 16
 # How long a function's threads may outlast it before that is logged.
 _SILENT_SECONDS = 10.0
+# How long a cancelled function may clean up before it is reported, and how often that is renewed.
+_CLEANUP_SECONDS = 1.0
+_RENEWAL_SECONDS = 5.0
+_OVERRUN_REMEDY = "give its blocking calls a timeout, or restart the process"
+# The number of running threads that a group's attempts may have left behind.
+ABANDONED_MAX = 32
 
 # The engine reads this variable from the context of each request.
 CURRENT: ContextVar[Attempt | None] = ContextVar("unanimity_attempt", default=None)
@@ -87,8 +94,10 @@ class RecoveryCode(UserCode):
 class AttemptGroup:
     """The attempts of one service, or of one event handler."""
 
-    def __init__(self) -> None:
-        """Start with no attempts."""
+    def __init__(self, waits: Callable[[], Waits] = Waits) -> None:
+        """Start with no attempts. `waits` returns where those that do not end are listed."""
+        self.waits = waits
+        self._abandoned: set[Future[Any]] = set()
         self.threads = StepThreads()
         """Keeps the journal open while threads are working, even after the loop has closed."""
         self.running: set[Attempt] = set()
@@ -114,6 +123,15 @@ class AttemptGroup:
         for attempt in list(self.running):
             self._add(attempt)
         self._report_if_idle()
+
+    def _abandon(self, threads: list[Future[Any]]) -> bool:
+        """Let threads outlive their attempt, unless too many have."""
+        if len(self._abandoned) + len(threads) > ABANDONED_MAX:
+            return False
+        for thread in threads:
+            self._abandoned.add(thread)
+            thread.add_done_callback(self._abandoned.discard)
+        return True
 
     def _add(self, attempt: Attempt) -> None:
         self.running.add(attempt)
@@ -152,7 +170,14 @@ class Attempt:
     unstarted: dict[object, Any] | None = None
     """The coroutines of the synchronous steps that it has called, until they start."""
     is_over = has_failed = is_cancelled = _has_returned = False
+    is_read_only = False
+    """Whether it has no effect, so that it may end before its threads."""
+    _is_interrupted = False
     _name = ""
+    # What `stuck` calls its work.
+    _subject = ""
+    _report: asyncio.TimerHandle | None = None
+    _waits: Waits | None = None
     # Creates the error that replaces the cancellation.
     _reason: Callable[[], Exception] | None = None
     # The unfinished functions in executors, each with the future through which it is awaited.
@@ -166,6 +191,11 @@ class Attempt:
     def loop(self) -> asyncio.AbstractEventLoop:
         """The event loop of the attempt."""
         return self.task.get_loop()
+
+    @property
+    def must_stop(self) -> bool:
+        """Whether its function should end, even if that cannot be cancelled. For any thread."""
+        return self._reason is not None or self._is_interrupted or self._has_returned
 
     def enter(self, code: UserCode, context: Context) -> Callable[..., Any]:
         """Become the current attempt of a context, and return the function to call in it."""
@@ -190,7 +220,7 @@ class Attempt:
         """Run a suspended coroutine in its context until it finishes. `_given` is its input."""
         timer = None
         if timeout < _NEVER_SECONDS:
-            timer = self.loop.call_later(timeout, self._time_out, timeout)
+            timer = self.loop.call_later(timeout, self._time_out, timeout, _given)
         if self.group is not None:
             self.group._add(self)
         try:
@@ -213,8 +243,12 @@ class Attempt:
                 raise
             raise self._reason() from error
         finally:
+            # This future may have an error whose traceback has this frame.
+            del waited_for
             if timer is not None:
                 timer.cancel()
+            if self._threads:
+                self._subject = self._subject_of(_given)
             # The task goes on to other calls.
             if self.is_cancelled and hasattr(self.task, "uncancel"):
                 self.task.uncancel()
@@ -223,7 +257,8 @@ class Attempt:
         """Called when the function has finished. Responds as soon as its threads have too."""
         self._has_returned, group = True, self.group
         if self._threads and group is not None:
-            if awaited := self._awaited_threads():
+            awaited = self._awaited_threads()
+            if awaited and not (self.is_read_only and group._abandon(awaited)):
                 group.running.add(self)
                 if not self.loop.is_closed():
                     self.loop.call_later(_SILENT_SECONDS, self._warn_of_threads)
@@ -231,6 +266,10 @@ class Attempt:
             for thread in self._threads.copy():
                 self._forget(thread)
         self.is_over, self.parent, self.on_overrun = True, None, None
+        if self._report is not None:
+            self._report.cancel()
+            if self._waits is not None:
+                self._waits.clear(self._subject)
         try:
             respond(token, outcome)
         finally:
@@ -274,6 +313,7 @@ class Attempt:
 
     def interrupt(self) -> None:
         """Cancel the function for a shutdown, unless it returns the result of its threads."""
+        self._is_interrupted = True
         threads = dict(self._threads or {})
         if [thread for thread in threads if thread.cancel()]:
             self.cancel(Interrupted)
@@ -285,27 +325,60 @@ class Attempt:
         else:
             self.cancel(Interrupted)
 
-    def _time_out(self, seconds: float) -> None:
+    def _time_out(self, seconds: float, given: object) -> None:
         message = f"no response within {seconds:g} s"
         self.cancel(partial(TimeoutError, f"{message}; it was cancelled"))
-        if self._threads:
-            _LOG.warning("%s: %s; waiting for its thread to end", self._name, message)
+        self.report_overrun(f"{self._name}: {message}", given)
         if self.on_overrun is not None and not self.is_cancelled:
             self.on_overrun()
+
+    # ---- attempts that do not end --------------------------------------------------------------
+
+    def report_overrun(self, message: str, given: object) -> None:
+        """Log and list an attempt that has timed out, unless it ends promptly."""
+        if self.group is None or self._report is not None:
+            return
+        self._subject = self._subject_of(given)
+        if self._threads and not self.is_read_only:
+            self._log_and_list(f"{message}; waiting for its thread to end")
+        else:
+            cause = f"{message}; waiting for it to end"
+            self._report = self.loop.call_later(_CLEANUP_SECONDS, self._log_and_list, cause)
+
+    def _subject_of(self, given: object) -> str:
+        """Name the work that a function's input belongs to."""
+        if isinstance(given, dict):
+            return f"the event {given.get('event_id')!r} in {self._name}"
+        id = getattr(given, "transaction_id", None) or getattr(given, "run_id", given)
+        return id if isinstance(id, str) else self._name
+
+    def _log_and_list(self, cause: str) -> None:
+        _LOG.warning("%s", cause)
+        self._list(cause)
+
+    def _list(self, cause: str) -> None:
+        assert self.group is not None, "only user code is reported"
+        self._subject = self._subject or self._name
+        self._waits = self.group.waits()
+        self._waits.note(self._subject, cause, _OVERRUN_REMEDY)
+        self._report = self.loop.call_later(_RENEWAL_SECONDS, self._list, cause)
 
     # ---- threads -------------------------------------------------------------------------------
 
     async def wait_for_function(self, thread: Future[Any]) -> Any:
         """Return the result of a synchronous function, and defer a cancellation until then."""
         is_own = not self._has_returned and self.group and self.task is asyncio.current_task()
-        if not is_own or self._reason:
-            return await asyncio.wrap_future(thread)
-        self._function = thread
+        defers = is_own and not self._reason
+        if defers:
+            self._function = thread
         try:
             return await asyncio.wrap_future(thread)
         finally:
-            self._function = None
-            self._repeat_cancellation()
+            # The future has the error, whose traceback has this frame.
+            del thread
+            if defers:
+                self._function = None
+                self._repeat_cancellation()
 
     def _repeat_cancellation(self) -> None:
         # At the next suspension, because a task that cancels itself could affect its next call.
@@ -342,6 +415,8 @@ class Attempt:
                 "give blocking calls a timeout, and use threading.Thread for background work",
                 self._name,
             )
+            if self._report is None:
+                self._list(f"{self._name}: a call has finished, but its threads have not")
 
     def _after(self, futures: list[Any], then: Callable[[], object]) -> None:
         """Call `then` on the loop once the futures are done. No cancellation can prevent this."""

@@ -123,7 +123,10 @@ async def run_attempt(code: UserCode, argument: Any, timeout: float) -> None:
     if isinstance(failure, Exception | None):
         await ended.wait()
     if failure is not None:
-        raise failure
+        try:
+            raise failure
+        finally:
+            del failure
 
 
 def end_idle_threads() -> None:
@@ -306,7 +309,11 @@ class Runners:
         # A context cannot be entered twice, and the loop's side of the call is using this one.
         run, attempt = copy_context().run, CURRENT.get()
         thread = self._threads(pool).submit(run, _call_sync, method, arguments, keywords or {})
-        answer = await (attempt.wait_for_function if attempt else asyncio.wrap_future)(thread)
+        try:
+            answer = await (attempt.wait_for_function if attempt else asyncio.wrap_future)(thread)
+        finally:
+            # A cycle through the traceback would keep the variables of a failed method alive.
+            del thread
         return await answer if hasattr(answer, "__await__") else answer
 
     def allow_threads(self, threads: int) -> None:

@@ -131,6 +131,8 @@ class Threads(Executor):
         except BaseException as error:
             self._call_ended()
             future.set_exception(error)
+            # The traceback has this frame, which must not keep the error alive.
+            del future
         else:
             self._call_ended()
             future.set_result(answer)

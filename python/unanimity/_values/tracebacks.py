@@ -10,6 +10,7 @@ import os
 import sysconfig
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from inspect import CO_OPTIMIZED
 from traceback import FrameSummary, StackSummary, extract_tb, walk_tb
 from types import FrameType
 from typing import Any, NamedTuple
@@ -150,7 +151,14 @@ def held_by_package(error: BaseException) -> list[object]:
     """Return the values in the package's frames, which include the input of the failed call."""
     frames = (frame for frame, _ in walk_tb(error.__traceback__))
     own = [frame for frame in frames if is_own(frame.f_code.co_filename)][:_OWN_FRAMES_MAX]
-    return [value for frame in own for value in list(frame.f_locals.values())]
+    values: list[Any] = []
+    for frame in own:
+        variables = frame.f_locals
+        values += variables.values()
+        if type(variables) is dict and frame.f_code.co_flags & CO_OPTIMIZED:
+            # Before Python 3.13, the frame keeps this copy, which has the error and so is a cycle.
+            variables.clear()
+    return values
 
 
 def _notes_of(error: BaseException) -> Sequence[object]:

@@ -46,6 +46,28 @@ CANCELLED_TYPE = "unanimity._workflows.errors:WorkflowCancelled"
 """How the record of an error names that class."""
 
 
+class WorkflowTimedOut(UnanimityError):
+    """The run was cancelled because it was still open at its deadline. It counts as failed.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow(timeout_seconds=0.1)
+        ... async def waits() -> None:
+        ...     await durable.receive("never")
+        >>> run = await memory_service(workflows=[waits]).start_workflow(waits)
+        >>> try:
+        ...     await run.result()
+        ... except durable.WorkflowTimedOut as error:
+        ...     print(error)
+        the run did not finish within its timeout of 0.1 s
+    """
+
+    default_code = "workflow.timed_out"
+
+
+TIMED_OUT_TYPE = "unanimity._workflows.errors:WorkflowTimedOut"
+
+
 NEVER_IDLE = "the function loops without waiting for a step, a timer or a message"
 
 

@@ -72,7 +72,7 @@ def _exported(reader: Reader, record: CoordinationRecord, *, is_short: bool) -> 
     found = (history.message(message_id) for message_id, *_ in history.messages())
     messages = [
         {"id": message_id, "topic": topic, "value": value, "sent_at": utc_time(at)}
-        for message_id, topic, value, at in filter(None, found)
+        for message_id, topic, value, at, _ in filter(None, found)
     ]
     if is_short:
         steps, messages = list(map(shortened, steps)), list(map(shortened, messages))

@@ -19,7 +19,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, TypeVar, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    NoReturn,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from .. import durable as _durable
 from .._exceptions import InvalidUse
@@ -45,10 +55,14 @@ from ..durable import (
     WorkflowCancelled,
     WorkflowDescription,
     WorkflowFailure,
+    WorkflowInfo,
     WorkflowMessage,
     WorkflowStep,
     WorkflowSummary,
+    WorkflowTimedOut,
+    heartbeat,
     idempotency_key,
+    info,
     logger,
     now,
     patched,
@@ -69,6 +83,8 @@ __all__ = [
     "WorkflowSummary",
     "StepFailed",
     "WorkflowCancelled",
+    "WorkflowTimedOut",
+    "WorkflowInfo",
     "ChildRun",
     "Draft",
     "DraftDecision",
@@ -86,7 +102,9 @@ __all__ = [
     "continue_as_new",
     "publish",
     "start_child",
+    "heartbeat",
     "idempotency_key",
+    "info",
     "logger",
     "map",
     "now",
@@ -105,6 +123,8 @@ __all__ = [
 
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
+_Rest = ParamSpec("_Rest")
+_Returned = TypeVar("_Returned", covariant=True)
 _Item = TypeVar("_Item")
 
 
@@ -121,6 +141,7 @@ def workflow(
     debounce_seconds: float | timedelta | None = None,
     debounce_max_seconds: float | timedelta | None = None,
     replace: bool = False,
+    timeout_seconds: float | timedelta | None = None,
 ) -> Callable[[Callable[_Parameters, _Result]], WorkflowFunction[_Parameters, _Result]]: ...
 @same_signature(cast("Any", _durable.workflow))
 def workflow(function: Any = None, /, **options: Any) -> Any:
@@ -129,8 +150,29 @@ def workflow(function: Any = None, /, **options: Any) -> Any:
     return make if function is None else make(function)
 
 
+class _Step(Protocol[_Parameters, _Returned]):
+    """A step, whose calls return its result."""
+
+    __name__: str
+
+    def __call__(self, *args: _Parameters.args, **kwargs: _Parameters.kwargs) -> _Returned: ...
+    def options(
+        self,
+        *,
+        timeout_seconds: float | timedelta | None = None,
+        max_retries: int | None = None,
+        backoff: Backoff | None = None,
+    ) -> _Step[_Parameters, _Returned]: ...
+    @overload
+    def __get__(self, instance: None, owner: type) -> _Step[_Parameters, _Returned]: ...
+    @overload
+    def __get__(
+        self: Callable[Concatenate[Any, _Rest], _Returned], instance: object, owner: type
+    ) -> _Step[_Rest, _Returned]: ...
+
+
 @overload
-def step(function: Callable[_Parameters, _Result], /) -> Callable[_Parameters, _Result]: ...
+def step(function: Callable[_Parameters, _Result], /) -> _Step[_Parameters, _Result]: ...
 @overload
 def step(
     *,
@@ -138,14 +180,14 @@ def step(
     pivot: bool = False,
     read_only: bool = False,
     max_retries: int | None = None,
-    timeout_seconds: float | None = None,
+    timeout_seconds: float | timedelta | None = None,
     permanent: tuple[type[BaseException], ...] = (),
     name: str | None = None,
     backoff: Backoff | None = None,
     queue: Queue | None = None,
     key: str | None = None,
     in_doubt: tuple[type[BaseException], ...] = (),
-) -> Callable[[Callable[_Parameters, _Result]], Callable[_Parameters, _Result]]: ...
+) -> Callable[[Callable[_Parameters, _Result]], _Step[_Parameters, _Result]]: ...
 def step(function: Any = None, /, **options: Any) -> Any:
     """Decorate a synchronous function as a step, like `unanimity.durable.step`."""
 

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, cast, overload
+from math import ceil, inf
+from time import monotonic
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, overload
 
 from .._coordination.internals import Internals
 from .._exceptions import InvalidUse
@@ -12,11 +15,13 @@ from .._runtime.blocking import Blocking, async_of
 from .._service import CoordinationService
 
 if TYPE_CHECKING:
+    from .._workflows.worker.heartbeats import Heartbeats
     from .._workflows.worker.service_workflows import Workflows
     from ..sync import CoordinationService as BlockingService
 
 # Steps run in real time while the clock is advanced. Each poll visits all runs, so polls slow down.
 _POLL_SECONDS, _POLL_SECONDS_MAX = 0.002, 0.02
+_LONG_STEP_SECONDS = 2.0
 
 
 @overload
@@ -28,6 +33,9 @@ def skip_time(service: Any, seconds: float) -> Any:
 
     Returns when every run is waiting again. Retry delays are skipped too, while steps and locks use
     real time. With a service from `unanimity.sync`, omit the `await`.
+
+    The clock does not wait for a step whose heartbeats have stopped for two real seconds, or that
+    takes so long in a run with a deadline. Their timeouts can therefore be tested.
 
     Examples:
         >>> from unanimity import durable
@@ -61,20 +69,57 @@ async def _skip_time(service: CoordinationService, seconds: float) -> None:
         workflows.has_skipped_time = True
         await wake_for_test(workflows)
     # Count from when the runs are waiting, so that a sleep of this length ends.
-    due = await _next_due(workflows)
+    rest = await _come_to_rest(workflows)
     end = runs.time() + round(seconds * 1e6)
-    while due is not None and due <= end:
-        runs.skip_time(max(due - runs.time(), 0))
-        due = await _next_due(workflows)
-    runs.skip_time(max(end - runs.time(), 0))
+    while rest.due is not None and rest.due <= end:
+        _skip_to(workflows, rest.due, rest.silent)
+        rest = await _come_to_rest(workflows)
+    _skip_to(workflows, end, rest.silent)
 
 
-async def _next_due(workflows: Workflows) -> int | None:
-    """Wait until every run is waiting, and return when the first is due."""
+class _Rest(NamedTuple):
+    """When the next timer is due, and the steps whose heartbeats have stopped."""
+
+    due: int | None
+    silent: list[Heartbeats]
+
+
+def _skip_to(workflows: Workflows, time: int, silent: list[Heartbeats]) -> None:
+    micros = max(time - workflows.runs.time(), 0)
+    workflows.runs.skip_time(micros)
+    for heartbeats in silent:
+        heartbeats.skip(micros / 1e6)
+
+
+async def _come_to_rest(workflows: Workflows) -> _Rest:
+    """Wait until every run is waiting, or has a long step that only the clock may end."""
     pause = _POLL_SECONDS
+    counts: dict[Heartbeats, int] = {}
+    counted_at = monotonic()
     while True:
         is_idle, due = await workflows.call(workflows.runs.at_rest)
-        if is_idle and (due is None or due > workflows.runs.time()):
-            return cast("int | None", due)
+        now = workflows.runs.time()
+        if is_idle and (due is None or due > now):
+            return _Rest(due, [])
+        runs = {it.heartbeats: it.task.run_id for it in workflows.running_tasks()}
+        has_changed = runs.keys() != counts.keys()
+        if has_changed or monotonic() - counted_at >= _LONG_STEP_SECONDS:
+            silent = [it for it in runs if 0 < it.count == counts.get(it)]
+            are_limited = all(it in silent or _has_deadline(workflows, runs[it]) for it in runs)
+            if runs and are_limited and not has_changed and (due is None or due > now):
+                times = [
+                    now + ceil(it.seconds_left * 1e6) for it in silent if it.seconds_left < inf
+                ]
+                return _Rest(min(filter(None, [due, *times]), default=None), silent)
+            counts = {it: it.count for it in runs}
+            counted_at = monotonic()
         await asyncio.sleep(pause)
         pause = min(pause * 1.2, _POLL_SECONDS_MAX)
+
+
+def _has_deadline(workflows: Workflows, run_id: str | None) -> bool:
+    """Whether a run or one of its ancestors has a deadline that has not passed."""
+    if (driver := workflows.drivers.get(run_id or "")) is None or (run := driver.run) is None:
+        return False
+    is_own = "timeout" in json.loads(run.options or "{}") and not run.has_timed_out
+    return is_own or _has_deadline(workflows, driver.parent_id)

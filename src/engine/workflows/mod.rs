@@ -3,6 +3,7 @@
 pub(super) mod dispatchers;
 pub(super) mod messages;
 pub(super) mod outgoing;
+mod overdue_runs;
 pub(super) mod placeholders;
 pub(super) mod rosters;
 pub(super) mod runs;

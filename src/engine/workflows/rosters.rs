@@ -17,6 +17,7 @@ use crate::model::ids::InstanceId;
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 use crate::model::workflow::dispatcher::{OTHER_WORKFLOWS, REGISTRY, queue_id, workflow_of};
+use crate::model::workflow::level::Level;
 use crate::model::workflow::queue::{Declaration, Signature};
 use crate::model::workflow::run::{Message as RunMessage, MessageBody, RunLog};
 use crate::protocol::workflow::dispatch::Roster;
@@ -198,6 +199,7 @@ impl Core {
 
     /// Logs that a workflow has work but no process, and makes it known to `unanimity stuck`.
     pub(crate) fn report_unserved(&self, workflow: &str, roster: &Roster) {
+        lock(&self.attendance.unserved).insert(workflow.into());
         let (now, mut warned_at) = (self.clock.now(), lock(&self.rosters.warned_at));
         warned_at.retain(|_, at| now.since(*at) < WARNING_INTERVAL);
         if warned_at.contains_key(workflow) {
@@ -219,6 +221,17 @@ impl Core {
 }
 
 impl Coordinator {
+    /// Responds with the lowest feature level among the live processes.
+    pub fn lowest_level(&self, reply: EngineReply<Level>) {
+        let lowest = |alive: Result<Vec<InstanceId>, JournalError>| -> Result<Level, EngineError> {
+            Ok(alive?.iter().map(InstanceId::level).fold(Level::CURRENT, Ord::min))
+        };
+        match self.core.runs_port() {
+            Ok(runs) => runs.instances(reply.from_answer(lowest)),
+            Err(error) => reply.send(Err(error)),
+        }
+    }
+
     /// Responds with whether a live process may have this workflow. With `warns`, logs if none has.
     pub fn has_worker(&self, workflow: String, warns: bool, reply: EngineReply<bool>) {
         self.core.read_roster(self.core.reply(move |core, roster: Result<Arc<Roster>, _>| {

@@ -2,9 +2,9 @@
 //!
 //! A periodic pass adopts the runs of workflows that no live process has, as their steward
 //! ([`Role`]), and takes dispatchers from frozen processes. Invariant: a steward adopts a suspended
-//! run only if it has a new message, so a backlog without workers costs nothing while it waits.
+//! run only if it has a new message, so a backlog without workers stays suspended.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -43,6 +43,8 @@ pub(crate) struct Attendance {
     pub(crate) wanted: Arc<Notify>,
     /// The runs that this process may own without driving them, each with the passes since.
     strays: Mutex<BTreeMap<CoordinationId, u32>>,
+    /// The workflows that were found to have no process since the last pass.
+    pub(crate) unserved: Mutex<BTreeSet<Text>>,
 }
 
 impl Attendance {
@@ -54,6 +56,7 @@ impl Attendance {
 
 pub(crate) async fn run(this: Weak<Core>) {
     let (mut watchdogs, mut passes) = (BTreeMap::new(), 0_u32);
+    let mut listings = BTreeMap::new();
     while let Some(core) = Core::running(&this) {
         let (wanted, interval) =
             (Arc::clone(&core.attendance.wanted), core.ports.options.recovery_interval);
@@ -63,6 +66,9 @@ pub(crate) async fn run(this: Weak<Core>) {
                 core.attend(passes.is_multiple_of(ROSTER_EVERY), &mut watchdogs).await
             {
                 tracing::debug!(%error, "cannot look for unattended runs");
+            }
+            if let Err(error) = core.wake_overdue(&mut listings).await {
+                tracing::debug!(%error, "cannot look for overdue runs");
             }
             (passes, pause) = (passes.wrapping_add(1), interval * INTERVALS);
         }
@@ -94,6 +100,10 @@ impl Core {
             return Ok(());
         }
         let roster = answer_of(|reply| self.read_roster(reply)).await?;
+        if checks_roster {
+            let unserved = roster.known.iter().filter(|it| !roster.has(it));
+            lock(&self.attendance.unserved).extend(unserved.cloned());
+        }
         let current = Arc::clone(&roster);
         self.post_work(move |state, core| state.relieve_stewards(core, &current));
         stores.retain(|store| self.is_unserved(store, &roster));

@@ -19,7 +19,8 @@ use tokio::runtime::Handle;
 use super::check::{PRIVATE_GROUP_PREFIX, check_event, check_subscription};
 use super::relay::{BACKOFF, Consumer, ConsumerId, Offer, Relay, ResumeGuard, Settle};
 use super::{
-    BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId,
+    BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SET_ASIDE, SubscribeRequest,
+    SubscriptionId,
 };
 use crate::base::clock;
 use crate::base::sync::lock;
@@ -73,7 +74,9 @@ impl Settle<()> for GroupSettler {
         let (event, group, attempts) = ((*offer.event).clone(), self.group.clone(), offer.attempts);
         let mut events = lock(&self.parked);
         events.push_back(ParkedEvent { event, group, attempts, message, parked_at: clock::now() });
-        let dropped = if events.len() > PARKED_MAX { events.pop_front() } else { None };
+        let excess = events.len().saturating_sub(PARKED_MAX);
+        let oldest = events.iter().take(excess).position(|it| !it.message.starts_with(SET_ASIDE));
+        let dropped = oldest.and_then(|index| events.remove(index));
         drop(events);
         if let Some(ParkedEvent { event, group, message, .. }) = dropped {
             let id = event.id;

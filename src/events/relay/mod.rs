@@ -239,6 +239,9 @@ impl<T: Send + 'static> SharedRelay<T> {
         let Outcome { stream, offer, result } = outcome;
         match result {
             AttemptResult::Done => self.settle.done(offer, self.resume_guard(stream)),
+            AttemptResult::Parked { message } if message.starts_with(super::SET_ASIDE) => {
+                self.settle.park(offer, message, self.resume_guard(stream));
+            }
             AttemptResult::Parked { message } => {
                 tracing::error!(
                     event = offer.event.id,

@@ -116,6 +116,11 @@ async def _(world, is_aborted=False):
         world.condition.unlink()
         assert await first("finish") == "aborted"
         return await until(lambda: world.log()[-2:] == ["end", "undo"], "the second abort")
+
+    async def is_listed():
+        return world.style == "async" or "waiting for its thread" in await first("stuck")
+
+    await until(is_listed, "that stuck lists the attempt")
     await world.release(first)
     assert (await world.finish(first) == 1) == (world.style == "sync")
 

@@ -78,7 +78,13 @@ pub(super) fn subscribe_request(
     event_loop: &Arc<Shared>,
     (kind, group): (Option<String>, Option<String>),
     handler: &Bound<'_, PyAny>,
-    (attempts_max, in_flight_max, seconds, is_limit_given): (u32, usize, f64, bool),
+    (attempts_max, in_flight_max, seconds, is_limit_given, is_ordered): (
+        u32,
+        usize,
+        f64,
+        bool,
+        bool,
+    ),
     waits: Arc<Waits>,
 ) -> PyResult<SubscribeRequest> {
     let py = handler.py();
@@ -92,6 +98,7 @@ pub(super) fn subscribe_request(
         group: group.clone(),
         attempts_max,
         is_limit_given,
+        is_ordered,
         waits,
     });
     Ok(SubscribeRequest { kind, group, handler, attempts_max, in_flight_max, timeout: NO_TIMEOUT })

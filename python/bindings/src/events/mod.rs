@@ -88,7 +88,7 @@ impl EventBus {
         future: Py<PyAny>,
         selection: (Option<String>, Option<String>),
         handler: &Bound<'_, PyAny>,
-        bounds: (u32, usize, f64, bool),
+        bounds: (u32, usize, f64, bool, bool),
     ) -> PyResult<()> {
         self.check_process(handler.py())?;
         let event_loop = Arc::clone(&bridge.get().shared);
@@ -162,4 +162,9 @@ impl EventBus {
         }
         runtime::check_process(py, "this event bus", self.pid)
     }
+}
+
+pub(crate) fn add_constants(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add("HOLDS_UP", subscription::HOLDS_UP)?;
+    module.add("SET_ASIDE", unanimity::events::SET_ASIDE)
 }

@@ -11,13 +11,19 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use unanimity::base::reply::{Lost, Reply};
 use unanimity::base::waits::{RETRIED, UNTIL_RETRY, Waits};
-use unanimity::events::{Delivery, EventBus, EventBusError, EventHandler, Handled, SubscriptionId};
+use unanimity::events::{
+    Delivery, EventBus, EventBusError, EventHandler, Handled, SET_ASIDE, SubscriptionId,
+};
 use unanimity::model::step::{StepAnswer, TransientCause};
 
 use super::watch::{note_parked, subject_of};
 use crate::callbacks::call::{Argument, CallReply, Method};
 use crate::threading::bridge::{Bridge, Shared};
 use crate::threading::futures::{plain, reply_to_future};
+
+/// The remedy for an event whose handler meets an outage.
+pub(crate) const HOLDS_UP: &str = "fix the cause; until then, later events of its stream wait, \
+    unless you subscribe with ordered=False, which lets them pass, or attempts=, which parks it";
 
 pub(super) struct PythonHandler {
     pub(super) method: Arc<Method>,
@@ -26,6 +32,8 @@ pub(super) struct PythonHandler {
     pub(super) attempts_max: u32,
     /// Whether the caller has set that limit, in which case an outage (not a shutdown) counts.
     pub(super) is_limit_given: bool,
+    /// Whether later events wait for one that meets an outage.
+    pub(super) is_ordered: bool,
     pub(super) waits: Arc<Waits>,
 }
 
@@ -33,6 +41,7 @@ impl EventHandler for PythonHandler {
     fn handle(&self, delivery: Delivery, reply: Reply<Handled>) {
         let subject = subject_of(&delivery.event.id, self.group.as_deref());
         let (waits, is_limit_given) = (Arc::clone(&self.waits), self.is_limit_given);
+        let is_ordered = self.is_ordered;
         let is_last = delivery.attempt >= self.attempts_max;
         let reply = CallReply::Handled(Box::new(move |failure| {
             reply.send(match failure {
@@ -41,9 +50,15 @@ impl EventHandler for PythonHandler {
                     Handled::Done
                 }
                 Some(StepAnswer::Transient { message, cause })
-                    if !is_limit_given || cause == TransientCause::Paused =>
+                    if !is_ordered && cause != TransientCause::Paused =>
                 {
                     waits.note(&subject, &message, RETRIED, UNTIL_RETRY);
+                    Handled::Rejected { message: format!("{SET_ASIDE}{message}") }
+                }
+                Some(StepAnswer::Transient { message, cause })
+                    if !is_limit_given || cause == TransientCause::Paused =>
+                {
+                    waits.note(&subject, &message, HOLDS_UP, UNTIL_RETRY);
                     Handled::Outage
                 }
                 Some(StepAnswer::Transient { message, .. } | StepAnswer::Unknown { message })

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use unanimity::base::reply::answer_of;
 use unanimity::base::waits::Waits;
-use unanimity::events::{EventBus, EventBusError, Unclaimed};
+use unanimity::events::{EventBus, EventBusError, SET_ASIDE, Unclaimed};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Parked events are read with their bodies, so less often.
@@ -21,7 +21,11 @@ pub(super) fn subject_of(event: &str, group: Option<&str>) -> String {
 }
 
 pub(super) fn note_parked(waits: &Waits, subject: &str, message: &str) {
-    let remedy = "fix the handler, then call redrive() on the bus";
+    let remedy = if message.starts_with(SET_ASIDE) {
+        "fix the cause; a subscription with ordered=False retries it automatically"
+    } else {
+        "fix the handler, then call redrive() on the bus"
+    };
     waits.note(subject, &format!("it is parked: {message}"), remedy, INTERVAL * (PARKED_EVERY + 2));
 }
 

@@ -155,6 +155,10 @@ impl Activation {
         Ok((object(arguments)?, object(request.metadata.get(WORKFLOW_KEY))?))
     }
 
+    fn labels(&self) -> Vec<(&str, &str)> {
+        self.run.request.labels().collect()
+    }
+
     /// The options of the run, as JSON.
     #[getter]
     fn options(&self) -> Option<&str> {

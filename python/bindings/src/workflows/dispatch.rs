@@ -14,6 +14,8 @@ use unanimity::model::value::Value;
 use unanimity::model::workflow::dispatcher::{
     self, KEYS_PREFIX, OTHER_WORKFLOWS, QUEUE, REGISTRY, SCHEDULE,
 };
+use unanimity::model::workflow::history::CHECKPOINTS;
+use unanimity::model::workflow::level::Level;
 use unanimity::model::workflow::queue::QueueSpec;
 use unanimity::model::workflow::run::{MessageBody, RunLog};
 use unanimity::model::workflow::schedule::{
@@ -180,6 +182,8 @@ pub(crate) fn dropped_in(py: Python<'_>, text: &str) -> PyResult<Vec<(String, i6
 
 pub(super) fn add_constants(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("CALL_KEY", CALL_KEY)?;
+    module.add("CHECKPOINTS", CHECKPOINTS)?;
+    module.add("LEVEL_ROSTERS", Level::ROSTERS.0)?;
     module.add("INCARNATION_KEY", INCARNATION_KEY)?;
     module.add("COMPACT_TOPIC", COMPACT_TOPIC)?;
     module.add("DISMISSED_TOPIC", dispatch::DISMISSED_TOPIC)?;

@@ -7,10 +7,13 @@ use std::sync::Arc;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
+use unanimity::model::notes::OPTIONS_KEY;
 use unanimity::model::time::Timestamp;
+use unanimity::model::value::Value;
 use unanimity::model::workflow::history::{
     CallNumber, Completion, Entry, Event, Failure, HISTORY_VERSION, Scheduled, Stored,
 };
+use unanimity::model::workflow::queue::RunOptions;
 use unanimity::model::workflow::run::{Message, RunLog, call_id};
 use unanimity::protocol::workflow::{Call, FailedAttempt, Failures, History};
 
@@ -78,6 +81,20 @@ impl RunHistory {
     /// The outcome of the run, if it was aborted.
     fn aborted<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
         self.0.aborted().map(|it| outcome_of(py, &it)).transpose()
+    }
+
+    /// Whether anyone has asked to cancel the run. Its deadline does not count.
+    #[getter]
+    fn has_cancel_request(&self) -> bool {
+        self.0.has_cancel_request()
+    }
+
+    /// The deadline of the run, given the metadata of its request.
+    fn deadline(&self, metadata: &Bound<'_, PyAny>) -> PyResult<Option<i64>> {
+        let metadata = recordable(metadata, "metadata", usize::MAX)?;
+        let text = metadata.get(OPTIONS_KEY).and_then(Value::as_text).unwrap_or("{}");
+        let given: RunOptions = serde_json::from_str(text).map_err(json_error)?;
+        Ok(self.0.options.as_deref().unwrap_or(&given).deadline(&metadata).map(|at| at.0))
     }
 
     /// The number of earlier generations.
@@ -304,6 +321,10 @@ impl RecordedCall {
     fn undoing(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         let Some(stored) = &self.call().scheduled.undoing else { return Ok(None) };
         from_value(py, &self.0.values.get(stored).ok_or_else(missing)?).map(Some)
+    }
+
+    fn checkpoint(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        self.call().checkpoint.as_ref().map(|it| from_value(py, &it.value)).transpose()
     }
 
     /// None if the call is open.

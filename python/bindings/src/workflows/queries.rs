@@ -17,7 +17,8 @@ use unanimity::model::outcome::Decision;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
 use unanimity::model::workflow::dispatcher::{queue_id, schedule_id};
-use unanimity::model::workflow::queue::Declaration;
+use unanimity::model::workflow::level::Level;
+use unanimity::model::workflow::queue::{Declaration, RunOptions};
 use unanimity::model::workflow::run::{CANCEL_ID, MessageBody, RunLog, RunState};
 use unanimity::protocol::workflow::NEEDS_CODE;
 
@@ -100,6 +101,24 @@ impl Runs {
         self.engine.ask(request.py(), future, plain, |engine, reply| engine.keep_place(&run, reply))
     }
 
+    /// Completes the future with the lowest feature level among the live processes.
+    fn lowest_level(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        let make = |py: Python<'_>, level: Level| level.0.into_py_any(py);
+        self.engine.ask(py, future, make, |engine, reply| engine.lowest_level(reply))
+    }
+
+    /// The feature level that a run with these options, as JSON, needs.
+    #[staticmethod]
+    fn level_of(options: &str) -> PyResult<u8> {
+        Ok(serde_json::from_str::<RunOptions>(options).map_err(json_error)?.level().0)
+    }
+
+    /// Raises the error with which `publish` would reject a checkpoint.
+    #[staticmethod]
+    fn check_checkpoint(value: &Bound<'_, PyAny>) -> PyResult<()> {
+        recordable(value, "checkpoint", VALUE_BYTES_MAX).map(drop)
+    }
+
     fn is_enabled(&self, py: Python<'_>) -> PyResult<bool> {
         Ok(self.engine.get(py)?.are_runs_enabled())
     }
@@ -129,7 +148,7 @@ impl Runs {
     /// Ends the child of an aborted run, unless it is past its pivot.
     fn abort_child(&self, py: Python<'_>, run_id: &str, future: Py<PyAny>) -> PyResult<()> {
         let reason = "aborted on request: its run was aborted".to_owned();
-        let body = MessageBody::Cancel { reason, is_abort: true };
+        let body = MessageBody::Cancel { reason, is_abort: true, is_timeout: false };
         self.send_body(py, (run_id, CANCEL_ID.into()), body, future)
     }
 
@@ -373,6 +392,7 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     row.set_item("calls", strings(&status.calls))?;
     row.set_item("topics", strings(&status.topics))?;
     row.set_item("more_topics", status.more_topics)?;
+    row.set_item("deadline", status.deadline.map(|at| at.0))?;
     row.set_item("due", status.due.map(|at| at.0))?;
     row.set_item("wake_at", stored.run.as_ref().and_then(|run| run.wake_at).map(|at| at.0))?;
     row.set_item("queue", status.queue.as_deref())?;

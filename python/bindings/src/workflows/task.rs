@@ -139,6 +139,19 @@ impl Task {
         self.task.compensation.is_some()
     }
 
+    fn labels(&self) -> Vec<(&str, &str)> {
+        self.run.request.labels().collect()
+    }
+
+    #[getter]
+    fn workflow(&self) -> &str {
+        self.run.request.operations[0].kind.as_str()
+    }
+
+    fn checkpoint(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        self.task.checkpoint.as_ref().map(|value| from_value(py, value)).transpose()
+    }
+
     fn arguments(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         from_value(py, &self.task.arguments)
     }

@@ -144,7 +144,8 @@ pub(super) fn topic_of(message: &Message) -> &str {
     }
 }
 
-/// Converts a message for the function to its id, topic, value and time.
+/// Converts a message for the function to its id, topic, value and time, and whether it is the
+/// cancellation at a deadline.
 pub(super) fn message_row<'py>(
     py: Python<'py>,
     message: &Message,
@@ -154,5 +155,6 @@ pub(super) fn message_row<'py>(
         MessageBody::Cancel { reason, .. } => PyString::new(py, reason).into_any().unbind(),
         _ => py.None(),
     };
-    (message.id.as_str(), topic_of(message), value, message.sent_at.0).into_pyobject(py)
+    let is_timeout = matches!(message.body, MessageBody::Cancel { is_timeout: true, .. });
+    (message.id.as_str(), topic_of(message), value, message.sent_at.0, is_timeout).into_pyobject(py)
 }

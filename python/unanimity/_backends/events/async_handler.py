@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from ..._base.log import logger
+from ..._engine import Waits
 from ..._runtime.attempt import AttemptGroup, UserCode
 from ..._runtime.bridge import in_step_thread
 from ..._runtime.cleanup import run_later
@@ -43,11 +44,11 @@ def stream_of(event: dict[str, Any]) -> str:
     return str(event.get("stream") or event.get("coordination_id") or event.get("type"))
 
 
-def async_handler(handler: EventHandler) -> UserCode:
+def async_handler(handler: EventHandler, waits: Waits) -> UserCode:
     """Make a handler async, and its calls attempts."""
     call = handler if is_async(handler) else partial(in_step_thread, handler)
     name = getattr(handler, "__qualname__", type(handler).__qualname__)
-    return UserCode(partial(_call_in_trace, call), AttemptGroup(), name)
+    return UserCode(partial(_call_in_trace, call), AttemptGroup(lambda: waits), name)
 
 
 def _call_in_trace(handler: EventHandler, event: dict[str, Any]) -> object:

@@ -21,6 +21,7 @@ from ..._runtime.resource import AsyncResource
 from ..._runtime.trace_context import traced_event
 from . import EventHandler, IEventBus, ParkedEvent, Subscription
 from .async_handler import DEFAULT_ATTEMPTS, after_handlers, async_handler, selected_type
+from .unordered import Redriver, checked_order
 
 __all__ = ["InProcessEventBus", "JournalEventBus", "NatsEventBus", "PostgresEventBus"]
 
@@ -43,6 +44,7 @@ class NativeEventBus(AsyncResource, IEventBus):
         self._closed = False
         self._longest_timeout = 0.0
         self._waits = _engine.Waits()
+        self._redrivers: set[Redriver] = set()
 
     # ---- lifecycle --------------------------------------------------------------------------
 
@@ -52,6 +54,8 @@ class NativeEventBus(AsyncResource, IEventBus):
 
     async def close(self) -> None:
         """End all subscriptions of this bus, and wait for running handlers to finish."""
+        for redriver in self._redrivers.copy():
+            redriver.stop()
         was_closed, self._closed = self._closed, True
         if self._opened is not None and not was_closed:
             ending = call_engine(self._opened.close)
@@ -90,6 +94,7 @@ class NativeEventBus(AsyncResource, IEventBus):
         attempts: int = DEFAULT_ATTEMPTS,
         max_in_flight: int = 16,
         timeout_seconds: float = 30.0,
+        ordered: bool = True,
     ) -> Subscription:
         """Call `handler` for every event of one type, or of all types ("*").
 
@@ -108,6 +113,8 @@ class NativeEventBus(AsyncResource, IEventBus):
                 meet an outage are not counted. `Permanent` parks the event immediately.
             max_in_flight: The maximum number of events that are handled concurrently.
             timeout_seconds: The timeout of each call.
+            ordered: With False, later events of a stream pass one whose handler meets an outage.
+                That event is parked, and is redriven automatically.
         """
         if not callable(handler):
             raise TypeError(f"handler must be callable, got {type(handler).__name__}")
@@ -119,14 +126,21 @@ class NativeEventBus(AsyncResource, IEventBus):
             checked_count(max_in_flight, "max_in_flight"),
             checked_seconds(timeout_seconds, "timeout_seconds"),
             attempts is not DEFAULT_ATTEMPTS,
+            checked_order(ordered, attempts),
         )
         self._longest_timeout = max(self._longest_timeout, bounds[2])
         selection = (selected_type(kind), group)
+        call = async_handler(handler, self._waits)
+        redriver = None if ordered else Redriver(self, *selection, call)
         native: _engine.EventSubscription = await call_engine(
-            self._native().subscribe, selection, async_handler(handler), bounds
+            self._native().subscribe, selection, call, bounds
         )
+        if redriver is not None:
+            redriver.start(self._redrivers)
 
         async def end() -> bool:
+            if redriver is not None:
+                redriver.stop()
             try:
                 ending = call_engine(native.unsubscribe)
                 return await run_to_completion(after_handlers(ending, bounds[2]))

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from ..._base.outages import is_closed, is_outage
-from ..._engine import Waits
+from ..._engine import HOLDS_UP, SET_ASIDE, Waits
 from ..._runtime.attempt import UserCode
 from ..._runtime.bridge import run_attempt
 from ..._runtime.exits import is_for_program
@@ -32,12 +32,19 @@ class HandlerCalls:
     """A handler with its event loop and its timeout."""
 
     def __init__(
-        self, handler: UserCode, name: str, timeout_seconds: float, waits: Waits, is_patient: bool
+        self,
+        handler: UserCode,
+        name: str,
+        timeout_seconds: float,
+        waits: Waits,
+        is_patient: bool,
+        is_ordered: bool,
     ) -> None:
         """Wrap an async handler. Must be called on the subscriber's event loop."""
         self._handler = handler
         self._name = name
         self._waits, self._is_patient = waits, is_patient
+        self._is_ordered = is_ordered
         self._timeout = timeout_seconds
         self._subscriber_loop = Crossing(asyncio.get_running_loop())
         self._bus_loop: Crossing | None = None
@@ -81,7 +88,10 @@ class HandlerCalls:
             message = f"{self._name}: handler() raised {described}"
             is_patient = self._is_patient or is_closed(error)
             if is_patient and not is_permanent(error) and is_outage(error):
-                self._waits.note(subject, message)
+                if not (self._is_ordered or is_closed(error)):
+                    self._waits.note(subject, message)
+                    return "rejected", SET_ASIDE + message
+                self._waits.note(subject, message, HOLDS_UP)
                 return "outage", message
             self._waits.clear(subject)
             return "rejected" if is_permanent(error) else "failed", message

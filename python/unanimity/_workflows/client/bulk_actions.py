@@ -24,7 +24,7 @@ from ..._base.timeouts import awaited
 from ..._base.times import utc_time
 from ..._base.workflow_names import WORKFLOW_KEY, store_name
 from ..._coordination.transactions.retry_attempts import ANSWER_KEY
-from ..._engine import CANCEL_TOPIC, RERUN_KEY, RETRY_TOPIC, RunHistory
+from ..._engine import RERUN_KEY, RETRY_TOPIC, RunHistory
 from ..._exceptions import InvalidRequest
 from ..._runtime.cleanup import run_to_completion
 from ..errors import CANCELLED_TYPE
@@ -467,17 +467,13 @@ async def _history(internals: Internals, run_id: str) -> RunHistory:
     return RunHistory(await internals.run_records(run_id) or "[[], []]")
 
 
-def _has_cancel_message(history: RunHistory) -> bool:
-    return any(topic == CANCEL_TOPIC for _, topic, _, _ in history.messages())
-
-
 async def has_cancellation(internals: Internals, run_id: str) -> bool:
     """Whether an open run has been asked to end, even if it has not read the request yet."""
     record = await internals.describe(run_id)
     if record is not None and record.decision == "ABORT":
         return True
     history = await _history(internals, run_id)
-    return history.is_aborted or _has_cancel_message(history)
+    return history.is_aborted or history.has_cancel_request
 
 
 async def may_complete(internals: Internals, run_id: str) -> bool:
@@ -495,11 +491,11 @@ async def may_complete(internals: Internals, run_id: str) -> bool:
 async def was_ended_on_purpose(internals: Internals, run: CoordinationRecord) -> bool:
     """Whether a failed run was cancelled, replaced or aborted, or a child of it was."""
     history = await _history(internals, run.coordination_id)
-    if _has_cancel_message(history):
+    if history.has_cancel_request:
         # Its cleanup may have raised another error.
         return True
     if (aborted := history.aborted()) is not None:
-        # A rerun that has stopped itself has an error.
+        # A rerun that has stopped itself has an error, and so has a run that has timed out.
         return "stopped" in aborted and aborted.get("cause") != "deadlock"
     # The runs of earlier releases may have no history.
     error = (await outcome_of(internals.describe, run)).get("error", {})

@@ -305,10 +305,12 @@ async def list_schedules(service: ServiceCore) -> ScheduleList:
 
 
 async def wake_for_test(workflows: Workflows) -> None:
-    """Wake the queues, the schedules and the runs with a start time, whose timers a test skips."""
+    """Wake the queues, the schedules and the runs with a start time or a deadline, for a test."""
     service = workflows.service
     rows = [*await _rows(service, QUEUE_WORKFLOW), *await _rows(service, SCHEDULE_WORKFLOW)]
-    rows += [it async for it in list_rows(service, run_filter(None, "queued", None)) if it["due"]]
+    async for it in list_rows(service, run_filter(None, ("queued", "asleep", "retrying"), None)):
+        if it["deadline"] or (it["due"] and it["state"] == "queued"):
+            rows.append(it)
     for row in rows:
         await workflows.send(row["id"], COMPACT_TOPIC, None, None)
 

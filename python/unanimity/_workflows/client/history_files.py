@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +38,7 @@ class RecordedRun:
     topics: list[str]
     origin: dict[str, Any] | None = None
     """See `Run.origin`."""
+    labels: dict[str, str] = field(default_factory=dict)
 
     @classmethod
     def of(cls, record: CoordinationRecord) -> RecordedRun:
@@ -50,6 +51,7 @@ class RecordedRun:
             *(record.operations[0]["arguments"], metadata.get(OPTIONS_KEY)),
             *(bool(row["parent"]), list(row["topics"])),
             inherited and {name: inherited[name] for name in ("arguments", "seed", "taken_ids")},
+            row["labels"],
         )
 
 
@@ -69,6 +71,7 @@ def read_histories(path: str | os.PathLike[str]) -> Iterator[tuple[RecordedRun, 
                 fields = values_from_json(line.decode(), True)
                 history = RunHistory(fields["records"])
                 fields.setdefault("origin", None)
+                fields.setdefault("labels", {})
                 run = RecordedRun(
                     **{name: fields[name] for name in RecordedRun.__dataclass_fields__}
                 )

@@ -297,6 +297,8 @@ def _start_of(run: CoordinationRecord, id: str, at: int) -> dict[str, Any]:
     if "queue" not in options and not may_supersede:
         # The fix may have added a queue, which the first process with the code fills in.
         options |= {"is_remote": True, "succession": None}
+    if may_supersede:
+        options["rerun_at"] = at
     fields["options"] = json.dumps(options)
     return {**fields, "at": metadata[WORKFLOW_KEY] + 1 if may_supersede else at}
 

@@ -91,7 +91,8 @@ class WorkflowStep:
     `error` and `traceback` are those of its most recent error, and are None once it has succeeded.
     `failures` has its first failed attempt and the last 20, and `errors` the time and the error of
     the last 20. `kind` is "step", "transaction", "child" or "compensation". `is_reused` says that
-    a rerun took its outcome from the original, without making the call.
+    a rerun took its outcome from the original, without making the call. `checkpoint` is the last
+    recorded value of its heartbeats, as plain data.
 
     Examples:
         >>> from unanimity import durable
@@ -119,6 +120,7 @@ class WorkflowStep:
     traceback: str | None = field(default=None, repr=False)
     failures: tuple[WorkflowFailure, ...] = field(default=(), repr=False)
     is_reused: bool = field(default=False, repr=False)
+    checkpoint: Any = field(default=None, repr=False, compare=False)
 
     # The history stores what its values share only once, so they are rebuilt on demand.
 
@@ -194,7 +196,7 @@ class WorkflowDescription(Drawn):
     `stream_values` of each stream are plain data, with `***` in place of credentials.
     `queue_position` starts at 1. `process` names the process that has the run, if one has.
     `rerun_of` is the id of the run that this one repeats, and `rerun_as` that of its own rerun.
-    `began_at` is when a run that was queued began.
+    `began_at` is when a run that was queued began. `deadline` is when the run times out.
 
     Examples:
         >>> from unanimity import durable
@@ -235,6 +237,7 @@ class WorkflowDescription(Drawn):
     rerun_of: str | None = None
     rerun_as: str | None = None
     began_at: datetime | None = field(default=None, repr=False)
+    deadline: datetime | None = field(default=None, repr=False)
 
     def _facts(self) -> list[tuple[str, object]]:
         facts: list[tuple[str, object]] = [
@@ -243,6 +246,8 @@ class WorkflowDescription(Drawn):
             ("state", State(self.state)),
             ("started", self.started_at),
             ("duration", self.duration),
+            ("deadline", self.deadline),
+            ("checkpoint", self._checkpoints()),
             ("message", self.message),
             ("arguments", _brief(self.arguments) if self.arguments else None),
             ("result", _brief(self.result)),
@@ -259,6 +264,12 @@ class WorkflowDescription(Drawn):
             ("unread", format_counts(self.unread)),
         ]
         return [fact for fact in facts if fact[1] is not None]
+
+    def _checkpoints(self) -> str | None:
+        """Format the checkpoints of the latest steps that have not completed."""
+        steps = [it for it in self.steps if it.checkpoint is not None and it.state != "completed"]
+        shown = (f"{it.name}: {_brief(it.checkpoint)}" for it in steps[-_STREAM_ROWS_MAX:])
+        return ", ".join(shown) or None
 
     def _table(self, title: str = "steps of the workflow", most: int | None = None) -> Table:
         rows = [
@@ -384,6 +395,8 @@ def _lane_of(step: WorkflowStep) -> Lane:
 # Keeps the display of `service.describe` short for a run of any length.
 _DISPLAYED_STEPS_MAX = 100
 _ERRORS_MAX = 20
+# In the year 9999.
+_TIME_MAX = 253_402_214_400_000_000
 _CALLS_SEARCHED = 50
 _STREAMS_MAX = 50
 _STREAM_VALUES_MAX = 100
@@ -499,6 +512,7 @@ def _description(
     failures, streams = _failures(history.function_errors(), secrets), history.streams()
     message = _without(secrets, run.message)
     traceback = record._traceback if run.duration is not None else None
+    deadline = history.deadline({**record.metadata, RERUN_KEY: None})
     is_here = _is_owned(record) and record.owner in alive
     return WorkflowDescription(
         *(run.id, run.workflow, run.state, message, run.started_at, run.duration, steps),
@@ -526,6 +540,7 @@ def _description(
         process=processes.get(record.owner, record.owner) if is_here else None,
         rerun_of=inherited["of"] if inherited and is_rerun else None,
         began_at=None if history.generation else utc_time_or_none(history.began_at),
+        deadline=None if deadline is None else utc_time(min(deadline, _TIME_MAX)),
     )
 
 
@@ -586,6 +601,8 @@ def _step_of(
     traceback = _without(secrets, call.traceback)
     if error is not None and traceback is None:
         traceback = next((it.traceback for it in reversed(failures) if it.traceback), None)
+    if (checkpoint := call.checkpoint()) is not None:
+        checkpoint = masked(checkpoint, of_calls() | secrets_in_value(call.arguments()))
     step = WorkflowStep(
         f"undo {name}" if call.is_compensation else name,
         call.state,
@@ -596,6 +613,7 @@ def _step_of(
         kind="compensation" if call.is_compensation else call.kind,
         attempts=0 if call.is_reused else call.attempts,
         is_reused=call.is_reused,
+        checkpoint=checkpoint,
         errors=tuple((it.at, it.error) for it in failures[-_ERRORS_MAX:]),
         next_attempt_at=utc_time_or_none(call.next_attempt_at),
         traceback=traceback,

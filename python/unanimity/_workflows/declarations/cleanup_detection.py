@@ -19,7 +19,7 @@ from typing import Any
 
 from ..._values.type_hints.declarations import definition_of, free_variables, parsed
 from ..replay.code_fingerprints import nested_code
-from .decorators import Decorated, WorkflowFunction
+from .decorators import Decorated, StepFunction, WorkflowFunction
 
 # These call none of their arguments, and neither does `durable`, except for `map`.
 _INERT = (
@@ -95,12 +95,12 @@ class _Code:
                 return all(map(_makes_calls, call.args[:count]))
         if _is_durable(callee):
             return callee.__name__ != "map" or _is_step(self.value(next(iter(call.args), None)))
-        is_listed = callee is WorkflowFunction.options or any(callee is it for it in _INERT)
+        is_listed = _is_options(callee) or any(callee is it for it in _INERT)
         return is_listed or _is_step(callee) or _is_ordinary_error(callee)
 
     def value(self, node: ast.AST | None) -> Any:
         """Return what a name or an attribute stands for, or None if that is not known."""
-        if isinstance(node, ast.Call) and self.value(node.func) is WorkflowFunction.options:
+        if isinstance(node, ast.Call) and _is_options(self.value(node.func)):
             return self.value(getattr(node.func, "value", None))
         if isinstance(node, ast.Attribute):
             owner = self.value(node.value)
@@ -114,6 +114,10 @@ def _makes_calls(node: ast.expr) -> bool:
     while isinstance(node, (ast.Starred, ast.GeneratorExp, ast.ListComp)):
         node = node.value if isinstance(node, ast.Starred) else node.elt
     return isinstance(node, ast.Call)
+
+
+def _is_options(value: Any) -> bool:
+    return value is WorkflowFunction.options or value is StepFunction.options
 
 
 def _is_step(value: Any) -> bool:

@@ -11,14 +11,15 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass, field
-from datetime import datetime
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
 from enum import Enum
 from functools import partial, update_wrapper
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from inspect import isasyncgenfunction, isgeneratorfunction
 from itertools import accumulate
+from numbers import Real
 from pathlib import Path
 from typing import (
     TYPE_CHECKING,
@@ -34,6 +35,7 @@ from typing import (
 
 from ..._base.arguments import brief
 from ..._base.forks import cached_property
+from ..._base.log import logger
 from ..._base.module_names import keep_module_name
 from ..._base.workflow_names import store_name
 from ..._engine import LABELS_KEY, OPTIONS_KEY, Policy
@@ -154,12 +156,12 @@ def may_have_compensation(name: str, scope: str, workflow: str) -> bool:
     """For a record that does not say so. A step that may have moved makes an abort wait for it."""
     step = known_step(name, scope, workflow)
     candidates = _STEPS.get(name, {}).values() if step is None else [step]
-    return any(it.options.compensation is not None for it in candidates)
+    return any(it.declared.compensation is not None for it in candidates)
 
 
 def policy_of(step: Registered, location: str | None = None) -> Policy:
     """Describe a step or a transaction function for the state machine."""
-    options, limit = step.options, step.options.max_retries
+    options, limit = step.declared, step.declared.max_retries
     backoff, compensation = options.backoff or retry_policy.DEFAULT_BACKOFF, options.compensation
     return Policy(
         step.name,
@@ -182,7 +184,7 @@ def for_call(
     step: Registered, run: Run, arguments: dict[str, Any], form: CallForm | None = None
 ) -> Registered:
     """Return a step that has the key and the form of this call, and the location of its object."""
-    options, policy = step.options, step.policy
+    options, policy = step.declared, step.policy
     if step.unbound is not None and (options.is_pivot or options.compensation is not None):
         policy = policy_of(step.unbound, location_of(step, run.workflow))
     if options.queue is not None:
@@ -229,7 +231,7 @@ def check_unshadowed(step: Registered) -> None:
     found = _STEPS[step.name][step.module]
     own, other = (getattr(one.function, "__code__", None) for one in (step, found))
     is_same = own is not None and own == other and not getattr(step.function, "__closure__", None)
-    if found is not step and not is_same:
+    if found is not (step.original or step) and not is_same:
         raise ConfigError(
             f"{step.module} has several steps named '{step.name}'; give each a unique name by "
             "passing name=... to its decorator"
@@ -244,6 +246,8 @@ class Decorated:
     undoing = None
     unbound: Any = None
     """For a method that is bound to its object: the definition in the class."""
+    original: Any = None
+    """For a step with the options of one call: the step that its decorator has created."""
 
     def accepts(self, recorded: Any, called: Any) -> bool:
         """Whether recorded arguments match those of a call by the current code."""
@@ -277,7 +281,7 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
     ) -> None:
         """Register the function under its name."""
         self.function = function
-        self.options = options
+        self.declared = options
         self.name = checked_name(function, name)
         self.module, self.class_name = scope_of(function), class_of(function)
         self.shape = Shape(function, is_step=True)
@@ -295,6 +299,32 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
     def policy(self) -> Policy:
         """The declaration, for the state machine."""
         return policy_of(self)
+
+    def options(
+        self,
+        *,
+        timeout_seconds: float | timedelta | None = None,
+        max_retries: int | None = None,
+        backoff: Backoff | None = None,
+    ) -> StepFunction[_Parameters, _Result]:
+        """Return the same step with other limits. None keeps the value of the decorator.
+
+        They are not recorded, so a replay may compute others. The compensation ignores them.
+        """
+        step_options(max_retries, (), backoff)
+        given: dict[str, Any] = {
+            "timeout_seconds": checked_timeout(timeout_seconds),
+            "max_retries": max_retries,
+            "backoff": backoff,
+        }
+        changes = {name: value for name, value in given.items() if value is not None}
+        configured = copy(self)
+        configured.original = self.original or self
+        configured.declared = replace(self.declared, **changes)
+        if self.unbound is not None:
+            configured.unbound = self.unbound.options(**changes)
+        configured.policy = policy_of(configured.unbound or configured)
+        return configured
 
     def call_plainly(self) -> None:
         """Make calls outside a workflow go directly to the function, without a coroutine."""
@@ -328,9 +358,9 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
             return bind_step(self, args[0])(*args[1:], **kwargs)  # type: ignore[no-any-return]
         arguments = self.shape.bind(args, kwargs, self.name)
         is_registered = _STEPS[self.name][self.module] is self
-        if is_registered and self.options.queue is None and not self.shape.has_forms:
+        if is_registered and self.declared.queue is None and not self.shape.has_forms:
             # Nothing depends on the call, so it needs no copy of the step.
-            return run.later(self.name, arguments, self.options, self)
+            return run.later(self.name, arguments, self.declared, self)
         return self.call_with(run, arguments, self.shape.form(args, kwargs))
 
     def call_with(
@@ -339,11 +369,11 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
         """Call the step with arguments that are already serialized."""
         if _STEPS[self.name][self.module] is not self and self.unbound is None:
             check_unshadowed(self)
-        return run.later(self.name, arguments, self.options, for_call(self, run, arguments, form))
+        return run.later(self.name, arguments, self.declared, for_call(self, run, arguments, form))
 
     def _check_unrecorded(self) -> None:
         check_thread(self.name)
-        options = self.options
+        options = self.declared
         if (options.compensation or options.is_pivot or options.queue) and IS_DYNAMIC_TOOL.get():
             raise InvalidUse(
                 f"{self.name}() is a pivot or has a compensation or a queue, which has no effect "
@@ -376,7 +406,7 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
 
     async def undo(self, arguments: dict[str, Any], result: Any) -> None:
         """Call the compensation with recorded arguments."""
-        compensation = self.options.compensation
+        compensation = self.declared.compensation
         assert compensation is not None, "only a step with a compensation is compensated"
         given = compensation_arguments(Shape(compensation), self.shape, arguments, result)
         if is_async(compensation):
@@ -440,18 +470,24 @@ class WorkflowFunction(Decorated, Generic[_Parameters, _Result]):
         priority: int | None = None,
         start_at: datetime | None = None,
         id: str | None = None,
+        timeout_seconds: float | timedelta | None = None,
     ) -> WorkflowFunction[_Parameters, _Result]:
         """Return the same workflow with options for the runs that are started from it.
 
         `labels` are names and values by which `list_workflows` finds a run. Among the queued runs
         of one key, the highest `priority` goes first. A run does not begin before `start_at`. `id`
-        is the id of the run, also for a child.
+        is the id of the run, also for a child. `timeout_seconds` replaces that of the decorator.
         """
         configured = copy(self)
         configured.has_options = True
         if labels is not None:
             configured.labels = checked_labels({**self.labels, **checked_labels(labels)})
         configured.run_options = self.run_options.with_start(priority, start_at)
+        if timeout_seconds is not None:
+            configured.run_options = replace(
+                configured.run_options, timeout_seconds=timeout_seconds
+            )
+            configured.run_options.timeout(self.name, InvalidRequest)
         if id is not None:
             configured.run_id = checked_id(id)
             configured.policy = self.policy.with_id(id)
@@ -610,6 +646,32 @@ def step_options(
         backoff=backoff,
         **others,
     )
+
+
+def checked_timeout(given: object) -> float | None:
+    """Validate the timeout of a step, and return it in seconds."""
+    seconds = given.total_seconds() if isinstance(given, timedelta) else given
+    if seconds is None:
+        return None
+    if isinstance(seconds, bool) or not isinstance(seconds, Real) or not float(seconds) > 0:
+        raise ConfigError(
+            f"timeout_seconds must be a positive number or timedelta, or None, got {brief(given)}"
+        )
+    return cast(float, seconds)
+
+
+def with_timeout_of(function: Any, options: StepOptions, given: object) -> StepOptions:
+    """Add the timeout. Earlier releases ignored that of a synchronous function, even if invalid."""
+    try:
+        return (
+            options if given is None else replace(options, timeout_seconds=checked_timeout(given))
+        )
+    except ConfigError as error:
+        if is_async(function):
+            raise
+        name = getattr(function, "__name__", "a step")
+        logger("unanimity.workflows").warning("%s() has no timeout: %s", name, error)
+        return options
 
 
 def _error_classes(given: Any, option: str) -> tuple[type[BaseException], ...]:

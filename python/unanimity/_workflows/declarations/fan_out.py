@@ -192,7 +192,7 @@ class ChildRun(Generic[_Result]):
 
     async def _is_own(self) -> bool:
         """Wait until the id is in the journal. Returns whether it is a child of this run."""
-        workflows, task, _ = CURRENT_TASK.get()
+        workflows, task, _, _ = CURRENT_TASK.get()
         for poll in range(_START_POLLS):
             with _retrying_outages():
                 record = await workflows.internals.describe(self.id)

@@ -54,7 +54,7 @@ class _Closure(StepFunction[..., Any]):
         self.is_async = is_async(function)
         check_queue_use(name, frozenset(), options.queue, None)
         # The policy has the fingerprint of `code`.
-        self.function, self.options = code, options
+        self.function, self.declared = code, options
         self.policy = policy_of(self)
         self.function = function
 

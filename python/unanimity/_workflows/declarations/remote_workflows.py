@@ -142,6 +142,8 @@ def completed_options(
         # All such runs share one key, under which they must not supersede each other.
         own = replace(own, debounce_seconds=None, debounce_max_seconds=None, replaces=False)
         found = json.loads(own.recorded(name, {own.key or "": None}) or "{}")
+    if "timeout" in given:
+        found["timeout"] = given["timeout"]
     if given.get("succession"):
         found["key"] = given["key"]
     return json.dumps({**given, **found, "parameters": workflow.shape.positional_names(arguments)})

@@ -10,7 +10,7 @@ from typing import Any
 
 from ..._base.arguments import checked_text
 from ..._engine import KEYS_PREFIX
-from ..._exceptions import ConfigError, InvalidRequest, InvalidUse
+from ..._exceptions import ConfigError, InvalidRequest, InvalidUse, UnanimityError
 from .queues import Queue, check_queue_use, digest_of_key, micros_of
 
 _YEAR_MAX = 9998
@@ -32,6 +32,7 @@ class RunOptions:
     """The queue and key of each slot that an ancestor holds."""
     is_remote: bool = False
     """Whether the first process with the workflow's definition must complete the options."""
+    timeout_seconds: float | timedelta | None = None
 
     def check(self, name: str, parameters: frozenset[str]) -> None:
         """Validate the arguments of the decorator."""
@@ -39,11 +40,24 @@ class RunOptions:
         if type(self.replaces) is not bool:
             raise ConfigError(f"replace of {name}() must be True or False, got {self.replaces!r}")
         self._succession(name)
+        self.timeout(name)
         if self.key is None and self.queue is not None and self.queue.max_per_key is not None:
             raise ConfigError(
                 f"the queue '{self.queue.name}' has max_per_key, so {name}() needs a key; name one "
                 "of its parameters with key=..."
             )
+
+    def timeout(self, name: str, error: type[UnanimityError] = ConfigError) -> int | None:
+        """Validate the timeout, and return it in microseconds."""
+        if self.timeout_seconds is None:
+            return None
+        micros = micros_of(self.timeout_seconds, f"timeout_seconds of {name}()", error)
+        if self.debounce_seconds and micros <= micros_of(self.debounce_seconds, "debounce_seconds"):
+            raise error(
+                f"timeout_seconds of {name}() includes its debounce_seconds, so it must be "
+                f"greater, got {self.timeout_seconds!r} and {self.debounce_seconds!r}"
+            )
+        return micros
 
     def _succession(self, name: str) -> dict[str, Any] | None:
         delay, longest = (
@@ -120,6 +134,7 @@ class RunOptions:
             "key_parameter": self.key,
             "priority": self.priority,
             "start_at": self.start_at and round(self.start_at.timestamp() * 1e6),
+            "timeout": self.timeout(name),
             "held": [*self.held, *([queue, key] for queue in self._limits_per_key(name))],
             "is_remote": self.is_remote,
         }

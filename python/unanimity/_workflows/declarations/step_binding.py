@@ -49,10 +49,10 @@ def bind_step(step: Any, instance: object) -> Any:
     """Like `bind`, and also bind a compensation that is a method."""
     if instance is None or step.class_name is None:
         return step
-    bound, compensation = bind(step, instance), step.options.compensation
+    bound, compensation = bind(step, instance), step.declared.compensation
     bound.policy = step.policy
     if compensation is not None and "self" in signature_of(compensation).parameters:
-        bound.options = replace(step.options, compensation=MethodType(compensation, instance))
+        bound.declared = replace(step.declared, compensation=MethodType(compensation, instance))
     return bound
 
 

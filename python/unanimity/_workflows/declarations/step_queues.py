@@ -29,7 +29,7 @@ def step_queues_of(workflow: WorkflowFunction[..., Any]) -> list[Queue]:
             # `isinstance` would evaluate a lazy proxy.
             kind = type(value)
             if kind is StepFunction:
-                queue = value.options.queue
+                queue = value.declared.queue
                 found += [] if queue is None or queue in found else [queue]
             elif kind is FunctionType and len(pending) < _VISITS_MAX and value not in pending:
                 pending.append(value)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from ..._base.arguments import checked_text
 from ..._base.module_names import keep_module_name
+from ..._engine import CHECKPOINTS
 from ..._exceptions import InvalidRequest, InvalidUse, UnanimityError
 from ..._values.recording import UnknownClass, WrongMessage, read_message
 from ..._values.type_hints.hints import hint_of
@@ -75,6 +76,8 @@ def publish(stream: str, value: Any) -> Awaitable[None]:
         raise InvalidUse(
             f"the name of a stream must have at most {_NAME_MAX} characters, got {len(stream)}"
         )
+    if stream == CHECKPOINTS:
+        raise InvalidUse(f"the stream '{stream}' is reserved; call durable.heartbeat(value)")
     run, current = run_here(), CURRENT_TASK.get(None)
     try:
         record = plain(value, "the published value")

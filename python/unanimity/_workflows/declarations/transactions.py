@@ -183,7 +183,7 @@ class TransactionBlock(Collected):
         undoing = for_stores(self.compensation._request.operations, "the compensation")
         name, run = self._name or "transaction", current_run("durable.transaction()")
         block = _Block(name, self._options, undoing)
-        return run.call(name, operations, block.options, block)
+        return run.call(name, operations, block.declared, block)
 
 
 _NEEDS_FUNCTION = (
@@ -197,7 +197,7 @@ class _Block:
 
     def __init__(self, name: str, options: StepOptions, undoing: list[dict[str, Any]]) -> None:
         self.undoing = undoing or None
-        self.options = replace(options, compensation=add_all) if undoing else options
+        self.declared = replace(options, compensation=add_all) if undoing else options
         self.policy = _policy_of_block(name, options.is_pivot, bool(undoing))
 
     def to_do(self, arguments: Any) -> Callable[[Any], Any]:
@@ -255,7 +255,7 @@ class TransactionFunction(Decorated, Generic[_Parameters, _Result]):
     ) -> None:
         """Wrap the function. Instances are created by `@durable.transaction()`."""
         self.function = function
-        self.options = options
+        self.declared = options
         self.name = checked_name(function, name)
         self.shape = Shape(function, skips_first=True, is_step=True)
         self.module, self.class_name = scope_of(function), class_of(function)
@@ -284,9 +284,9 @@ class TransactionFunction(Decorated, Generic[_Parameters, _Result]):
     ) -> Coroutine[Any, Any, _Result]:
         """Call the function with arguments that are already serialized."""
         # Unlike a local function that is defined again, another partial or object has other state.
-        if self.options.compensation is not None and is_adapted(self.function):
+        if self.declared.compensation is not None and is_adapted(self.function):
             check_unshadowed(self)
-        return run.later(self.name, arguments, self.options, for_call(self, run, arguments, form))
+        return run.later(self.name, arguments, self.declared, for_call(self, run, arguments, form))
 
     @property
     def __signature__(self) -> Signature:
@@ -315,7 +315,7 @@ class TransactionFunction(Decorated, Generic[_Parameters, _Result]):
 
     def to_undo(self, arguments: dict[str, Any], result: Any) -> Callable[[Any], Any]:
         """Like `to_do`, for the compensation."""
-        compensation = self.options.compensation
+        compensation = self.declared.compensation
         assert compensation is not None, "only a transaction with a compensation is compensated"
         shape = Shape(compensation, skips_first=True)
         given = compensation_arguments(shape, self.shape, arguments, result)

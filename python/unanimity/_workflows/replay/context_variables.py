@@ -16,6 +16,7 @@ from ..._base.contexts import contextmanager
 if TYPE_CHECKING:
     from ..._engine import Task
     from ..._runtime.attempt import Attempt
+    from ..worker.heartbeats import Heartbeats
     from ..worker.service_workflows import Workflows
 
 Variables: TypeAlias = "list[tuple[ContextVar[Any], Any]]"
@@ -77,6 +78,7 @@ class RunningTask(NamedTuple):
     workflows: Workflows
     task: Task
     attempt: Attempt
+    heartbeats: Heartbeats
 
     @property
     def key(self) -> str:

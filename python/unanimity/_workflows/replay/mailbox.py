@@ -24,6 +24,8 @@ class Message:
     id: str
     topic: str
     value: Any
+    is_timeout: bool = False
+    """Whether it is the cancellation at the run's deadline."""
 
 
 @dataclass

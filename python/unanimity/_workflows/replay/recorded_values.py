@@ -29,7 +29,7 @@ from ..._values.type_hints.argument_binding import Binder, CallForm, accepts_cal
 from ..._values.type_hints.declarations import computed_defaults, may_alter_arguments
 from ..._values.type_hints.hints import ANY, Hint, hint_of, hints_of
 from ..._values.untyped import as_earlier_releases
-from ..errors import StepFailed
+from ..errors import TIMED_OUT_TYPE, StepFailed, WorkflowTimedOut
 from .time_parameter import check_not_an_option
 
 __all__ = [
@@ -57,6 +57,9 @@ def plain(value: Any, what: str) -> Any:
 
 def error_from_record(record: dict[str, Any], *, stable_sets: bool = False) -> BaseException:
     """Rebuild an error. If its class is not loaded, it is also a `StepFailed`."""
+    if record.get("type") == TIMED_OUT_TYPE and "state" not in record:
+        # The engine has written this record, without the attributes of its class.
+        return WorkflowTimedOut(record["text"])
     return errors.error_from_record(record, StepFailed, stable_sets=stable_sets)
 
 

@@ -96,7 +96,7 @@ def _replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterato
         elif kind == "time":
             run.deliver_time(at)
         elif (message := history.message(subject)) is not None:
-            run.deliver_message(Message(*message[:3]), at)
+            run.deliver_message(Message(*message[:3], is_timeout=message[4]), at)
         else:
             raise ReplayMismatch(f"the message {subject} is no longer in the journal")
         yield

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -143,6 +143,8 @@ class Run:
     options: str | None = None
     """The run's recorded options, as JSON."""
     generation = 0
+    labels: Iterable[tuple[str, str]] = ()
+    has_timed_out = False
     has_cleanup = False
     """Whether the function has code that must run if it is cancelled."""
     origin: dict[str, Any] | None = None
@@ -443,6 +445,7 @@ class Run:
             self._resume(at, *message.value)
         self.now = max(self.now, at / 1e6)
         if message.topic == CANCEL_TOPIC:
+            self.has_timed_out = message.is_timeout
             self._cancel(str(message.value))
         elif not is_resumption:
             self.mailbox.put(message)

@@ -20,6 +20,7 @@ from ..replay.context_variables import CURRENT_TASK, RunningTask, set_variables
 from ..replay.error_policy import is_interruption
 from .child_runs import work_on_child
 from .failure_recording import CallFailure
+from .heartbeats import Heartbeats
 from .step_attempt import attempt_step
 from .transaction_attempts import work_on_transaction
 
@@ -58,7 +59,8 @@ class CallExecutor:
         attempt = CURRENT.get()
         assert attempt is not None, "the engine calls this as user code"
         tasks = self._running.setdefault(token, {})
-        running = tasks[call] = RunningTask(workflows, task, attempt)
+        heartbeats = Heartbeats(workflows, task, attempt)
+        running = tasks[call] = RunningTask(workflows, task, attempt, heartbeats)
         driver = self._drivers.get(token)
         # A compensation may run without the function, so it never gets the function's variables.
         if driver and driver.variables and not (task.is_compensation or kind == "child"):
@@ -85,6 +87,7 @@ class CallExecutor:
         finally:
             # The task has responded.
             attempt.unstarted = None
+            heartbeats.end()
             if tasks.get(call) is running:
                 del tasks[call]
 
@@ -100,9 +103,15 @@ class CallExecutor:
         for isolation in self._isolated.pop(token, {}).values():
             isolation.end()
 
+    def running_tasks(self) -> list[RunningTask]:
+        """Return the tasks whose functions have not ended."""
+        return [it for tasks in self._running.values() for it in tasks.values()]
+
     def stop(self) -> None:
         """Cancel all tasks but the steps that have begun. The others may be waiting for a store."""
-        for running in [it for tasks in self._running.values() for it in tasks.values()]:
+        for running in self.running_tasks():
+            # The process may be killed before the step ends.
+            running.heartbeats.record()
             if running.task.kind != "step" or running.task.purpose == "isolate":
                 running.attempt.cancel()
             elif self._is_synchronous(running.task):

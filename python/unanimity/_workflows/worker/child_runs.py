@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 
 from ..._base.workflow_names import WORKFLOW_KEY
-from ..._engine import CALL_KEY, CANCEL_TOPIC, RERUN_KEY
+from ..._engine import CALL_KEY, CANCEL_TOPIC, OPTIONS_KEY, RERUN_KEY
 from ..._exceptions import InvalidRequest
 from ..._types import Outcome
 from ..client.legacy_runs import outcome_of
@@ -41,6 +42,9 @@ async def work_on_child(executor: CallExecutor, task: Task) -> None:
             # Like any rerun, it must not replace a run that was started after its original.
             if workflow.run_options.replaces and (original := await describe(inheritance["of"])):
                 metadata[WORKFLOW_KEY] = original.metadata[WORKFLOW_KEY] + 1
+                options = {**json.loads(metadata[OPTIONS_KEY]), "rerun_at": workflows.runs.time()}
+                metadata[OPTIONS_KEY] = json.dumps(options)
+        await workflows.require_support(metadata)
         try:
             started = await workflows.start(workflow.name, arguments, task.id, metadata)
             if started.outcome is Outcome.UNKNOWN:

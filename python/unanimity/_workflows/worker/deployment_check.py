@@ -121,6 +121,7 @@ def problem_in_history(
     while True:
         run = Run(workflow, recorded.id, recorded.began_at, stores)
         run.options, run.origin = options, recorded.origin
+        run.labels = recorded.labels.items()
         try:
             return _problem_in_replay(
                 run, replay(run, arguments, history, first), history, recorded

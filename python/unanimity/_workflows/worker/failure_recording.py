@@ -19,7 +19,7 @@ from ..._base.log import logger
 from ..._values.masking.credentials import secrets_in_value, secrets_masked_in
 from ..._values.masking.frame_secrets import secrets_in_frames
 from ..._values.tracebacks import RemoteTraceback, Report, is_own, linked_errors, report_of
-from ..errors import WorkflowCancelled
+from ..errors import WorkflowCancelled, WorkflowTimedOut
 from ..replay.call_sites import frames_at
 from ..replay.ending_calls import ending_of
 from ..replay.recorded_values import error_from_record, record_of_error
@@ -111,7 +111,7 @@ def record_of_failed_run(
 ) -> dict[str, Any]:
     """Log and trace the error that ends a function, and return its record."""
     record = {**record_of_error(error), "unanimity.ending": ending_of(run, error, _call_of)}
-    if isinstance(error, WorkflowCancelled) and error.__traceback__ is None:
+    if isinstance(error, (WorkflowCancelled, WorkflowTimedOut)) and error.__traceback__ is None:
         return record
     report = _trace_in_run(driver, activation, error)
     if not run.has_failed_before:

@@ -23,7 +23,7 @@ from ..._values.tracebacks import report_of
 from ..._values.type_hints.annotations import signature_of
 from ..declarations.cleanup_detection import task_has_cleanup
 from ..declarations.remote_workflows import options_in_effect
-from ..errors import NEVER_IDLE, ReplayMismatch, WorkflowCancelled
+from ..errors import NEVER_IDLE, ReplayMismatch, WorkflowCancelled, WorkflowTimedOut
 from ..replay.call_sites import is_in_loop
 from ..replay.error_policy import is_mistake, uses_foreign_loop
 from ..replay.event_loop import NeverIdle
@@ -198,6 +198,8 @@ class Driver:
         service = self.workflows.service
         run = self.run = Run(self.workflow, self.run_id, began_at, service.stores)
         run.on_thread, run.is_in_turn = self._schedule_from_thread, True
+        if labels := activation.labels():
+            run.labels = labels
         if self._has_cleanup:
             run.has_cleanup = True
         if (origin := activation.origin()) is not None:
@@ -281,8 +283,10 @@ class Driver:
                 if call.options.compensation is None:
                     self.targets.pop(job[2], None)
         elif kind == "message":
-            message, at = Message(*job[2][:3]), max(job[1], self._now)
             run.on_skip = self.workflows.note_skipped
+            id, topic, value, _, is_timeout = job[2]
+            message = Message(id, topic, value, is_timeout)
+            at = max(job[1], self._now)
             self._commands.append(("message", at, message.id))
             run.deliver_message(message, at)
 
@@ -445,7 +449,8 @@ def _error_of(run: Run, task: asyncio.Task[Any]) -> BaseException | None:
     if run.is_past_pivot:
         raise _because_of("it failed after its pivot step (the point of no return)", error)
     if isinstance(error, asyncio.CancelledError):
-        return WorkflowCancelled(run.cancelled_because or "the workflow cancelled itself")
+        kind = WorkflowTimedOut if run.has_timed_out else WorkflowCancelled
+        return kind(run.cancelled_because or "the workflow cancelled itself")
     return error
 
 

@@ -25,12 +25,14 @@ from ..._coordination.internals import Internals
 from ..._engine import (
     CANCEL_TOPIC,
     LABELS_KEY,
+    LEVEL_ROSTERS,
     OPTIONS_KEY,
     OTHER_WORKFLOWS,
     REMOTE_ARGUMENTS,
     RERUN_KEY,
     RETRY_TOPIC,
     RunHistory,
+    Runs,
     check_request,
     is_small,
     request_of_runs,
@@ -55,9 +57,10 @@ from .task_dispatcher import WorkflowStore
 
 if TYPE_CHECKING:
     from ..._coordination.service import ServiceCore
-    from ..._engine import Coordinator, Runs
+    from ..._engine import Coordinator
     from ..._observe.history.records import CoordinationRecord
     from ..._observe.tracing import Tracing
+    from ..replay.context_variables import RunningTask
 
 _logger = logger("unanimity.workflows")
 
@@ -66,6 +69,9 @@ _logger = logger("unanimity.workflows")
 _CHECK_SECONDS, _CHECK_WAIT_SECONDS = 5.0, 1.0
 # A request with at most this many values, and bytes in a string, fits into every journal.
 _SMALL = (4_096, 1_024)
+# How long the starts of runs share one check of the feature levels, and what needs each level.
+_SUPPORT_SECONDS = 1.0
+_ACTION_OF_LEVEL = {2: "start a run with timeout_seconds"}
 SETTINGS: dict[str, float] = {}
 """Overrides the engine's delays for runs in new services. Only tests use this."""
 
@@ -131,6 +137,7 @@ class Workflows:
         # The definitions of other workflows that it has been given.
         self._others: dict[str, WorkflowFunction[..., Any]] = {}
         self._checked_at: dict[str, float] = {}
+        self._supported_until: dict[int, float] = {}
         self._stand_in: WorkflowStore | None = None
         for name in (Inbox.store_name, OTHER_WORKFLOWS, *map(store_name, self.known)):
             if name in service.stores:
@@ -263,6 +270,8 @@ class Workflows:
         if problem := await problem_with(locks_to_confirm()):
             raise LockLost(f"not started: {problem}", coordination_id=run_id)
         metadata = known.metadata(arguments)
+        if metadata:
+            await self.require_support(metadata)
         try:
             await self.start(known.name, arguments, run_id, metadata)
         except InvalidRequest as error:
@@ -343,6 +352,7 @@ class Workflows:
 
     async def _check(self, request: CoordinationRequest) -> None:
         """Raise `InvalidRequest` if the engine would never accept the request of a run."""
+        await self.require_support(request.metadata)
         if await is_older_release_running(self):
             # The engine accepts the options of a run only once that release has exited.
             check_request(request)
@@ -368,11 +378,18 @@ class Workflows:
         checked.add_done_callback(lambda it: it.cancelled() or it.exception())
         await asyncio.wait([checked], timeout=_CHECK_WAIT_SECONDS)
 
-    async def require_current_release(self, action: str) -> None:
-        """Raise `InvalidRequest` while a process is alive that would ignore this action."""
+    async def require_support(self, metadata: Mapping[str, Any]) -> None:
+        """Raise `InvalidRequest` while a process is alive that would ignore a run's options."""
+        options = metadata.get(OPTIONS_KEY)
+        level = 0 if options is None else Runs.level_of(options)
+        if level and monotonic() >= self._supported_until.get(level, 0):
+            await self.require_current_release(_ACTION_OF_LEVEL[level], level)
+            self._supported_until[level] = monotonic() + _SUPPORT_SECONDS
+
+    async def require_current_release(self, action: str, level: int = LEVEL_ROSTERS) -> None:
+        """Raise `InvalidRequest` while a process is alive whose feature level is lower."""
         await self.internals.ready()
-        # Only such a process can have a workflow without a name.
-        if await is_older_release_running(self) or await self.call(self.runs.has_worker, "", False):
+        if await is_older_release_running(self) or await self.call(self.runs.lowest_level) < level:
             raise InvalidRequest(
                 f"cannot {action} while a process of an older release of unanimity uses the "
                 "journal; finish the upgrade first"
@@ -629,6 +646,10 @@ class Workflows:
             task.cancel()
         for worker in self._workers():
             worker.stop()
+
+    def running_tasks(self) -> list[RunningTask]:
+        """Return the tasks whose functions have not ended."""
+        return [it for worker in self._workers() for it in worker.running_tasks()]
 
     def _workers(self) -> list[WorkflowStore]:
         stores = (*self.stores.values(), self._stand_in)

@@ -18,15 +18,15 @@ from ..._runtime.bridge import in_step_thread
 from ..._runtime.exits import is_for_program
 from ..declarations.decorators import StepFunction
 from ..declarations.retry_policy import RetryAfter, requested_delay
+from ..replay.context_variables import CURRENT_TASK
 from ..replay.error_policy import is_mistake
 from .failure_recording import CallFailure
+from .heartbeats import StepStopped
 
 if TYPE_CHECKING:
     from ..._engine import Task
     from .call_executor import CallExecutor
 
-# An event loop with a coarse clock can fire a timer this much too early.
-_TIMER_RESOLUTION_SECONDS = 0.02
 # For a queue whose limits do not bound the number of steps that are working.
 _THREADS_MAX = 500
 
@@ -41,7 +41,7 @@ async def attempt_step(executor: CallExecutor, task: Task) -> None:
             f"{task.module.partition('@')[0]}; if it was moved, import it there, and import that "
             "module; if it was renamed, keep its name with @durable.step(name=...)",
         )
-    if is_compensation and step.options.compensation is None:
+    if is_compensation and step.declared.compensation is None:
         return executor.hold(
             task, f"{step.name}() no longer has a compensation in the current code"
         )
@@ -52,13 +52,15 @@ async def attempt_step(executor: CallExecutor, task: Task) -> None:
         return executor.hold(task, message, problem)
     if is_compensation or not step.is_async:
         _choose_threads(executor, step)
+    elif (options := step.declared).is_read_only:
+        CURRENT_TASK.get().attempt.is_read_only = not (options.compensation or options.is_pivot)
     try:
         result = None
         if is_compensation:
             await step.undo(task.arguments(), task.result())
         elif task.is_rated:
             result = await _limited(_reporting_start(executor, task, step), args, kwargs)
-        elif step.is_async and step.options.timeout_seconds is None:
+        elif step.is_async and step.declared.timeout_seconds is None:
             result = await step.function(*args, **kwargs)
         else:
             result = await _limited(step, args, kwargs)
@@ -66,6 +68,8 @@ async def attempt_step(executor: CallExecutor, task: Task) -> None:
     except Exception as error:
         return _failed(executor, task, step, error)
     except BaseException as error:
+        if any(isinstance(it, StepStopped) for it in members_of(error)):
+            return _stopped(executor, task, step)
         if not _is_own(error):
             raise
         failure = RuntimeError(f"{step.name}() raised {error!r}")
@@ -81,7 +85,7 @@ async def attempt_step(executor: CallExecutor, task: Task) -> None:
 def _choose_threads(executor: CallExecutor, step: StepFunction[..., Any]) -> None:
     """Give a synchronous function the threads of the queue that limits it."""
     running = CURRENT.get()
-    queues = [it for it in (step.options.queue, executor.workflow.run_options.queue) if it]
+    queues = [it for it in (step.declared.queue, executor.workflow.run_options.queue) if it]
     pools = [(it.name, it._most_here) for it in queues if it._most_here]
     pools += [(it.name, _THREADS_MAX) for it in queues if it.max_per_key or it.max_starts]
     if running is not None and pools:
@@ -115,28 +119,30 @@ def _is_own(error: BaseException) -> bool:
 
 async def _limited(step: StepFunction[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Call a step that is synchronous or has a timeout."""
-    work: Any
-    if step.is_async:
-        work = step.function(*args, **kwargs)
-    else:
+    heartbeats = CURRENT_TASK.get().heartbeats
+    seconds = step.declared.timeout_seconds
+
+    def call() -> list[Any]:
         # A thread cannot be interrupted, and nothing may follow before it has finished. A coroutine
         # that a lambda returns can be, so the list keeps it from being awaited as part of the call.
-        (work,) = await in_step_thread(lambda: [step.function(*args, **kwargs)])
+        return [step.function(*args, **kwargs)]
+
+    if step.is_async:
+        (work,) = call()
+    else:
+        limited = call if seconds is None else heartbeats.limit_thread(call, seconds)
+        (work,) = await in_step_thread(limited)
         if not isawaitable(work):
             return work
-    seconds = step.options.timeout_seconds
-    if seconds is None:
-        return await work
-    clock = asyncio.get_running_loop().time
-    deadline = clock() + seconds - _TIMER_RESOLUTION_SECONDS
-    try:
-        # Unlike `with_timeout`, this keeps a result that arrives together with a cancellation.
-        return await asyncio.wait_for(work, seconds)
-    except asyncio.TimeoutError as error:
-        # The step may have raised this error itself.
-        if type(error) is not asyncio.TimeoutError or error.args or clock() < deadline:
-            raise
-        raise TimeoutError(f"{step.name}() took more than {seconds} s") from None
+    return await (work if seconds is None else heartbeats.limit(work, seconds))
+
+
+def _stopped(executor: CallExecutor, task: Task, step: StepFunction[..., Any]) -> None:
+    """End an attempt whose heartbeat has raised. Only a timeout is a failure."""
+    running = CURRENT_TASK.get()
+    running.attempt.has_failed = True
+    if running.heartbeats.has_timed_out:
+        _failed(executor, task, step, running.heartbeats.timeout_error())
 
 
 def _failed(
@@ -151,8 +157,8 @@ def _failed(
     if is_mistake(error) and not (is_compensation and workflows.is_closing):
         message = f"{failure.name} has a bug: {failure.report}"
         return executor.hold(task, message, failure, is_bug=True)
-    is_in_doubt = step.options.is_pivot and _is_in_doubt(error, step.options.in_doubt)
-    declared = step.options.permanent
+    is_in_doubt = step.declared.is_pivot and _is_in_doubt(error, step.declared.in_doubt)
+    declared = step.declared.permanent
     outcome = None if is_compensation else _permanent_outcome(error, declared, is_in_doubt)
     if outcome is not None:
         try:

@@ -47,6 +47,7 @@ class WorkflowStore(IStorageStore):
         self.workflow, self.workflows = workflow, workflows
         self._drivers: dict[int, Driver] = {}
         self._executor = CallExecutor(workflow, workflows, self._drivers)
+        self.running_tasks = self._executor.running_tasks
         # The engine reads the remaining attributes.
         self.store_name, self.compensable_operations = workflow.store_name, [workflow.name]
         queue = workflow.run_options.queue

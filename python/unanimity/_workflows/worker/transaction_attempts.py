@@ -109,7 +109,7 @@ async def _run(executor: CallExecutor, task: Task) -> None:
     work, undoing, is_compensation = executor.target_of(task), task.undoing(), task.is_compensation
     if undoing is None and (work is None or isinstance(work, StepFunction)):
         return _without_code(executor, task)
-    if is_compensation and undoing is None and work.options.compensation is None:
+    if is_compensation and undoing is None and work.declared.compensation is None:
         return _without_code(executor, task)
     tries = Attempts(service, task.id, _ATTEMPTS, {"metadata": marks_of(task)})
 

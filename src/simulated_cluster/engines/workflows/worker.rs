@@ -240,7 +240,7 @@ impl Worker {
             let body = match task.purpose {
                 _ if is_released => return,
                 Purpose::Stop => MessageBody::cancel(reason),
-                Purpose::Abort => MessageBody::Cancel { reason, is_abort: true },
+                Purpose::Abort => MessageBody::Cancel { reason, is_abort: true, is_timeout: false },
                 _ => {
                     workflows.network.count("children");
                     let began = (0, EPOCH + workflows.network.now());

@@ -195,7 +195,7 @@ async def clean_up(label: int) -> None: ...
 
 @durable.step
 async def ask(topic: str) -> None:
-    workflows, task, _ = CURRENT_TASK.get()
+    workflows, task, _, _ = CURRENT_TASK.get()
     await workflows.service.send(task.run_id, topic)
 
 

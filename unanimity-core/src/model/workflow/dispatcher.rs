@@ -54,7 +54,8 @@ pub fn workflow_of(store: &StoreName) -> Option<&str> {
     store.as_str().strip_prefix("workflow ")
 }
 
-fn store_of(workflow: &str) -> Option<StoreName> {
+/// The store name of a workflow, unless its name is invalid.
+pub fn store_of(workflow: &str) -> Option<StoreName> {
     StoreName::new(&format!("workflow {workflow}")).ok()
 }
 

@@ -25,6 +25,11 @@ pub const HISTORY_VERSION_REMOTE: u32 = 3;
 /// The version for reruns, whose reused calls earlier releases would make or compensate.
 /// Reruns of version 4 made changes before they had reached the effects of their originals.
 pub const HISTORY_VERSION_RERUN: u32 = 5;
+/// The version for runs with a deadline, which earlier releases would ignore.
+pub const HISTORY_VERSION_DEADLINE: u32 = 6;
+
+/// The stream that has the checkpoints of all calls.
+pub const CHECKPOINTS: &str = "unanimity.checkpoints";
 
 /// Identifies a call within its run. Numbers increase in the order in which calls are scheduled.
 pub type CallNumber = u32;
@@ -489,7 +494,8 @@ pub enum Entry {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         buffered: Vec<(Text, u64)>,
     },
-    /// A message from an earlier release or generation. It precedes those in the inbox.
+    /// A message from an earlier release or generation, or from the run itself. It precedes those
+    /// in the inbox.
     Imported(Arc<Message>),
     /// The run is compensated without its function.
     Aborted {

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::history::CallNumber;
 use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
 use crate::model::time::Timestamp;
-use crate::model::value::Text;
+use crate::model::value::{Text, Value};
 
 /// Identifies a ticket within its run.
 pub type TicketNumber = u64;
@@ -176,6 +177,12 @@ pub struct RunOptions {
     pub priority: i32,
     /// The earliest time at which the run begins.
     pub start_at: Option<Timestamp>,
+    /// How long the run may stay open, in microseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<i64>,
+    /// When a rerun was started, if its request has the time of its original.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rerun_at: Option<Timestamp>,
     /// Whether it was started without its workflow's definition, so that the first process with
     /// the code must complete these options.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -183,6 +190,17 @@ pub struct RunOptions {
     /// Once they are complete: the names of the arguments that were passed by position.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parameters: Vec<Text>,
+}
+
+impl RunOptions {
+    /// The deadline of the run whose request has this metadata. A restored run has none, because
+    /// its history may lack steps that a cancellation would have to compensate, or its pivot.
+    pub fn deadline(&self, metadata: &Value) -> Option<Timestamp> {
+        let timeout = self.timeout.filter(|_| metadata.get(RESTORE_KEY).is_none())?;
+        let started_at = metadata.get(WORKFLOW_KEY).and_then(Value::as_int).map(Timestamp);
+        let from = started_at.max(self.rerun_at).max(self.start_at)?;
+        Some(Timestamp(from.0.saturating_add(timeout)))
+    }
 }
 
 /// A request for a slot.

@@ -145,6 +145,9 @@ pub struct RunStatus {
     /// When the function's next timer, or the next attempt of a call, is due.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Timestamp>,
+    /// The deadline, for as long as it can cancel the run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deadline: Option<Timestamp>,
     /// Whether the run can neither continue nor be compensated, so that cancelling has no effect.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_stuck: bool,
@@ -253,6 +256,9 @@ pub enum MessageBody {
         /// Whether the parent was aborted. That aborts this run, unless it may be past its pivot.
         #[serde(default, skip_serializing_if = "is_default")]
         is_abort: bool,
+        /// Whether the run has cancelled itself at its deadline.
+        #[serde(default, skip_serializing_if = "is_default")]
+        is_timeout: bool,
     },
     /// Compensates the run without its function.
     Abort {
@@ -308,7 +314,7 @@ pub enum MessageBody {
 impl MessageBody {
     /// An ordinary cancellation.
     pub fn cancel(reason: String) -> Self {
-        Self::Cancel { reason, is_abort: false }
+        Self::Cancel { reason, is_abort: false, is_timeout: false }
     }
 
     /// Whether this command ends the parking of a call.

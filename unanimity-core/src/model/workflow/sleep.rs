@@ -3,6 +3,7 @@
 //! Release 3d7cb57c encoded the wake-up time in that name, and a run keeps such a name until it is
 //! woken. Invariant: all pseudo-owners are in the range [`ASLEEP`], and no process has such a name.
 
+use super::level::Level;
 use crate::model::ids::{InstanceId, StoreName};
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
@@ -45,10 +46,7 @@ impl InstanceId {
 
     /// Whether this is a process of a release that does not register its workflows.
     pub fn is_before_rosters(&self) -> bool {
-        let id = self.as_str();
-        let (digits, length, place) = id.rsplit_once('-').map_or((id, 32, 20), |it| (it.1, 16, 0));
-        let is_minted = digits.len() == length && digits.bytes().all(|it| it.is_ascii_hexdigit());
-        is_minted && !digits[place..].starts_with(&format!("{REGISTERS:04x}"))
+        self.level() < Level::ROSTERS
     }
 
     /// Whether this is the pseudo-owner of a suspended run rather than a process.

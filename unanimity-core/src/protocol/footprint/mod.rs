@@ -358,6 +358,7 @@ impl<'a> Footprint<'a> {
             more_topics: _,
             more_parked: _,
             more_buffered: _,
+            deadline: _,
         } = status;
         self.texts.extend(message.as_deref());
         self.texts.extend(topics.iter().map(|topic| &**topic));
@@ -488,7 +489,7 @@ impl<'a> Footprint<'a> {
                 self.texts.push(topic);
                 self.value(value);
             }
-            MessageBody::Cancel { reason, is_abort: _ }
+            MessageBody::Cancel { reason, is_abort: _, is_timeout: _ }
             | MessageBody::Abort { reason }
             | MessageBody::Resolve { reason, call: _, decision: _, is_deadlock: _ } => {
                 self.texts.push(reason);

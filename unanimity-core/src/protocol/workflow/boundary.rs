@@ -303,6 +303,8 @@ pub struct Task {
     pub key: Option<Key>,
     /// In a rerun: what a child inherits, for its request.
     pub inheritance: Option<Box<Inheritance>>,
+    /// The latest checkpoint of the earlier attempts.
+    pub checkpoint: Option<Value>,
 }
 
 /// What a compensation needs to know about its call, besides the arguments.

@@ -128,6 +128,7 @@ impl Workflow {
             other_stores: Vec::new(),
             key: None,
             inheritance: None,
+            checkpoint: None,
         }
     }
 

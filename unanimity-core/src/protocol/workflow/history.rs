@@ -16,8 +16,8 @@ use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 use crate::model::workflow::history::{
-    CallKind, CallNumber, Cause, Code, Completion, Entry, Event, FUNCTION, Generation,
-    HISTORY_VERSION_RERUN, Scheduled, StoreIdentities, Stored,
+    CHECKPOINTS, CallKind, CallNumber, Cause, Code, Completion, Entry, Event, FUNCTION, Generation,
+    HISTORY_VERSION_DEADLINE, Publication, Scheduled, StoreIdentities, Stored,
 };
 use crate::model::workflow::queue::RunOptions;
 use crate::model::workflow::rerun::STOP_MARK;
@@ -38,6 +38,8 @@ pub struct Call {
     pub undone_by: Option<CallNumber>,
     /// Whether it is a child workflow that is in the journal.
     pub has_child: bool,
+    /// The latest checkpoint of its attempts.
+    pub checkpoint: Option<Arc<Publication>>,
 }
 
 impl Call {
@@ -159,12 +161,19 @@ impl History {
 
     /// Whether a newer release wrote this history, so that replaying it might give other results.
     pub fn is_too_new(&self) -> bool {
-        self.version.is_some_and(|version| version > HISTORY_VERSION_RERUN)
+        self.version.is_some_and(|version| version > HISTORY_VERSION_DEADLINE)
     }
 
     /// The outcome of the run, if it was aborted.
     pub fn aborted(&self) -> Option<Completion> {
         let message = self.abort_reason.clone()?;
+        if let Some(reason) = self.timeout_reason().filter(|_| self.is_cancelled()) {
+            let fields =
+                [("type", "unanimity._workflows.errors:WorkflowTimedOut"), ("text", reason)];
+            let error = Value::Map(fields.map(|(key, text)| (key.into(), text.into())).into());
+            let message = format!("WorkflowTimedOut: {reason}");
+            return Some(Completion::Raised { error, message, had_no_effect: false });
+        }
         if !self.is_stopped() {
             return Some(Completion::Stopped { message, cause: self.abort_cause });
         }
@@ -295,16 +304,7 @@ impl History {
             }
             Entry::Admitted { at } => self.began_at = Some(*at),
             Entry::Joined(run) => self.joined = Some(run.clone()),
-            Entry::Published(value) => {
-                self.streams.push(value, false);
-                self.bytes += (size_of_val(&**value) + weight(&value.value)) as u64;
-                // Not every attempt is recorded, but one that has published must keep its number.
-                if let Some((call, _, attempt)) = &value.source
-                    && let Some(call) = self.open_call(*call)
-                {
-                    call.attempts.count = call.attempts.count.max(*attempt);
-                }
-            }
+            Entry::Published(value) => self.publish(value),
             Entry::Carried(value) => self.streams.push(value, true),
             Entry::Continued(generation) => {
                 self.received_earlier = generation.received.iter().cloned().collect();
@@ -313,6 +313,20 @@ impl History {
                     (Some(generation.at), Some(Arc::clone(generation)));
             }
             Entry::Aborted { .. } | Entry::Queue(_) | Entry::Schedule(_) => {}
+        }
+    }
+
+    fn publish(&mut self, value: &Arc<Publication>) {
+        self.streams.push(value, false);
+        self.bytes += (size_of_val(&**value) + weight(&value.value)) as u64;
+        if let Some((call, _, attempt)) = &value.source
+            && let Some(call) = self.open_call(*call)
+        {
+            // Not every attempt is recorded, but one that has published must keep its number.
+            call.attempts.count = call.attempts.count.max(*attempt);
+            if value.stream == CHECKPOINTS {
+                call.checkpoint = Some(Arc::clone(value));
+            }
         }
     }
 
@@ -335,6 +349,7 @@ impl History {
             delivered_as: None,
             undone_by: None,
             has_child: false,
+            checkpoint: None,
         });
     }
 

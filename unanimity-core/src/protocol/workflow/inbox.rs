@@ -204,7 +204,8 @@ impl Workflow {
     /// Continues a run that had no history, with the entries for an earlier release's records.
     pub(crate) fn converted(&mut self, mut entries: Vec<Entry>, next_call: CallNumber) {
         let converted = entries.len();
-        let version = if self.heir.is_some() { self.history_version() } else { HISTORY_VERSION };
+        let is_special = self.heir.is_some() || self.options.timeout.is_some();
+        let version = if is_special { self.history_version() } else { HISTORY_VERSION };
         entries.push(Entry::started(version, converted, next_call));
         self.history = Arc::new(History::from_entries(entries.iter(), &self.history.inbox));
         self.writes.entries = entries;
@@ -257,7 +258,9 @@ impl Workflow {
     ) -> bool {
         let time = self.run_time(now);
         match body {
-            MessageBody::Cancel { reason, is_abort: true } if !self.history.may_be_past_pivot() => {
+            MessageBody::Cancel { reason, is_abort: true, .. }
+                if !self.history.may_be_past_pivot() =>
+            {
                 self.abort(reason.clone(), None, effects);
             }
             MessageBody::Value { .. }

@@ -12,6 +12,7 @@
 //! process cannot execute. `streams` publishes values, and `generations` continues the run as new.
 //! `crashes` parks a function that crashes its process, `growth` limits the history, and `stores`
 //! binds the run to its stores. `restores` keeps its idempotency keys after a restore.
+//! `deadlines` cancels it when its time is up.
 //! `dispatch` has the machines of queues and schedules, and
 //! `deadlocks` finds runs that wait for each other's slots. `rerun` reuses the results of a
 //! finished run. `rules` has the transition tables.
@@ -30,6 +31,7 @@ mod admission;
 mod batches;
 mod boundary;
 mod crashes;
+mod deadlines;
 pub mod dispatch;
 mod ending;
 mod function;
@@ -89,8 +91,8 @@ use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 use crate::model::workflow::history::{
-    CallNumber, Entry, HISTORY_VERSION, HISTORY_VERSION_REMOTE, HISTORY_VERSION_RERUN,
-    StoreIdentities, Stored,
+    CallNumber, Entry, HISTORY_VERSION, HISTORY_VERSION_DEADLINE, HISTORY_VERSION_REMOTE,
+    HISTORY_VERSION_RERUN, StoreIdentities, Stored,
 };
 use crate::model::workflow::queue::{Holder, QueueSpec, RunOptions};
 use crate::model::workflow::rerun::Inheritance;
@@ -438,6 +440,7 @@ impl Workflow {
     /// The oldest version of the format that can hold this run.
     fn history_version(&self) -> u32 {
         match (&self.heir, self.options.is_remote) {
+            _ if self.options.timeout.is_some() => HISTORY_VERSION_DEADLINE,
             (Some(_), _) => HISTORY_VERSION_RERUN,
             (None, true) => HISTORY_VERSION_REMOTE,
             (None, false) => HISTORY_VERSION,
@@ -509,6 +512,7 @@ impl Workflow {
             if let Some(message) = self.history.stop_of_child.clone() {
                 self.stop_rerun(message, &mut effects);
             }
+            self.advance_deadline(now, &mut effects);
             self.advance_stewardship(now, &mut effects);
             self.advance_admission(now, &mut effects);
             self.advance_function(now, &mut effects);
@@ -636,7 +640,7 @@ impl RunMachine for Workflow {
 
     fn next_due(&self) -> Option<Timestamp> {
         let attempt = self.open.next_attempt().map(|(at, _)| at);
-        self.timer().into_iter().chain(attempt).min()
+        self.timer().into_iter().chain(attempt).chain(self.pending_deadline()).min()
     }
 }
 
@@ -676,6 +680,7 @@ impl Machine for Workflow {
                     self.respond_by(),
                     self.slots.retry_at,
                     self.idle_until,
+                    self.pending_deadline().map(|at| self.machine_time(at)),
                     self.reads.retry_at(),
                 ];
                 let attempt = self.open.next_attempt().map(|(at, _)| self.machine_time(at));

@@ -87,6 +87,7 @@ impl Workflow {
         if has_new_key || name(&options) != name(&self.options) {
             self.advance_ticket(Holder::Run, Stage::Released);
         }
+        self.options.timeout = options.timeout;
         let (version, options) =
             (HISTORY_VERSION_REMOTE.max(self.history_version()), Some(options));
         let stores = Vec::new();
@@ -178,7 +179,7 @@ impl Workflow {
         match self.start_time().map(|at| at - self.settings.wake_lead_time) {
             // This brings the run to a steward, even if the last worker stops only afterwards.
             _ if (!self.has_code() || self.is_closing) && is_unfinished => Some(WOKEN),
-            _ if is_in_queue && self.awaited_queue().is_some() => None,
+            _ if is_in_queue && self.awaited_queue().is_some() => self.pending_deadline(),
             Some(at) if is_in_queue && at > self.run_time(now) => Some(at),
             _ => Some(READY),
         }

@@ -130,6 +130,7 @@ impl Workflow {
             buffered: self.buffered.iter().take(TOPICS_NAMED).cloned().collect(),
             more_buffered: self.buffered.iter().skip(TOPICS_NAMED).map(|(_, count)| count).sum(),
             fullness: self.fullness(),
+            deadline: self.pending_deadline(),
             epoch: self.status.epoch,
             crashes: self.counted_crashes(),
             ..status

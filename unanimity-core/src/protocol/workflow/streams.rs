@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::boundary::Command;
 use super::{Phase, Workflow};
 use crate::model::value::{Text, Value};
-use crate::model::workflow::history::{CallNumber, Entry, Publication};
+use crate::model::workflow::history::{CHECKPOINTS, CallNumber, Entry, Publication};
 use crate::model::workflow::run::RunLog;
 
 /// A new generation keeps the values of its predecessor, and older ones up to these totals.
@@ -23,6 +23,8 @@ pub struct Streams {
     /// In order, each with whether it is from an earlier generation.
     values: Vec<(Arc<Publication>, bool)>,
     lengths: BTreeMap<Text, u64>,
+    /// The length of [`CHECKPOINTS`], whose values only their calls keep.
+    checkpoints: u64,
     /// The number of values that this generation's function has published, and the last of them.
     by_function: BTreeMap<Text, (u64, Arc<Publication>)>,
 }
@@ -49,6 +51,10 @@ impl Streams {
     }
 
     pub(crate) fn push(&mut self, value: &Arc<Publication>, is_carried: bool) {
+        if value.stream == CHECKPOINTS {
+            self.checkpoints = value.position;
+            return;
+        }
         let length = self.lengths.entry(value.stream.clone()).or_default();
         if value.position > *length {
             *length = value.position;
@@ -120,7 +126,12 @@ impl Workflow {
         (stream, value): (Text, Value),
         source: Option<(CallNumber, Text, u32)>,
     ) -> Entry {
-        let position = self.history.streams.lengths.get(&stream).map_or(1, |length| length + 1);
+        let streams = &self.history.streams;
+        let position = if stream == CHECKPOINTS {
+            streams.checkpoints + 1
+        } else {
+            streams.lengths.get(&stream).map_or(1, |length| length + 1)
+        };
         Entry::Published(Arc::new(Publication { stream, position, value, source }))
     }
 
@@ -135,7 +146,13 @@ impl Workflow {
         if let Some(target) =
             self.target_of(call).filter(|_| is_running && self.phase == Phase::Active)
         {
-            self.note_lazily(self.publication(item, Some((call, target.name.clone(), attempt))));
+            let is_checkpoint = item.0 == CHECKPOINTS;
+            let entry = self.publication(item, Some((call, target.name.clone(), attempt)));
+            if is_checkpoint {
+                // It must be on disk before the next attempt, or a handover.
+                return self.note(entry);
+            }
+            self.note_lazily(entry);
             self.writes.values.has_unwritten = true;
         }
     }

@@ -31,6 +31,7 @@ from ..async_handler import (
     stream_of,
 )
 from ..calls import HandlerCalls
+from ..unordered import Redriver, checked_order
 from .names import Names, short
 from .parked import ParkedEvents
 from .server import THREAD_NAME, Message, Server, checked_urls, refused
@@ -89,6 +90,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         retention = checked_seconds(retention_seconds, "retention_seconds")
         self._server = Server(urls, self._names, retention)
         self._waits = _engine.Waits()
+        self._redrivers: set[Redriver] = set()
         self._parked = ParkedEvents(self._server, self._timeout_seconds, self._waits)
         self._members: set[Member] = set()
         self._is_open = self._closed = False
@@ -104,6 +106,8 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
 
     async def close(self) -> None:
         """End all subscriptions of this bus, and wait for running handlers to finish."""
+        for redriver in self._redrivers.copy():
+            redriver.stop()
         was_closed, self._closed = self._closed, True
         if self._is_open and not was_closed:
             ending = after_handlers(self._end(), self._longest_timeout)
@@ -154,6 +158,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         attempts: int = DEFAULT_ATTEMPTS,
         max_in_flight: int = 16,
         timeout_seconds: float = 30.0,
+        ordered: bool = True,
     ) -> Subscription:
         """Call `handler` for every event of one type, or of all types ("*").
 
@@ -176,13 +181,21 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         )
         seconds = checked_seconds(timeout_seconds, "timeout_seconds")
         self._longest_timeout = max(self._longest_timeout, seconds)
-        call = async_handler(handler)
+        call = async_handler(handler, self._waits)
+        checked_order(ordered, attempts)
+        redriver = None if ordered else Redriver(self, selection.kind, group, call)
         name = f'{call.__qualname__}, subscribed to "{kind}"'
-        calls = HandlerCalls(call, name, seconds, self._waits, attempts is DEFAULT_ATTEMPTS)
+        calls = HandlerCalls(
+            call, name, seconds, self._waits, attempts is DEFAULT_ATTEMPTS, ordered
+        )
         member = Member(self._server, self._parked, selection, calls)
         await self._run(self._begin, member)
+        if redriver is not None:
+            redriver.start(self._redrivers)
 
         async def end() -> bool:
+            if redriver is not None:
+                redriver.stop()
             if self._closed:
                 return False
             ending = after_handlers(self._end_member(member), seconds)

@@ -275,6 +275,8 @@ def _facts(record: CoordinationRecord, run: WorkflowDescription) -> Markup:
         ("generation", run.generation or None),
         ("streams", format_counts(run.streams)),
         ("started", run.started_at),
+        ("deadline", run.deadline),
+        ("checkpoint", run._checkpoints()),
         ("finished", record.completed_at),
         ("duration", run.duration),
         ("unread messages", format_counts(run.unread)),

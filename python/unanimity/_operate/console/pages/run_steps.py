@@ -97,7 +97,11 @@ def step_details(
     )
     values = [
         tag("div", tag("h3", title), json_block(value, most))
-        for title, value in (("Arguments", step.arguments), ("Result", step.result))
+        for title, value in (
+            ("Arguments", step.arguments),
+            ("Checkpoint", step.checkpoint),
+            ("Result", step.result),
+        )
         if value is not None
         and not (title == "Arguments" and isinstance(value, dict) and not value)
     ]

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::super::super::checks::{Verdict, ensure};
 use super::super::super::log::EPOCH;
@@ -20,11 +21,14 @@ use crate::model::value::Value;
 use crate::model::workflow::dispatcher::KEYS_PREFIX;
 use crate::model::workflow::history::{CallKind, Completion, Entry, Publication};
 use crate::model::workflow::queue::{Change, Holder, QueueEntry, Rate, Stage};
-use crate::model::workflow::run::MessageBody;
+use crate::model::workflow::run::{MessageBody, RunState};
 use crate::model::workflow::schedule::Missed;
 use crate::participants::workflows::DrivenRun;
 use crate::protocol::replica::Coordination;
 use crate::protocol::workflow::Task;
+
+/// How late a deadline may take effect if no process has the code.
+const UNSERVED_DELAY: Duration = Duration::from_secs(38);
 
 /// All jobs and dispatchers.
 pub(super) fn rows(workflows: &Workflows) -> Vec<Arc<Coordination>> {
@@ -68,6 +72,15 @@ pub(super) fn check_without_workers(workflows: &Workflows) -> Verdict {
             )?;
         } else if bodies(row).any(|it| matches!(it, MessageBody::Cancel { .. })) {
             ensure(!history(row).calls.is_empty(), &format!("{id} is not cancelled"))?;
+        } else if deadline_of(row)
+            .is_some_and(|at| at + UNSERVED_DELAY < EPOCH + workflows.network.now())
+        {
+            let history = history(row);
+            let needs_code = history.timeout_reason().is_some() && !history.calls.is_empty();
+            ensure(
+                needs_code || status(row).state == RunState::Undoing,
+                &format!("{id} has not timed out"),
+            )?;
         }
     }
     Ok(())
@@ -291,6 +304,29 @@ fn deadlock_found_at(row: &Coordination) -> Option<Timestamp> {
     })
 }
 
+fn deadline_of(row: &Coordination) -> Option<Timestamp> {
+    let options = row.request.run_options().unwrap();
+    let from = started_at(row).max(options.start_at.map(|at| at.0))?;
+    Some(Timestamp(from + options.timeout?))
+}
+
+/// Checks that a run neither times out before its deadline, nor begins after it.
+fn check_deadline(network: &Network, row: &Coordination) -> Verdict {
+    let history = history(row);
+    let Some(deadline) = deadline_of(row) else {
+        return ensure(history.timeout_reason().is_none(), "a run without a deadline times out");
+    };
+    let is_late = |entry: &Entry| matches!(entry, Entry::Admitted { at } if *at >= deadline);
+    ensure(!entries(row).any(is_late), "a run begins after its deadline")?;
+    if history.timeout_reason().is_some() {
+        network.count(if history.began_at.is_some() { "timeouts" } else { "timeouts in queues" });
+        let is_due = row.ended_at().is_some_and(|at| at + CLOCK_ERROR >= deadline);
+        return ensure(is_due, "a run times out early");
+    }
+    let has_overrun = history.calls.values().any(|it| it.scheduled.at >= deadline);
+    ensure(!has_overrun || history.has_cancel_request(), "a run ignores its deadline")
+}
+
 fn check_outcome(network: &Network, row: &Coordination, all: &[Arc<Coordination>]) -> Verdict {
     let (id, history, status) = (&row.request.id, history(row), status(row));
     let mut later = all
@@ -307,7 +343,9 @@ fn check_outcome(network: &Network, row: &Coordination, all: &[Arc<Coordination>
         ensure(history.calls.is_empty(), "a joined run has worked")?;
         return ensure(later.any(|it| it.request.id == *joined), "a debounced start is lost");
     }
+    check_deadline(network, row)?;
     match (Kind::of(id), returned(row)) {
+        (_, None) if history.timeout_reason().is_some() => Ok(()),
         (Kind::Chat, result) => {
             let sent = Value::List((0..MESSAGES).map(Value::from).collect());
             ensure(result == Some(&sent), "messages are not received once and in order")?;

@@ -32,6 +32,9 @@ use crate::model::workflow::schedule::{Missed, Plan, ScheduleCommand, ScheduleDe
 /// How long the producers have to free all slots, if no worker is left.
 const WITHOUT_WORKERS: Duration = Duration::from_secs(40);
 
+/// The timeouts of jobs, in microseconds.
+const TIMEOUTS: [Option<i64>; 5] = [Some(300_000), None, None, Some(4_000_000), None];
+
 /// The client of one job.
 struct Client {
     id: CoordinationId,
@@ -157,7 +160,7 @@ impl Client {
 }
 
 /// Starts jobs during faults, lets them finish, and checks them.
-pub(super) fn play(world: &mut World, flaw: Option<Flaw>) {
+pub(super) fn play(world: &mut World, flaw: Option<Flaw>, has_deadlines: bool) {
     let (network, workflows) = (Arc::clone(&world.network), Arc::clone(&world.workflows));
     let (runs, steps) = (queue(&network, "runs"), queue(&network, "steps"));
     let missed = network.pick(&[Missed::All, Missed::Last, Missed::None]);
@@ -180,7 +183,10 @@ pub(super) fn play(world: &mut World, flaw: Option<Flaw>) {
             schedule.fault(world, index, network.pick(&["pause", "crash"]));
         }
         if network.below(1_000) < 8 {
-            let client = Client::new(&network, &jobs, clients.len());
+            let mut client = Client::new(&network, &jobs, clients.len());
+            if has_deadlines && matches!(Kind::of(&client.id), Kind::Queued | Kind::Chat) {
+                client.options.timeout = network.pick(&TIMEOUTS);
+            }
             client.start(world);
             clients.push(client);
         }

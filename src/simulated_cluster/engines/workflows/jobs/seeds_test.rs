@@ -42,13 +42,15 @@ const HAPPENS: &[&str] = &[
     "resumptions",
     "suspensions",
     "takeovers of slots",
+    "timeouts",
+    "timeouts in queues",
     "times without workers",
     "values of retries",
     "waits during a pause",
 ];
 
 fn run(seed: u64, flaw: Option<Flaw>, is_traced: bool) -> Report {
-    simulate(seed, (None, is_traced), move |world| play(world, flaw))
+    simulate(seed, (None, is_traced), move |world| play(world, flaw, true))
 }
 
 #[test]
@@ -61,7 +63,9 @@ fn limits_hold_and_no_slot_start_message_or_value_is_lost() {
 #[test]
 fn a_cancellation_that_a_closing_process_has_begun_ends_without_workers() {
     const SEED: u64 = 111_202_659;
-    check(SEED..SEED + 1, &[], |seed, is_traced| run(seed, None, is_traced));
+    check(SEED..SEED + 1, &[], |seed, is_traced| {
+        simulate(seed, (None, is_traced), |world| play(world, None, false))
+    });
 }
 
 mod long {

@@ -10,7 +10,9 @@ use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
-use crate::model::workflow::history::{CallKind, CallNumber, Completion, Entry, Event, Key};
+use crate::model::workflow::history::{
+    CHECKPOINTS, CallKind, CallNumber, Completion, Entry, Event, Key,
+};
 use crate::model::workflow::older_texts;
 use crate::model::workflow::rerun::{
     CANCEL, Cue, ENDING_KEY, EarlierCall, Fate, Inheritance, SEND, Seed,
@@ -145,7 +147,7 @@ fn calls_of(
                 timers += usize::from(*event == Event::Time);
                 events += 1;
             }
-            Entry::Published(it) => {
+            Entry::Published(it) if it.stream != CHECKPOINTS => {
                 if let Some(call) = it.source.as_ref().and_then(|it| calls.get_mut(&it.0)) {
                     call.published.push((it.stream.clone(), it.value.clone()));
                 }

@@ -341,6 +341,7 @@ impl Workflow {
             other_stores: Vec::new(),
             key: original.scheduled.origin.as_ref().and_then(|it| it.key.clone()),
             inheritance: None,
+            checkpoint: None,
         };
         if purpose == Purpose::Isolate {
             task.crashes = recorded.attempts.crashes_of(&self.policy_of(scheduled).code);
@@ -360,6 +361,7 @@ impl Workflow {
             }
         }
         let values = &self.history.values;
+        task.checkpoint = recorded.checkpoint.as_ref().map(|it| it.value.clone());
         task.inheritance = self.inheritance_of(scheduled);
         let stored = || values.get(&original.scheduled.arguments).map(Arc::new);
         task.arguments = open.arguments.clone().or_else(stored)?;

@@ -10,7 +10,7 @@ use crate::model::ids::InstanceId;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 use crate::model::value::{Typed, Value};
-use crate::model::workflow::history::{Completion, Entry, HISTORY_VERSION_RERUN};
+use crate::model::workflow::history::{Completion, Entry, HISTORY_VERSION_DEADLINE};
 use crate::model::workflow::queue::{Holder, Stage};
 use crate::model::workflow::rerun::{Fate, Inheritance};
 use crate::model::workflow::run::{MessageBody, RunLog, RunStatus};
@@ -18,12 +18,14 @@ use crate::model::workflow::run::{MessageBody, RunLog, RunStatus};
 /// The second has the records of a run, a joined run, a queue and a schedule, in this order.
 /// The third has a remote start, and a message to the registry of workers. The fourth has a
 /// rerun, and changes to a queue. The fifth has a rerun that has stopped.
-const SAMPLES: [&str; HISTORY_VERSION_RERUN as usize] = [
+/// The sixth has a run with a checkpoint, which has timed out.
+const SAMPLES: [&str; HISTORY_VERSION_DEADLINE as usize] = [
     include_str!("history-1.jsonl"),
     include_str!("history-2.jsonl"),
     include_str!("history-3.jsonl"),
     include_str!("history-4.jsonl"),
     include_str!("history-5.jsonl"),
+    include_str!("history-6.jsonl"),
 ];
 
 fn log_of(sample: &str) -> RunLog {
@@ -150,6 +152,15 @@ fn version_5_keeps_its_meaning() {
     let inheritance: Inheritance = serde_json::from_str(text).unwrap();
     assert_eq!(serde_json::to_string(&inheritance).unwrap(), text);
     assert!(inheritance.keep.contains("charge") && inheritance.calls[0].is_required);
+}
+
+#[test]
+fn version_6_keeps_its_meaning() {
+    let history = History::of(&log_of(SAMPLES[5]));
+    assert_eq!(history.options.as_ref().unwrap().timeout, Some(60));
+    assert_eq!(history.calls[&0].checkpoint.as_ref().unwrap().value, 7.into());
+    assert!(history.streams.lengths().is_empty() && !history.has_cancel_request());
+    assert_eq!(history.aborted().unwrap().error_message(), Some("WorkflowTimedOut: late"));
 }
 
 #[test]

@@ -185,7 +185,10 @@ fn the_stored_forms_of_code_and_outages_stay_readable() {
     }
     let read: MessageBody =
         serde_json::from_str(r#"{"cancel":{"reason":"r","is_abort":true}}"#).unwrap();
-    assert_eq!(read, MessageBody::Cancel { reason: "r".to_owned(), is_abort: true });
+    assert_eq!(
+        read,
+        MessageBody::Cancel { reason: "r".to_owned(), is_abort: true, is_timeout: false }
+    );
 }
 
 #[test]

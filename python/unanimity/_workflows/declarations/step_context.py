@@ -1,0 +1,77 @@
+"""`durable.info()` and `durable.heartbeat()`.
+
+A step that is called as an ordinary function has no checkpoints. Inside another step, it would
+otherwise receive those of other work.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from ..._exceptions import InvalidRequest, InvalidUse
+from ..._values.recording import UnknownClass, WrongMessage, read_message
+from ..._values.type_hints.hints import hint_of
+from ..replay.context_variables import CURRENT_TASK, IS_UNRECORDED
+from ..replay.recorded_values import plain
+from ..replay.run_state import run_here
+
+
+@dataclass(frozen=True)
+class WorkflowInfo:
+    """The result of `durable.info()`. The last three fields are None in workflow code.
+
+    `attempt` starts at 1, and counts interrupted attempts too. `checkpoint` is the last recorded
+    value that an earlier attempt passed to `heartbeat`. Outside a run, `workflow` is empty.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow
+        ... async def bill() -> str:
+        ...     return durable.info().labels["tenant"]
+        >>> service = memory_service(workflows=[bill])
+        >>> await (await service.start_workflow(bill.options(labels={"tenant": "ann"}))).result()
+        'ann'
+    """
+
+    workflow: str
+    labels: dict[str, str] = field(hash=False)
+    step: str | None = None
+    attempt: int | None = None
+    checkpoint: Any = field(default=None, hash=False)
+
+
+def current_info() -> WorkflowInfo:
+    """Describe the run and the attempt that the caller belongs to."""
+    if (run := run_here()) is not None:
+        # A journal may reorder the labels, which a replay must not notice.
+        return WorkflowInfo(run.workflow.name, dict(sorted(run.labels)))
+    if (running := CURRENT_TASK.get(None)) is None:
+        if IS_UNRECORDED.get():
+            return WorkflowInfo("", {}, attempt=1)
+        raise InvalidUse("durable.info() can be used only inside a workflow or one of its steps")
+    task = running.task
+    try:
+        checkpoint = None if IS_UNRECORDED.get() else read_message(task.checkpoint(), hint_of(Any))
+    except (UnknownClass, WrongMessage) as problem:
+        raise InvalidUse(f"the checkpoint of {task.name}() cannot be read: {problem}") from problem
+    labels = dict(sorted(task.labels()))
+    return WorkflowInfo(task.workflow, labels, task.name, task.attempt, checkpoint)
+
+
+def send_heartbeat(checkpoint: Any) -> None:
+    """Report the progress of the current step. `...` stands for no checkpoint."""
+    running = CURRENT_TASK.get(None)
+    is_unrecorded = IS_UNRECORDED.get()
+    if running is None or running.task.kind != "step":
+        if is_unrecorded:
+            return
+        raise InvalidUse("durable.heartbeat() can be used only inside a step or its compensation")
+    if checkpoint is not ... and not is_unrecorded:
+        try:
+            record = plain(checkpoint, "the checkpoint")
+            running.workflows.runs.check_checkpoint(record)
+        except InvalidRequest as problem:
+            raise InvalidUse(f"cannot record the checkpoint: {problem}") from problem
+        running.heartbeats.keep(record)
+    running.heartbeats.beat()
