@@ -74,7 +74,8 @@ PAGES = (
         _names(
             "unanimity.stores",
             "MemoryStore FileStore SqliteStore PostgresStore MySqlStore RedisStore RedisDurability "
-            "QdrantStore ChromaStore LanceStore Match S3Store FalkorStore LadybugStore Operations",
+            "QdrantStore ChromaStore LanceStore Match S3Store FalkorStore LadybugStore Operations "
+            "Part",
         )
         + _names("unanimity.staged", "StagedStore")
         + _names("unanimity.http_store", "HttpStore StoreApp store_app")

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
@@ -42,6 +42,7 @@ from ._stores.operations import (
     RedisOperations,
     SqlOperations,
 )
+from ._stores.part import Part
 from ._stores.sql.pgvector import Distance, nearest_rows
 from ._stores.sql.row_reads import ReadsRows, RowSnapshot
 from ._stores.vectors import Match
@@ -66,6 +67,7 @@ __all__ = [
     "MemoryStore",
     "MySqlStore",
     "Operations",
+    "Part",
     "PostgresStore",
     "QdrantStore",
     "RedisDurability",
@@ -395,8 +397,30 @@ class FileStore(NativeStore):
         """Yield the committed keys in pages, unordered."""
         return pages_of(keys_of_folder(self._path, prefix))
 
+    def part(self, folder: str | os.PathLike[str] = "") -> Part:
+        """Select a folder, relative to the root, for `CoordinationService.protect`."""
+        return Part(self, folder=os.fspath(folder))
 
-class SqliteStore(SqlStore):
+
+class _OffersRows:
+    def part(
+        self,
+        table: str,
+        *,
+        key: str | Sequence[str] | None = None,
+        where: Mapping[str, Any] | None = None,
+    ) -> Part:
+        """Select rows for `CoordinationService.protect`.
+
+        Args:
+            table: An existing table.
+            key: The columns of a unique index. The default is the primary key.
+            where: Maps columns to the required value, or to a list of allowed values.
+        """
+        return Part(self, table=table, key=key, where={} if where is None else where)
+
+
+class SqliteStore(SqlStore, _OffersRows):
     """An SQL store backed by a SQLite file. Statements use `?` placeholders.
 
     Examples:
@@ -450,7 +474,7 @@ class SqliteStore(SqlStore):
         self.last_resource = last_resource
 
 
-class PostgresStore(SqlStore):
+class PostgresStore(SqlStore, _OffersRows):
     """An SQL store backed by a PostgreSQL database. Statements use `$1` placeholders.
 
     It takes part through PREPARE TRANSACTION, or as the last resource through a plain COMMIT.

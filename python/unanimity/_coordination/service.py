@@ -10,7 +10,7 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from datetime import datetime, timezone
 from functools import partial
 from inspect import isawaitable
@@ -133,12 +133,16 @@ class _Default(str):
 
 
 DEFAULT_JOURNAL = _Default("unanimity.db")
+IS_RESTORING = ContextVar("unanimity_is_restoring", default=False)
+"""Set in the task that restores protected blocks, which cannot wait for itself."""
 
 
 class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     """Runs coordinations across stores. `CoordinationService` adds the higher-level features."""
 
     _workflows: WorkflowHost | None = None
+    # The last stage of the start, if dead processes may have left protected blocks.
+    _restoring: asyncio.Future[None] | None = None
 
     def __init__(
         self,
@@ -335,6 +339,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         elif started.exception() is not None:
             self._started = self._coordinator = None
             return await self._ready()
+        if self._restoring is not None and not self._restoring.done():
+            # A restore waits for its stores, and for the steps that its block has requested.
+            if IS_RESTORING.get() or self._attempts.has(CURRENT.get()):
+                return coordinator
+            await asyncio.wait([self._restoring])
         if not self._closed:
             if isinstance(waits := getattr(self.event_bus, "_waits", None), _engine.Waits):
                 coordinator.waits().include(waits)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import types
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context, ContextVar
@@ -21,6 +21,7 @@ from inspect import CORO_CREATED, getcoroutinestate
 from typing import Any
 from weakref import WeakSet, ref
 
+from .._base.contexts import contextmanager
 from .._base.error_groups import members_of
 from .._base.log import logger
 from .._engine import StepThreads, Waits
@@ -51,6 +52,8 @@ HOLDS_UP_PROJECTION: ContextVar[Callable[[], bool] | None] = ContextVar(
     "unanimity_projection", default=None
 )
 """Tests whether a call of `apply_event` may be waiting for the current task."""
+_Note = Callable[[Future[Any], asyncio.Future[Any]], None]
+_notes: ContextVar[tuple[_Note, ...]] = ContextVar("unanimity_thread_notes", default=())
 
 
 def as_projection(apply: Callable[[Any], Any]) -> Callable[[Any], Any]:
@@ -455,6 +458,20 @@ async def join_threads(*, has_failed: bool = False) -> None:
 def _note_thread(thread: Future[Any], waiter: asyncio.Future[Any]) -> None:
     if (attempt := CURRENT.get()) is not None:
         attempt._note(thread, waiter)
+    for note in _notes.get():
+        note(thread, waiter)
+
+
+@contextmanager
+def noting_threads(note: _Note) -> Iterator[None]:
+    """Report the threads that a block and its tasks await, like those of an attempt."""
+    watch_threads(_note_thread)
+    _notes.set((*_notes.get(), note))
+    try:
+        yield
+    finally:
+        # A token would fail if the block ends in another context, as in a web dependency.
+        _notes.set(tuple(it for it in _notes.get() if it is not note))
 
 
 def is_loop_ending(error: BaseException) -> bool:

@@ -9,7 +9,7 @@ import asyncio
 import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
 
 from .._backends.consensus import IConsensusService
@@ -19,14 +19,19 @@ from .._base.timeouts import with_timeout
 from .._base.workflow_names import call_in
 from .._config import CoordinationConfig, config_of
 from .._coordination.internals import Internals
+from .._coordination.protection.recovery import Recovery, resolve
+from .._coordination.protection.storage import ID_PREFIX, Storage, read_replaced
 from .._coordination.protocols import AlertSender, EventPublisher, MetricsRecorder
 from .._coordination.service import DEFAULT_JOURNAL
 from .._coordination.transactions.block import Transaction
+from .._exceptions import ConfigError, InvalidRequest
 from .._governance.service import AuditedService
 from .._operate.console.site import ConsoleSite
 from .._operate.control.endpoint import Endpoint, endpoint_of, open_when_started
 from .._runtime.blocking import ServiceLoop
+from .._runtime.bridge import in_thread
 from .._stores import IStorageStore
+from .._stores.part import Part
 from .._types import (
     CoordinationRequest,
     CoordinationResult,
@@ -37,9 +42,10 @@ from .._workflows.client.start_signatures import checks_workflow_arguments
 if TYPE_CHECKING:
     from datetime import datetime, timedelta, tzinfo
 
+    from .._coordination.protection.block import Block
     from .._governance.drafts.draft import ServiceDraft
     from .._governance.drafts.proposal import Proposal
-    from .._observe.history.records import CoordinationRecord
+    from .._observe.history.records import CoordinationRecord, RecoveryReport
     from .._operate.control.readiness import Readiness
     from .._operate.control.stuck_work import StuckWork
     from .._workflows.client.bulk_actions import BulkResult
@@ -134,6 +140,7 @@ class CoordinationService(AuditedService, ICoordinationService):
     """
 
     _readiness: Readiness | None = None
+    _block_recovery: Recovery | None = None
 
     def __init__(
         self,
@@ -397,6 +404,65 @@ class CoordinationService(AuditedService, ICoordinationService):
         stored = await StoredDraft.find(self, checked_text(id, "id"))
         return None if stored is None else await Proposal._read(stored)
 
+    def protect(
+        self, name: str, *parts: Part, timeout_seconds: float | None = 300
+    ) -> AbstractAsyncContextManager[None]:
+        """Lock a name, and save parts of stores that the block changes with its own clients.
+
+        If the block raises or its process dies, one transaction restores the parts before another
+        block gets the name. There is no isolation, and every writer of a part must use the same
+        name. The journal must be a file. `timeout_seconds` limits the wait for the name.
+
+        Entering the block raises `InvalidRequest` if a part could not be restored faithfully. If a
+        restore fails, this block and later ones raise `StoreError` until it has succeeded.
+
+        Examples:
+            >>> from pathlib import Path
+            >>> notes = FileStore("notes")
+            >>> async with CoordinationService({"notes": notes}) as service:
+            ...     async with service.protect("all notes", notes.part()):
+            ...         Path("notes/ann.txt").write_text("likes tea")
+            9
+        """
+        return self._block(name, parts, timeout_seconds).entered()
+
+    async def replaced_by(self, coordination_id: str) -> list[dict[str, Any]]:
+        """Return the data that the restore of a protected block has replaced, as operations.
+
+        The id is that of the restore's transaction, which is logged and listed in the history. To
+        write an item back, call `tx.add(**operation)`.
+        """
+        path = self._blocks().replaced().get(checked_text(coordination_id, "coordination_id"))
+        if path is None:
+            raise InvalidRequest(
+                f"{coordination_id!r} is not a restore, or its data has expired or was erased; "
+                "`unanimity list` shows restores as unanimity.restore-..."
+            )
+        return list(await in_thread(read_replaced, path))
+
+    def _block(self, name: str, parts: tuple[Part, ...], timeout: float | None) -> Block:
+        from .._coordination.protection.block import Block
+
+        return Block(self, self._blocks(), name, parts, timeout)
+
+    def _blocks(self) -> Storage:
+        if self._block_recovery is not None:
+            return self._block_recovery.storage
+        if self._is_journal_in_cluster or (storage := Storage.at(self._journal)) is None:
+            raise ConfigError(
+                "protected blocks require a journal in a file, because only that shows whether a "
+                "block's process is dead; pass a path as journal=, or use a transaction"
+            )
+        return storage
+
+    @_documented_like(AuditedService.recover)
+    async def recover(self) -> RecoveryReport:
+        report = await super().recover()
+        if (blocks := self._block_recovery) is not None:
+            report.compensated.extend([*await blocks.run(self), *blocks.restored])
+            blocks.restored.clear()
+        return report
+
     async def ready(self) -> bool:
         """Return whether the service can do its work, for the application's readiness probe.
 
@@ -464,6 +530,10 @@ class CoordinationService(AuditedService, ICoordinationService):
 
     @_documented_like(AuditedService.resolve)
     async def resolve(self, coordination_id: str, outcome: str, reason: str) -> CoordinationResult:
+        is_block = checked_text(coordination_id, "coordination_id").startswith(ID_PREFIX)
+        if is_block and outcome in ("commit", "abort", "retry"):
+            checked_text(reason, "reason")
+            return await resolve(self, self._blocks(), coordination_id, outcome, reason)
         if outcome == "commit" and await self._dismiss(coordination_id, reason):
             # Retention may have removed the transaction.
             return await self._status_of(coordination_id) or CoordinationResult(
@@ -510,3 +580,6 @@ class CoordinationService(AuditedService, ICoordinationService):
 
     def _start_has_begun(self, started: asyncio.Future[None]) -> None:
         open_when_started(self, started)
+        if (storage := Storage.at(self._journal_location())) is not None:
+            self._block_recovery = Recovery(self, storage)
+            self._restoring = self._block_recovery.start(started)

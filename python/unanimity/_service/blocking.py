@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from functools import partial, wraps
 from inspect import isawaitable
 from threading import current_thread
@@ -34,6 +35,7 @@ from .._coordination.transactions.block import Transaction as _Transaction
 from .._coordination.transactions.pending_rows import flush
 from .._coordination.transactions.retry_attempts import IdLock, Retry
 from .._exceptions import InvalidUse, UnanimityError
+from .._runtime.attempt import noting_threads
 from .._runtime.blocking import (
     Attribute,
     Blocking,
@@ -50,6 +52,7 @@ from .._runtime.bridge import in_thread
 from .._stores import IStorageStore
 from .._stores.drivers.connections import connection_of_thread
 from .._stores.operations import OffersOperations
+from .._stores.part import Part
 from .._stores.sql.outbox_block import OutboxBlock as _OutboxBlock
 from .._stores.sql.row_reads import RowSnapshot as _RowSnapshot
 from .._stores.staged.duties import StagedDuties as _StagedDuties
@@ -162,6 +165,7 @@ class FileStore(NativeStore, async_class=_stores.FileStore):
     @derived_init(_stores.FileStore.__init__)
     def __init__(self) -> None: ...
 
+    part = plain(_stores.FileStore.part)
     operations_for = plain(_stores.FileStore.operations_for)
     get = blocking(_stores.FileStore.get)
     get_text = blocking(_stores.FileStore.get_text)
@@ -187,6 +191,8 @@ class SqliteStore(SqlStore, async_class=_stores.SqliteStore):
     @derived_init(_stores.SqliteStore.__init__)
     def __init__(self) -> None: ...
 
+    part = plain(_stores.SqliteStore.part)
+
 
 class PostgresStore(SqlStore, async_class=_stores.PostgresStore):
     """A PostgreSQL database. Synchronous version of `unanimity.stores.PostgresStore`.
@@ -200,6 +206,7 @@ class PostgresStore(SqlStore, async_class=_stores.PostgresStore):
     @derived_init(_stores.PostgresStore.__init__)
     def __init__(self) -> None: ...
 
+    part = plain(_stores.PostgresStore.part)
     nearest = blocking(_stores.PostgresStore.nearest)
 
 
@@ -256,6 +263,7 @@ class QdrantStore(ClientStore, async_class=_stores.QdrantStore):
     @derived_init(_stores.QdrantStore.__init__)
     def __init__(self) -> None: ...
 
+    part = plain(_stores.QdrantStore.part)
     operations_for = plain(_stores.QdrantStore.operations_for)
     get = blocking(_stores.QdrantStore.get)
     list_keys = iterating(_stores.QdrantStore.list_keys)
@@ -276,6 +284,7 @@ class ChromaStore(ClientStore, async_class=_stores.ChromaStore):
     @derived_init(_stores.ChromaStore.__init__)
     def __init__(self) -> None: ...
 
+    part = plain(_stores.ChromaStore.part)
     operations_for = plain(_stores.ChromaStore.operations_for)
     get = blocking(_stores.ChromaStore.get)
     list_keys = iterating(_stores.ChromaStore.list_keys)
@@ -636,6 +645,31 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
     transaction = plain(_CoordinationService.transaction, Transaction)
     coordinate_transaction = blocking(_CoordinationService.coordinate_transaction)
     lock = plain(_CoordinationService.lock, ServiceLock)
+    replaced_by = blocking(_CoordinationService.replaced_by)
+
+    def protect(
+        self, name: str, *parts: Part, timeout_seconds: float | None = 300
+    ) -> AbstractContextManager[None]:
+        """Lock a name, and restore these parts if the `with` block raises or its process dies.
+
+        See `unanimity.CoordinationService.protect` for details.
+        """
+        return self._protected(name, parts, timeout_seconds)
+
+    @contextmanager
+    def _protected(
+        self, name: str, parts: tuple[Part, ...], timeout: float | None
+    ) -> Iterator[None]:
+        if run_here() is not None:
+            raise InvalidUse("protect() would run again when a workflow resumes; call it in a step")
+        block = self._async._block(name, parts, timeout)
+        with (
+            block.keeping_success(),
+            ServiceLock.wrap(block.lock, self._loop_source),
+            BlockingContext.wrap(block, self._loop_source),
+            noting_threads(block.note_thread),
+        ):
+            yield
 
     def retry(
         self,

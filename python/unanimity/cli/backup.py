@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import sqlite3
 from argparse import Namespace
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from .. import _engine
 from .._base.journal_address import is_postgres_journal, shown_journal
 from .._base.paths import exists, is_dir
 from .._base.workflow_names import without_dispatchers
+from .._coordination.protection.storage import SAVED, Storage
 from .._exceptions import ConfigError
 from .._runtime.system import sync_file, sync_folder
 from .journal import open_journal
@@ -44,24 +46,29 @@ def backup_verb(arguments: Namespace) -> int:
     target = Path(arguments.file)
     if is_dir(target):
         raise ConfigError(f"{target} is a folder; specify the name of a new file")
-    for existing in (target, Path(f"{target}{BUS}")):
+    for existing in (target, Path(f"{target}{BUS}"), Path(f"{target}{SAVED}")):
         if exists(existing):
             raise ConfigError(
                 f"{existing} already exists and will not be overwritten; choose another name"
             )
     draft = Path(f"{target}.part")
     bus_draft = Path(f"{draft}{BUS}")
+    saved_draft = Path(f"{draft}{SAVED}")
     # An interrupted backup may have left partial files.
     draft.unlink(missing_ok=True)
     bus_draft.unlink(missing_ok=True)
+    shutil.rmtree(saved_draft, ignore_errors=True)
     try:
         source, summary = _write(arguments, draft)
         if exists(bus_draft):
             bus_draft.rename(f"{target}{BUS}")
+        if exists(saved_draft):
+            saved_draft.rename(f"{target}{SAVED}")
         draft.rename(target)
     finally:
         draft.unlink(missing_ok=True)
         bus_draft.unlink(missing_ok=True)
+        shutil.rmtree(saved_draft, ignore_errors=True)
     sync_folder(target.parent)
     bytes_written = target.stat().st_size
     facts = {"backup": str(target), "of": source, "coordinations": summary.coordinations}
@@ -81,7 +88,10 @@ def _write(arguments: Namespace, draft: Path) -> tuple[str, Summary]:
             # Copy the bus first: the journal recognizes events that the older copy redelivers.
             # Events published between the two copies are not published again.
             copy_database(Path(bus), Path(f"{draft}{BUS}"))
-        return shown_journal(journal), Summary(*reader.backup(str(draft)))
+        summary = Summary(*reader.backup(str(draft)))
+    if (storage := Storage.at(journal)) is not None:
+        summary.open.extend(storage.copy_to(Storage(draft, is_backup=True)))
+    return shown_journal(journal), summary
 
 
 def refuse_node_folder(journal: str) -> None:

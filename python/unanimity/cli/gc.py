@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 from .._base.formatting import count_of
 from .._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, workflows_in
 from .._coordination.internals import Internals
+from .._coordination.protection.storage import Storage
 from .._engine import ERASURE_NOTE_KEY
 from .._observe.history.export import pages
 from .._observe.history.records import history_filter
@@ -125,6 +126,8 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
         given_back = 0
         if not arguments.dry_run:
             _remove(reader, age, arguments.batch, began)
+            if (storage := Storage.at(journal)) is not None:
+                storage.remove_replaced(age)
             kept = reader.count_ended(age + time.monotonic() - began, True)
             given_back = reader.shrink() if arguments.shrink else 0
         notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0

@@ -19,6 +19,7 @@ from .._base.formatting import command, count_of, plain
 from .._base.journal_address import is_postgres_journal, refuse_address, shown_journal
 from .._base.paths import is_file
 from .._base.workflow_names import WORKFLOW_KEY, call_in
+from .._coordination.protection.storage import ID_PREFIX
 from .._engine import JournalReader, version, without_secrets
 from .._exceptions import InvalidRequest, JournalError
 from .._observe.history.census import RUN_STATES, UNLIMITED, Census, without_runs
@@ -257,6 +258,8 @@ def unknown_id(arguments: Namespace) -> InvalidRequest:
 def resolve_verb(arguments: Namespace) -> int:
     """Record an operator's decision."""
     reject_dispatcher(arguments.id)
+    if arguments.id.startswith(ID_PREFIX):
+        return _resolve_block(arguments)
     if _dismiss(arguments):
         return 0
     if arguments.dry_run:
@@ -285,6 +288,25 @@ def _resolve_step(reader: Reader, arguments: Namespace, outcome: str) -> dict[st
         # The process that has the run, or the next one that takes it, applies the decision.
         return {**row, "decision": outcome.upper(), "state": "preparing"}
     return row
+
+
+def _resolve_block(arguments: Namespace) -> int:
+    """End a protected block without restoring it, which needs none of its stores."""
+    from .services import call_service
+
+    if arguments.dry_run or arguments.outcome != "commit":
+        raise InvalidRequest(
+            "a protected block can only be resolved as commit, without --dry-run; to restore its "
+            "parts, use `unanimity recover`, or call service.resolve()"
+        )
+    reason = signed_reason(arguments.reason)
+    # This service does not know the application's retention period.
+    config = {"retention": {"finished_days": None}, "control": {"enabled": False}}
+    journal = existing_journal(arguments.journal)
+    call_service(journal, {}, config, lambda it: it.resolve(arguments.id, "commit", reason))
+    result = {"coordination_id": arguments.id, "state": "committed"}
+    report(arguments, result, "the block's data was kept, and its copy was discarded")
+    return 0
 
 
 def _dismiss(arguments: Namespace) -> bool:

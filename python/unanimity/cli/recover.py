@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import command, count_of, plain
 from .._base.paths import exists
+from .._coordination.protection.storage import Record, Storage
 from .._engine import without_secrets
 from .._exceptions import ConfigError
 from .._observe.history.missing_stores import find_missing_stores
@@ -49,8 +50,10 @@ def recover_verb(arguments: Namespace) -> int:
         )
     open_now = _orphaned_coordinations(journal)
     check_paths(stores, {name for one in open_now for name in one.participating_stores})
+    blocks = _abandoned_blocks(journal)
+    check_paths(stores, {name for one in blocks for name in one.stores})
     if arguments.dry_run:
-        return _preview(open_now, stores, as_json=arguments.json)
+        return _preview(open_now, blocks, stores, as_json=arguments.json)
     reasons: dict[str, str] = {}
     if services:
         report = _recover_in_cluster(services)
@@ -64,6 +67,7 @@ def recover_verb(arguments: Namespace) -> int:
         for one in still_open
         if not set(one.participating_stores) - stores.keys()
     }
+    unfinished |= {it.id: _obstacle(it, stores) for it in _abandoned_blocks(journal)}
     done = {name: [id for id in ids if id not in unfinished] for name, ids in vars(report).items()}
     done["in_doubt"] = report.in_doubt
     if arguments.json:
@@ -88,9 +92,15 @@ def _print_open(unfinished: dict[str, str]) -> None:
         say(f"and {len(unfinished) - _SHOWN_MAX} more; see `{command('stuck')}`")
 
 
-def _preview(open_now: list[CoordinationRecord], stores: dict[str, Any], *, as_json: bool) -> int:
+def _preview(
+    open_now: list[CoordinationRecord],
+    blocks: list[Record],
+    stores: dict[str, Any],
+    *,
+    as_json: bool,
+) -> int:
     """Print what would happen to each coordination, without changing anything."""
-    outcomes = {}
+    outcomes = {it.id: _obstacle(it, stores) or "its parts will be restored" for it in blocks}
     for record in open_now:
         if missing := sorted(set(record.participating_stores) - stores.keys()):
             outcome = f"it stays open because the stores {', '.join(missing)} were not specified"
@@ -115,6 +125,20 @@ def _orphaned_coordinations(journal: str) -> list[CoordinationRecord]:
     with open_reader(journal) as reader:
         alive = reader.status()["instances_alive"]
         return [one for one in open_coordinations(reader, ALL) if one.owner not in alive]
+
+
+def _abandoned_blocks(journal: str) -> list[Record]:
+    """Return the protected blocks that are waiting to be restored."""
+    if (storage := Storage.at(journal)) is None or not (records := storage.records()):
+        return []
+    with open_reader(journal) as reader:
+        alive = reader.status()["instances_alive"]
+    return [it for it in records.values() if it.problem or it.owner not in alive]
+
+
+def _obstacle(block: Record, stores: Collection[str]) -> str:
+    missing = ", ".join(it for it in block.stores if it not in stores)
+    return f"the stores {missing} were not specified" if missing else block.problem or ""
 
 
 def stores_of(arguments: Namespace) -> dict[str, Any]:

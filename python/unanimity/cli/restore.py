@@ -17,6 +17,7 @@ from .._base.journal_address import is_postgres_journal, refuse_address, shown_j
 from .._base.paths import exists, is_dir
 from .._config import CoordinationConfig
 from .._config.node import data_dir_of, known_node_id
+from .._coordination.protection.storage import SAVED, Storage
 from .._exceptions import ConfigError, JournalError
 from .._runtime.system import is_locked, sync_folder
 from .backup import BUS, Summary, copy_database, refuse_node_folder, write_file
@@ -113,7 +114,7 @@ def _restore_file(backup: Path, target: Path) -> tuple[Summary, Path | None]:
         if exists(target):
             complete.chmod(target.stat().st_mode & 0o777)
         give_to_owner_of(model, Path(folder))
-        companions = [Path(f"{target}{ending}") for ending in _COMPANIONS]
+        companions = [Path(f"{target}{ending}") for ending in (*_COMPANIONS, SAVED)]
         if not any(exists(path) for path in (target, *companions)):
             replaced = None
         else:
@@ -122,8 +123,22 @@ def _restore_file(backup: Path, target: Path) -> tuple[Summary, Path | None]:
         if exists(new_bus):
             new_bus.rename(f"{target}{BUS}")
         replace(target, complete, replaced or target.parent)
+        summary.open.extend(_restore_blocks(backup, target, replaced))
         sync_folder(target.parent)
     return summary, replaced
+
+
+def _restore_blocks(backup: Path, target: Path, replaced: Path | None) -> list[str]:
+    """Park the protected blocks of both journals, since either may have left the stores torn."""
+    storage = Storage(target)
+    Storage(backup, is_backup=True).copy_to(storage)
+    # A copy that was made with other tools has the layout of a journal.
+    Storage(backup).copy_to(storage)
+    if replaced is not None:
+        Storage(replaced / target.name).copy_to(storage)
+    for folder in filter(exists, (storage.copies, Path(f"{target}-log"))):
+        give_to_owner_of(target, folder)
+    return [it.id for it in storage.records().values()]
 
 
 def _check_not_in_use(journal: Path) -> None:

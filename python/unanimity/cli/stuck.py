@@ -69,7 +69,9 @@ def stuck_verb(arguments: Namespace) -> int:
         services = partial(services_by_owner, reader, arguments.journal)
         status = reader.status()
         alive, processes = status["instances_alive"], status["processes"]
-        work = find_open_work(reader, arguments.after, alive, processes, services, ALL)
+        work = find_open_work(
+            reader, arguments.after, alive, processes, services, ALL, location=status["location"]
+        )
     groups = work.groups
     causes, shown = causes_of(groups), sample_of(groups, arguments.limit)
     if arguments.json:

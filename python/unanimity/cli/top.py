@@ -62,7 +62,15 @@ class _Monitor:
     def screen(self) -> Screen:
         status = self.reader.status()
         alive, processes = status["instances_alive"], status["processes"]
-        work = find_open_work(self.reader, self.after, alive, processes, self.services, ALL)
+        work = find_open_work(
+            self.reader,
+            self.after,
+            alive,
+            processes,
+            self.services,
+            ALL,
+            location=status["location"],
+        )
         states = {name: count for name, count in status["states"].items() if count}
         return Screen(
             journal=status["location"],

@@ -27,6 +27,8 @@ from ..._base.formatting import count_of
 from ..._base.module_names import keep_module_name
 from ..._base.paths import exists
 from ..._coordination.internals import Internals
+from ..._coordination.protection.recovery import without_blocks
+from ..._coordination.protection.storage import Storage
 from ..._engine import Coordinator, changes_in
 from ..._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
 from ..._runtime.bridge import in_thread
@@ -48,6 +50,7 @@ from .free_space import overwrite_free_space, purge_files
 from .journal_erasure import ERASING_IDS, JournalErasure
 from .leftovers import REVIEW, Leftovers, Location, listed
 from .person import CERTAIN, POSSIBLE, IdMentions, Person, Scope, singulars_of
+from .replaced_data import erase_replaced
 from .table_search import TableSearch
 from .uncovered import UncoveredChanges
 
@@ -337,6 +340,10 @@ class Eraser:
         reported = len(receipt.left)
         self._resolved = written - leftovers.locations
         await self._clean_traces(receipt)
+        if (storage := Storage.at(Internals(self._service).journal_location())) is not None:
+            uncertain = await in_thread(erase_replaced, storage, self._person)
+            receipt.locations += uncertain
+            receipt.left += uncertain.values()
         rewrites = await self._plan_rewrite()
         if journal.has_work:
             await leftovers.write_note(with_ids=True)
@@ -559,7 +566,8 @@ async def erase(
         )
     person = Person(service, subject, _fields_of(table, column), checked, confirmed)
     try:
-        return await Eraser(Scope(service, person, stores, table, column, patience)).run()
+        async with without_blocks(service, patience):
+            return await Eraser(Scope(service, person, stores, table, column, patience)).run()
     finally:
         erasures.count += 1
 

@@ -28,6 +28,7 @@ from ..._base.workflow_names import (
     workflows_in,
 )
 from ..._coordination.dropped_work import items_in
+from ..._coordination.protection.storage import Storage
 from ..._engine import DROPPED_ID, QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
 from ..._exceptions import JournalError, UnanimityError
 from ..._observe.history.disk_space import full_disk
@@ -140,13 +141,14 @@ def find_open_work(
     most: int = OPEN_MAX,
     only: CoordinationRecord | None = None,
     queues: Collection[QueueSummary] | None = None,
+    location: str | None = None,
 ) -> OpenWork:
     """Read the open coordinations and find those that are stuck.
 
     `alive` holds the instance ids of live processes, and `processes` maps them to names. `services`
     returns the running services; it is called only if a process is alive. At most `most`
-    coordinations of each kind are read, or only the one given as `only`. The `queues` are read
-    unless they are given.
+    coordinations of each kind are read, or only the one given as `only`. The `queues` and the
+    journal's `location` are read unless they are given.
     """
     records = open_coordinations(reader, most) if only is None else [only]
     # `open_coordinations` omits the runs that are suspended during a back-off.
@@ -195,6 +197,7 @@ def find_open_work(
     stuck = _with_causes(stuck, noted)
     if only is None:
         stuck += _dropped(reader, most)
+        stuck += _blocks(location or reader.status()["location"], alive)
     # Only a reader of a file journal has `is_backup`.
     if getattr(reader, "is_backup", bool)():
         stuck = [_as_backup_entry(one) for one in stuck]
@@ -235,6 +238,23 @@ def _dropped(reader: Reader, most: int) -> Iterator[Stuck]:
     for item in items[:most]:
         entry = _entry(item.id, "committed", item.at, "dropped", item.why, step(item.id), cause)
         yield replace(entry, next_for_all=step("ID"))
+
+
+def _blocks(location: str, alive: Collection[str]) -> Iterator[Stuck]:
+    """Yield the protected blocks that are waiting to be restored."""
+    storage = Storage.at(location)
+    for record in storage.records().values() if storage else ():
+        from ..._coordination.protection.restoring import advice_for
+
+        since = datetime.fromtimestamp(record.started_at, timezone.utc)
+        entry = partial(_entry, record.id, "aborting", since)
+        if record.problem is not None:
+            why = f"the block '{record.name}' was not restored: {record.problem}"
+            yield entry("operator", why, advice_for(record))
+        elif record.owner not in alive:
+            why = f"the process of the block '{record.name}' is dead"
+            step = f"{_how_to_take_over(record.stores)}: its parts will be restored"
+            yield entry("orphaned", why, step)
 
 
 def _noted(services: Mapping[str, Service], after_seconds: float) -> Iterator[Stuck]:

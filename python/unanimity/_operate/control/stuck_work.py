@@ -60,7 +60,15 @@ async def find_stuck(service: AuditedService, after_seconds: float) -> StuckWork
         journal_options.set(source.options)
         status = source.reader.status()
         alive, processes = status["instances_alive"], status["processes"]
-        work = find_open_work(source.reader, after_seconds, alive, processes, source.services, ALL)
+        work = find_open_work(
+            source.reader,
+            after_seconds,
+            alive,
+            processes,
+            source.services,
+            ALL,
+            location=status["location"],
+        )
         return StuckWork(work.stuck)
 
     found: StuckWork = await in_thread(find)

@@ -14,6 +14,7 @@ import time
 import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, nullcontext
+from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote
 
@@ -25,6 +26,7 @@ from ..._exceptions import ConfigError
 from ..._values.capture import snapshot
 from ..lazy_client import Client, checked_text
 from ..operations import AddOperation, ChromaOperations
+from ..part import Part
 from ..refusals import refusal_of_client
 from ..staged.area import KeyLocked
 from ..staged.duties import in_thread
@@ -109,7 +111,7 @@ class ChromaStore(PointStore):
 
     @property
     def collection(self) -> Any:
-        """The client's collection object, for queries. Write only through transactions."""
+        """The client's collection object, for queries. Write only in protected blocks."""
         return self._client.get().get_or_create_collection(self._name)
 
     def operations_for(  # type: ignore[override]  # put has a different signature
@@ -270,6 +272,33 @@ class ChromaStore(PointStore):
         ]:
             yield from keys
             offset += len(keys)
+
+    def part(self, *, where: Mapping[str, Any] | None = None) -> Part:
+        """Select points for `CoordinationService.protect`, with a dict like that of `nearest`."""
+        return Part(self, where={} if where is None else where)
+
+    def _collection_and_folder(self) -> tuple[str, str | None]:
+        settings = self._client.get().get_settings()
+        return self._name, settings.persist_directory if settings.is_persistent else None
+
+    def _points_where(
+        self, where: Mapping[str, Any], *, is_exact: bool
+    ) -> Iterator[tuple[str, Any]]:
+        """Yield keys and points. With `is_exact`, raise ValueError if a put would alter one."""
+        get = partial(self.collection.get, where=_filter(where), limit=_RECORDS_PER_REQUEST)
+        fields = [*_FIELDS, "uris"]
+        offset = 0
+        while True:
+            found = _read(get, offset=offset, include=fields)
+            records = zip(*(found[name] for name in ("ids", *fields)), strict=True)
+            for key, vector, payload, document, uri in records:
+                if is_exact and uri is not None:
+                    raise ValueError(f"the URI of {key} would be lost; keep it in the metadata")
+                point = {"vector": vector, "payload": dict(payload or {})}
+                yield key, point if document is None else point | {"document": document}
+            if len(found["ids"]) < _RECORDS_PER_REQUEST:
+                return
+            offset += _RECORDS_PER_REQUEST
 
     async def nearest(
         self,

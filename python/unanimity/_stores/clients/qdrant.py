@@ -30,6 +30,7 @@ from ..._exceptions import ConfigError, InvalidRequest
 from ..._values.capture import snapshot
 from ..lazy_client import Client, checked_text
 from ..operations import AddOperation, VectorOperations
+from ..part import Part
 from ..refusals import refusal_of, refusal_of_client, status_of
 from ..staged.area import RefusedForNow
 from ..staged.duties import in_thread
@@ -128,7 +129,7 @@ class QdrantStore(PointStore):
 
     @property
     def client(self) -> Any:
-        """The `QdrantClient`, for setup and queries. Write only through transactions."""
+        """The `QdrantClient`, for setup and queries. Write only in protected blocks."""
         return self._client.get()
 
     def operations_for(  # type: ignore[override]  # put has a different signature
@@ -288,6 +289,39 @@ class QdrantStore(PointStore):
                     with_vectors=False,
                 )
             yield from (_key_of(point) for point in points)
+            if offset is None:
+                return
+
+    def part(self, *, where: Mapping[str, Any] | None = None) -> Part:
+        """Select points for `CoordinationService.protect`, with a dict like that of `nearest`."""
+        return Part(self, where={} if where is None else where)
+
+    def _collection_and_folder(self) -> tuple[str, str | None]:
+        return self._collection, self.client.init_options.get("path")
+
+    def _points_where(
+        self, where: Mapping[str, Any], *, is_exact: bool
+    ) -> Iterator[tuple[str, Any]]:
+        """Yield keys and points. With `is_exact`, raise ValueError if a put would alter one."""
+        offset = None
+        while True:
+            with self._client_lock:
+                points, offset = self.client.scroll(
+                    self._collection,
+                    self._filter(where) if where else None,
+                    limit=_POINTS_PER_REQUEST,
+                    offset=offset,
+                    with_vectors=True,
+                    consistency=self._models.ReadConsistencyType.MAJORITY,
+                )
+            for point in points:
+                key = _key_of(point)
+                if is_exact and (_id_of(key) != point.id or point.shard_key is not None):
+                    raise ValueError(
+                        f"the point {key} would be restored with another id or shard; use "
+                        "integers or lowercase UUIDs with hyphens as ids, and no shard keys"
+                    )
+                yield key, {"vector": _as_put(point.vector), "payload": _without_key(point.payload)}
             if offset is None:
                 return
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from ...._base.formatting import command, journal_options
 from ...._base.times import utc_time
 from ...._base.workflow_names import call_in, workflows_in
+from ...._coordination.protection.storage import ID_PREFIX
 from ...._workflows.client.dispatcher_listing import queue_of
 from ...control.stuck import AFTER_SECONDS, Cause, OpenWork, Stuck, causes_of, find_open_work
 from ..html.actions import (
@@ -61,6 +62,7 @@ class OpenWorkView:
             source.services,
             _OPEN_MAX,
             queues=self.queues,
+            location=census.status["location"],
         )
         found = replace(found, stuck=_without_resumed(found, source))
         self.stuck = found.stuck
@@ -202,7 +204,8 @@ class OpenWorkView:
         link = link_to(one.coordination_id) if run_id is None else ("Run ", link_to_run(run_id))
         return case(
             f"{one.coordination_id} {one.operation_id}",
-            link,
+            # A protected block has no page.
+            one.coordination_id if one.coordination_id.startswith(ID_PREFIX) else link,
             (_pill_of(kind), time_ago(one.since)),
             tag("p", sentence(in_words(one.why))),
             advice,

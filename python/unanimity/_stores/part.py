@@ -1,0 +1,29 @@
+"""`Part`: the declaration of what a protected block may change."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .._values.capture import snapshot
+
+
+class Part:
+    """Data that `CoordinationService.protect` saves. Built-in stores create it with `part()`.
+
+    A custom store with `get` and the operations put and delete, such as a `StagedStore`, needs one
+    more method, sync or async: `read_part(**selection)` returns a dict of the selected keys and
+    their values.
+
+    Examples:
+        >>> from unanimity.stores import Part
+        >>> Part("notes", prefix="ann/").selection
+        {'prefix': 'ann/'}
+    """
+
+    def __init__(self, store: Any, /, **selection: Any) -> None:
+        """Select data in one of the service's stores, given as an object or by its name."""
+        self.store = store
+        self.selection: dict[str, Any] = snapshot(selection)
+
+    def __repr__(self) -> str:
+        return f"Part({self.store!r}, **{self.selection!r})"
