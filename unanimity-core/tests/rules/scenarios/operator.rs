@@ -8,7 +8,7 @@ use std::sync::Arc;
 use unanimity_core::model::outcome::Decision;
 use unanimity_core::model::record::Record;
 use unanimity_core::model::request::CoordinationType;
-use unanimity_core::model::step::{StepAnswer, TransientCause};
+use unanimity_core::model::step::{StepAnswer, TransientCause, Work};
 use unanimity_core::model::time::Timestamp;
 use unanimity_core::protocol::lock_plan::PlannedLock;
 use unanimity_core::protocol::operator::{self, Action, Command, Rejection};
@@ -60,7 +60,7 @@ fn for_each_crash(mut check: impl FnMut(&Crash<'_>)) {
 
 impl Crash<'_> {
     /// What the next service records if it gets this input. Steps that were failing still fail, a
-    /// step that starts only now is not reached, and all other calls stay in flight.
+    /// pivot that starts only now is not reached, and all other calls stay in flight.
     fn records_of_machine(&self, input: Input) -> Vec<Record> {
         let mut machine = self.runner.rebuilt(self.records);
         let mut records = self.drive(&mut *machine, Input::Resumed);
@@ -88,7 +88,9 @@ impl Crash<'_> {
                     Effect::Propose { .. } => inputs.push_back(Input::Proposed { taken: true }),
                     Effect::Execute { step, work, attempt, .. } if is_recovery => {
                         let before = &self.stored.steps[step];
-                        let is_new = attempt == 1 && self.stored.decision.is_none();
+                        let body = &self.stored.request.operations[step].body;
+                        let is_new =
+                            attempt == 1 && work == Work::Execute && body.get("pivot").is_some();
                         if is_new || before.note.is_some() && before.work() == work {
                             let cause = TransientCause::Paused;
                             let answer = StepAnswer::Transient { message: "no".into(), cause };
