@@ -17,6 +17,7 @@ use crate::base::tasks::SpawnBoxed;
 use crate::journal::{JournalError, ServiceEntry};
 use crate::model::ids::StoreName;
 use crate::model::request::CoordinationRequest;
+use crate::model::workflow::level::Level;
 use crate::participants::SUBCLASS_IDENTITY;
 use crate::protocol::service_record::ServiceRecord;
 
@@ -43,9 +44,17 @@ struct Findings {
     protected: BTreeMap<StoreName, String>,
     /// The other lock managers that have been logged.
     logged: BTreeSet<String>,
+    /// The lowest feature level of the live processes. It is read until the upgrade is complete.
+    level: Option<Level>,
 }
 
 impl Services {
+    /// Whether a live process would take the record of this request for damage.
+    pub(crate) fn is_unreadable_for_others(&self, request: &CoordinationRequest) -> bool {
+        request.operations.iter().any(|operation| operation.kind.is_empty())
+            && lock(&self.0).level.is_some_and(|level| level < Level::UNTYPED_OPERATIONS)
+    }
+
     pub(crate) fn is_protected(&self, store: &StoreName) -> bool {
         lock(&self.0).protected.contains_key(store)
     }
@@ -80,7 +89,7 @@ pub(crate) fn start(core: &Arc<Core>) {
             Ok(Ok(true)) => sleep(2 * INTERVAL).await,
             Ok(Ok(false)) | Err(_) => {}
             Ok(Err(error)) => {
-                tracing::warn!(%error, "could not record this service's lock manager")
+                tracing::warn!(%error, "could not record this service's lock manager");
             }
         }
     });
@@ -115,6 +124,11 @@ impl Core {
     /// Returns whether another service must yield to this one.
     async fn compare_services(&self) -> Result<bool, JournalError> {
         let Some(own) = self.own_record() else { return Ok(false) };
+        let is_upgraded = lock(&self.services.0).level == Some(Level::CURRENT);
+        if !is_upgraded && let Some(runs) = self.ports.journal.runs() {
+            let alive = answer_of(|reply| runs.instances(reply)).await?;
+            lock(&self.services.0).level = Some(Level::lowest_of(&alive));
+        }
         let is_recorded = lock(&self.services.0).recorded.as_ref() == Some(&own);
         let text = if is_recorded { None } else { serde_json::to_string(&own).ok() };
         let entries = answer_of(|reply| self.ports.journal.services(text, reply)).await?;

@@ -224,7 +224,7 @@ impl Coordinator {
     /// Responds with the lowest feature level among the live processes.
     pub fn lowest_level(&self, reply: EngineReply<Level>) {
         let lowest = |alive: Result<Vec<InstanceId>, JournalError>| -> Result<Level, EngineError> {
-            Ok(alive?.iter().map(InstanceId::level).fold(Level::CURRENT, Ord::min))
+            Ok(Level::lowest_of(&alive?))
         };
         match self.core.runs_port() {
             Ok(runs) => runs.instances(reply.from_answer(lowest)),

@@ -21,8 +21,15 @@ impl Level {
     pub const ROSTERS: Self = Self(1);
     /// Knows the deadlines of runs.
     pub const DEADLINES: Self = Self(2);
+    /// Can read operations without a `type`.
+    pub const UNTYPED_OPERATIONS: Self = Self(2);
     /// The level of this release.
     pub const CURRENT: Self = Self::DEADLINES;
+
+    /// The lowest level among these processes and this one.
+    pub fn lowest_of(instances: &[InstanceId]) -> Self {
+        instances.iter().map(InstanceId::level).fold(Self::CURRENT, Ord::min)
+    }
 
     /// The five characters by which the id of an instance shows the level of this release.
     pub fn mark() -> String {
