@@ -211,6 +211,38 @@ def test_a_failed_restore_parks_the_block_until_its_cause_is_fixed(sql):
         assert run("SELECT * FROM docs").fetchall() == [(1, 1)]
 
 
+@pytest.mark.parametrize("sql", ["sqlite"], indirect=True)
+def test_a_filter_is_rejected_if_other_rows_can_get_its_ids(sql):
+    service, rows, run = sql
+    run("CREATE TABLE reused (id INTEGER, user TEXT, PRIMARY KEY (id))")
+    run("CREATE TABLE counted (id INTEGER PRIMARY KEY autoincrement, user TEXT)")
+    run("CREATE TABLE chosen (id INTEGER PRIMARY KEY, user TEXT) WITHOUT ROWID")
+    run("INSERT INTO counted (user) VALUES ('ann')")
+    rejects(service, "reuses the ids", rows.part("reused", where={"user": "ann"}))
+    parts = [rows.part(it, where={"user": "ann"}) for it in ("counted", "chosen")]
+    with pytest.raises(Failure), service.protect("ann", rows.part("reused"), *parts):
+        run("DELETE FROM counted")
+        run("INSERT INTO counted (user) VALUES ('bob')")
+        raise Failure
+    assert run("SELECT * FROM counted").fetchall() == [(1, "ann"), (2, "bob")]
+
+
+@pytest.mark.parametrize("sql", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("action", ["REPLACE", "IGNORE"])
+def test_a_conflict_clause_drops_no_row_during_a_restore(sql, action):
+    service, rows, run = sql
+    run(f"CREATE TABLE seats (user TEXT PRIMARY KEY, seat INT UNIQUE ON CONFLICT {action})")
+    run("INSERT INTO seats VALUES ('ann', 1)")
+    part = rows.part("seats", where={"user": "ann"})
+    with pytest.raises(StoreError, match="UNIQUE"), service.protect("ann", part):
+        run("DELETE FROM seats")
+        run("INSERT INTO seats VALUES ('bob', 1)")
+        raise Failure
+    run("UPDATE seats SET seat = 2")
+    with service.protect("ann", part):
+        assert set(run("SELECT * FROM seats")) == {("ann", 1), ("bob", 2)}
+
+
 @pytest.mark.parametrize("second", ["a.db", "b.db"])
 def test_parts_that_cannot_share_a_transaction_are_rejected(second):
     stores = {}

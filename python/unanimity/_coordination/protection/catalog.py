@@ -16,6 +16,9 @@ SELECT json_object(
     WHEN EXISTS (SELECT 1 FROM sqlite_master
       WHERE type = 'trigger' AND tbl_name = t.name COLLATE NOCASE) THEN 'has a trigger' END,
   'columns', json((SELECT json_group_object(name, type) FROM pragma_table_info(t.name))),
+  'reuses_keys', EXISTS (SELECT 1 FROM pragma_table_info(t.name) WHERE pk)
+    AND NOT EXISTS (SELECT 1 FROM pragma_index_list(t.name) WHERE origin = 'pk')
+    AND upper(t.sql) NOT GLOB '*[^A-Z0-9_]AUTOINCREMENT[^A-Z0-9_]*',
   'fixed', json_array(),
   'primary_key', json((SELECT json_group_array(name)
     FROM (SELECT name FROM pragma_table_info(t.name) WHERE pk ORDER BY pk))),
@@ -93,6 +96,8 @@ class TableFacts:
     primary_key: list[str] | None
     unique: list[list[str]]
     references: list[Reference]
+    reuses_keys: bool = False
+    """Whether the database gives the primary key of a deleted row to a new one."""
 
 
 async def describe(store: SqlStore, table: str) -> TableFacts | None:

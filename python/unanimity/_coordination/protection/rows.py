@@ -67,6 +67,11 @@ class RowsPart(Kind):
             raise self.rejection(f"where must be a dict of columns and values, got {where!r}")
         if unknown := [it for it in (*self._key, *where) if it not in table.columns]:
             raise self.rejection(f"{table.name} has no stored column {unknown[0]!r}")
+        if table.reuses_keys and where.keys() - set(table.primary_key or ()):
+            raise self.rejection(
+                f"{table.name} reuses the ids of deleted rows, so a restore could overwrite a row "
+                "outside the filter; protect the whole table, or declare its key AUTOINCREMENT"
+            )
         self.layout = {"key": self._key, "columns": [list(it) for it in table.columns.items()]}
 
     async def relate(self, parts: Sequence[Kind]) -> None:
@@ -191,8 +196,10 @@ class RowsPart(Kind):
         table = self._table
         others = [_quoted(it) for it in table.columns if it not in (*self._key, *table.fixed)]
         update = ", ".join(f"{it} = excluded.{it}" for it in others)
+        # A table's own conflict clause could skip the row, or delete one outside the part.
+        insert = "INSERT OR ABORT" if self._is_sqlite else "INSERT"
         statement = (
-            f"INSERT INTO {table.name} ({_quoted(*table.columns)}) "
+            f"{insert} INTO {table.name} ({_quoted(*table.columns)}) "
             f"{'OVERRIDING SYSTEM VALUE ' if table.fixed else ''}"
             f"VALUES ({self._marks(table.columns)}) ON CONFLICT ({_quoted(*self._key)}) "
             f"DO {f'UPDATE SET {update}' if update else 'NOTHING'}"
