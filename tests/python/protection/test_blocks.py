@@ -239,6 +239,16 @@ async def test_a_restore_never_brings_an_erased_person_back():
     assert not [it for it in Path().rglob("*") if it.is_file() and b"secret" in it.read_bytes()]
 
 
+async def test_an_erasure_does_not_skip_a_block_whose_store_has_another_name():
+    crash()
+    async with CoordinationService({"renamed": FileStore("files")}) as service:
+        with pytest.raises(StoreError, match="not restored"):
+            await service.erase("ann", {})
+        async with opened():
+            assert NOTE.read_text() == "old"
+        assert (await service.erase("ann", {})).is_complete
+
+
 async def test_no_block_saves_its_parts_during_an_erasure():
     async with opened() as service:
         async with without_blocks(service, PATIENCE):

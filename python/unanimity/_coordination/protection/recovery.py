@@ -190,25 +190,24 @@ async def resolve(
 
 @asynccontextmanager
 async def without_blocks(service: ServiceCore, seconds: float) -> AsyncIterator[None]:
-    """Let the blocks on a service's stores end, and delay new ones, so no copy outlasts an erasure.
+    """Let all blocks end, and delay new ones, so no copy outlasts an erasure.
 
+    That includes blocks on unknown stores, since services can name one database differently.
     A block looks for erasures after it has taken its claim, so one of the two sees the other.
     """
+    await service.start()
     if (storage := Storage.at(Internals(service).journal_location())) is None:
         yield
         return
-    await service.start()
     patience = Patience(seconds)
     erasure = storage.erasure(mint())
     await Patience(None).take(erasure, "an erasure")
     try:
         for slot in storage.slots():
             while not _discard_unopened(storage, slot):
-                if (record := storage.record(slot)) is not None:
-                    if record.stores and service.stores.keys().isdisjoint(record.stores):
-                        break
-                    if await _restore_if_abandoned(service, storage, slot, record):
-                        continue
+                record = storage.record(slot)
+                if record and await _restore_if_abandoned(service, storage, slot, record):
+                    continue
                 await patience.pause("nothing was deleted, because a protected block")
         yield
     finally:
