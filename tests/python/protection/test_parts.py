@@ -4,6 +4,8 @@ import os
 import random
 import shutil
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing, contextmanager, suppress
 from datetime import date
 from pathlib import Path
@@ -90,6 +92,25 @@ def test_folders_that_cannot_be_restored_are_rejected():
         for name, words in reasons.items():
             rejects(service, words, Part("files", folder=name))
         rejects(service, "offers no parts", Part("memory"))
+
+
+def test_a_database_in_a_folder_keeps_its_locks():
+    def count_elsewhere():
+        program = (
+            "import sqlite3; it = sqlite3.connect('files/own.db'); "
+            "print(len(it.execute('SELECT * FROM t').fetchall())); it.close()"
+        )
+        return int(subprocess.check_output([sys.executable, "-c", program]))
+
+    with CoordinationService({"files": (files := FileStore("files"))}) as service:
+        with service.protect("block", files.part()):
+            own = sqlite3.connect("files/own.db", isolation_level=None)
+            own.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (id)")
+        with closing(own):
+            for count in range(3):
+                assert count_elsewhere() == count
+                own.execute("INSERT INTO t VALUES (1)")
+                rejects(service, "SQLite", files.part())
 
 
 @pytest.fixture(params=["sqlite", "postgres"])

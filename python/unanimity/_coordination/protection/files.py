@@ -8,7 +8,9 @@ import sys
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
+from typing import BinaryIO, Literal
 
+from ..._base.contexts import contextmanager
 from ..._base.paths import is_dir
 from ..._runtime.system import sync_file, sync_folder
 from ..._stores.staged.duties import in_thread
@@ -16,12 +18,39 @@ from .kinds import Budget, Kind, Values
 
 _OWN_FOLDER = ".unanimity"
 _SQLITE = b"SQLite format 3\0"
+_kept_open: dict[tuple[int, int], list[int]] = {}
+"""The idle descriptors of SQLite's files, by device and inode."""
+
+
+@contextmanager
+def _opened(path: Path, mode_on_windows: Literal["rb", "r+b"]) -> Iterator[BinaryIO]:
+    """Open a file. SQLite's stay open, since a close drops all of the process's locks on them."""
+    if sys.platform == "win32":
+        with path.open(mode_on_windows, buffering=0) as file:
+            yield file
+        return
+    status = path.stat()
+    try:
+        descriptor = _kept_open[status.st_dev, status.st_ino].pop()
+    except LookupError:
+        descriptor = os.open(path, os.O_RDONLY)
+    is_kept = False
+    try:
+        status = os.fstat(descriptor)
+        is_kept = path.name.endswith("-shm") or os.pread(descriptor, len(_SQLITE), 0) == _SQLITE
+        with open(descriptor, "rb", buffering=0, closefd=False) as file:
+            file.seek(0)
+            yield file
+    finally:
+        if is_kept:
+            _kept_open.setdefault((status.st_dev, status.st_ino), []).append(descriptor)
+        else:
+            os.close(descriptor)
 
 
 def sync_path(path: Path) -> None:
     """Write a file to permanent storage, if it exists."""
-    mode = "r+b" if sys.platform == "win32" else "rb"
-    with suppress(FileNotFoundError), path.open(mode, buffering=0) as file:
+    with suppress(FileNotFoundError), _opened(path, "r+b") as file:
         sync_file(file.fileno())
 
 
@@ -76,7 +105,8 @@ class FolderPart(Kind):
             if not stat.S_ISREG(status.st_mode) or (is_saving and status.st_nlink > 1):
                 raise self.rejection(f"{path} is a link or a special file; move it elsewhere")
             budget.spend(status.st_size)
-            values[key] = path.read_bytes()
+            with _opened(path, "rb") as file:
+                values[key] = file.read()
             if is_saving and values[key].startswith(_SQLITE):
                 raise self.rejection(
                     f"{path} is a SQLite database, whose connections would not see a restored "
