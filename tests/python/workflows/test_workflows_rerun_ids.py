@@ -35,6 +35,7 @@ VALUES = {
     "number": lambda: durable.random().randrange(10**12),
     "id": durable.uuid4,
     "nested": lambda: {"files": [f"a/face-{durable.uuid4()}.pdf"]},
+    "one of two": lambda: min(durable.uuid4(), durable.uuid4()),
     "late": after_other_draws,
     "seeded": after_seeding,
     "derived": lambda: uuid5(durable.uuid4(), "invoice"),
@@ -48,7 +49,7 @@ RANDOM_CODES = ["short", "suffix", "number", "remainder", "id", "derived"]
 CASES = [
     *((code, it, True) for code in RANDOM_CODES for it in ("argument", "constant id", "large")),
     *(("constant", it, True) for it in ("id", "nested", "late", "seeded", "derived")),
-    *(("constant", it, True) for it in ("digest", "bytes", "digits")),
+    *(("constant", it, True) for it in ("digest", "bytes", "digits", "one of two")),
     *(("argument", it, True) for it in ("id", "derived")),
     *((code, "id", False) for code in RANDOM_CODES),
 ]

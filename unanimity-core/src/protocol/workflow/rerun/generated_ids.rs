@@ -101,7 +101,10 @@ impl Inheritance {
         }
         let known = self.contents_before(first, arguments);
         let kept = Contents::of(required.iter().flat_map(|it| &it.arguments), &known);
-        let renewed = Contents::of(others.iter().flat_map(|it| &it.arguments), &known);
+        // Earlier releases recorded no draws, so any id in a call that runs again renews the seed.
+        let nothing = Contents::default();
+        let ignored = if later.iter().all(|it| it.draws.is_empty()) { &nothing } else { &known };
+        let renewed = Contents::of(others.iter().flat_map(|it| &it.arguments), ignored);
         (kept.has_long_digits() || required.iter().any(|it| it.may_hide_ids()))
             && !renewed.has_long_digits()
             && !may_repeat_code(&later, &known, &kept)
@@ -112,11 +115,6 @@ impl Inheritance {
 fn may_repeat_code(calls: &[&EarlierCall], known: &Contents, kept: &Contents) -> bool {
     let kept_words = kept.words();
     let is_kept = |id: &[u32; 2]| kept_words.contains(&id[0]);
-    // An effect without an id or a draw of its own may have the digest of an earlier id.
-    let may_have_digest = kept.has_long_digits()
-        && !calls
-            .iter()
-            .any(|it| it.draws.ids.iter().any(is_kept) || it.is_required && !it.draws.is_empty());
     let mut has_spare_id = false;
     let mut has_spare_value = false;
     for call in calls {
@@ -126,7 +124,7 @@ fn may_repeat_code(calls: &[&EarlierCall], known: &Contents, kept: &Contents) ->
         }
         if call.runs_again() && call.may_change() {
             let own = Contents::of(call.arguments.iter(), known);
-            let may_have_id = has_spare_id && !(may_have_digest && own.digits.is_empty());
+            let may_have_id = has_spare_id && !own.digits.is_empty();
             if !own.scalars.is_empty() && (has_spare_value || may_have_id) {
                 return true;
             }
