@@ -161,7 +161,9 @@ async def details_of(service: ServiceInspection, requesters: Iterable[str]) -> H
         if other.kind == own["kind"] == "local":
             return bool(other.process == own["process"])
         if space and other.space:
-            return other.space == space
+            # A role with fewer privileges records fewer parts.
+            parts = zip(other.space.split("-"), space.split("-"), strict=False)
+            return all(theirs == ours for theirs, ours in parts)
         return bool(other.kind == own["kind"] and other.root == own["root"])
 
     unlisted = note_of_unlisted(it for it in records if not is_listed(it))

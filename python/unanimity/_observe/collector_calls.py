@@ -14,7 +14,7 @@ from inspect import isawaitable
 from typing import Any
 
 from .._base.log import logger
-from .._runtime.cleanup import run_later
+from .._runtime.cleanup import run_later, run_to_completion
 
 _logger = logger("unanimity.metrics")
 _WAITING_MAX = 20_000
@@ -42,8 +42,10 @@ class CollectorCalls:
     async def close(self) -> None:
         """Give the remaining calls a moment to finish."""
         if (task := self._task) is not None and not task.done():
-            await asyncio.wait([task], timeout=_CLOSE_SECONDS)
-            task.cancel()
+            try:
+                await run_to_completion(asyncio.wait([task], timeout=_CLOSE_SECONDS))
+            finally:
+                task.cancel()
 
     def _add(self, call: object) -> None:
         if call is None or not isawaitable(call):

@@ -37,6 +37,7 @@ from unanimity import (
     RaftLockManager,
     SqliteStore,
     TransactionAborted,
+    durable,
 )
 from user_code.own_consensus import Agreement
 from user_code.own_listeners import Metrics
@@ -143,6 +144,18 @@ def plain(*stores: str, options: Any = (), vote: object = None, **changes: Any) 
             return await world.send("it", *stores, **changes)
 
     return case
+
+
+async def late_message(world: World) -> CoordinationResult:
+    @durable.workflow
+    async def order() -> None:
+        pass
+
+    async with world.open(workflows=[order]) as service:
+        await (await service.start_workflow(order, id="first")).result()
+        async with service.transaction("it") as tx:
+            tx.send("first", "paid", 90)
+        return tx.result
 
 
 def without_locks(**refusal: Any) -> Case:
@@ -413,6 +426,7 @@ CASES: list[tuple[str | None, Case]] = [
     ("transaction.aborted.last_resource", enlisting(None)),
     ("transaction.aborted.committed_before", committed_before),
     ("transaction.under_way", under_way),
+    ("transaction.dropped", late_message),
 ]
 WITHOUT_CASE = {
     # Fallbacks, and the codes of exceptions that are not the result of a request.

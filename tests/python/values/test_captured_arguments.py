@@ -82,7 +82,7 @@ EXEMPT = {
     "its arguments only select what is read or removed": r"""
         .*\.(nearest|history|\w+_workflows|compare|erase|related|a?query|a?get_\w+|a?list)|
         (Falkor|Ladybug)Store\.fetch|ServiceReads\.read|.*similarity_search.*|
-        .*\.(adelete\w*|aprune)""",
+        .*\.(adelete\w*|aprune)|Inspector\.runs""",
 }
 CASES = {}
 

@@ -128,9 +128,12 @@ async fn write_batch<'a>(
         let Some(lock) = batch.ticket_lock else { return write.await };
         let begin = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {lock}");
         // After an error, COMMIT rolls back.
-        let (begun, rows, committed) =
-            join3(connection.batch_execute(&begin), write, connection.batch_execute("COMMIT"))
-                .await;
+        let (begun, rows, committed) = Box::pin(join3(
+            connection.batch_execute(&begin),
+            write,
+            connection.batch_execute("COMMIT"),
+        ))
+        .await;
         committed.and(begun).and(rows)
     };
     let (rows, has_foreign_changes) = join(write, check).await;
