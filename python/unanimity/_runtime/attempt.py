@@ -29,6 +29,7 @@ from .._exceptions import InvalidUse, Permanent
 from .cleanup import run_to_completion
 from .loop_thread import waiting_thread
 from .thread_hooks import watch_threads
+from .threads import replace_thread
 
 _LOG = logger("unanimity")
 # A call with a timeout this long, such as a workflow's step, needs no timer.
@@ -127,13 +128,14 @@ class AttemptGroup:
             self._add(attempt)
         self._report_if_idle()
 
-    def _abandon(self, threads: list[Future[Any]]) -> bool:
+    def _abandon(self, threads: list[Future[Any]], loop: asyncio.AbstractEventLoop) -> bool:
         """Let threads outlive their attempt, unless too many have."""
         if len(self._abandoned) + len(threads) > ABANDONED_MAX:
             return False
         for thread in threads:
             self._abandoned.add(thread)
             thread.add_done_callback(self._abandoned.discard)
+            replace_thread(thread, loop)
         return True
 
     def _add(self, attempt: Attempt) -> None:
@@ -194,6 +196,11 @@ class Attempt:
     def loop(self) -> asyncio.AbstractEventLoop:
         """The event loop of the attempt."""
         return self.task.get_loop()
+
+    @property
+    def has_reason(self) -> bool:
+        """Whether `cancel` has been called."""
+        return self._reason is not None
 
     @property
     def must_stop(self) -> bool:
@@ -261,7 +268,7 @@ class Attempt:
         self._has_returned, group = True, self.group
         if self._threads and group is not None:
             awaited = self._awaited_threads()
-            if awaited and not (self.is_read_only and group._abandon(awaited)):
+            if awaited and not (self.is_read_only and group._abandon(awaited, self.loop)):
                 group.running.add(self)
                 if not self.loop.is_closed():
                     self.loop.call_later(_SILENT_SECONDS, self._warn_of_threads)
@@ -306,6 +313,11 @@ class Attempt:
         self._reason = self._reason or reason
         is_due = not (self._has_returned or self.is_cancelled)
         if is_due and (self._function is None or self._function.cancel()):
+            self.cancel_task()
+
+    def cancel_task(self) -> None:
+        """Cancel the task, unless it is already cleaning up after a cancellation."""
+        if not self.is_cancelled:
             self.is_cancelled = True
             self.task.cancel()
 

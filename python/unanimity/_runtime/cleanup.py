@@ -48,7 +48,11 @@ async def run_to_completion(
             raise
         # A later cancellation may belong to another scope, which must be able to catch it.
         raise last from cancelled
-    return task.result()
+    try:
+        return task.result()
+    finally:
+        # The task has the error, whose traceback has this frame.
+        del task, work
 
 
 async def _wait_uncancellable(task: asyncio.Future[Any]) -> asyncio.CancelledError | None:

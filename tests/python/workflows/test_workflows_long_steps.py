@@ -21,6 +21,7 @@ import forked
 from operating.console_client import Outline, console
 from unanimity import ConfigError, InvalidUse, durable
 from unanimity._runtime import attempt
+from unanimity._workflows.replay.context_variables import CURRENT_TASK
 from unanimity.testing import memory_service, skip_time
 from waiting import PATIENCE, until
 from workflow_journals import NewService, on_one_journal, shows, variants
@@ -166,6 +167,35 @@ async def test_an_overdue_thread_is_listed_and_stops_at_its_heartbeat(
         assert not await service.stuck(after_seconds=0)
 
 
+@pytest.mark.parametrize("first", ["cancellation", "timeout"])
+async def test_a_timeout_and_a_cancellation_let_a_step_clean_up(first: str) -> None:
+    tasks = []
+    log = []
+
+    async def work() -> None:
+        tasks.append(running := CURRENT_TASK.get())
+        try:
+            await asyncio.Event().wait()
+        finally:
+            log.append("cleaning")
+            await until(lambda: running.attempt.must_stop and running.heartbeats.has_timed_out)
+            log.append("clean")
+
+    job = workflow_of(work, timeout_seconds=1_000, compensation=lambda: log.append("undo"))
+    async with memory_service(workflows=[job]) as service:
+        run = await service.start_workflow(job)
+        await until(lambda: tasks)
+        if first == "timeout":
+            tasks[0].heartbeats.skip(1_000)
+            await until(lambda: log)
+        await run.cancel("stop")
+        await until(lambda: log)
+        tasks[0].heartbeats.skip(1_000)
+        with pytest.raises(durable.WorkflowCancelled):
+            await run.result(PATIENCE)
+    assert log == ["cleaning", "clean", "undo"]
+
+
 async def test_each_heartbeat_restarts_the_timeout_on_the_test_clock() -> None:
     pages: asyncio.Queue[int] = asyncio.Queue()
 
@@ -206,6 +236,29 @@ async def test_a_read_only_step_abandons_a_limited_number_of_threads(monkeypatch
     assert count == 3
 
 
+def test_abandoned_threads_do_not_fill_the_default_executor(monkeypatch: Any) -> None:
+    # The executor then has five threads.
+    for name in ("cpu_count", "process_cpu_count"):
+        monkeypatch.setattr(f"os.{name}", lambda: 1, raising=False)
+    released = threading.Event()
+    calls = []
+
+    def work() -> None:
+        calls.append(None)
+        if len(calls) <= 6:
+            released.wait(2 * PATIENCE)
+
+    job = workflow_of(work, "thread", read_only=True, timeout_seconds=0.05, max_retries=100)
+
+    async def main() -> None:
+        try:
+            await result_of(job)
+        finally:
+            released.set()
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("style", ["sync", "thread", "async", "timeout"])
 @pytest.mark.parametrize("error", [ValueError, ConnectionError, KeyError])
 async def test_a_failed_attempt_releases_its_variables(style: str, error: type[Exception]) -> None:
@@ -230,6 +283,34 @@ async def test_a_failed_attempt_releases_its_variables(style: str, error: type[E
         async with memory_service(workflows=[job]) as service:
             await service.wait_for((await service.start_workflow(job)).id)
             await until(lambda: not documents, "the release")
+    finally:
+        gc.enable()
+        logging.disable(logging.NOTSET)
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_a_failed_transaction_releases_its_variables(is_async: bool) -> None:
+    documents: weakref.WeakSet[Any] = weakref.WeakSet()
+
+    def work(tx: Any) -> None:
+        documents.add(_document := threading.Event())
+        raise ValueError("unknown format")
+
+    async def work_async(tx: Any) -> None:
+        work(tx)
+
+    book = durable.transaction(work_async if is_async else work)
+
+    @durable.workflow
+    async def job() -> None:
+        await book()
+
+    logging.disable()
+    gc.disable()
+    try:
+        with pytest.raises(ValueError, match="unknown format"):
+            await result_of(job)
+        await until(lambda: not documents, "the release")
     finally:
         gc.enable()
         logging.disable(logging.NOTSET)

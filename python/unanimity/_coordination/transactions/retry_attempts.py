@@ -148,7 +148,11 @@ class Attempts:
         """Find the attempt that has committed despite `error`, wait for the next, or re-raise."""
         is_conflict = isinstance(error, UnanimityError) and error.code == "request.conflict"
         if is_misuse(error) or not (is_conflict or isinstance(error, _RETRIED_ERRORS)):
-            raise error
+            try:
+                raise error
+            finally:
+                # A cycle through the traceback would keep the function's variables alive.
+                del error
         if (result := await self._status()) is not None:
             # The result belongs to this attempt, or to another process retrying the same id.
             await self._follow(result)

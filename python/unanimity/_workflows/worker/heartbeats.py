@@ -97,13 +97,11 @@ class Heartbeats:
         try:
             return await work
         except asyncio.CancelledError:
-            if not self.has_timed_out or self._attempt.is_cancelled:
+            if not self.has_timed_out or self._attempt.has_reason:
                 raise
             raise self.timeout_error() from None
         finally:
             self._stop_timer()
-            if self.has_timed_out and hasattr(self._attempt.task, "uncancel"):
-                self._attempt.task.uncancel()
 
     def timeout_error(self) -> TimeoutError:
         """Return the error of an attempt that has timed out."""
@@ -140,7 +138,7 @@ class Heartbeats:
         self._stop_timer()
         self.has_timed_out = True
         if self._is_cancellable:
-            self._attempt.task.cancel()
+            self._attempt.cancel_task()
         message = f"the run {self._task.run_id}: {self.timeout_error()}"
         self._attempt.report_overrun(message, self._task)
 

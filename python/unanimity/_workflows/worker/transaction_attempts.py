@@ -133,6 +133,7 @@ async def _run(executor: CallExecutor, task: Task) -> None:
             do = work.to_do(task.arguments())
         await _attempt(tries.transaction(), do, record)
 
+    failure: CallFailure | None
     try:
         if task.attempt != 1:
             if await _is_foreign(service, task.id, task):
@@ -157,6 +158,8 @@ async def _run(executor: CallExecutor, task: Task) -> None:
             failure.log_final()
         return task.completed({"error": failure.record()}, workflows.limits[1])
     finally:
+        # A cycle through the traceback would keep the function's variables alive.
+        failure = None
         Internals(service).waits().clear(task.id)
     task.completed(tries.answer or {"value": None}, workflows.limits[0])
 
@@ -194,6 +197,9 @@ async def _recover(
             raise
         Internals(service).waits().note(task.id, f"{task.name}() is failing: {final!r}"[:2_000])
         await outage.sleep()
+    finally:
+        # Its traceback has this frame.
+        del error
 
 
 async def _attempt(
