@@ -198,9 +198,10 @@ impl EngineState {
 
     /// Gives a coordination a permit, or queues it.
     pub(crate) fn request_permit(&mut self, core: &Core, key: SlotKey) {
-        if self.permits.admits
-            && let Some(entry) = self.table.get_mut(key)
+        // The first recovery may be waiting for a new dispatcher, which needs no locks.
+        if let Some(entry) = self.table.get_mut(key)
             && entry.is_nested
+            && (self.permits.admits || entry.machine.request().is_dispatcher())
         {
             entry.permit = Permit::None;
             return self.begin(core, key);

@@ -226,6 +226,16 @@ async def test_a_block_before_a_late_start_commits_only_if_no_store_was_behind(
         assert (await service.stores["files"].get("a") is None) == is_behind
 
 
+async def test_a_new_queue_with_keys_does_not_hold_up_recovery(journal):
+    @durable.workflow(queue=durable.Queue("syncs", max_per_key=1), key="user")
+    async def sync_user(user: str) -> None:
+        pass
+
+    index = await left_behind(journal)
+    async with CoordinationService({"index": index}, journal=journal, workflows=[sync_user]):
+        assert index.committed == ["old"]
+
+
 async def test_a_start_outlasts_a_single_error(journal):
     async def fail_once():
         del index.work
