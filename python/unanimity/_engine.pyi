@@ -16,6 +16,8 @@ from ._backends.locks import ActiveLock, Deadlock, LockAcquisitionResult, LockIn
 from ._types import CoordinationRequest, CoordinationResult, Event, LockType
 
 __all__ = [
+    "execute_in_postgres",
+    "read_postgres_locks",
     "HELD_LOCKS_KEY",
     "HISTORY_KEY",
     "POSTGRES_BARRIER",
