@@ -10,6 +10,7 @@ use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
+use crate::model::workflow::dispatcher::{DROPPED, queue_id};
 
 use super::log::News;
 use super::network::{Network, Weather};
@@ -160,6 +161,8 @@ impl Schedule {
         let network = Arc::clone(&self.network);
         for news in news.into_iter().filter(|_| network.chance(80)) {
             match news {
+                // No client has requested the list of dropped work.
+                News::Adopted(id) | News::Orphaned(id) if id == queue_id(DROPPED) => {}
                 News::Adopted(id) => self.redrive(world, id),
                 News::Orphaned(id) => {
                     let work = self.works.iter().find(|work| work.id == id).unwrap().clone();

@@ -10,6 +10,7 @@ use crate::base::sync::lock;
 use crate::engine::Options;
 use crate::engine::planted::Bug;
 use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::workflow::dispatcher::{DROPPED, queue_id};
 
 use super::checks::{self, Facts};
 use super::log::{Cluster, EPOCH, Node};
@@ -165,9 +166,11 @@ impl World {
         driven.try_recv().expect("it answers from memory").expect("it has not broken down")
     }
 
+    /// The list of dropped work is left out, because it never finishes.
     pub(super) fn open_ids(&self) -> Vec<CoordinationId> {
         let leader = self.cluster.leader();
-        leader.replica.open_coordinations().map(|it| it.request.id.clone()).collect()
+        let ids = leader.replica.open_coordinations().map(|it| it.request.id.clone());
+        ids.filter(|id| *id != queue_id(DROPPED)).collect()
     }
 
     /// Gives every component a turn.

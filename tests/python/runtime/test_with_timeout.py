@@ -55,4 +55,4 @@ async def test_an_error_during_a_cancellation_is_raised_or_logged(caplog):
 def test_only_workflows_use_the_timeout_of_asyncio():
     sources = (ROOT / "python" / "unanimity").rglob("*.py")
     users = {path.name for path in sources if "asyncio.wait_for(" in path.read_text()}
-    assert users == {"timeouts.py", "mailbox.py", "step_attempt.py"}
+    assert users == {"timeouts.py", "mailbox.py"}

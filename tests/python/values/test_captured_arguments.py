@@ -77,7 +77,7 @@ EXEMPT = {
         CoordinationConfig\..*|.*\.from_config|PrometheusMetrics\..*|.*\.send_alert|Saga\.to_\w+|
         .*\.(name_keys|acquire_many|propose_coordination_decision)|RabbitMqEventBus\..*|
         send_after_commit|send_answer|LangGraphStore\.batch|LlamaIndexStore\.(add|delete\w*)|
-        LangChainStore\.(add_documents|delete|from_texts)|WorkflowRun\.rerun|
+        LangChainStore\.(add_documents|delete|from_texts)|WorkflowRun\.rerun|.*\.part|heartbeat|
         LangGraphCheckpointer\.(put|put_writes|prune|delete_for_runs)""",
     "its arguments only select what is read or removed": r"""
         .*\.(nearest|history|\w+_workflows|compare|erase|related|a?query|a?get_\w+|a?list)|

@@ -220,7 +220,10 @@ fn for_saga(
         (Some(standing), asked) if standing != asked => Err(Rejection::Contradicts),
         (Some(standing), _) => {
             let work = if standing == Decision::Commit { Work::Execute } else { Work::Compensate };
-            let is_due = |step: &StepSummary| is_failing(step) && step.work() == work;
+            // After a commit, even a final failure is retried or parked.
+            let is_due = |step: &StepSummary| {
+                (is_failing(step) || step.state == StepState::Failed) && step.work() == work
+            };
             Ok(settle(stored, is_due, Settlement::Done, reason))
         }
         (None, Decision::Commit) => Ok(settle(stored, is_parked, Settlement::Done, reason)),

@@ -381,7 +381,10 @@ class Workflows:
     async def require_support(self, metadata: Mapping[str, Any]) -> None:
         """Raise `InvalidRequest` while a process is alive that would ignore a run's options."""
         options = metadata.get(OPTIONS_KEY)
-        level = 0 if options is None else Runs.level_of(options)
+        try:
+            level = 0 if options is None else Runs.level_of(options)
+        except ValueError as error:
+            raise InvalidRequest(f"the options of the run are invalid: {error}") from error
         if level and monotonic() >= self._supported_until.get(level, 0):
             await self.require_current_release(_ACTION_OF_LEVEL[level], level)
             self._supported_until[level] = monotonic() + _SUPPORT_SECONDS

@@ -109,7 +109,9 @@ impl Crash<'_> {
         let online: BTreeSet<_> =
             self.records_of_machine(input.clone()).iter().filter_map(fact).collect();
         let offline: BTreeSet<_> = offline.iter().filter_map(fact).collect();
-        let is_missing = online.difference(&offline).any(|fact| fact.starts_with("Step"));
+        // Recovery may park a pivot just before the abort gives it up. Only its note differs then.
+        let settling = if offline.contains("Abort") { "StepDone" } else { "Step" };
+        let is_missing = online.difference(&offline).any(|fact| fact.starts_with(settling));
         (is_missing || !offline.is_subset(&online))
             .then(|| format!("{}: {input:?}: {offline:?} instead of {online:?}", self.name))
     }
