@@ -11,11 +11,16 @@ import shutil
 import socket
 import subprocess
 import time
+from collections.abc import Sequence
+from pathlib import Path
 from types import TracebackType
+
+import pytest
 
 from servers.postgres_cluster import find_postgres
 from servers.server_places import free_port, server_folder
 
+_CURRENT = Path(__file__).parents[4] / "target" / "pgbouncer" / "run"
 _SETTINGS = """[databases]
 * = host=127.0.0.1 port={server} user=postgres
 [pgbouncer]
@@ -36,23 +41,45 @@ def find_pgbouncer() -> str | None:
 class PgBouncer:
     """A pooler with a given number of connections to each database of the server on that port."""
 
-    def __init__(self, server_port: int, connections: int, mode: str = "transaction") -> None:
-        """Starts it."""
-        program = find_pgbouncer()
+    def __init__(
+        self,
+        server_port: int,
+        connections: int,
+        mode: str = "transaction",
+        *,
+        current: bool = False,
+        settings: Sequence[str] = (),
+    ) -> None:
+        """Start the system's version, or with `current`, 1.24 or later.
+
+        `settings` are further lines of its configuration.
+        """
+        if current and not _CURRENT.exists():
+            pytest.skip("platform: .ci/pgbouncer has not installed PgBouncer 1.24")
+        program = str(_CURRENT) if current else find_pgbouncer()
         assert program is not None, "it is not installed"
         self._folder = server_folder("pgbouncer")
         self.port = free_port()
         places = {"server": server_port, "port": self.port}
         text = _SETTINGS.format(**places, connections=connections, mode=mode)
-        settings = self._folder / "pgbouncer.ini"
-        settings.write_text(text)
-        command = [program, str(settings)]
+        file = self._folder / "pgbouncer.ini"
+        file.write_text(text + "".join(f"{line}\n" for line in settings))
+        self._command = [program, str(file)]
         if os.geteuid() == 0:  # PgBouncer refuses to run as root, and only root can switch users.
             shutil.chown(self._folder, "nobody")
-            command = [program, "-u", "nobody", str(settings)]
-        with (self._folder / "log").open("wb") as log:
-            self._process = subprocess.Popen(command, stdout=log, stderr=log)
+            self._command = [program, "-u", "nobody", str(file)]
+        self.start()
+
+    def start(self) -> None:
+        """Start it again after `kill`, on the same port."""
+        with (self._folder / "log").open("ab") as log:
+            self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
         self._wait_until_it_listens()
+
+    def kill(self) -> None:
+        """Kill it, which closes the connections of its clients and to the server."""
+        self._process.kill()
+        self._process.wait()
 
     def _wait_until_it_listens(self) -> None:
         until = time.monotonic() + 30
@@ -80,8 +107,7 @@ class PgBouncer:
         if self._process.poll() is not None:
             log = (self._folder / "log").read_text(errors="replace")
             print(f"pgbouncer ended with code {self._process.returncode}:", log[-3000:])
-        self._process.kill()
-        self._process.wait()
+        self.kill()
         shutil.rmtree(self._folder)
 
     def __enter__(self) -> PgBouncer:
