@@ -92,8 +92,8 @@ const ONLY_IN: &[(&str, &[&str])] = &[
 
 const CORE: &str = "unanimity-core/";
 /// The crates that the core may depend on, because they do no I/O.
-const PURE_CRATES: &str = "aho-corasick base64 compact_str croner foldhash itoa jiff memchr serde \
-                           serde_json sha2 thiserror";
+const PURE_CRATES: &str = "aho-corasick base64 blake3 compact_str croner foldhash itoa jiff memchr \
+                           serde serde_json sha2 thiserror";
 
 /// Words of the standard library that make a rule depend on more than its inputs.
 const IMPURE: &[&str] = &[
