@@ -16,6 +16,7 @@ mod session;
 mod stream;
 mod syntax;
 mod tls;
+pub mod unnamed;
 mod version;
 
 pub use self::address::{for_libpq, is_address};

@@ -113,6 +113,11 @@ impl OneSync {
         self.open > 0
     }
 
+    /// Whether no request is in progress.
+    pub(super) fn is_idle(&self) -> bool {
+        self.sent.is_between() && self.received.is_between() && self.expected.is_empty()
+    }
+
     /// How many leading bytes can be sent unchanged.
     pub(super) fn unchanged(&self, bytes: &[u8]) -> usize {
         if self.is_holding {

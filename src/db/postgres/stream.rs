@@ -1,7 +1,7 @@
 //! The byte stream to a PostgreSQL server: TCP or a Unix socket, with or without TLS.
 //!
 //! TLS is negotiated before the driver gets the stream, so that cancel requests use the same
-//! transport as connections. `one_sync` may rewrite the traffic in both directions.
+//! transport as connections. `one_sync` and `unnamed` may rewrite the traffic in both directions.
 
 use std::future::{Ready, ready};
 use std::io;
@@ -18,6 +18,7 @@ use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
 use super::address::{Host, TcpOptions};
 use super::one_sync::OneSync;
+use super::unnamed::{self, Unnamed};
 use crate::base::system::LocalStream;
 
 /// The size of the read buffer that `one_sync` scans.
@@ -33,6 +34,8 @@ pub struct Stream {
     /// The SCRAM channel binding data, if the stream is encrypted.
     binding: Option<Vec<u8>>,
     one_sync: OneSync,
+    /// Once enabled, this is between `one_sync` and the server.
+    unnamed: Option<Unnamed>,
     /// Bytes produced by `one_sync` that have not been sent yet.
     outgoing: BytesMut,
     /// Bytes produced by `one_sync` that the driver has not read yet.
@@ -42,7 +45,7 @@ pub struct Stream {
 impl Stream {
     pub(super) fn new(io: Box<dyn Io>, binding: Option<Vec<u8>>) -> Self {
         let (outgoing, incoming) = (BytesMut::new(), BytesMut::new());
-        Self { io, binding, one_sync: OneSync::new(), outgoing, incoming }
+        Self { io, binding, one_sync: OneSync::new(), unnamed: None, outgoing, incoming }
     }
 
     fn poll_outgoing(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -66,7 +69,7 @@ impl AsyncRead for Stream {
         let this = &mut *self;
         while this.incoming.is_empty() {
             let before = buffer.filled().len();
-            if !this.one_sync.rewrites_responses() {
+            if this.unnamed.is_none() && !this.one_sync.rewrites_responses() {
                 ready!(Pin::new(&mut this.io).poll_read(context, buffer))?;
                 this.one_sync.note_received(&buffer.filled()[before..]);
                 return Poll::Ready(Ok(()));
@@ -77,7 +80,11 @@ impl AsyncRead for Stream {
             if read.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            this.one_sync.receive(read.filled(), &mut this.incoming);
+            let mut deliver = |bytes: &[u8]| this.one_sync.receive(bytes, &mut this.incoming);
+            match &mut this.unnamed {
+                Some(unnamed) => unnamed.receive(read.filled(), deliver),
+                None => deliver(read.filled()),
+            }
         }
         let count = buffer.remaining().min(this.incoming.len());
         buffer.put_slice(&this.incoming.split_to(count));
@@ -92,6 +99,19 @@ impl AsyncWrite for Stream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = &mut *self;
+        if unnamed::is_marker(bytes) && this.one_sync.is_idle() {
+            this.unnamed.get_or_insert_default();
+            this.incoming.extend_from_slice(&unnamed::ENABLED);
+            // The same task reads, and no bytes from the server will wake it.
+            context.waker().wake_by_ref();
+            return Poll::Ready(Ok(bytes.len()));
+        }
+        if let Some(unnamed) = &mut this.unnamed {
+            let mut named = BytesMut::with_capacity(bytes.len());
+            this.one_sync.send(bytes, &mut named, &mut this.incoming);
+            unnamed.send(&named, &mut this.outgoing);
+            return Poll::Ready(Ok(bytes.len()));
+        }
         let unchanged = this.one_sync.unchanged(bytes);
         if unchanged == 0 {
             this.one_sync.send(bytes, &mut this.outgoing, &mut this.incoming);

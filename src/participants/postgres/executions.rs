@@ -10,6 +10,7 @@ use futures_util::TryStreamExt as _;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
+use crate::db::postgres::one_sync;
 use crate::model::value::Value;
 use crate::participants::parameters::{AMBIGUOUS_LIST, MANY_HINT, has_list};
 use crate::participants::sql::statement::Statement;
@@ -132,7 +133,8 @@ impl<'a> Executions<'a> {
                     }
                 })
             });
-            touched += pipeline(requests.collect()).await.into_iter().sum::<Result<u64, _>>()?;
+            let answers = self.send(client, requests.collect()).await;
+            touched += answers.into_iter().sum::<Result<u64, _>>()?;
         }
         Ok(touched)
     }
@@ -148,7 +150,7 @@ impl<'a> Executions<'a> {
             let requests = rows.iter().map(|row| -> Request<'_, (u64, Vec<Row>)> {
                 Box::pin(self.query_once(client, row, rows_max))
             });
-            for answer in pipeline(requests.collect()).await {
+            for answer in self.send(client, requests.collect()).await {
                 let (count, rows) = answer?;
                 touched += count;
                 returned.extend(rows);
@@ -156,6 +158,23 @@ impl<'a> Executions<'a> {
             }
         }
         Ok((touched, returned))
+    }
+
+    /// Pipelines executions. Those of a batch share a Sync, so that the server parses an unnamed
+    /// statement only once.
+    async fn send<'r, T: Default + 'r>(
+        &self,
+        client: &'r Client,
+        mut requests: Vec<Request<'r, T>>,
+    ) -> Vec<Result<T, Error>> {
+        if self.is_batch() {
+            let marker = |text: &'static str| -> Request<'r, T> {
+                Box::pin(async move { client.batch_execute(text).await.map(|()| T::default()) })
+            };
+            requests.insert(0, marker(one_sync::BEGIN));
+            requests.push(marker(one_sync::END));
+        }
+        pipeline(requests).await
     }
 
     /// The parsed statement has the inferred types, so a row with declared types cannot use it.

@@ -18,7 +18,7 @@ use crate::participants::parameters::check_count;
 use crate::participants::sql::AttemptError;
 
 use super::declarations::{Declarations, infer_or_declare, is_inference_error};
-use super::descriptions::{Description, deallocate_type_queries, leaves_type_queries};
+use super::descriptions::Description;
 use super::executions::{bind, with_types};
 use super::fencing::{self, Flush};
 use super::prepared::{BEGIN_READ_ONLY, FORGET_IDS, ROLLBACK, ROLLBACK_AND_UNLOCK};
@@ -136,9 +136,6 @@ async fn begin_and_describe(
     let mut declared = Declarations::default().describe(client, text, &inferred, &[values]).await?;
     let mut description = declared.pop().flatten().map_or(inferred, Arc::unwrap_or_clone);
     description.parsed = None;
-    if leaves_type_queries(lease, &description) {
-        deallocate_type_queries(lease).await?;
-    }
     Ok(description)
 }
 

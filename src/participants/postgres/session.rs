@@ -16,7 +16,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error, Row};
 
 use crate::base::tasks::spawn_boxed;
-use crate::db::postgres::{Canceller, Server, describe, drive, rows_of};
+use crate::db::postgres::{Canceller, Server, describe, drive, rows_of, unnamed};
 use crate::participants::sql::generated_ids;
 use crate::participants::sql::pool::{Connector, Pool, Purpose};
 
@@ -183,6 +183,9 @@ impl Session {
         let version = row.next().and_then(|number| number.parse().ok()).unwrap_or_default();
         let backend = canceller.process().await.map(|number| number.to_string());
         let is_direct = served_by.is_some() && served_by == backend;
+        if !is_direct {
+            unnamed::enable(&client).await?;
+        }
         let session = Self {
             client,
             canceller,

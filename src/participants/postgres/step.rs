@@ -20,7 +20,7 @@ use crate::participants::sql::step::{StepError, refused};
 
 use super::decision_row::DURABLY;
 use super::declarations::{Declarations, infer_or_declare, is_inference_error};
-use super::descriptions::{Description, deallocate_type_queries, leaves_type_queries};
+use super::descriptions::Description;
 use super::executions::{Executions, value_rows};
 use super::prepared::{BEFORE_COMMIT, FORGET_IDS};
 use super::returning::{self, ReadError};
@@ -119,14 +119,10 @@ impl StepDialect<Self> for Postgres {
             (value_rows(statement, &description), Declarations::default());
         let declared = declarations.describe(client, statement.text, &description, &rows).await;
         let declared = declared.map_err(failed)?;
-        if leaves_type_queries(lease, &description) {
-            deallocate_type_queries(lease).await.map_err(failed)?;
-        }
         // The parsed statement is dropped before the transaction ends, so using it is safe even
         // behind a pooler.
         let bound = Executions::bind(statement, &description, &declared, true)
             .map_err(|reason| refused(format!("{name} {reason}")))?;
-        let client = &lease.session().client;
         if bound.columns.is_empty() || bound.is_many() && !has_returning(statement.text) {
             return Ok((bound.execute(client).await.map_err(failed)?, None));
         }

@@ -36,7 +36,7 @@ use crate::participants::sql::AttemptError;
 use crate::participants::sql::statement::{Statement, refused};
 
 use super::declarations::{self, Declarations, infer_or_declare, is_inference_error};
-use super::descriptions::{self, Description, all_or_root_error};
+use super::descriptions::{Description, all_or_root_error};
 use super::executions::{Executions, value_rows};
 use super::fencing::{self, Flush};
 use super::gid::Gid;
@@ -178,11 +178,7 @@ impl<'a> Transaction<'a> {
             };
             return self.run_in_single_pipeline(lease, first, &bound, closing).await;
         }
-        let mut has_type_queries = false;
-        let answers = self.run_in_parts(lease, first, closing, &mut has_type_queries).await;
-        if has_type_queries {
-            descriptions::abandon_type_queries(lease).await;
-        }
+        let answers = self.run_in_parts(lease, first, closing).await;
         if answers.as_ref().is_err_and(|error| !matches!(error, AttemptError::Disconnected(_))) {
             roll_back(lease).await;
         }
@@ -297,13 +293,12 @@ impl<'a> Transaction<'a> {
     }
 
     /// Begins the transaction, then describes and executes the statements one part at a time. After
-    /// an error, the caller must roll back and remove any leftover type queries.
+    /// an error, the caller must roll back.
     async fn run_in_parts(
         &self,
         lease: &mut Lease,
         first: Option<&str>,
         closing: Option<&Closing>,
-        has_type_queries: &mut bool,
     ) -> Result<StatementResults, AttemptError> {
         let parts = self.parts();
         let is_early = lease.session().is_direct && !self.is_sequential;
@@ -328,13 +323,7 @@ impl<'a> Transaction<'a> {
                     }
                 }
             };
-            *has_type_queries |=
-                answers.iter().flatten().any(|it| descriptions::leaves_type_queries(lease, it));
             let bound = self.bind(lease, part, &texts, answers).await?;
-            if is_last && std::mem::take(has_type_queries) {
-                let deallocated = descriptions::deallocate_type_queries(lease).await;
-                deallocated.map_err(|error| AttemptError::Disconnected(describe(&error)))?;
-            }
             self.check_time()?;
             let session: &Session = lease.session();
             let client = &session.client;
