@@ -626,6 +626,11 @@ pub trait Journal: Send + Sync {
         Unrecorded::Own
     }
 
+    /// Whether the journal's own servers understand packed lists of floats.
+    fn accepts_packed_floats(&self) -> bool {
+        true
+    }
+
     /// The maximum size of a request, encoded as JSON.
     fn request_bytes_max(&self) -> usize {
         REQUEST_BYTES_MAX

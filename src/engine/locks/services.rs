@@ -111,6 +111,12 @@ async fn watch(core: Weak<Core>) {
 }
 
 impl Core {
+    /// Whether everything that reads the journal is known to understand packed lists of floats.
+    pub(crate) fn packs_floats(&self) -> bool {
+        let level = lock(&self.services.0).level;
+        level >= Some(Level::PACKED_FLOATS) && self.ports.journal.accepts_packed_floats()
+    }
+
     fn own_record(&self) -> Option<ServiceRecord> {
         let mut own = self.ports.options.service.clone()?;
         own.space = self.ports.locks.as_ref()?.token_space().map(|space| space.to_string());

@@ -313,6 +313,10 @@ impl Journal for ReplicatedJournal {
         self.inner.request(commands, reply, move |_| Ok(read()));
     }
 
+    fn accepts_packed_floats(&self) -> bool {
+        self.inner.log.rules() >= Rules::PACKED_FLOATS
+    }
+
     fn request_bytes_max(&self) -> usize {
         BATCH_BYTES_MAX
     }

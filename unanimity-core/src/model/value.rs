@@ -14,12 +14,14 @@ use compact_str::CompactString;
 
 mod array;
 pub mod detached;
+mod floats;
 mod json_form;
 mod jsonb;
 mod omitted;
 mod plain_json;
 mod typed;
 
+pub use floats::Floats;
 pub use typed::Typed;
 
 /// A string or key. Short ones need no allocation.

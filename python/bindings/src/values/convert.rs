@@ -487,6 +487,9 @@ fn decode<'py>(tag: &Text, plain: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyA
 }
 
 fn typed_object(py: Python<'_>, typed: &Typed, on_missing: OnMissingClass) -> PyResult<Py<PyAny>> {
+    if let Some(floats) = typed.floats() {
+        return Ok(PyList::new(py, floats.numbers())?.into_any().unbind());
+    }
     let native = match (typed.tag.as_str(), &typed.value) {
         ("uuid", Value::Text(text)) => uuid_of(py, text)?,
         _ => tagged::from_engine(py, typed, on_missing)?,

@@ -40,6 +40,9 @@ impl Value {
 
     /// The SHA-256 digest, in hexadecimal.
     pub(crate) fn digest(&self) -> String {
+        if let Some(original) = self.floats().and_then(|floats| floats.original) {
+            return original.to_owned();
+        }
         let mut hasher = Sha256::new();
         match self {
             Self::Text(text) => hasher.update(text),
@@ -86,6 +89,9 @@ impl Value {
                 let (stored, given) = if self.is_omitted() { (self, other) } else { (other, self) };
                 given.omitted() == *stored
             }
+            _ if self.floats().is_some() || other.floats().is_some() => {
+                self == other || self.omitted() == other.omitted()
+            }
             (Self::Map(ones), Self::Map(others)) => {
                 let has_same = |(key, value): &Entry| {
                     other.entry(key).is_some_and(|other| value.is_equal_modulo_omitted(other))
@@ -115,7 +121,10 @@ impl Value {
             Self::Map(entries) => {
                 entries.iter().map(|(key, value)| key.len() + value.content_bytes()).sum()
             }
-            Self::Typed(typed) => typed.value.content_bytes(),
+            Self::Typed(typed) => match typed.floats() {
+                Some(floats) => 8 * floats.numbers().len(),
+                None => typed.value.content_bytes(),
+            },
         }
     }
 
@@ -151,6 +160,10 @@ impl Value {
                 }
             }
             Self::Typed(typed) => {
+                if let Some(floats) = typed.floats() {
+                    part(b'l', floats.numbers().len(), &[]);
+                    return floats.numbers().for_each(|number| Self::Float(number).feed(hasher));
+                }
                 part(b'v', typed.tag.len(), typed.tag.as_bytes());
                 typed.value.feed(hasher);
             }

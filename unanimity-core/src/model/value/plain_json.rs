@@ -41,6 +41,10 @@ impl Serialize for Plain<'_> {
 }
 
 fn typed_value<S: Serializer>(typed: &Typed, serializer: S) -> Result<S::Ok, S::Error> {
+    if let Some(floats) = typed.floats() {
+        let numbers = Value::List(floats.numbers().map(Value::Float).collect());
+        return Plain(&numbers).serialize(serializer);
+    }
     match (typed.name(), &typed.value) {
         ("int", Value::Text(digits)) => {
             let number = RawValue::from_string(digits.to_string()).map_err(S::Error::custom)?;

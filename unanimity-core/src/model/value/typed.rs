@@ -68,6 +68,7 @@ impl Typed {
         let known = NAMES.into_iter().find(|known| known.eq_ignore_ascii_case(name));
         known.unwrap_or(match name {
             "ndarray" => "numpy array",
+            "floats" => "list",
             "numpy" => "numpy scalar",
             _ => "value of a registered type",
         })

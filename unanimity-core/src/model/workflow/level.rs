@@ -23,6 +23,8 @@ impl Level {
     pub const DEADLINES: Self = Self(2);
     /// Can read operations without a `type`.
     pub const UNTYPED_OPERATIONS: Self = Self(2);
+    /// Can read packed lists of floats.
+    pub const PACKED_FLOATS: Self = Self(2);
     /// The level of this release.
     pub const CURRENT: Self = Self::DEADLINES;
 

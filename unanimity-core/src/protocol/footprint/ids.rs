@@ -56,7 +56,9 @@ impl Ids {
             Value::Text(text) => self.occur_in_text(field, text),
             Value::Bytes(bytes) => self.occur_in_text(field, &String::from_utf8_lossy(bytes)),
             Value::List(values) => values.iter().any(|it| self.occur_in(field, it)),
-            Value::Typed(typed) => typed.name() != "ndarray" && self.occur_in(field, &typed.value),
+            Value::Typed(typed) => {
+                !matches!(typed.name(), "ndarray" | "floats") && self.occur_in(field, &typed.value)
+            }
             Value::Map(entries) => {
                 let kind = value.get("store").and(value.get("type")).and_then(Value::as_text);
                 match (kind, value.get("statement")) {

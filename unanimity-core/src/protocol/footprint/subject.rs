@@ -191,7 +191,7 @@ impl Subject {
                 }))
             }
             Value::Typed(typed) => match typed.name() {
-                "ndarray" => Mention::None,
+                "ndarray" | "floats" => Mention::None,
                 "datetime" | "date" | "time" | "timedelta" if self.is_ambiguous() => Mention::None,
                 _ => self.in_field(field, &typed.value),
             },

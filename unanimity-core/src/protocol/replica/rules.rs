@@ -36,6 +36,8 @@ impl Rules {
     pub const RESTORES: Self = Self(8);
     /// A revoked ticket rejects its begin, and services record their lock managers.
     pub const LOCK_BLOCKS: Self = Self(9);
+    /// A request with packed lists of floats has the tombstone of its plain form.
+    pub const PACKED_FLOATS: Self = Self(9);
     /// The latest version that this release supports.
     pub const LATEST: Self = Self::LOCK_BLOCKS;
 
