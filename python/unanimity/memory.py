@@ -116,8 +116,8 @@ class Memory(AsyncResource):
         rows: The `SqliteStore` or `PostgresStore` that holds one row per fact.
         vectors: The store for the embeddings. It can have a built-in vector search, like
             `QdrantStore` or a `PostgresStore` with pgvector. In any other store, searches use numpy
-            to scan all embeddings. If your own table has both the text and an `embedding` column,
-            pass the same store as for `rows`.
+            to scan all embeddings. Pass the same store as for `rows` to keep both in one
+            database, and change them in one local transaction.
         files: A store for the text of the facts, which is then kept in files instead of the rows.
         cache: A store that holds complete facts, to speed up `get`.
         journal: The journal of the service that the memory creates.

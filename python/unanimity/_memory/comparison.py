@@ -47,7 +47,9 @@ class MemoryComparison:
         stores = core.stores
         # The graph store is compared separately, because its contents count too.
         graph = stores.names.get("graph")
-        self._keys = {name: location for name, location in stores.keys.items() if name != graph}
+        self._keys = {
+            name: location for name, location in stores.locations.items() if name != graph
+        }
 
     async def run(
         self, repair: bool, embed: Callable[[str], Any] | None, changed_since: datetime | None
@@ -83,10 +85,15 @@ class MemoryComparison:
         if self._stores.cache is not None:
             rebuild[self._stores.names["cache"]] = self._rebuild_cached
         if self._stores.vectors is not None and embed is not None:
-            rebuild[self._stores.names["vectors"]] = partial(self._rebuild_vector, embed)
+            rebuild[self._stores.labels["vectors"]] = partial(self._rebuild_vector, embed)
         service = self._stores.service
         truth = check_arguments(self._keys, self._stores.names["rows"], repair)
-        stores = keys_of(service.stores, self._keys, {})
+        names = {label: self._stores.names[part] for part, label in self._stores.labels.items()}
+        stores = []
+        for label, location in self._keys.items():
+            [keys] = keys_of(service.stores, {names[label]: location}, {})
+            keys.label = label
+            stores.append(keys)
         comparer = Comparer(service, stores, truth, _PATIENCE_SECONDS, self._read_compared)
         return await comparer.run(rebuild, repair, _LISTED_MAX)
 
@@ -100,7 +107,9 @@ class MemoryComparison:
         found = await self._stores.whole.read(read, ids_of, patience)
         if self._stores.vectors is not None:
             stores = list(self._keys)
-            rows, vectors = (stores.index(self._stores.names[name]) for name in ("rows", "vectors"))
+            rows, vectors = (
+                stores.index(self._stores.labels[name]) for name in ("rows", "vectors")
+            )
             for id in await unindexed_among(self._stores.rows, found):
                 found[id][vectors] = found[id][vectors] or found[id][rows]
         return found

@@ -506,7 +506,7 @@ def test_unsupported_uses_of_a_memory_are_explained(tmp_path: Path) -> None:
     async def main() -> None:
         rows, other = SqliteStore(tmp_path / "r.db"), SqliteStore(tmp_path / "v.db")
         with pytest.raises(InvalidRequest, match="the same store"):
-            Memory(rows, rows)
+            Memory(rows, files=(both := MemoryStore()), cache=both)
         with pytest.raises(InvalidRequest, match="must be a SqliteStore or a PostgresStore"):
             Memory(MemoryStore())  # type: ignore[arg-type]
         async with Memory(rows, journal="memory:") as memory:

@@ -66,14 +66,14 @@ class Comparer:
         """Compare `stores`, waiting at most `patience` seconds for open coordinations."""
         self._service, self._timeout_seconds, self._whole = service, patience, whole
         self._stores = stores
-        self._truth = next(number for number, one in enumerate(stores) if one.name == truth)
+        self._truth = next(number for number, one in enumerate(stores) if one.label == truth)
         self._open_coordinations = OpenCoordinations(
             service, [one.name for one in stores], patience
         )
         self.report = Comparison(
             truth,
-            keys={one.name: 0 for one in stores},
-            counts={one.name: dict.fromkeys(KINDS, 0) for one in stores},
+            keys={one.label: 0 for one in stores},
+            counts={one.label: dict.fromkeys(KINDS, 0) for one in stores},
         )
 
     async def run(self, rebuild: Mapping[str, Rebuild], is_repair: bool, limit: int) -> Comparison:
@@ -106,7 +106,7 @@ class Comparer:
             # A content of NULL differs from all others, but the spool ignores a missing digest.
             null = None if store.content is None else b""
             await in_thread(spool.add, at, [(id, digest or null) for id, digest in page])
-            self.report.keys[store.name] += len(page)
+            self.report.keys[store.label] += len(page)
 
     # ---- open coordinations ---------------------------------------------------------------------
 
@@ -153,12 +153,12 @@ class Comparer:
         """Wait for open coordinations, and return the ids changed by those that stay open."""
         await self._open_coordinations.wait()
         self.report.still_open = sorted(self._open_coordinations.stuck)
-        stores, syntaxes = {it.name: it for it in self._stores}, syntaxes_of(self._service.stores)
+        syntaxes = syntaxes_of(self._service.stores)
         open_ids: set[str] = set()
         for id in self.report.still_open:
             record = await self._service.describe(id)
             for operation in record.operations if record else ():
-                if store := stores.get(operation["store"]):
+                for store in (it for it in self._stores if it.name == operation["store"]):
                     open_ids.update(store.ids_in(Change(operation, syntaxes)))
         return open_ids
 
@@ -188,7 +188,7 @@ class Comparer:
             for store, current in zip(self._stores, found, strict=True):
                 kind = _kind(truth, store, current, expected)
                 if kind is not None:
-                    rebuild_one = rebuild.get(store.name)
+                    rebuild_one = rebuild.get(store.label)
                     yield Repair(
                         self._service, truth, expected, store, current, id, kind, rebuild_one
                     )
@@ -213,10 +213,10 @@ class Repair:
         operations, description = self._plan()
         if not is_repair or operations is None:
             is_repaired = False if is_repair else None
-            return Difference(self.id, self.store.name, self.kind, description, is_repaired)
+            return Difference(self.id, self.store.label, self.kind, description, is_repaired)
         error = await self._commit(operations)
         description = description if error is None else f"failed: {error}"
-        return Difference(self.id, self.store.name, self.kind, description, error is None)
+        return Difference(self.id, self.store.label, self.kind, description, error is None)
 
     def _plan(self) -> tuple[list[Operation] | None, str]:
         """Return the repair's operations (None if it cannot be done) and a description."""
@@ -247,14 +247,15 @@ class Repair:
         request = CoordinationRequest(
             mint(),
             CoordinationType.TWO_PHASE_COMMIT,
-            [truth, store],
+            list(dict.fromkeys([truth, store])),
             [
-                {**self.truth.check(self.id, self.expected), "store": truth},
+                # These come first, because they may set the transaction's isolation level.
                 *({**operation, "store": store} for operation in operations),
+                {**self.truth.check(self.id, self.expected), "store": truth},
             ],
             _REPAIR_SECONDS,
             "strong",
-            {"repairs": store, PRIVATE: [[1, 1 + len(operations)]]},
+            {"repairs": store, PRIVATE: [[0, len(operations)]]},
         )
         result = await self.service.coordinate_transaction(request)
         if not result.success:

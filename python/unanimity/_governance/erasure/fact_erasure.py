@@ -23,6 +23,7 @@ from ..facts.provenance import (
     document_version,
     propagate,
 )
+from ..keys.embedding_tables import EmbeddingTables
 from .person import Scope
 
 _IDS_PER_BATCH = 500
@@ -75,6 +76,10 @@ class FactErasure:
                 self.stale.add(id)
                 operations += self._links.write(id, self._subjects[id], links)
         deleted = {*ids, *derived}
+        if deleted:
+            for table in await EmbeddingTables(self._table).keys(self._scope.table.name):
+                for some in batches(sorted(deleted), _IDS_PER_BATCH):
+                    operations += table.delete_all(some) if await table.read(some) else []
         current = [id for id, until in owned.items() if until is None and id not in deleted]
         remaining = set(await self._scope.table.present(current)) if current else set()
         found = await self._links.read(sorted(remaining)) if has_links else {}

@@ -15,6 +15,7 @@ from ..draft_tables import DRAFT_PREFIX
 from ..facts.links import DOCUMENT, FACT
 from ..facts.marks import NOTED_IDS, OWN_PREFIX, PRIVATE
 from ..facts.provenance import document_of
+from ..keys.embedding_tables import EmbeddingTables
 from ..keys.store_keys import KeyValueKeys, StoreKeys, TableKeys
 from .conversations import CHECKPOINT_NOTE
 from .leftovers import Leftovers, Location
@@ -32,6 +33,7 @@ class UncoveredChanges:
         self._keys = {store.name: store for store in scope.stores}
         self._table, self._derived = scope.table, derived
         self._is_own: dict[tuple[str, ...], bool] = {}
+        self._has_embeddings: dict[tuple[str, ...], bool] = {}
 
     async def add_to(self, leftovers: Leftovers, traces: list[Trace]) -> None:
         """Add the locations that these finished coordinations have written to."""
@@ -114,7 +116,16 @@ class UncoveredChanges:
                 for id in ids:
                     yield Location("row" if keys is self._table else "id", change.store, id)
             elif fact is None or not _is_companion(keys, table[-1]):
-                yield Location("table", change.store, ".".join(table), tuple(table))
+                is_by_id = keys is self._table and (fact is not None or "repairs" in trace.metadata)
+                if not (is_by_id and await self._is_of_embeddings(table)):
+                    yield Location("table", change.store, ".".join(table), tuple(table))
+
+    async def _is_of_embeddings(self, table: list[str]) -> bool:
+        """Whether this table of the first store has embeddings, which go with their rows."""
+        if (name := tuple(table)) not in self._has_embeddings:
+            recorded = await EmbeddingTables(self._table._table).keys(self._table.name)
+            self._has_embeddings[name] = any([await it.is_own(table) for it in recorded])
+        return self._has_embeddings[name]
 
     async def _is_covered(self, keys: StoreKeys, table: list[str]) -> bool:
         if (name := (keys.name, *table)) not in self._is_own:

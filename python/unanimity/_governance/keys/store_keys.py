@@ -74,6 +74,8 @@ class StoreKeys(ABC):
     def __init__(self, name: str, content: str | None) -> None:
         """`content` names what to compare in addition to the ids. None compares only the ids."""
         self.name = name
+        self.label = name
+        """The name in a comparison's report, which may cover several tables of a store."""
         self.content = content
 
     @abstractmethod

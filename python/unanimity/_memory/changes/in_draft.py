@@ -59,11 +59,11 @@ class MemoryDrafts:
         """Identify the memory by its stores, all of which the applying process needs."""
         self._stores = stores
         self.store = stores.names["rows"]
-        keys = json.dumps(stores.keys, sort_keys=True)
+        keys = json.dumps(stores.locations, sort_keys=True)
         self.name = f"Memory({keys}, history={stores.history is not None})"
-        vectors = stores.names.get("vectors")
+        vectors = stores.labels.get("vectors")
         self.layout = {
-            "keys": {store: it for store, it in stores.keys.items() if store != vectors},
+            "keys": {store: it for store, it in stores.locations.items() if store != vectors},
             "has_vectors": vectors is not None,
             "has_history": stores.history is not None,
         }
@@ -73,7 +73,7 @@ class MemoryDrafts:
     def successor_for(self, record: Any) -> MemoryDrafts | None:
         """Return a layer for a record that this memory made when it had other vectors."""
         stores = self._stores
-        if record.get("layout") != self.layout or stores.names.get("vectors") == self.store:
+        if record.get("layout") != self.layout or stores.labels.get("vectors") == self.store:
             return None
         layer = MemoryDrafts(stores)
         layer._is_for_other_vectors = True

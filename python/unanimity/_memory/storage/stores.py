@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
+from ..._base.log import logger
 from ..._coordination.internals import Internals
 from ..._coordination.transactions.block import Transaction
 from ..._exceptions import InvalidRequest, TransactionAborted
@@ -16,10 +17,12 @@ from ..._governance.facts.graph import LOCATION, FactGraph, GraphStore
 from ..._governance.facts.links import LinkTable
 from ..._governance.facts.marks import add_private
 from ..._governance.facts.owners import OwnerTable
+from ..._governance.keys.embedding_tables import EmbeddingTables
 from ..._runtime.bridge import in_thread
 from ..._service import CoordinationService
 from ..._stores.key_pattern import KeyPattern
 from ..._tables import Operation, Table
+from ..._types import CoordinationRequest, CoordinationType
 from ...stores import PostgresStore, SqlStore
 from .consistent_reads import ConsistentFactReader
 from .embedder import Embed, Embedder
@@ -74,21 +77,25 @@ class MemoryStores:
         in_vectors = _VECTOR_TABLE if isinstance(vectors, SqlStore) else _VECTOR_KEYS
         chosen = {**_KEYS, "vectors": in_vectors, **keys}
         # A user's table may hold the embeddings alongside the text.
-        is_one_table = vectors is rows and "rows" in keys
-        if is_one_table:
+        if vectors is rows and "rows" in keys:
             chosen["vectors"] = keys.get("vectors", chosen["rows"])
-            is_one_table = chosen["vectors"] == chosen["rows"]
+        is_one_table = vectors is rows and chosen["vectors"] == chosen["rows"]
         self.service = service
         self.names = {part: _name_in(service, store) for part, store in stores.items()}
         """The name that the store of each part has in the service."""
-        if len(set(self.names.values())) < len(stores) - is_one_table:
+        if len(set(self.names.values())) < len(stores) - (vectors is rows):
             raise InvalidRequest(
-                "two parts of the memory use the same store; pass a separate store for each of "
-                'rows, vectors, files and cache. Only an existing table with an "embedding" '
-                "column can serve as both rows and vectors; name that table with "
-                'keys={"rows": "notes.id"}'
+                "two parts of the memory use the same store; only rows and vectors can share one, "
+                "so pass a separate store for each of files and cache"
             )
-        self.keys = {self.names[part]: chosen[part] for part in stores}
+        self._shares_store = vectors is rows and not is_one_table
+        self.labels = dict(self.names)
+        """The name of each part in reports. Unlike `names`, it distinguishes a store's tables."""
+        if self._shares_store:
+            is_taken = "vectors" in self.names.values()
+            self.labels["vectors"] = chosen["vectors"] if is_taken else "vectors"
+        self.locations = {self.labels[part]: chosen[part] for part in stores}
+        self.keys = {name: self.locations[name] for name in self.names.values()}
         """The location of the ids in each store."""
         self._has_own_table = chosen["rows"] == _KEYS["rows"] and columns is None
         columns = {name: name for name in COLUMNS} if columns is None else dict(columns)
@@ -157,6 +164,7 @@ class MemoryStores:
         if self._is_ready:
             return
         await self.service.start()
+        await self._check_last_resources()
         if isinstance(self.vectors, ScannedVectors):
             # Import numpy in a thread, because the import is slow.
             await in_thread(load_numpy)
@@ -174,6 +182,8 @@ class MemoryStores:
                 # instead.
                 table, operations = loaded.name, operations + loaded.create()
             await self._create_table("vectors", table, operations)
+        if self.vectors is not None and self._shares_store:
+            await self._record_embeddings(self.vectors.location)
         # Without this, a memory that lacks graph= would leave derived facts behind.
         if self.links is None and await (links := LinkTable(self.rows.table)).exists():
             self.rows.links = links
@@ -190,6 +200,36 @@ class MemoryStores:
             await self.graph.create()
         await self.embeddings.refresh()
         self._is_ready = True
+
+    async def _check_last_resources(self) -> None:
+        """Reject a new memory whose rows and vectors can never commit together."""
+        if not isinstance(self.vectors, VectorTable) or self.vectors.store is self.rows.table.store:
+            return
+        stores = [self.names["rows"], self.names["vectors"]]
+        operations = [
+            {"store": stores[0], **self.rows.table.delete([""])},
+            {"store": stores[1], **self.vectors.delete("")},
+        ]
+        request = CoordinationRequest(
+            "memory", CoordinationType.TWO_PHASE_COMMIT, stores, operations
+        )
+        try:
+            await self.service.explain(request)
+        except InvalidRequest as error:
+            message = (
+                "the memory cannot store a fact; pass one store for both parts, as in "
+                f"Memory(store, store). With separate ones, {error}"
+            )
+            if not await self.rows.table.exists():
+                raise InvalidRequest(message, code="request.two_last_resources") from None
+            # A program may only read the facts that exist.
+            logger("unanimity.memory").warning("%s", message)
+
+    async def _record_embeddings(self, location: str) -> None:
+        tables = EmbeddingTables(self.rows.table)
+        if not await tables.has(location):
+            await self._create_table("rows", tables.name, tables.create())
+            await self.create("rows", partial(tables.has, location), [tables.add(location)])
 
     async def _create_table(self, part: str, name: str, operations: list[Operation]) -> None:
         table = Table(self.service.stores[self.names[part]], f"{name}.id")
