@@ -19,6 +19,7 @@ from .._runtime.noted_calls import noted_by
 from .._stores.names import StoreName
 from .._stores.operations import OffersOperations, operations_of
 from .._stores.step_functions import StepCall
+from .._stores.vectors import with_packing
 from .._types import CoordinationRequest, CoordinationResult, CoordinationType
 from .._values.capture import snapshot
 from .._values.operation_id import OperationId
@@ -318,6 +319,8 @@ class Saga(Drawn):
             # The caller cannot reach these operations, so they need no further snapshot.
             own = [{**it, "store": str(it["store"])} for it in self._operations]
             request = self._request(own, timeout_seconds, consistency_level, metadata)
+            # A program may pass its own wrapper of a service.
+            request = with_packing(request, getattr(service, "_vector_stores", {}))
         else:
             request = self.request(
                 timeout_seconds=timeout_seconds,

@@ -63,6 +63,7 @@ from .._runtime.resource import AsyncResource
 from .._stores import IStorageStore
 from .._stores.leases import take_leases
 from .._stores.operations import FieldCheck
+from .._stores.vectors import vector_stores
 from .._types import (
     CoordinationContext,
     CoordinationRequest,
@@ -161,6 +162,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         LoopBound.__init__(self)
         self.stores = checked_stores(stores)
         self._field_check = FieldCheck(self.stores)
+        self._vector_stores = vector_stores(self.stores)
         self.consensus: IConsensusService | None = async_of(consensus_service)
         self.lock_manager: IDistributedLockManager | None = async_of(lock_manager)
         self.event_bus: IEventBus | None = async_of(event_bus)

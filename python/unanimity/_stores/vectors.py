@@ -8,18 +8,25 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+import struct
+from collections.abc import Callable, Mapping
 from ctypes import c_float
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import date, time
 from enum import Enum
 from typing import Any
 from uuid import UUID
 
 from .._base.arguments import brief
+from .._base.extras import needed
+from .._types import CoordinationRequest
 
 # Vector stores use 32-bit floats, so a larger number would overflow to infinity.
 _FLOAT32_MAX = 3.4028235677973362e38
+# For a shorter vector, an array saves nothing.
+_ARRAY_MIN = 64
+# See `model/vectors.rs`.
+_VECTORS_KEY = "unanimity.vectors"
 
 
 @dataclass(frozen=True)
@@ -40,8 +47,57 @@ class Match:
     payload: dict[str, Any] = field(default_factory=dict)
 
 
+def vector_stores(stores: Mapping[str, Any]) -> dict[str, bool]:
+    """Return the names of the vector stores, and whether each keeps only four bytes of a number."""
+    own = {name: it for name, it in stores.items() if hasattr(type(it), "_rounds_vectors")}
+    return {name: it._rounds_vectors() for name, it in own.items()}
+
+
+def with_packing(request: CoordinationRequest, stores: dict[str, bool]) -> CoordinationRequest:
+    """Let the journal pack a request's puts to these `vector_stores`. Not for a hand-built one."""
+    if not stores or not any(name in request.participating_stores for name in stores):
+        return request
+    metadata: object = {} if request.metadata is None else request.metadata
+    if not isinstance(metadata, dict):
+        return request
+    return replace(request, metadata={**metadata, _VECTORS_KEY: stores})
+
+
+def as_array(vector: Any, *, may_round: bool = False) -> Any:
+    """Return a long, valid vector of floats as a NumPy array, and otherwise None.
+
+    It has four bytes per number if that loses nothing, or with `may_round`.
+    """
+    # All clients depend on it.
+    numpy = needed("numpy", "a vector store")
+    if type(vector) in (list, tuple):
+        if len(vector) < _ARRAY_MIN or set(map(type, vector)) != {float}:
+            return None
+        vector = numpy.frombuffer(struct.pack(f"{len(vector)}d", *vector))
+    if type(vector) is not numpy.ndarray or vector.ndim != 1 or vector.dtype.char not in "efd":
+        return None
+    # NaN fails this comparison too.
+    if len(vector) < _ARRAY_MIN or not float(abs(vector).max()) < _FLOAT32_MAX:
+        return None
+    with numpy.errstate(under="ignore"):
+        single = vector.astype("f4", copy=False)
+    return single if may_round or single is vector or (single == vector).all() else vector
+
+
+def each_vector(vector: Any, convert: Callable[[Any], Any]) -> Any:
+    """Convert a vector, or each one in a dict of named vectors."""
+    if type(vector) is dict and all(type(name) is str for name in vector):
+        return {name: convert(one) for name, one in vector.items()}
+    return convert(vector)
+
+
+def as_list(vector: Any) -> Any:
+    """Return a vector of `plain_point` as plain JSON."""
+    return each_vector(vector, lambda one: one.tolist() if hasattr(one, "tolist") else one)
+
+
 def plain_point(value: Any, *more: str) -> dict[str, Any]:
-    """Convert a value to plain JSON. Raises ValueError if it is invalid.
+    """Convert a value to plain JSON, but long vectors to arrays. Raises ValueError if invalid.
 
     `more` lists the fields that a store supports besides the vector and the payload.
     """
@@ -52,7 +108,17 @@ def plain_point(value: Any, *more: str) -> dict[str, Any]:
         raise ValueError(f"unknown field {unknown[0]!r}; the valid fields are {', '.join(known)}")
     if not isinstance(value.get("payload") or {}, Mapping):
         raise ValueError(f"the payload must be a dict, got {value['payload']!r}")
-    point: dict[str, Any] = plain_json(dict(value))
+    vector = value["vector"]
+    arrays = each_vector(vector, as_array)
+    point: dict[str, Any]
+    if isinstance(arrays, dict):
+        arrays = {name: one for name, one in arrays.items() if one is not None}
+        point = plain_json({**value, "vector": vector | dict.fromkeys(arrays)})
+        point["vector"] |= arrays
+    elif arrays is not None:
+        point = plain_json({**value, "vector": None}) | {"vector": arrays}
+    else:
+        point = plain_json(dict(value))
     point["payload"] = point.get("payload") or {}
     return point
 
@@ -106,6 +172,9 @@ def json_bytes(value: Any) -> int:
 
 def check_numbers(vector: Any, what: str = "the vector") -> None:
     """Raise ValueError unless a vector is a list of numbers that fit in 32-bit floats."""
+    if hasattr(vector, "dtype"):
+        # `as_array` has checked it.
+        return
     if not isinstance(vector, list) or not vector:
         raise ValueError(f"{what} must be a list of numbers, got {brief(vector, 60)}")
     if isinstance(vector[0], list):

@@ -19,6 +19,7 @@ pub mod stream;
 pub mod time;
 pub mod trace;
 pub mod value;
+pub mod vectors;
 pub mod words;
 pub mod workflow;
 

@@ -17,6 +17,7 @@ from ..._base.timeouts import with_timeout
 from ..._engine import Coordinator
 from ..._exceptions import StoreError
 from ..._runtime.bridge import in_thread
+from ..._stores.vectors import with_packing
 from ..._types import CoordinationRequest, CoordinationType, Outcome
 from ..internals import Internals
 from .kinds import Budget, Kind, Operation, Values
@@ -123,6 +124,7 @@ class Restore:
         _LOG.warning(
             "restoring an unfinished block; service.replaced_by(%r) has the replaced data", id
         )
+        request = with_packing(request, self._service._vector_stores)
         result = await self._service.coordinate_transaction(request)
         if not await self._is_applied():
             result.raise_for_state()

@@ -12,7 +12,7 @@ import os
 import sqlite3
 import time
 import uuid
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing, nullcontext
 from functools import partial
 from typing import Any, TypeVar
@@ -78,6 +78,8 @@ class ChromaStore(PointStore):
         >>> [match.key for match in await texts.nearest([0.5, 0.5], where={"by": "ann"})]
         ['sea']
     """
+
+    _keeps_four_bytes = True
 
     def __init__(
         self,
@@ -158,7 +160,7 @@ class ChromaStore(PointStore):
                 collection.delete(ids=without)
             collection.upsert(
                 ids=some,
-                embeddings=[point["vector"] for point in points.values()],
+                embeddings=_embeddings_of(points.values()),
                 metadatas=[point["payload"] or None for point in points.values()],
                 documents=[point.get("document") for point in points.values()],
             )
@@ -427,10 +429,16 @@ def _probe(target: Any, records: list[tuple[str, dict[str, Any]]]) -> None:
     """Probe the server by updating nonexistent records, which changes nothing."""
     target.update(
         ids=[_unused_id(key) for key, _ in records],
-        embeddings=[point["vector"] for _, point in records],
+        embeddings=_embeddings_of(point for _, point in records),
         metadatas=[point["payload"] or None for _, point in records],
         documents=[point.get("document") for _, point in records],
     )
+
+
+def _embeddings_of(points: Iterable[dict[str, Any]]) -> list[Any]:
+    """Convert vectors as the client does, which rejects a mixture of lists and arrays."""
+    numpy = needed("numpy", "ChromaStore")
+    return [numpy.asarray(point["vector"], dtype="f4") for point in points]
 
 
 def _unused_id(key: str) -> str:

@@ -61,6 +61,7 @@ class Layout:
                     f"pass columns={{{part!r}: ...}} with one of {', '.join(types)}"
                 )
         self.dimensions: int = types[columns.vector].list_size
+        self._number_type = "f4" if types[columns.vector].value_type == arrow.float32() else "f8"
         self._fields = {one.name: one for one in types[columns.payload]} if is_struct else {}
         self._json = next((name for name in (columns.payload, _OVERFLOW) if name in texts), None)
         self.payload_columns = [name for name in types if name in (columns.payload, self._json)]
@@ -125,7 +126,7 @@ class Layout:
         if (found := len(point["vector"])) != self.dimensions:
             raise ValueError(f"the vector has {found} dimensions, expected {self.dimensions}")
         # Arrow rejects an int that a float cannot represent exactly.
-        vector = list(map(float, point["vector"]))
+        vector = needed("numpy", "LanceStore").asarray(point["vector"], self._number_type)
         row: dict[str, Any] = {self._columns.key: key, self._columns.vector: vector}
         rest = dict(point["payload"])
         if self._fields:

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from ...staged import StagedStore
-from ..vectors import is_same_point
+from ..staged.area import Change
+from ..vectors import as_array, each_vector, is_same_point
 
 
 class PointStore(StagedStore):
     """A subclass must override `_read_each`, `write_many`, `_delete_each` and `check_many`."""
+
+    _keeps_four_bytes = False
+    """Whether the database rounds every number to a 32-bit float."""
 
     def read(self, key: str) -> Any:
         """Return the point for a key."""
@@ -26,6 +31,32 @@ class PointStore(StagedStore):
     def check_value(self, key: str, value: Any) -> None:
         """Raise if a point is invalid or incompatible with the collection or table."""
         self.check_many({key: value})
+
+    def _takes_arrays(self) -> bool:
+        """Whether only our methods see the values. A user's get them as they were passed."""
+        methods = (self.check_many, self.write_many)
+        return all(getattr(it, "__module__", "").startswith("unanimity.") for it in methods)
+
+    def _rounds_vectors(self) -> bool:
+        return self._keeps_four_bytes and self._takes_arrays()
+
+    def _changes(
+        self, operations: list[dict[str, Any]], note: Callable[[list[Change]], None]
+    ) -> tuple[list[Change], Any]:
+        """Convert each long vector once, so that it is checked and staged as an array."""
+        if self._takes_arrays():
+            operations = list(map(self._with_arrays, operations))
+        return super()._changes(operations, note)
+
+    def _with_arrays(self, operation: dict[str, Any]) -> dict[str, Any]:
+        def convert(vector: Any) -> Any:
+            array = as_array(vector, may_round=self._keeps_four_bytes)
+            return vector if array is None else array
+
+        value = operation.get("value")
+        if operation.get("type") != "put" or type(value) is not dict or "vector" not in value:
+            return operation
+        return {**operation, "value": {**value, "vector": each_vector(value["vector"], convert)}}
 
     def _is_same(self, current: Any, expected: Any) -> bool:
         return is_same_point(current, expected)

@@ -34,7 +34,7 @@ from ..part import Part
 from ..refusals import refusal_of, refusal_of_client, status_of
 from ..staged.area import RefusedForNow
 from ..staged.duties import in_thread
-from ..vectors import Match, json_bytes, plain_json, plain_point
+from ..vectors import Match, as_list, json_bytes, plain_json, plain_point
 from .points import PointStore
 from .qdrant_collection import PointRules
 
@@ -47,6 +47,8 @@ _REQUEST_BYTES = 16 << 20
 _REQUEST_OVERHEAD_BYTES = 1000
 # The server is probed for any point that is larger than this and than all previous points.
 _LARGE_BYTES = 1 << 20
+# The longest float in JSON, with its comma.
+_NUMBER_BYTES_MAX = 25
 _IDS_PER_REQUEST = 10_000
 _UNUSED_POINT_ID = "5c1f7f0e-5a5b-4d0e-9d0c-000000000000"
 _KEYS_PER_REQUEST = 1000
@@ -84,6 +86,8 @@ class QdrantStore(PointStore):
         >>> await texts.nearest([0.5, 0.5], where={"by": "ann"})
         [Match(key='sea', score=0.5, payload={'by': 'ann'})]
     """
+
+    _keeps_four_bytes = True
 
     def __init__(
         self,
@@ -227,7 +231,7 @@ class QdrantStore(PointStore):
                 collection.check(point["vector"])
             except ValueError as error:
                 raise ValueError(f"invalid value for {key}: {error}") from None
-            largest = max(largest, _REQUEST_OVERHEAD_BYTES + json_bytes(point))
+            largest = max(largest, _request_bytes(point))
         self._check_capacity(collection, list(values))
         self._check_size(largest)
 
@@ -491,7 +495,7 @@ class QdrantStore(PointStore):
     def _point(self, key: str, id: int | str, value: Any) -> Any:
         point = plain_point(value)
         payload = point["payload"] if str(id) == key else {**point["payload"], _KEY: key}
-        return self._models.PointStruct(id=id, vector=point["vector"], payload=payload)
+        return self._models.PointStruct(id=id, vector=as_list(point["vector"]), payload=payload)
 
     def _check_completed(self, done: Any) -> None:
         if done.status != self._models.UpdateStatus.COMPLETED:
@@ -566,6 +570,17 @@ def _as_put(vector: Any) -> Any:
     if isinstance(vector, dict):
         return {name: _as_put(one) for name, one in vector.items()}
     return vector.model_dump() if hasattr(vector, "model_dump") else vector
+
+
+def _request_bytes(point: dict[str, Any]) -> int:
+    """Return the size of a request with one point. For a small one, this is an upper bound."""
+    vector = point["vector"]
+    size = _REQUEST_OVERHEAD_BYTES + json_bytes(point["payload"])
+    for one in vector.values() if isinstance(vector, dict) else [vector]:
+        size += _NUMBER_BYTES_MAX * len(one) if hasattr(one, "dtype") else json_bytes(one)
+    if size <= _LARGE_BYTES:
+        return size
+    return _REQUEST_OVERHEAD_BYTES + json_bytes({**point, "vector": as_list(vector)})
 
 
 def _bytes_of(point: Any) -> int:

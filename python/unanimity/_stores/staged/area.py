@@ -469,8 +469,7 @@ def _text_of(changes: list[Change]) -> str:
 def _row_of(change: Change) -> list[Any]:
     """Encode a change as 0.1.0 does. A value that is not plain JSON goes in a separate field."""
     text = values_to_json(change.value, change.key)
-    plain = json.loads(text)
-    return [change.key, plain] if "$bytes" not in text else [change.key, None, text]
+    return [change.key, json.loads(text)] if "$bytes" not in text else [change.key, None, text]
 
 
 def _changes_of(text: str) -> list[Change]:
