@@ -140,9 +140,14 @@ VARYING := test(/seeds_test::/) - test(/the_engine_tells_clients|a_cancellation_
 long-rust:
 	$(NEXTEST) $(ENGINE) --profile long --ignore-default-filter $(if $(ALL),,-E '(not default()) | $(VARYING)')
 
+# These tests of the PostgreSQL store run again through PgBouncer.
+POOLED := container_parameters differential expression_parameters generated_ids generated_statements \
+	returned_rows statement_history
 long-python long-clients: DISTRIBUTION := loadgroup
 long-python:
 	$(BIN)/pytest $(PYTEST_OPTIONS) $(if $(ALL),,--without-gate) --part=python
+	UNANIMITY_TEST_POOLED=1 UNANIMITY_TEST_LONG=$(ALL) $(BIN)/pytest $(PYTEST_OPTIONS) --part=python \
+		-k "not (mysql or sqlite)" $(POOLED:%=tests/python/stores/test_%.py)
 
 long-browsers:
 	$(BIN)/pytest $(GATE_OPTIONS) --part=browsers
@@ -169,7 +174,8 @@ long-newest: $(VENV)/ready
 	$(NEWEST_VENV)/bin/pytest -q --part=clients -k chroma tests/python/stores
 
 long-upgrade: released
-	$(BIN)/pytest $(PYTEST_OPTIONS) --part=upgrade tests/python/journals/test_upgrade*.py
+	$(BIN)/pytest $(PYTEST_OPTIONS) --part=upgrade tests/python/journals/test_upgrade*.py \
+		tests/python/stores/test_packed_vectors.py
 
 long-servers:
 	$(BIN)/python tests/python/support/server_matrix.py --jobs=$(JOBS) $(TARGET)/servers

@@ -13,6 +13,7 @@ import pytest
 
 from servers.pgbouncer_server import PgBouncer, find_pgbouncer
 from servers.postgres_cluster import PostgresCluster
+from servers.sql_databases import ROUTES, Database
 from suite import sized
 from unanimity import CoordinationService, PrepareRequest, TransactionAborted
 from unanimity.stores import MemoryStore, PostgresStore
@@ -58,6 +59,46 @@ def test_a_commit_gets_the_only_connection_while_others_wait_for_its_row(
     assert postgres.query(database, "SELECT pieces FROM stock") == [["0"]]
 
 
+@pytest.mark.parametrize("route", ROUTES)
+async def test_a_pooler_that_shares_statements_gets_none_to_keep_across_a_migration(
+    route: str, request: pytest.FixtureRequest
+) -> None:
+    database = Database("postgres", request, is_pooled=True)
+    database.sql(f"{SCHEMA} CREATE TABLE parcels (code int, latitude real, how mood)")
+    insert = "INSERT INTO parcels VALUES (?, ?, ?)"
+    async with database.served() as served:
+        for row in (
+            {"code": 10115, "latitude": 52.5, "how": "calm"},
+            {"code": "00731", "latitude": 52.520008123456, "how": "glad"},
+        ):
+            for count in (1, 3, 20):
+                rows = [list(row.values())] * count
+                with pytest.raises(TransactionAborted, match="invalid input value for enum"):
+                    await served.execute(route, insert, [*rows, [1, 1, "sad"], *rows], many=True)
+                await served.execute(route, insert, rows, many=True)
+                assert database.sql("SELECT * FROM parcels") == [row] * count
+                assert await served.fetch("SELECT * FROM parcels") == [row] * count
+                returned = await served.execute(route, f"{insert} RETURNING *", rows, many=True)
+                assert returned == [row] * count
+                database.sql("DELETE FROM parcels")
+            database.sql("ALTER TABLE parcels ALTER code TYPE text, ALTER latitude TYPE float8")
+        assert await served.fetch("SELECT statement FROM pg_prepared_statements") == []
+
+
+async def test_custom_types_need_no_new_connection(postgres: PostgresCluster) -> None:
+    database = postgres.create_database()
+    postgres.query(database, SCHEMA + "INSERT INTO orders VALUES (1, 'glad', 2, '{a}')")
+    with PgBouncer(postgres.port, connections=2) as pooler:
+        store = PostgresStore(pooler.dsn(database))
+        await store.fetch("SELECT 1")
+        before = pooler.logins()
+        for _ in range(5):
+            found = await store.fetch("SELECT how, ARRAY[how] AS hows, orders FROM orders")
+            assert found[0]["how"] == "glad"
+        await store.close()
+        assert pooler.logins() == before > 0
+
+
 def test_a_late_token_is_refused_with_and_without_the_pooler(postgres: PostgresCluster) -> None:
     database = postgres.create_database()
     postgres.query(database, "CREATE TABLE stock (pieces int)")
@@ -80,9 +121,10 @@ def test_a_late_token_is_refused_with_and_without_the_pooler(postgres: PostgresC
         asyncio.run(scenario(pooler))
 
 
+@pytest.mark.parametrize("current", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("last_resource", [False, True])
 def test_concurrent_transactions_share_connections_and_leave_no_state(
-    make_service: Make, postgres: PostgresCluster, last_resource: bool
+    make_service: Make, postgres: PostgresCluster, last_resource: bool, current: bool
 ) -> None:
     database = postgres.create_database()
     postgres.query(database, SCHEMA + "INSERT INTO orders VALUES (0, 'calm', 1, '{}')")
@@ -120,7 +162,7 @@ def test_concurrent_transactions_share_connections_and_leave_no_state(
             there = await rows.fetch("SELECT number FROM orders ORDER BY number")
             assert [int(row["number"]) for row in there] == [0, *kept]
 
-    with PgBouncer(postgres.port, connections=3) as pooler:
+    with PgBouncer(postgres.port, connections=3, current=current) as pooler:
         before = pooler.query(database, LEFT)
         asyncio.run(scenario(pooler))
         for _ in range(6):

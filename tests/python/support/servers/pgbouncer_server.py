@@ -96,6 +96,10 @@ class PgBouncer:
         """Return the DSN of a database through the pooler."""
         return f"postgresql://postgres@127.0.0.1:{self.port}/{database}"
 
+    def logins(self) -> int:
+        """Count the connections that clients have opened."""
+        return (self._folder / "log").read_text().count("login attempt")
+
     def query(self, database: str, text: str) -> str:
         """Run statements on one of its connections, and return the rows as psql prints them."""
         psql = [str(find_postgres("psql")), "-XqAt", "-v", "ON_ERROR_STOP=1"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import uuid
 from collections.abc import AsyncIterator, Sequence
@@ -12,6 +13,7 @@ import psycopg
 import pymysql
 import pytest
 
+from servers.pgbouncer_server import PgBouncer
 from unanimity import CoordinationService, Saga
 from unanimity.stores import MemoryStore, MySqlStore, PostgresStore, SqliteStore
 
@@ -23,8 +25,11 @@ DRIVER_ERRORS = (psycopg.Error, pymysql.Error, sqlite3.Error, OverflowError)
 class Database:
     """An empty database. Statements have `?` for their parameters in every dialect."""
 
-    def __init__(self, kind: str, request: pytest.FixtureRequest) -> None:
-        """Create it, and connect the driver until the end of the test."""
+    def __init__(self, kind: str, request: pytest.FixtureRequest, is_pooled: bool = False) -> None:
+        """Create it, and connect the driver until the end of the test.
+
+        With `is_pooled` or `UNANIMITY_TEST_POOLED`, stores reach PostgreSQL through PgBouncer.
+        """
         self.kind = kind
         self.driver: Any
         if kind == "sqlite":
@@ -33,8 +38,13 @@ class Database:
             self.driver.execute("PRAGMA busy_timeout = 60000")
         elif kind == "postgres":
             server = request.getfixturevalue("postgres")
-            self.address = server.dsn(server.create_database())
+            name = server.create_database()
+            self.address = server.dsn(name)
             self.driver = psycopg.connect(self.address, autocommit=True, prepare_threshold=None)
+            if is_pooled or os.environ.get("UNANIMITY_TEST_POOLED"):
+                self.pooler = PgBouncer(server.port, 4, current=True)
+                request.addfinalizer(self.pooler.close)
+                self.address = self.pooler.dsn(name)
         else:
             server = request.getfixturevalue("mariadb")
             name = server.create_database()
