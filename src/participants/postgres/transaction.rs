@@ -1,7 +1,7 @@
 //! Runs the user's statements in one transaction, using as few round trips as their values allow.
 //!
-//! The first pipeline contains BEGIN, in a separate message, and our internal statements. On a
-//! direct session it also describes the statements whose values depend on their parameter types
+//! The first pipeline contains BEGIN, apart from the user's statements, and our internal ones. It
+//! also describes the statements whose values depend on their parameter types
 //! (see `descriptions`). A second pipeline contains the user's statements and the closing batch. If
 //! nothing needs describing and a direct session has responded recently, everything goes in one
 //! pipeline with a single Sync at the end (see `db::postgres::one_sync`), and the server skips
@@ -301,8 +301,7 @@ impl<'a> Transaction<'a> {
         closing: Option<&Closing>,
     ) -> Result<StatementResults, AttemptError> {
         let parts = self.parts();
-        let is_early = lease.session().is_direct && !self.is_sequential;
-        // Behind a pooler, a statement is only parsed once the transaction is known to be open.
+        let is_early = !self.is_sequential;
         let early = if is_early { self.texts_to_describe(parts[0]) } else { Vec::new() };
         let (before, described) = self.open(lease, first, &early).await?;
         let mut described = is_early.then_some(described);
@@ -461,10 +460,15 @@ impl<'a> Transaction<'a> {
         let forget = if self.forgets_ids(session) { FORGET_IDS } else { "" };
         let settings = format!("{forget};{chain}{timeouts};{short_waits}{SHOW}");
         let is_fenced = !self.fences.is_empty();
-        let raise =
-            is_fenced.then(|| fencing::raise(self.fences, Flush::WithPrepare, rounded(left)));
+        // A pooler may lose the response to a message that is pipelined after a commit, so the
+        // transactions that precede this one share their message with its BEGIN.
+        let mut begin = first.map(|text| format!("BEGIN;{text};COMMIT;")).unwrap_or_default();
+        if is_fenced {
+            begin.push_str(&fencing::raise(self.fences, Flush::WithPrepare, rounded(left)));
+        }
+        begin.push_str(self.begin);
         let read = is_fenced.then(|| fencing::read(self.fences, true));
-        let texts = [first, raise.as_deref(), Some(self.begin), Some(&settings), read.as_deref()];
+        let texts = [Some(&begin), Some(&settings), read.as_ref()];
         let client = &lease.session().client;
         let internal_batch = texts.iter().flatten();
         let requests = internal_batch.map(|text| -> Request<'_, Vec<SimpleQueryMessage>> {
@@ -473,11 +477,11 @@ impl<'a> Transaction<'a> {
         let mut answers = Vec::with_capacity(texts.len());
         let (all, described) =
             join(pipeline(requests.collect()), Description::fetch_all(client, early)).await;
-        for (index, answer) in (0..texts.len()).filter(|at| texts[*at].is_some()).zip(all) {
+        for (index, answer) in all.into_iter().enumerate() {
             match answer {
                 Ok(answer) => answers.push(answer),
                 // One of the fencing token statements failed. The transaction may be open.
-                Err(error) if matches!(index, 1 | 4) && !is_lost(&error) => {
+                Err(error) if is_fenced && index != 1 && !is_lost(&error) => {
                     return Err(not_kept(&error, fencing::describe_failure(&error)));
                 }
                 Err(error) => return Err(begin_failed(&error)),

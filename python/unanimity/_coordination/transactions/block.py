@@ -24,6 +24,7 @@ from ..._runtime.cleanup import run_to_completion
 from ..._runtime.noted_calls import noted_by
 from ..._stores.names import name_in, offered_by
 from ..._stores.operations import OffersOperations, add_to
+from ..._stores.vectors import with_packing
 from ..._types import CoordinationRequest, CoordinationResult, LockType, TransactionState
 from ..._values.operation_id import OperationId
 from ..lock_holders import name_blockers
@@ -301,7 +302,8 @@ class Transaction:
             if self._enlisted is not None:
                 await self._coordinate(self._enlisted)
             elif self._request.operations or self._request.participating_stores:
-                self.result = await self._service.coordinate_transaction(self._request)
+                request = with_packing(self._request, self._service._vector_stores)
+                self.result = await self._service.coordinate_transaction(request)
                 if not self.result.success:
                     self.result.raise_for_state()
             else:
@@ -354,7 +356,8 @@ class Transaction:
         if not self._is_new and await self._has_run_before():
             # This run waits for the first one, which may need the locks that this connection holds.
             await enlisted.leave()
-        return await self._service._coordinate(self._request, (enlisted.store, enlisted.decide))
+        request = with_packing(self._request, self._service._vector_stores)
+        return await self._service._coordinate(request, (enlisted.store, enlisted.decide))
 
     async def _has_run_before(self) -> bool:
         try:
