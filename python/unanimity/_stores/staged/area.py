@@ -35,11 +35,12 @@ _STRIPES = 64
 _IS_STEP = "transaction_id = ? AND operation_id = ? AND work = ?"
 
 # Each database substitutes its own timestamp type, large integer type and table options.
+# `transactions` has none: without a rowid, SQLite reads an entire large row to compare its key.
 TABLES = """
 CREATE TABLE IF NOT EXISTS held (key TEXT PRIMARY KEY, holder TEXT NOT NULL) {options};
 CREATE INDEX IF NOT EXISTS held_by ON held (holder);
 CREATE TABLE IF NOT EXISTS transactions (id TEXT PRIMARY KEY, state TEXT NOT NULL,
-    changes TEXT NOT NULL, changed_at {time} NOT NULL DEFAULT CURRENT_TIMESTAMP) {options};
+    changes TEXT NOT NULL, changed_at {time} NOT NULL DEFAULT CURRENT_TIMESTAMP);
 CREATE TABLE IF NOT EXISTS steps (transaction_id TEXT, operation_id TEXT, work TEXT,
     is_done INTEGER NOT NULL, changes TEXT NOT NULL, result TEXT,
     changed_at {time} NOT NULL DEFAULT CURRENT_TIMESTAMP,
@@ -195,7 +196,8 @@ class Staging(ABC):
         select = "SELECT state, changes FROM transactions WHERE id = ?"
         text = _text_of(changes)
         with self._transaction() as connection:
-            connection.execute(update, (text, transaction_id))
+            if connection.execute(update, (text, transaction_id)).rowcount:
+                return
             row = connection.execute(select, (transaction_id,)).fetchone()
             state, recorded = row or ("aborted", "")
             if state == "aborted":
