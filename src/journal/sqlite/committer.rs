@@ -121,7 +121,7 @@ impl Writer {
         } else if !self.reads.is_empty() || !self.removals.is_empty() {
             Some(Instant::now())
         } else if self.view.backlog() > 0 {
-            let idle_at = self.worked_at + self.options.projection_idle;
+            let idle_at = self.worked_at + self.idle_wait();
             let paused_until = self.maintenance.paused_until;
             let until = paused_until.map_or(idle_at, |paused| paused.max(idle_at));
             // Sleep no longer than a lazy record may wait, so that lazy records never have to wake

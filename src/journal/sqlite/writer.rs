@@ -34,6 +34,12 @@ use crate::protocol::retry::{Backoff, Delays};
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(20);
 /// For this long after a write, the journal is assumed to be writable without a probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The size from which a record is worth keeping out of the tables until its transaction finishes.
+const LARGE_BYTES: usize = 1 << 20;
+/// How many times longer the writer must be idle before it applies such a record.
+const LARGE_IDLE_FACTOR: u32 = 50;
+/// How many records of the backlog are searched for one.
+const SEARCHED_MAX: usize = 32;
 
 /// Responses, each with the token of its record.
 type Answers = Vec<(u64, Answer)>;
@@ -135,7 +141,7 @@ impl Writer {
             let error = backoff.error.clone();
             return self.fail_pending(&error);
         }
-        let is_idle = had_no_records && self.worked_at.elapsed() >= self.options.projection_idle;
+        let is_idle = had_no_records && self.worked_at.elapsed() >= self.idle_wait();
         // An in-memory journal would update the tables on this thread, and they would use as much
         // memory as the backlog.
         let is_next =
@@ -147,6 +153,17 @@ impl Writer {
             self.wait_for_results();
             self.advance(true);
         }
+    }
+
+    /// How long the writer must be idle before it updates the tables. They would get two copies of
+    /// a large open request, and SQLite would rewrite one of them for each change of its state.
+    pub(crate) fn idle_wait(&self) -> Duration {
+        let has_large = self.view.backlog_bytes() >= LARGE_BYTES
+            && self.view.unprojected().take(SEARCHED_MAX).any(|record| {
+                record.bytes >= LARGE_BYTES
+                    && self.view.get(&record.id).is_some_and(|it| !it.is_finished_or_asleep())
+            });
+        self.options.projection_idle * if has_large { LARGE_IDLE_FACTOR } else { 1 }
     }
 
     pub(crate) fn is_overdue(&self) -> bool {
