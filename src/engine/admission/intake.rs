@@ -14,7 +14,6 @@ use crate::model::outcome::{CoordinationResult, Outcome, OutcomeKind, Transactio
 use crate::model::record::Reason;
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use crate::model::time::Timestamp;
-use crate::model::vectors::{VECTORS_KEY, VectorStores};
 use crate::participants::Attachment;
 use crate::participants::last_resource::Enlisted;
 use crate::protocol::Input;
@@ -115,24 +114,13 @@ impl Core {
             Some(_) => Origin::take(Arc::make_mut(&mut request)),
             None => Origin::default(),
         };
-        let vectors = match request.metadata.get(VECTORS_KEY) {
-            Some(_) => VectorStores::take(Arc::make_mut(&mut request)),
-            None => None,
-        };
-        let mut recorded = self.recorded_operations(&request);
-        if let Some(vectors) = vectors.filter(|_| self.packs_floats()) {
-            match &mut recorded {
-                Some(operations) => vectors.pack(operations),
-                None => vectors.pack(&mut Arc::make_mut(&mut request).operations),
-            }
-        }
         let bytes_max = self.ports.journal.request_bytes_max();
         if request.json_size_over(bytes_max).is_some() {
             return refuse(&request, waiter, "request.invalid", too_large(bytes_max));
         }
         self.post(Message::Submit(Submission {
+            recorded: self.recorded_operations(&request),
             request,
-            recorded,
             attachment,
             enlisted,
             waiter,

@@ -168,6 +168,11 @@ impl Core {
 }
 
 impl Coordinator {
+    /// Whether a new request may have packed lists of floats.
+    pub fn packs_floats(&self) -> bool {
+        self.core.packs_floats()
+    }
+
     /// Whether the latest read has found a store that another lock manager protects.
     pub fn has_protected_store(&self) -> bool {
         !lock(&self.core.services.0).protected.is_empty()

@@ -2,8 +2,8 @@
 //!
 //! Invariant: only a request with [`VECTORS_KEY`] changes, so a hand-built one keeps its plain JSON.
 
-use super::operation::Operation;
-use super::request::{CoordinationRequest, CoordinationType};
+use super::privacy::PRIVATE_KEY;
+use super::request::CoordinationType;
 use super::value::Value;
 
 /// The `metadata` key that maps each vector store to whether it keeps only four bytes of a number.
@@ -12,32 +12,34 @@ pub const VECTORS_KEY: &str = "unanimity.vectors";
 
 /// The vector stores of a request.
 #[derive(Debug)]
-pub struct VectorStores(Value);
+pub struct VectorStores {
+    rounds: Value,
+    /// The digest of a private value covers the exact numbers in it.
+    is_private: bool,
+}
 
 impl VectorStores {
-    /// Removes the note from a request. Returns `None` if its operations must stay as they are.
-    pub fn take(request: &mut CoordinationRequest) -> Option<Self> {
-        let Value::Map(entries) = &mut request.metadata else { return None };
+    /// Removes the note from the metadata of a request of this type. Returns `None` if its
+    /// operations must stay as they are.
+    pub fn take(kind: &str, metadata: &mut Value) -> Option<Self> {
+        let Value::Map(entries) = &mut *metadata else { return None };
         let at = entries.iter().position(|(key, _)| key == VECTORS_KEY)?;
-        let (_, stores) = entries.remove(at);
-        // Events and routing slips reach processes that the journal does not know.
-        let is_published = matches!(
-            request.kind,
-            CoordinationType::EventSourcing | CoordinationType::SagaChoreography
-        );
-        (!is_published).then_some(Self(stores))
+        let (_, rounds) = entries.remove(at);
+        match CoordinationType::parse(kind)? {
+            // Events and routing slips reach processes that the journal does not know.
+            CoordinationType::EventSourcing | CoordinationType::SagaChoreography => None,
+            _ => Some(Self { rounds, is_private: metadata.get(PRIVATE_KEY).is_some() }),
+        }
     }
 
-    /// Packs the vectors of these operations and of their compensations.
-    pub fn pack(&self, operations: &mut [Operation]) {
-        for operation in operations {
-            let Some(Value::Bool(may_round)) = self.0.get(operation.store.as_str()) else {
-                continue;
-            };
-            pack_put(&mut operation.body, *may_round);
-            if let Some(compensation) = field(&mut operation.body, "compensation") {
-                pack_put(compensation, *may_round);
-            }
+    /// Packs the vectors of an operation and of its compensation.
+    pub fn pack(&self, body: &mut Value) {
+        let store = body.get("store").and_then(Value::as_text).unwrap_or_default();
+        let Some(Value::Bool(rounds)) = self.rounds.get(store) else { return };
+        let may_round = *rounds && !self.is_private;
+        pack_put(body, may_round);
+        if let Some(compensation) = field(body, "compensation") {
+            pack_put(compensation, may_round);
         }
     }
 }

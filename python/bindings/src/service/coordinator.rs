@@ -635,7 +635,8 @@ impl Coordinator {
         budget: &mut Budget,
     ) -> PyResult<Option<Submission>> {
         let engine = self.engine.get(py)?;
-        let (mut parts, operations) = match request_parts(submission.request.bind(py), budget) {
+        let read = request_parts(submission.request.bind(py), budget, Some(&**engine));
+        let (mut parts, operations) = match read {
             Ok(read) => read,
             Err(Unreadable::Excessive(_, LimitExceeded::Work)) => return Ok(Some(submission)),
             Err(Unreadable::Excessive(id, LimitExceeded::Size)) => {

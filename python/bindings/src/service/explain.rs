@@ -27,7 +27,7 @@ pub(crate) fn request_of(request: &Bound<'_, PyAny>) -> PyResult<CoordinationReq
 }
 
 fn parts_of(request: &Bound<'_, PyAny>) -> PyResult<RequestParts> {
-    let read = request_parts(request, &mut Budget::unlimited());
+    let read = request_parts(request, &mut Budget::unlimited(), None);
     let (parts, _) = read.map_err(|unreadable| match unreadable {
         Unreadable::Raised(error) => error,
         Unreadable::Refused(_, message) => errors::invalid(request.py(), message),

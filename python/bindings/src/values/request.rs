@@ -7,8 +7,10 @@ use std::fmt::Display;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString};
+use unanimity::engine::Coordinator;
 use unanimity::model::request::RequestParts;
 use unanimity::model::value::{Text, Value};
+use unanimity::model::vectors::VectorStores;
 
 use crate::errors;
 use crate::once::intern;
@@ -25,15 +27,17 @@ pub(crate) enum Unreadable {
     Excessive(String, LimitExceeded),
 }
 
-/// Returns the request's fields, and the caller's original operation objects.
+/// Returns the request's fields, and the caller's original operation objects. Vectors are packed if
+/// the `engine` allows that.
 pub(crate) fn request_parts(
     request: &Bound<'_, PyAny>,
     budget: &mut Budget,
+    engine: Option<&Coordinator>,
 ) -> Result<(RequestParts, Vec<Py<PyAny>>), Unreadable> {
     let py = request.py();
     let id = request.getattr(intern!(py, "coordination_id")).map_err(BadField::from);
     let id = id.and_then(|id| text(&id, "coordination_id")).map_err(|bad| bad.of(""))?;
-    let (mut parts, operations) = fields(request, budget).map_err(|bad| bad.of(&id))?;
+    let (mut parts, operations) = fields(request, budget, engine).map_err(|bad| bad.of(&id))?;
     parts.id = id;
     Ok((parts, operations))
 }
@@ -42,6 +46,7 @@ pub(crate) fn request_parts(
 fn fields(
     request: &Bound<'_, PyAny>,
     budget: &mut Budget,
+    engine: Option<&Coordinator>,
 ) -> Result<(RequestParts, Vec<Py<PyAny>>), BadField> {
     let py = request.py();
     let kind = named(&request.getattr(intern!(py, "coordination_type"))?, "coordination_type")?;
@@ -50,14 +55,16 @@ fn fields(
     let stores = request.getattr(intern!(py, "participating_stores"))?;
     let stores = texts(&stores, "participating_stores")?;
     let timeout_seconds = timeout(&request.getattr(intern!(py, "timeout_seconds"))?)?;
-    let operations = request.getattr(intern!(py, "operations"))?;
-    let (operations, originals) = bodies(&operations, budget)?;
     let metadata = request.getattr(intern!(py, "metadata"))?;
-    let metadata = if metadata.is_none() {
+    let mut metadata = if metadata.is_none() {
         Value::Map(Vec::new())
     } else {
         value_within(&metadata, budget).map_err(|bad| BadField::value(bad, "metadata"))?
     };
+    let vectors = VectorStores::take(&kind, &mut metadata)
+        .filter(|_| engine.is_some_and(Coordinator::packs_floats));
+    let operations = request.getattr(intern!(py, "operations"))?;
+    let (operations, originals) = bodies(&operations, budget, vectors.as_ref())?;
     let id = Text::default();
     let parts =
         RequestParts { id, kind, stores, operations, timeout_seconds, consistency, metadata };
@@ -67,6 +74,7 @@ fn fields(
 fn bodies(
     given: &Bound<'_, PyAny>,
     budget: &mut Budget,
+    vectors: Option<&VectorStores>,
 ) -> Result<(Vec<Value>, Vec<Py<PyAny>>), BadField> {
     let Ok(list) = given.cast::<PyList>() else {
         return Err(BadField::kind("operations", given, "a list of dicts"));
@@ -75,10 +83,15 @@ fn bodies(
     let mut originals = Vec::with_capacity(list.len());
     for (index, operation) in list.iter().enumerate() {
         let value = value_within(&operation, budget);
-        let value = value.map_err(|bad| BadField::value(bad, &format!("operations[{index}]")))?;
+        let mut value =
+            value.map_err(|bad| BadField::value(bad, &format!("operations[{index}]")))?;
         // Stores receive a dataclass as a dict.
         let is_dict = operation.cast::<PyDict>().is_ok();
         originals.push(if is_dict { operation.unbind() } else { from_value(given.py(), &value)? });
+        // One at a time, because a list takes many times the memory of its packed form.
+        if let Some(vectors) = vectors {
+            vectors.pack(&mut value);
+        }
         operations.push(value);
     }
     Ok((operations, originals))
