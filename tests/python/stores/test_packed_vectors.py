@@ -69,7 +69,7 @@ async def recorded(service: CoordinationService, id: str) -> Any:
     return record.operations[0]["value"]["vector"]
 
 
-@pytest.fixture(params=["file", "postgres", pytest.param("cluster", marks=pytest.mark.long)])
+@pytest.fixture(params=["file", "postgres", pytest.param("cluster", marks=CLIENTS)])
 def serve(request: pytest.FixtureRequest, tmp_path: Path) -> Serve:
     if request.param == "cluster":
         return lambda stores: ClusterService(stores, tmp_path, free_ports(1)[0])
@@ -107,10 +107,11 @@ async def test_every_form_is_stored_alike_and_an_invalid_number_aborts(
                 await put(service, message, vector[1:] + last)
 
 
+@pytest.mark.parametrize("kind", [QdrantStore, pytest.param(ChromaStore, marks=CLIENTS)])
 async def test_a_request_matches_its_repeat_and_its_tombstone_in_either_form(
-    serve: Serve, tmp_path: Path
+    kind: Any, serve: Serve, tmp_path: Path
 ) -> None:
-    stores = {"texts": make(QdrantStore, tmp_path), "rows": SqliteStore(tmp_path / "rows.db")}
+    stores = {"texts": make(kind, tmp_path), "rows": SqliteStore(tmp_path / "rows.db")}
     vectors = {"doubles": doubles(), "singles": rounded(doubles())}
     async with serve(stores) as service:
         for name, vector in vectors.items():
@@ -119,7 +120,9 @@ async def test_a_request_matches_its_repeat_and_its_tombstone_in_either_form(
             assert await recorded(service, f"plain-{name}") == vector
             await put(service, name, vector)
             assert (await service.coordinate_transaction(by_hand(name, vector))).success
-            assert await recorded(service, name) == rounded(vector)
+            assert await recorded(service, name) == (
+                rounded(vector) if kind is ChromaStore else vector
+            )
             other = by_hand(name, [vector[0] + 1e-14, *vector[1:]])
             assert (await service.coordinate_transaction(other)).code == "request.conflict"
 
@@ -165,6 +168,32 @@ async def test_a_subclass_gets_the_exact_list(tmp_path: Path) -> None:
         await put(service, "exact", doubles())
         assert await recorded(service, "exact") == doubles()
     assert written == [json.dumps(doubles())]
+
+
+async def test_local_qdrant_saves_what_its_client_would(tmp_path: Path) -> None:
+    store = make(QdrantStore, tmp_path)
+    store.client.upsert("texts", [store._models.PointStruct(id=1, vector=doubles())])
+    async with CoordinationService({"texts": store}, journal="memory:") as service:
+        await put(service, "saved", doubles())
+    assert (await store.get("a"))["vector"] == (await store.get("1"))["vector"]
+    await store.close()
+
+
+@CLIENTS
+async def test_a_column_of_doubles_keeps_every_digit(tmp_path: Path) -> None:
+    import lancedb
+    import pyarrow
+
+    columns = {
+        "id": "string",
+        "vector": pyarrow.list_(pyarrow.float64(), SIZE),
+        "payload": "string",
+    }
+    lancedb.connect(tmp_path / "data").create_table("texts", schema=pyarrow.schema(columns))
+    store = make(LanceStore, tmp_path)
+    async with CoordinationService({"texts": store}, journal="memory:") as service:
+        await put(service, "exact", doubles())
+        assert (await store.get("a"))["vector"] == await recorded(service, "exact") == doubles()
 
 
 async def test_named_vectors_of_each_kind_are_kept(tmp_path: Path) -> None:

@@ -87,8 +87,6 @@ class QdrantStore(PointStore):
         [Match(key='sea', score=0.5, payload={'by': 'ann'})]
     """
 
-    _keeps_four_bytes = True
-
     def __init__(
         self,
         client: Any,
@@ -122,6 +120,8 @@ class QdrantStore(PointStore):
             lambda made: made.close(),
         )
         self._is_local = is_local = "url" not in where if where else _is_local(given)
+        # Local mode saves the numbers as it receives them.
+        self._keeps_four_bytes = not is_local
         # Local mode is not thread-safe.
         self._client_lock: AbstractContextManager[Any] = (
             threading.Lock() if is_local else nullcontext()
