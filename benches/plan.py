@@ -93,6 +93,19 @@ _VALUES = {
     "order, separate worker": "`unanimity worker` executes the runs in another process",
 }
 _WITH_VALUES = tuple(Subject(name, "cases.order", how) for name, how in _VALUES.items())
+_LARGE_VALUES = {
+    "agent": "each of 30 steps receives the conversation, and adds a message of 2 kB",
+    "agent, extra field": "the messages are nested pydantic models with an undeclared field",
+    "agent, 300 steps": "",
+    "ingestion": "a step returns 100 embeddings of 1,536 floats, and another receives them",
+    "upload": "the argument is 1 MB of random bytes, which two steps receive",
+}
+
+
+def _beside_dbos(name: str, how: str) -> list[Subject]:
+    peers = (f"{peer}, {name}" for peer in (_DBOS, "DBOS with lz4"))
+    apart = (Subject(it, "cases.large_values_dbos", "", is_apart=True) for it in peers)
+    return [Subject(name, "cases.large_values", how), *apart]
 
 
 def _at_scale(setups: dict[str, str]) -> tuple[Subject, ...]:
@@ -134,6 +147,15 @@ WORKLOADS = (
         server="database",
         journal="postgres",
         relative_goals={"DBOS, order": {1: 4, 64: 8}},
+    ),
+    Workload(
+        "large-values",
+        "Conversations, embeddings and documents, on a journal in PostgreSQL",
+        tuple(it for name, how in _LARGE_VALUES.items() for it in _beside_dbos(name, how)),
+        callers=(1,),
+        server="database",
+        journal="postgres",
+        note="Both systems have three connections. The journal compresses with lz4 by itself.",
     ),
     Workload(
         "w1",

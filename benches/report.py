@@ -98,7 +98,8 @@ _TIMED = ("sustained", "recovery")
 _TOPICS = {
     "Transactions": ("w2", "w2-far-1", "w2-far-5", "w2-last", "request", "w3", "w3n", "outbox"),
     "Sagas and workflows": (
-        *("order", "order-postgres", "w1", "w1-postgres", "w1-cluster", "processes", "workers"),
+        *("order", "order-postgres", "large-values"),
+        *("w1", "w1-postgres", "w1-cluster", "processes", "workers"),
         *(f"workflow-{it}" for it in ("step", "replay", "message", "space", "asleep")),
         *(
             f"workflow-{it}"

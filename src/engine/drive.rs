@@ -166,7 +166,7 @@ impl EngineState {
         let now = core.clock.now();
         let Some(entry) = self.table.get_mut(key) else { return };
         entry.stepped_at = now;
-        entry.update_suspension(core);
+        entry.update_permissions(core);
         if entry.locks.is_reacquiring && matches!(input, Input::Locked { .. }) {
             entry.locks.is_reacquiring = false;
             entry.release_postponed(core);

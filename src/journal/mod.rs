@@ -557,6 +557,12 @@ pub trait Journal: Send + Sync {
     /// particular order.
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>);
 
+    /// Like [`Journal::find_all`], for a caller that uses neither the operations nor the metadata
+    /// of the requests. A journal may leave those out.
+    fn find_states(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
+        self.find_all(ids, reply);
+    }
+
     /// Selects the unsettled coordinations without reading their requests. It may omit some.
     fn find_unsettled(&self, _ids: Vec<CoordinationId>, reply: JournalReply<Vec<Unsettled>>) {
         reply.send(Ok(Vec::new()));

@@ -22,10 +22,12 @@ use crate::model::value::{Value, detached};
 use crate::model::workflow::run::RunSummary;
 
 /// A request in its stored form: JSON, with the binary data of its arrays stored separately.
+#[derive(Default)]
 pub(super) struct RequestColumns {
     pub(super) operations: String,
     pub(super) metadata: String,
-    /// The operations, encoded individually for their own rows.
+    /// The operations, encoded individually for their own rows. Those do not repeat the large
+    /// arguments of a run.
     pub(super) bodies: Vec<String>,
     /// `None` if the JSON contains everything.
     pub(super) bytes: Option<Vec<u8>>,
@@ -44,9 +46,12 @@ impl RequestColumns {
             Ok(text.unwrap_or(json))
         };
         let bodies = request.operations.iter().map(|operation| encode(&operation.body));
-        let bodies = bodies.collect::<serde_json::Result<Vec<_>>>()?;
+        let mut bodies = bodies.collect::<serde_json::Result<Vec<_>>>()?;
         let metadata = encode(&request.metadata)?;
         let operations = format!("[{}]", bodies.join(","));
+        if request.large_arguments().is_some() {
+            bodies = vec![request.without_arguments().operations[0].body.to_json()];
+        }
         let bytes = Some(bytes).filter(|bytes| !bytes.is_empty());
         Ok(Self { operations, metadata, bodies, bytes })
     }

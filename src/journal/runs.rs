@@ -28,6 +28,7 @@ use crate::model::workflow::census::{CensusQuery, RunCount};
 use crate::model::workflow::dispatcher;
 use crate::model::workflow::queue::QueueLoad;
 use crate::model::workflow::run::{Kept, RunLog, RunState};
+use crate::protocol::workflow::resolve_arguments;
 
 /// Whether a journal accepts the records of runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +55,12 @@ pub struct RunQuery {
 impl RunQuery {
     /// All records.
     pub const ALL: Self = Self { messages_from: 0, with_history: true, batches_from: 0 };
+
+    /// Whether the reader can rebuild the run's shared values, some of which are in its request.
+    /// The reader of a stream asks for no messages, and needs no such values.
+    pub(super) fn needs_request(self) -> bool {
+        self.with_history && self.batches_from == 0 && self.messages_from != u64::MAX
+    }
 
     /// Whether a record belongs to the result.
     pub(super) fn wants(self, record: &Record) -> bool {
@@ -280,7 +287,12 @@ pub(super) fn log_of(
     let mut next_message = query.messages_from.max(stored.kept().first_message);
     for record in records {
         match record {
-            Record::History { number, entries, .. } if number == next_batch && number < batches => {
+            Record::History { number, mut entries, .. }
+                if number == next_batch && number < batches =>
+            {
+                if query.needs_request() {
+                    resolve_arguments(&mut entries, &stored.request);
+                }
                 log.batches.push(entries);
                 next_batch += 1;
             }

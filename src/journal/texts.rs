@@ -9,6 +9,7 @@ use aho_corasick::AhoCorasick;
 
 use super::StoredCoordination;
 use super::row::RequestColumns;
+use crate::model::value::detached;
 use crate::model::words::is_word;
 
 /// The positions of the searched columns in a selected row, which are the same in SQLite and
@@ -53,6 +54,12 @@ impl Texts {
     pub(super) fn match_json(&self, json: &str) -> bool {
         let mut matches = self.finder.find_overlapping_iter(json);
         matches.any(|it| it.pattern().as_usize() < self.fragments || is_word(json, it.range()))
+    }
+
+    /// Like [`Self::match_json`], for a column that may refer to the binary data of its row.
+    pub(super) fn match_with_bytes(&self, json: &str, bytes: Option<&[u8]>) -> bool {
+        let attached = bytes.and_then(|bytes| detached::attach(json, bytes).ok());
+        self.match_json(attached.as_deref().unwrap_or(json))
     }
 
     /// Whether any of the strings occurs in a coordination. A coordination that cannot be encoded

@@ -1,7 +1,8 @@
 """Compiles the conversion plan of an annotation, which the engine's `run_plan` executes.
 
 A plan has a rule for each class, or tag, that has occurred at its position in a value. It covers
-scalars, times, enums, lists, tuples, dicts, and objects that have exactly their declared fields.
+scalars, times, enums, lists, tuples, dicts, and objects that have exactly their declared fields,
+apart from the extra fields of pydantic. `parts` converts the parts that it does not cover.
 Invariant: a plan returns what `Writer` or `Reader` would, or NotImplemented.
 """
 
@@ -59,7 +60,7 @@ class Layout(NamedTuple):
     slots: dict[str, Callable[..., Any]] | None
     """The getter or setter of each field, if the object has no `__dict__`."""
     model: tuple[Any, ...] | None
-    """The setters of a pydantic model's own slots, and whether it allows extra fields."""
+    """The setters of a model's own slots, whether it allows extra fields, and their plan."""
     check: Callable[[Any, Tagged], bool] | None
 
 
@@ -77,7 +78,8 @@ class Plan(ClassCache):
     def __init__(self, hint: Hint, mode: Mode, is_exact: bool) -> None:
         """Start without rules."""
         super().__init__()
-        self._hint, self._mode, self._is_exact = hint, mode, is_exact
+        self.hint, self._mode, self.is_exact = hint, mode, is_exact
+        self.is_public = mode == "write public"
 
     def __missing__(self, key: type | Tag) -> _Rule:
         rule = self._for_tag(key) if isinstance(key, Tag) else self._for_class(key)
@@ -87,13 +89,13 @@ class Plan(ClassCache):
         return rule
 
     def _inner(self, hint: Hint) -> Plan:
-        return plan_of(hint, self._mode, self._is_exact)
+        return plan_of(hint, self._mode, self.is_exact)
 
     def _for_class(self, kind: type) -> _Rule:
-        hint, reads = self._hint, self._mode == "read"
+        hint, reads = self.hint, self._mode == "read"
         if issubclass(kind, Tagged):
             return (Action.BY_TAG,) if reads else None
-        if is_registered(kind) or not (self._is_exact or kind is type(None) or hint.matching(kind)):
+        if is_registered(kind) or not (self.is_exact or kind is type(None) or hint.matching(kind)):
             return None
         if kind in _IMMUTABLE:
             return (Action.KEEP,)
@@ -129,23 +131,27 @@ class Plan(ClassCache):
 
     def _class_named(self, name: str) -> type | None:
         """Return the class that a reader finds, unless that depends on the loaded modules."""
-        for choice in self._hint.choices:
+        for choice in self.hint.choices:
             if name_of(choice.kind) == name:
                 return choice.kind
         found = recorded_class(name)
-        return found if found is not None and self._hint.matching(found) else None
+        return found if found is not None and self.hint.matching(found) else None
 
     def _for_object(self, kind: Any) -> _Rule:
         if not _consists_of_fields(kind):
             return None
-        hints, slots, reads = self._hint.fields(kind), slots_of(kind), self._mode == "read"
+        hints, slots, reads = self.hint.fields(kind), slots_of(kind), self._mode == "read"
         fields = {
             name: plan_of(hints.get(name, ANY), self._mode, True) for name in fields_of(kind) or ()
         }
         access = model = None
         if is_model(kind):
             allows_extra = kind.model_config.get("extra") == "allow"
-            model = (*(slots[name].__set__ for name in _MODEL_SLOTS), allows_extra)
+            model = (
+                *(slots[name].__set__ for name in _MODEL_SLOTS),
+                allows_extra,
+                plan_of(ANY, self._mode, True),
+            )
         elif not kind.__dictoffset__:
             access = {name: it.__set__ if reads else it.__get__ for name, it in slots.items()}
         if reads:

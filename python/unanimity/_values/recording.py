@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from .._base.contexts import contextmanager
@@ -17,6 +18,7 @@ from .compare import difference
 from .kinds.sets import stabilized
 from .limits import BYTES_MAX, check_limits
 from .names import shown
+from .parts import PartWriter, read_part
 from .plans import plan_of
 from .problems import ADVICE, MissingClass, NotRebuilt, Problem
 from .tags import Tag, tagged
@@ -74,7 +76,7 @@ class Codec:
     ) -> Any:
         """Return the record of a value. `what` describes it, and `root` starts its path."""
         plan = plan_of(hint, "write public" if self.is_public else "write")
-        if (record := run_plan(value, plan, bytes_max)) is not NotImplemented:
+        if (record := run_plan(value, plan, bytes_max, PartWriter())) is not NotImplemented:
             return record
         with recording(what, root):
             check_limits(value, bytes_max)
@@ -115,7 +117,8 @@ class Codec:
 
     def read(self, record: Any, hint: Hint, root: str, *, stable_sets: bool = False) -> Any:
         """Rebuild a recorded value, or raise `InvalidRequest`."""
-        if (value := run_plan(record, plan_of(hint, "read"))) is not NotImplemented:
+        fallback = partial(read_part, stable_sets)
+        if (value := run_plan(record, plan_of(hint, "read"), None, fallback)) is not NotImplemented:
             return value
         try:
             return ConvertingReader(self.conversions, stable_sets=stable_sets).read(record, hint)

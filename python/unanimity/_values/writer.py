@@ -57,6 +57,8 @@ class Writer:
         """The classes that a reader has to find by their names."""
         self.is_inexact = False
         """Whether reading runs a class's own code, so that the result may differ from the value."""
+        self.has_omitted = False
+        """Whether an object has an attribute that cannot be recorded."""
 
     def write(self, value: Any) -> Any:
         """Return the record of a value. Lists and dicts take one stack frame per level."""
@@ -307,6 +309,7 @@ class Writer:
                 written = self.write(item)
             except Problem:
                 self.classes, self.is_inexact = classes, True
+                self.has_omitted = True
                 self._parents |= self._open & {id(item)}
                 state.setdefault("omitted", {}).setdefault(part, {})[name] = name_of(type(item))
             else:

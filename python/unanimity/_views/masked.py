@@ -5,9 +5,10 @@ Invariant: a known secret is never shown, and a credential shows at most where i
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
-from itertools import pairwise
-from typing import Any
+from itertools import islice, pairwise
+from typing import Any, NamedTuple
 
 from .._values.masking.credentials import (
     MASK,
@@ -17,47 +18,94 @@ from .._values.masking.credentials import (
     masked_message,
     named_fields,
 )
+from .._values.masking.secret_text import has_secret_name
 from .._values.tags import Tagged
+from .shortened import CHARACTERS_MAX, ITEMS_MAX
 
 # The rest of a longer string is searched only for known secrets.
 _SEARCHED_MAX = 100_000
 _NUMBERS = frozenset((int, float, bool, type(None)))
+# A string is searched for at least this many characters beyond the visible ones.
+_MARGIN = 200
+_SPACE = re.compile(r"\s")
 
 
-def masked(value: Any, secrets: Collection[str] = ()) -> Any:
-    """Return the plain form of a recorded value, with `***` in place of credentials."""
-    while isinstance(value, Tagged):
-        value = value.plain()
-    if isinstance(value, str):
-        for secret in sorted(secrets, key=len, reverse=True):
-            value = value.replace(secret, MASK)
-        return masked_message(value[:_SEARCHED_MAX]) + value[_SEARCHED_MAX:]
-    if type(value) is dict:
-        return {
-            key: _masked_credential(name, it, secrets)
-            if is_secret_field(name)
-            else masked(it, secrets)
-            for key, (name, it) in zip(value, named_fields(value.items()), strict=True)
-        }
-    if type(value) in (list, tuple) and not _NUMBERS.issuperset(map(type, value)):
-        # Headers are often pairs of a name and a value.
-        if len(value) == 2 and is_secret_field(value[0]) and isinstance(value[1], (str, bytes)):
-            return type(value)((value[0], MASK))
+class Visible(NamedTuple):
+    """How much of each collection and string the caller shows. It must cut off the rest."""
+
+    items: int | None = None
+    characters: int = _SEARCHED_MAX
+
+
+WHOLE = Visible()
+SHORTENED = Visible(ITEMS_MAX, CHARACTERS_MAX)
+"""For a value that is passed to `shortened`."""
+
+
+def masked(
+    value: Any,
+    secrets: Collection[str] = (),
+    visible: Visible = WHOLE,
+    known: dict[str, str] | None = None,
+) -> Any:
+    """Return the plain form of a recorded value, with `***` in place of credentials.
+
+    `known` keeps the masked strings for further calls. Because of erasure, it must not outlive the
+    records that they come from.
+    """
+    return _Masker(secrets, visible, {} if known is None else known).value(value)
+
+
+class _Masker:
+    def __init__(self, secrets: Collection[str], visible: Visible, known: dict[str, str]) -> None:
+        self._secrets = sorted(secrets, key=len, reverse=True)
+        self._visible = visible
+        self._known = known
+
+    def value(self, value: Any) -> Any:
         # A loop needs one frame for each level, so the deepest allowed value fits into the stack.
-        items = []
-        for before, it in pairwise([None, *value]):
-            items.append(MASK if is_secret_option(before) else _option(it) or masked(it, secrets))
-        return type(value)(items)
-    return value
+        while isinstance(value, Tagged):
+            value = value.plain()
+        if isinstance(value, str):
+            return self._text(value)
+        if type(value) is dict:
+            entries: dict[Any, Any] = dict.fromkeys(value, MASK)
+            fields = zip(value, named_fields(value.items()), strict=True)
+            for key, (name, it) in islice(fields, self._visible.items):
+                entries[key] = self._secret(name, it) if is_secret_field(name) else self.value(it)
+            return entries
+        if type(value) in (list, tuple) and not _NUMBERS.issuperset(map(type, value)):
+            # Headers are often pairs of a name and a value.
+            if len(value) == 2 and is_secret_field(value[0]) and isinstance(value[1], (str, bytes)):
+                return type(value)((value[0], MASK))
+            items = []
+            for before, it in pairwise([None, *value[: self._visible.items]]):
+                items.append(MASK if is_secret_option(before) else _option(it) or self.value(it))
+            return type(value)(items + [MASK] * (len(value) - len(items)))
+        return value
 
+    def _secret(self, name: object, value: Any) -> Any:
+        """Mask a credential, except for fields such as its region, host or user."""
+        while isinstance(value, Tagged):
+            value = value.plain()
+        if type(value) is dict and (kept := {it for it in value if is_descriptive_field(it, name)}):
+            return {key: self.value(it) if key in kept else MASK for key, it in value.items()}
+        return MASK if _is_set(value) else value
 
-def _masked_credential(name: object, value: Any, secrets: Collection[str]) -> Any:
-    """Mask a credential, except for fields such as its region, host or user."""
-    while isinstance(value, Tagged):
-        value = value.plain()
-    if type(value) is dict and (shown := {it for it in value if is_descriptive_field(it, name)}):
-        return {key: masked(it, secrets) if key in shown else MASK for key, it in value.items()}
-    return MASK if _is_set(value) else value
+    def _text(self, text: str) -> str:
+        for secret in self._secrets:
+            text = text.replace(secret, MASK)
+        # Only a credential with a name can depend on text that follows a space.
+        if space := _SPACE.search(text, self._visible.characters + _MARGIN, _SEARCHED_MAX):
+            start = text[: space.end()]
+            if not has_secret_name(start) and self._searched(start) == start:
+                return text
+        return self._searched(text[:_SEARCHED_MAX]) + text[_SEARCHED_MAX:]
+
+    def _searched(self, text: str) -> str:
+        if text not in self._known:
+            self._known[text] = masked_message(text)
+        return self._known[text]
 
 
 def _option(item: Any) -> str | None:

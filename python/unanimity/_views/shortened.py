@@ -11,26 +11,26 @@ from typing import Any
 
 from .._base.formatting import begin_of
 
-_CHARACTERS_MAX = 200
-_ITEMS_MAX = 20
+CHARACTERS_MAX = 200
+ITEMS_MAX = 20
 
 
 def shortened(value: Any) -> Any:
     """Truncate long strings, bytes, arrays and lists, recursively."""
     if isinstance(value, str):
-        if len(value) <= _CHARACTERS_MAX:
+        if len(value) <= CHARACTERS_MAX:
             return value
-        return f"{begin_of(value, _CHARACTERS_MAX)}… ({len(value)} characters)"
+        return f"{begin_of(value, CHARACTERS_MAX)}… ({len(value)} characters)"
     if isinstance(value, (bytes, bytearray, memoryview)):
-        return value if len(value) <= _CHARACTERS_MAX else f"({len(value)} bytes)"
+        return value if len(value) <= CHARACTERS_MAX else f"({len(value)} bytes)"
     if isinstance(value, Mapping):
-        entries = {name: shortened(inner) for name, inner in islice(value.items(), _ITEMS_MAX)}
+        entries = {name: shortened(inner) for name, inner in islice(value.items(), ITEMS_MAX)}
         left = len(value) - len(entries)
         return {**entries, "…": f"and {left} more"} if left else entries
     if isinstance(value, (list, tuple, Set)):
-        items = [shortened(inner) for inner in islice(value, _ITEMS_MAX)]
+        items = [shortened(inner) for inner in islice(value, ITEMS_MAX)]
         left = len(value) - len(items)
         return [*items, f"… and {left} more"] if left else items
-    if type(value).__module__ == "numpy" and getattr(value, "size", 0) > _ITEMS_MAX:
+    if type(value).__module__ == "numpy" and getattr(value, "size", 0) > ITEMS_MAX:
         return f"(array of {value.dtype}, {' x '.join(map(str, value.shape))})"
     return value

@@ -118,6 +118,12 @@ impl Core {
         if request.json_size_over(bytes_max).is_some() {
             return refuse(&request, waiter, "request.invalid", too_large(bytes_max));
         }
+        if request.is_workflow_run()
+            && self.packs_floats()
+            && let Some(arguments) = Arc::make_mut(&mut request).arguments_mut()
+        {
+            arguments.pack_for_run();
+        }
         self.post(Message::Submit(Submission {
             recorded: self.recorded_operations(&request),
             request,

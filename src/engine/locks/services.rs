@@ -15,7 +15,7 @@ use crate::base::reply::answer_of;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::{JournalError, ServiceEntry};
-use crate::model::ids::StoreName;
+use crate::model::ids::{InstanceId, StoreName};
 use crate::model::request::CoordinationRequest;
 use crate::model::workflow::level::Level;
 use crate::participants::SUBCLASS_IDENTITY;
@@ -44,11 +44,16 @@ struct Findings {
     protected: BTreeMap<StoreName, String>,
     /// The other lock managers that have been logged.
     logged: BTreeSet<String>,
-    /// The lowest feature level of the live processes. It is read until the upgrade is complete.
+    /// The lowest feature level of the live processes.
     level: Option<Level>,
 }
 
 impl Services {
+    /// Takes the level from a new list of the live processes.
+    pub(crate) fn found_alive(&self, alive: &[InstanceId]) {
+        lock(&self.0).level = Some(Level::lowest_of(alive));
+    }
+
     /// Whether a live process would take the record of this request for damage.
     pub(crate) fn is_unreadable_for_others(&self, request: &CoordinationRequest) -> bool {
         request.operations.iter().any(|operation| operation.kind.is_empty())
@@ -133,7 +138,7 @@ impl Core {
         let is_upgraded = lock(&self.services.0).level == Some(Level::CURRENT);
         if !is_upgraded && let Some(runs) = self.ports.journal.runs() {
             let alive = answer_of(|reply| runs.instances(reply)).await?;
-            lock(&self.services.0).level = Some(Level::lowest_of(&alive));
+            self.services.found_alive(&alive);
         }
         let is_recorded = lock(&self.services.0).recorded.as_ref() == Some(&own);
         let text = if is_recorded { None } else { serde_json::to_string(&own).ok() };

@@ -275,10 +275,11 @@ impl EngineState {
             Lookup::Absent | Lookup::Beginning(_) => None,
         };
         self.flush(core);
-        let reply = reply.from_answer(move |found: Result<Option<Found>, EngineError>| {
-            Ok(found?.map(|found| found_result(&found.stored)).or(if_unknown))
-        });
-        core.find_stored(id, reply);
+        let reply =
+            reply.from_answer(move |found: Result<Vec<StoredCoordination>, JournalError>| {
+                Ok(found?.first().map(found_result).or(if_unknown))
+            });
+        core.ports.journal.find_states(vec![id.clone()], reply);
     }
 
     pub(crate) fn driven_ids(&self) -> Vec<CoordinationId> {
@@ -329,17 +330,18 @@ impl EngineState {
             return;
         }
         self.flush(core);
-        let wanted = id.clone();
-        let reply =
-            core.reply(move |core, found: Result<Option<Found>, EngineError>| match found {
-                Ok(Some(found)) if is_settled(&found.stored) => {
-                    waiter.send(Ok(found_result(&found.stored)));
-                }
+        let wanted = vec![id.clone()];
+        let reply = core.reply(
+            move |core, found: Result<Vec<StoredCoordination>, JournalError>| match found
+                .map(|mut all| all.pop())
+            {
+                Ok(Some(stored)) if is_settled(&stored) => waiter.send(Ok(found_result(&stored))),
                 Ok(Some(_)) => core.post_follow(id, Follower { waiter, until: None }),
                 Ok(None) => waiter.send(Err(EngineError::NotFound { id: id.to_string() })),
-                Err(error) => waiter.send(Err(error)),
-            });
-        core.find_stored(&wanted, reply);
+                Err(error) => waiter.send(Err(error.into())),
+            },
+        );
+        core.ports.journal.find_states(wanted, reply);
     }
 
     /// Describes what an operator's decision would record for one of this process's coordinations,

@@ -195,7 +195,7 @@ impl Followers {
             let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
                 core.post_work(move |state, core| state.followers.read(core, &ids, found.ok()));
             });
-            core.ports.journal.find_all(changed, reply);
+            core.ports.journal.find_states(changed, reply);
         }
     }
 

@@ -178,7 +178,12 @@ impl Core {
 
 impl Coordinator {
     /// Sends a message to a workflow run. Responds with false if the run has finished.
-    pub fn send(&self, run: CoordinationId, id: Text, body: MessageBody, reply: SendReply) {
+    pub fn send(&self, run: CoordinationId, id: Text, mut body: MessageBody, reply: SendReply) {
+        if let MessageBody::Value { value, .. } = &mut body
+            && self.core.packs_floats()
+        {
+            value.pack_for_run();
+        }
         let same_run = run.clone();
         let checked = self.core.reply(move |core, sent: Result<bool, EngineError>| {
             if !matches!(sent, Ok(false)) {

@@ -165,6 +165,10 @@ impl Core {
         let with_log = self.reply(|core, log: Result<Option<RunLog>, JournalError>| {
             let with_instances =
                 core.reply(|core, alive: Result<Vec<InstanceId>, JournalError>| {
+                    // A process of an earlier release may have been restarted.
+                    if let Ok(alive) = &alive {
+                        core.services.found_alive(alive);
+                    }
                     let roster =
                         log.and_then(|log| Ok(Roster::of(&log.unwrap_or_default(), alive?)));
                     respond.send(roster.map(|it| core.found_roster(it)).map_err(Into::into));

@@ -370,9 +370,10 @@ impl Core {
 }
 
 impl Entry {
-    /// Tells a run's machine whether it may be suspended by its next step.
-    pub(crate) fn update_suspension(&mut self, core: &Core) {
+    /// Tells a run's machine whether its next step may suspend it, and write compact values.
+    pub(crate) fn update_permissions(&mut self, core: &Core) {
         if let Some(run) = self.machine.run_mut() {
+            run.allow_compact_values(core.packs_floats());
             let can_leave =
                 core.keeps_sleepers.load(Ordering::Relaxed) && lock(&core.runs.skipped).is_zero();
             run.allow_suspension(match (can_leave, self.end_waiters.is_empty()) {

@@ -276,10 +276,11 @@ impl Journal for PostgresJournal {
     }
 
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
-        self.query(reply, async move |connection, _| {
-            let names: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();
-            Ok(table::find(connection, &names).await?.into_iter().map(|it| it.stored).collect())
-        });
+        self.look_up(ids, table::Extent::Whole, reply);
+    }
+
+    fn find_states(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
+        self.look_up(ids, table::Extent::State, reply);
     }
 
     fn find_unsettled(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<super::Unsettled>>) {

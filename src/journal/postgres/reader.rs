@@ -9,6 +9,8 @@
 //! queries of other kinds do not delay projections. Invariant: a query that is submitted to the
 //! writer's queue sees every record that was queued before it.
 
+pub(super) mod lookups;
+
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -124,7 +126,8 @@ impl Reader<'_> {
                 let read = async |it: &Connection, _: &Inner| run_table::read(it, &id, query).await;
                 reply.send(with_retries(self.inner, &self.pool, read).await);
             }
-            // Only a journal without a writer sends this here.
+            // Only a journal without a writer sends these two here.
+            Request::Find(lookup) => lookup.serve_alone(self.inner, &self.pool).await,
             Request::Services(_, reply) => {
                 let read = async |it: &Connection, inner: &Inner| {
                     services::exchange(it, inner, None).await

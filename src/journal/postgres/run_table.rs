@@ -14,7 +14,7 @@ use std::sync::{Arc, LazyLock};
 use tokio_postgres::types::ToSql;
 
 use super::error::{Connection, Result, StorageError};
-use super::table::{self, COLUMN_COUNT, COLUMNS, StoredRow, first, get};
+use super::table::{self, COLUMN_COUNT, COLUMNS, Extent, STATE_COLUMNS, StoredRow, first, get};
 use super::values::Timestamptz;
 use super::writing::statement::{self, Composition, Parameter};
 use super::writing::tails;
@@ -23,10 +23,13 @@ use crate::db::postgres::migration::{JOURNAL, JOURNAL_SCHEMA_WITH_RUNS};
 use crate::journal::run_list::{self, Argument};
 use crate::journal::runs::{self, RunFilter, RunQuery};
 use crate::journal::{StoredCoordination, Texts, row};
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::Record;
+use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
+use crate::model::value::Value;
 use crate::model::workflow::census::{CensusQuery, RunCount};
+use crate::model::workflow::dispatcher::workflow_of;
 use crate::model::workflow::run::{RunLog, RunState};
 use crate::model::workflow::sleep::WOKEN_MAX;
 
@@ -175,7 +178,9 @@ pub(crate) async fn read(
     id: &CoordinationId,
     query: RunQuery,
 ) -> Result<Option<RunLog>> {
-    let Some(StoredRow { stored, .. }) = table::find(connection, &[id.as_str()]).await?.pop()
+    let extent = if query.needs_request() { Extent::Whole } else { Extent::State };
+    let Some(StoredRow { stored, .. }) =
+        table::select(connection, &[id.as_str()], extent).await?.pop()
     else {
         return Ok(None);
     };
@@ -202,7 +207,8 @@ pub(crate) async fn read(
     match runs::log_of(&stored, query, records) {
         Ok(log) => Ok(Some(log)),
         // The run may have been removed, or have dropped records, in the meantime.
-        Err(missing) => match table::find(connection, &[id.as_str()]).await?.pop() {
+        Err(missing) => match table::select(connection, &[id.as_str()], Extent::State).await?.pop()
+        {
             None => Ok(None),
             Some(now) if now.stored.kept() != stored.kept() => {
                 Box::pin(read(connection, id, query)).await
@@ -210,6 +216,26 @@ pub(crate) async fn read(
             Some(_) => Err(StorageError::Corrupt(missing)),
         },
     }
+}
+
+/// Loads those of these runs that are not this process's, without their arguments. Their requests
+/// suffice to append a message, and for nothing else.
+pub(crate) async fn recipients(
+    connection: &Connection,
+    ids: &[&str],
+    own: &InstanceId,
+) -> Result<Vec<StoredRow>> {
+    let as_run = |mut row: StoredRow| {
+        let stored = &mut row.stored;
+        let call = (workflow_of(stored.request.stores.first()?)?, Value::Null);
+        let id = stored.request.id.clone();
+        stored.request =
+            CoordinationRequest::of_run(id, call, Vec::new(), stored.created_at)?.into();
+        Some(row)
+    };
+    let rows = table::select(connection, ids, Extent::State).await?.into_iter();
+    let foreign = rows.filter(|it| it.stored.run.is_some() && it.stored.owner != *own);
+    Ok(foreign.filter_map(as_run).collect())
 }
 
 /// Lists runs, newest first.
@@ -293,13 +319,14 @@ static INBOXES: LazyLock<String> = LazyLock::new(|| {
         )
     };
     format!(
-        "SELECT {COLUMNS}, {} || {} \
+        "SELECT {}, {} || {} \
          FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::bigint[]) \
              WITH ORDINALITY AS wanted(id, known, history, message, rank) \
          LEFT JOIN LATERAL (SELECT * FROM coordination_transactions \
              WHERE wanted.known IS NOT NULL AND coordination_id = wanted.id \
              AND version <> wanted.known OFFSET 0) AS t ON true \
          ORDER BY wanted.rank",
+        *STATE_COLUMNS,
         records("history"),
         records("message"),
     )
@@ -332,7 +359,13 @@ pub(crate) async fn read_inboxes(
     let logs = rows.iter().zip(reads).map(|(found, (id, query))| {
         let Some(cached) = view.get_mut(id) else { return Ok(None) };
         if get::<Option<&str>>(found, 0)?.is_some() {
-            let StoredRow { stored, version, .. } = StoredRow::read(found)?;
+            let StoredRow { mut stored, version, .. } = StoredRow::read(found)?;
+            if stored.created_at != cached.stored.created_at {
+                // The id now belongs to another run.
+                view.remove(id);
+                return Ok(None);
+            }
+            stored.request = Arc::clone(&cached.stored.request);
             *cached = CachedCoordination { stored: Arc::new(stored), version };
         }
         let bodies: Vec<&str> = get(found, COLUMN_COUNT)?;

@@ -13,6 +13,7 @@ use super::COMPONENT;
 use super::error::{Connection, Result, Session, StorageError};
 use super::notifications::{self, CHANNEL, Outbox, Woken};
 use super::options::PostgresJournalOptions;
+use super::reader::lookups::Lookups;
 use super::writing::queue::{Queue, Request};
 use crate::base::sync::lock;
 use crate::db::instance::mint_instance_id;
@@ -52,6 +53,7 @@ pub(crate) struct Inner {
     /// Whether queues could have tails at the latest heartbeat.
     pub(crate) has_tails: AtomicBool,
     pub(crate) outbox: Outbox,
+    pub(crate) lookups: Lookups,
     pub(crate) woken: Arc<Woken>,
     /// Whether this process has tried to create the index for reads of the stores.
     pub(crate) has_tried_index: AtomicBool,
@@ -90,6 +92,7 @@ impl Inner {
             are_runs_enabled: AtomicBool::new(false),
             has_tails: AtomicBool::new(false),
             outbox: Outbox::default(),
+            lookups: Lookups::default(),
             woken: Arc::default(),
             has_tried_index: AtomicBool::new(false),
             has_foreign_changes: AtomicBool::new(false),

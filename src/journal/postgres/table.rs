@@ -28,6 +28,20 @@ pub(crate) const COLUMNS: &str = "t.coordination_id, t.coordination_type, \
     t.steps_summary::text, t.lock_tokens, t.version, t.begun_by, t.begun_epoch, t.position, \
     (SELECT (SELECT bytes FROM (SELECT t.*) AS own) FROM (SELECT NULL::bytea AS bytes) AS absent)";
 
+/// Like [`COLUMNS`], without the operations, the metadata and their binary data.
+pub(crate) static STATE_COLUMNS: LazyLock<String> = LazyLock::new(|| {
+    let without_bytes = COLUMNS.split_once("(SELECT").map_or(COLUMNS, |(first, _)| first);
+    without_bytes.replace("t.operations", "'[]'").replace("t.metadata", "'{}'") + "NULL::bytea"
+});
+
+/// Which part of a row to read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extent {
+    Whole,
+    /// See [`STATE_COLUMNS`].
+    State,
+}
+
 pub(crate) const COLUMN_COUNT: usize = 25;
 
 /// A decoded row.
@@ -113,8 +127,9 @@ impl StoredRow {
 /// Whether a row selected with [`COLUMNS`] may contain the filter's search strings.
 pub(crate) fn may_match(row: &Row, filter: &HistoryFilter) -> Result<bool> {
     let Some(texts) = &filter.texts else { return Ok(true) };
+    let bytes: Option<&[u8]> = get(row, 24)?;
     for index in SEARCHED_COLUMNS {
-        if get::<Option<&str>>(row, index)?.is_some_and(|column| texts.match_json(column)) {
+        if get::<Option<&str>>(row, index)?.is_some_and(|it| texts.match_with_bytes(it, bytes)) {
             return Ok(true);
         }
     }
@@ -128,13 +143,27 @@ pub(crate) fn sort_key_of(row: &Row) -> Result<(Option<Timestamptz>, i64)> {
 
 /// Loads the rows with these ids.
 pub(crate) async fn find(connection: &Connection, ids: &[&str]) -> Result<Vec<StoredRow>> {
-    static SQL: LazyLock<String> = LazyLock::new(|| {
-        format!(
-            "SELECT {COLUMNS} FROM unnest($1::text[]) AS id \
-             JOIN coordination_transactions t ON t.coordination_id = id"
-        )
+    select(connection, ids, Extent::Whole).await
+}
+
+/// Loads this much of the rows with these ids.
+pub(crate) async fn select(
+    connection: &Connection,
+    ids: &[&str],
+    extent: Extent,
+) -> Result<Vec<StoredRow>> {
+    static SQL: LazyLock<[String; 2]> = LazyLock::new(|| {
+        [COLUMNS, STATE_COLUMNS.as_str()].map(|columns| {
+            format!(
+                "SELECT {columns} FROM unnest($1::text[]) AS id \
+                 JOIN coordination_transactions t ON t.coordination_id = id"
+            )
+        })
     });
-    let rows = connection.query_by_key(&SQL, &[&ids]).await?;
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let rows = connection.query_by_key(&SQL[extent as usize], &[&ids]).await?;
     let mut found: Vec<_> = rows.iter().map(StoredRow::read).collect::<Result<_>>()?;
     tails::count(connection, found.iter_mut().map(|it| &mut it.stored)).await?;
     Ok(found)

@@ -132,9 +132,10 @@ pub(crate) fn read(
     (id, query): (&CoordinationId, RunQuery),
     recent: Option<(StoredCoordination, Vec<Record>)>,
 ) -> Result<Option<RunLog>> {
+    let find = if query.needs_request() { table::find } else { table::find_state };
     let (stored, later) = match recent {
         Some(recent) => recent,
-        None => match table::find(connection, id)? {
+        None => match find(connection, id)? {
             Some(stored) => (stored, Vec::new()),
             None => return Ok(None),
         },
@@ -146,7 +147,7 @@ pub(crate) fn read(
     match runs::log_of(&stored, query, earlier.chain(later)) {
         Ok(log) => Ok(Some(log)),
         // The run may have been removed, or have dropped records, in the meantime.
-        Err(missing) => match table::find(connection, id)? {
+        Err(missing) => match table::find_state(connection, id)? {
             None => Ok(None),
             Some(now) if now.kept().first_batch > stored.kept().first_batch => {
                 read(connection, (id, query), None)

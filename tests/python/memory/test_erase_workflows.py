@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import array
+import random
 import sqlite3
 import subprocess
 from contextlib import closing
@@ -13,6 +15,7 @@ import pytest
 
 from clusters.cluster_service import ClusterService
 from servers.server_places import free_ports
+from suite import seed
 from unanimity import CoordinationService, FileStore, SqliteStore, durable
 from unanimity._coordination.internals import Internals
 from unanimity._engine import schedule_id
@@ -373,3 +376,44 @@ async def test_a_suspended_run_is_reported_and_a_suspended_queue_is_compacted(
             await complete(service, id)
         await until_suspended(service, "unanimity.queue/imports")
         await assert_erased(service, tmp_path)
+
+
+@durable.step
+async def read_part(part: object) -> None: ...
+
+
+@durable.workflow
+async def digest(parts: list[object], cuts: list[int]) -> None:
+    for part in parts:
+        await read_part(part)
+    for cut in cuts:
+        # The name begins in a prefix that the two prompts share.
+        await read_part(f"{'.' * cut}{PERSON[:4]}{'-' * 600}")
+        await read_part(f"{'.' * cut}{PERSON}{'-' * 600}")
+    await durable.receive("go")
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+async def test_a_person_is_found_in_values_that_are_stored_compactly(new_service, is_finished):
+    rng = random.Random(seed())
+    filler = ["." * 20_000, [rng.random() for _ in range(200)]]
+    text = f"{'.' * rng.randrange(600, 900)} {PERSON} "
+    arguments = {
+        "in-field": ([*filler, {"user": PERSON, "text": "." * 600}], []),
+        "in-text": ([*filler, text], []),
+        "in-bytes": ([*filler, text.encode()], []),
+        "in-prompt": (filler, [256 * rng.randrange(3, 9) - rng.randrange(1, 5)]),
+        "in-floats": ([array.array("f", f" {PERSON}  ".encode() * 100).tolist()], []),
+    }
+    async with new_service([digest]) as service:
+        for id, given in arguments.items():
+            run = await service.start_workflow(digest, *given, id=id)
+            await until_receiving(service, id)
+            if is_finished:
+                await run.send("go")
+                await run.result()
+    async with new_service([digest]) as service:
+        receipt = await service.erase(PERSON, {"rows": "facts.id"}, patience=PATIENCE)
+        assert await service.describe("in-field") is None
+        listed = [id for id in arguments if id in " ".join(receipt.left)]
+        assert listed == ["in-text", "in-bytes", "in-prompt"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 from collections.abc import Callable
 from itertools import product
 
@@ -17,7 +18,9 @@ from unanimity._values.masking.credentials import (
     secrets_in_value,
     without_credentials,
 )
-from unanimity._views.masked import masked
+from unanimity._views import masked as views
+from unanimity._views.masked import SHORTENED, masked
+from unanimity._views.shortened import shortened
 
 STYLES: tuple[Callable[[list[str]], str], ...] = (
     "_".join,
@@ -226,3 +229,36 @@ def test_a_long_repetitive_text_is_masked_in_linear_time(part: str) -> None:
     # In quadratic time, this would exceed the limit of a test.
     text = "password='Zq7' token" + part * (2_000_000 // len(part)) + "' "
     assert "Zq7" not in masked_message(text) + masked_source(text)
+
+
+def test_masking_only_the_visible_part_shows_the_same() -> None:
+    rng = random.Random(suite.seed())
+    forms = ("redis://u:W@h", "Bearer W", "eyJabcdefgh.W.x", "sk-W", "https://h/?sig=W", "known")
+    forms += ("-----BEGIN PRIVATE KEY----- W",)
+
+    def text() -> str:
+        syntax = rng.choice(rng.choice([LITERAL_SYNTAXES, WORD_SYNTAXES, forms]))
+        secret = rng.choice(["Zq7", "Zq7 "]) * rng.choice([6, 150, 400])
+        made = syntax.replace("W", secret).replace("Q", repr(secret))
+        made = made if syntax in forms else made.replace("N", rng.choice(NAMES))
+        return f"{'so ' * rng.randrange(150)}{made}{' on' * rng.randrange(200)}"
+
+    def shown(value: object) -> str:
+        # A mask in the omitted part changes its length.
+        return re.sub(r"\d+ characters", "", repr(shortened(value)))
+
+    for _ in suite.budgeted(range(suite.sized(gate=100, long=20_000))):
+        padding = ["a"] * rng.randrange(15, 22)
+        entry = {"value": "Zq7", **dict(enumerate(padding)), "text": text(), "name": "password"}
+        value = [text() + text(), entry, *padding, "--token", "Zq7", text()]
+        assert shown(masked(value, ["known"], SHORTENED)) == shown(masked(value, ["known"]))
+
+
+def test_only_visible_text_is_searched_and_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    searched: list[str] = []
+    monkeypatch.setattr(views, "masked_message", lambda it: searched.append(it) or it)
+    known: dict[str, str] = {}
+    messages = [f"{n} " * 5_000 for n in range(50)]
+    for count in range(50):
+        masked(messages[:count], (), SHORTENED, known)
+    assert sum(map(len, searched)) < 10_000

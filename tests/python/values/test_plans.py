@@ -7,6 +7,7 @@ import enum
 import json
 import pickle
 import random
+import sys
 import tracemalloc
 from collections import UserDict
 from datetime import date, datetime, timedelta, timezone
@@ -108,7 +109,7 @@ def generated(rng, depth):
     if shape < 0.4 and items:
         value = rng.choice(CLASSES)(**dict(zip(("price", "s"), items, strict=False)))
         if type(value) in (Line, Open) and rng.random() < 0.3:
-            value.other = 1
+            value.other = rng.choice([1, 1, *items])
         if type(value) in (Line, Attributed) and rng.random() < 0.2:
             del value.s
         return value
@@ -122,9 +123,13 @@ def cases(chosen):
     for number in budgeted(range(sized(gate=60, long=30_000))):
         value = generated(rng, 3)
         yield value, rng.choice([ANY, hint_of(type(value)), rng.choice(HINTS)]), rng.choice(HINTS)
+        # In a longer value, the parts that a plan does not cover are converted separately.
+        longer = [*[None] * 8, value, generated(rng, 2)]
+        yield rng.choice([longer, Line(longer)]), rng.choice([ANY, *HINTS[2:5]]), rng.choice(HINTS)
         if number % 20 == 0:
             kind = Generator(chosen, number).kind()
             yield kind.make(), hint_of(kind.annotation), ANY
+            yield [*[None] * 8, kind.make()], hint_of(list[kind.annotation]), ANY
 
 
 def outcome(codec, value, hint, later_hint):
@@ -173,6 +178,24 @@ def test_ordinary_values_are_covered(value, mode):
     for hint in ANY, hint_of(type(value)):
         read = run_plan(run_plan(value, plan_of(hint, mode)), plan_of(hint, "read"))
         assert (read, fingerprint(read)) == (value, fingerprint(value))
+
+
+@pytest.mark.parametrize("unusual", [Open(price=1, other=[2]), Private(price=1), {1}, {2: 3}])
+@pytest.mark.parametrize("holder", [list, Line])
+def test_one_unusual_item_adds_no_calls_for_the_others(unusual, holder):
+    def calls_with(count):
+        value = holder([Model(price=unusual), *(Open(price=n, other=n) for n in range(count))])
+        events = []
+        sys.setprofile(lambda _frame, event, _argument: events.append(event))
+        try:
+            copy = WORKFLOWS.read(WORKFLOWS.record(value, ANY, "it", "value"), ANY, "value")
+        finally:
+            sys.setprofile(None)
+        assert copy == value
+        return events.count("call")
+
+    *_, few, many = map(calls_with, (10, 10, 10, 500))
+    assert many < few + 400
 
 
 def test_the_bindings_convert_times_and_uuids_as_python_does():

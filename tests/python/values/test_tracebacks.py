@@ -9,6 +9,7 @@ from urllib.parse import quote, quote_plus
 import httpx
 import pytest
 
+from unanimity import durable
 from unanimity._values import tracebacks
 from unanimity._values.errors import rebuilt_error, record_of_error
 from unanimity._values.masking.credentials import masked_message, secrets_in_value
@@ -217,3 +218,16 @@ def test_the_input_of_a_call_is_found_in_any_frame_of_the_package() -> None:
     exec(compile(source, tracebacks.__file__, "exec"), names)
     error = raised(lambda: names["renamed"](int, {"password": "swordfish"}))
     assert "swordfish" not in report_of(error).message
+
+
+def test_a_changed_environment_and_the_attributes_of_a_step_are_searched(monkeypatch):
+    @durable.step
+    async def ask() -> None: ...
+
+    ask.api_key = "Zq7-of-the-step"
+    for number in range(2):
+        monkeypatch.setenv("MODEL_API_KEY", f"Zq7-number-{number}")
+        try:
+            raise ValueError(f"{ask.api_key} or Zq7-number-{number}")
+        except ValueError as error:
+            assert report_of(error).message == "*** or ***"

@@ -69,7 +69,7 @@ impl Operation {
                 let others = entries.iter().filter(|(key, _)| key != RENDERED_KEY);
                 Cow::Owned(Value::Map(others.cloned().collect()))
             }
-            body => Cow::Borrowed(body),
+            body => body.unpacked(),
         }
     }
 

@@ -11,6 +11,9 @@ use super::value::Value;
 /// The maximum length of a string that is quoted in a message.
 const QUOTED_BYTES_MAX: usize = 4_000;
 
+/// A request above this weight is large.
+pub(crate) const LARGE_BYTES: usize = 16 << 10;
+
 /// A writer that only counts bytes.
 struct Counter(usize);
 
@@ -26,6 +29,31 @@ impl Write for Counter {
 }
 
 impl Value {
+    /// The approximate size in bytes.
+    pub fn weight(&self) -> usize {
+        self.left_of(usize::MAX).map_or(usize::MAX, |left| usize::MAX - left)
+    }
+
+    /// Whether the weight exceeds `bytes`. The work is bounded by that number.
+    pub fn weighs_over(&self, bytes: usize) -> bool {
+        self.left_of(bytes).is_none()
+    }
+
+    /// Subtracts the weight from `bytes`, and stops as soon as it does not fit.
+    fn left_of(&self, bytes: usize) -> Option<usize> {
+        let left = bytes.checked_sub(4)?;
+        match self {
+            Self::Text(text) => left.checked_sub(text.len()),
+            Self::Bytes(data) => left.checked_sub(data.len()),
+            Self::Typed(typed) => typed.value.left_of(left.checked_sub(typed.tag.len())?),
+            Self::List(items) => items.iter().try_fold(left, |left, item| item.left_of(left)),
+            Self::Map(entries) => entries
+                .iter()
+                .try_fold(left, |left, (key, item)| item.left_of(left.checked_sub(key.len())?)),
+            _ => left.checked_sub(4),
+        }
+    }
+
     /// An upper bound on the JSON length, computed without scanning every character.
     pub fn json_size_bound(&self) -> usize {
         // JSON escapes some characters as six bytes, and base64 encodes three bytes as four.
@@ -57,6 +85,12 @@ impl Value {
 }
 
 impl CoordinationRequest {
+    /// Whether a copy of the operations or the metadata is worth avoiding.
+    pub fn is_large(&self) -> bool {
+        let values = self.operations.iter().map(|operation| &operation.body);
+        values.chain([&self.metadata]).try_fold(LARGE_BYTES, |left, it| it.left_of(left)).is_none()
+    }
+
     /// An upper bound on the JSON length of the operations and metadata.
     pub fn json_size_bound(&self) -> usize {
         let bodies = self.operations.iter().map(|operation| operation.body.json_size_bound());

@@ -18,6 +18,7 @@ mod floats;
 mod json_form;
 mod jsonb;
 mod omitted;
+mod packed;
 mod plain_json;
 mod typed;
 

@@ -487,7 +487,7 @@ fn decode<'py>(tag: &Text, plain: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyA
 }
 
 fn typed_object(py: Python<'_>, typed: &Typed, on_missing: OnMissingClass) -> PyResult<Py<PyAny>> {
-    if let Some(floats) = typed.floats() {
+    if let Some(floats) = typed.floats().or_else(|| typed.packed_floats()) {
         return Ok(PyList::new(py, floats.numbers())?.into_any().unbind());
     }
     let native = match (typed.tag.as_str(), &typed.value) {

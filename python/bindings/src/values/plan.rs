@@ -28,6 +28,10 @@ const READ_OBJECT: u8 = 7;
 const DEPTH_MAX: usize = 64;
 /// After this many items, a container that occurs again is declined.
 const UNTRACKED_ITEMS: usize = 1 << 16;
+/// A value with fewer items is declined as a whole, which costs less than a fallback.
+const FALLBACK_ITEMS_MIN: usize = 8;
+/// So is a value in which more than one in this many parts needs a fallback.
+const PARTS_PER_FALLBACK: usize = 4;
 /// The most that the general path counts for an item, apart from its text.
 const ITEM_BYTES: usize = 4;
 
@@ -37,15 +41,19 @@ type Rule<'py> = Bound<'py, PyTuple>;
 type Converted<'py> = PyResult<Option<Object<'py>>>;
 
 /// Returns the converted value, or `NotImplemented` if the plan does not cover it.
+///
+/// `fallback` takes an uncovered part, its plan and the remaining bytes. It returns the converted
+/// part and its size, or None to decline the value.
 #[pyfunction]
-#[pyo3(signature = (value, plan, bytes_max = None, /))]
+#[pyo3(signature = (value, plan, bytes_max = None, fallback = None, /))]
 pub(crate) fn run_plan<'py>(
     value: &Bound<'py, PyAny>,
     plan: &Bound<'py, PyAny>,
     bytes_max: Option<usize>,
+    fallback: Option<Py<PyAny>>,
 ) -> PyResult<Bound<'py, PyAny>> {
     let (py, bytes_max) = (value.py(), bytes_max.unwrap_or(usize::MAX));
-    let mut pass = Pass { bytes_max, bytes: ITEM_BYTES, ..Pass::default() };
+    let mut pass = Pass { bytes_max, bytes: ITEM_BYTES, fallback, ..Pass::default() };
     match pass.convert(value, plan) {
         Ok(Some(converted)) => Ok(converted),
         Err(error) if !error.is_instance_of::<PyException>(py) => Err(error),
@@ -61,6 +69,10 @@ struct Pass {
     depth: usize,
     /// The addresses of containers.
     seen: HashSet<usize>,
+    /// `None` once the value is certain to be declined.
+    fallback: Option<Py<PyAny>>,
+    parts: usize,
+    fallbacks: usize,
 }
 
 /// Returns the rule for a class or a tag. The plan compiles a missing one.
@@ -76,6 +88,36 @@ fn rule_of<'py>(plan: &Object<'py>, key: &Object<'py>) -> PyResult<Option<(u8, R
 
 impl Pass {
     fn convert<'py>(&mut self, value: &Object<'py>, plan: &Object<'py>) -> Converted<'py> {
+        self.parts += 1;
+        match self.by_rule(value, plan)? {
+            None => self.by_fallback(value, plan),
+            converted => Ok(converted),
+        }
+    }
+
+    /// Leaves one part to the general path, so that it does not slow down the others.
+    #[cold]
+    fn by_fallback<'py>(&mut self, part: &Object<'py>, plan: &Object<'py>) -> Converted<'py> {
+        self.fallbacks += 1;
+        let is_worthwhile = self.depth > 0
+            && self.items >= FALLBACK_ITEMS_MIN
+            && self.fallbacks <= FALLBACK_ITEMS_MIN + self.parts / PARTS_PER_FALLBACK;
+        let Some(fallback) = self.fallback.take().filter(|_| is_worthwhile) else {
+            return Ok(None);
+        };
+        // Only the general path can limit the copies of a part that occurs repeatedly.
+        if self.bytes > self.bytes_max || !self.seen.insert(part.as_ptr() as usize) {
+            return Ok(None);
+        }
+        let result = fallback.bind(part.py()).call1((part, plan, self.bytes_max - self.bytes))?;
+        let result: Option<(Object<'py>, usize)> = result.extract()?;
+        let Some((converted, bytes)) = result else { return Ok(None) };
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.fallback = Some(fallback);
+        Ok(Some(converted))
+    }
+
+    fn by_rule<'py>(&mut self, value: &Object<'py>, plan: &Object<'py>) -> Converted<'py> {
         let py = value.py();
         let mut found = rule_of(plan, value.get_type().as_any())?;
         if matches!(found, Some((BY_TAG, _))) {
@@ -198,37 +240,71 @@ impl Pass {
                 attributes
             }
         };
-        let mut state = py.None().into_bound(py);
-        if layout.model.is_some() {
-            if value.getattr(intern!(py, "__pydantic_extra__"))?.is_truthy()?
-                || !value.getattr(intern!(py, "__pydantic_private__"))?.is_none()
-            {
-                return Ok(None);
-            }
-            let was_set = value.getattr(intern!(py, "__pydantic_fields_set__"))?;
-            let mut unset = Vec::new();
-            for (name, _) in &layout.fields {
-                if !was_set.contains(&name)? {
-                    unset.push(name);
-                }
-            }
-            if !unset.is_empty() {
-                state = PyDict::new(py).into_any();
-                state.set_item(intern!(py, "unset"), unset)?;
-            }
-        }
+        let state = match &layout.model {
+            Some(model) => self.write_model_state(value, layout, &model.get_item(4)?)?,
+            None => Some(py.None().into_bound(py)),
+        };
+        let Some(state) = state else { return Ok(None) };
         let record = tagged::new_dict(&layout.subject, &state)?;
         let is_written = self.fields(value, &attributes, &record, layout)?
             && (layout.check.is_none() || layout.check.call1((value, &record))?.is_truthy()?);
         Ok(is_written.then(|| record.into_any()))
     }
 
+    /// The unset and the extra fields of a pydantic model, or None if it has neither.
+    fn write_model_state<'py>(
+        &mut self,
+        model: &Object<'py>,
+        layout: &Layout<'py>,
+        extra_plan: &Object<'py>,
+    ) -> Converted<'py> {
+        let py = model.py();
+        if !model.getattr(intern!(py, "__pydantic_private__"))?.is_none() {
+            return Ok(None);
+        }
+        let given = model.getattr(intern!(py, "__pydantic_extra__"))?;
+        let mut extra = None;
+        if given.is_truthy()? {
+            let Some(written) = self.by_rule(&given, extra_plan)? else { return Ok(None) };
+            extra = Some(written.cast_into::<PyDict>()?);
+        }
+        let was_set = model.getattr(intern!(py, "__pydantic_fields_set__"))?;
+        let mut unset = Vec::new();
+        for (name, _) in layout.fields.iter().chain(extra.iter().flatten()) {
+            if !was_set.contains(&name)? {
+                unset.push(name);
+            }
+        }
+        if unset.is_empty() && extra.is_none() {
+            return Ok(Some(py.None().into_bound(py)));
+        }
+        let state = PyDict::new(py);
+        if !unset.is_empty() {
+            state.set_item(intern!(py, "unset"), unset)?;
+        }
+        if let Some(extra) = extra {
+            state.set_item(intern!(py, "extra"), extra)?;
+        }
+        Ok(Some(state.into_any()))
+    }
+
     fn read_object<'py>(&mut self, record: &Object<'py>, layout: &Layout<'py>) -> Converted<'py> {
         static NEW: Class = Class::new("unanimity._values.plans", "new_object");
         let py = record.py();
         let state = record.getattr(intern!(py, "state"))?;
-        let unset = intern!(py, "unset");
-        let is_covered = state.is_none() || state.len()? == 1 && state.contains(unset)?;
+        let mut unset = None;
+        let mut extra = None;
+        let mut is_covered = true;
+        if !state.is_none() {
+            let state = state.cast::<PyDict>()?;
+            unset = state.get_item(intern!(py, "unset"))?;
+            if let Some(model) = &layout.model
+                && let Some(recorded) = state.get_item(intern!(py, "extra"))?
+            {
+                extra = self.by_rule(&recorded, &model.get_item(4)?)?;
+            }
+            is_covered = state.len() == usize::from(unset.is_some()) + usize::from(extra.is_some());
+        }
         let fields = PyDict::new(py);
         if !is_covered || !self.fields(record, record.cast::<PyDict>()?, &fields, layout)? {
             return Ok(None);
@@ -244,12 +320,18 @@ impl Pass {
         }
         if let Some(model) = &layout.model {
             let was_set = PySet::new(py, fields.iter().map(|(name, _)| name))?;
-            if !state.is_none() {
-                for name in state.get_item(unset)?.try_iter()? {
+            if let Some(extra) = &extra {
+                for name in extra.try_iter()? {
+                    was_set.add(name?)?;
+                }
+            } else if model.get_item(3)?.is_truthy()? {
+                extra = Some(PyDict::new(py).into_any());
+            }
+            if let Some(unset) = unset {
+                for name in unset.try_iter()? {
                     was_set.discard(name?)?;
                 }
             }
-            let extra = model.get_item(3)?.is_truthy()?.then(|| PyDict::new(py));
             model.get_item(0)?.call1((&value, was_set))?;
             model.get_item(1)?.call1((&value, extra))?;
             model.get_item(2)?.call1((&value, py.None()))?;

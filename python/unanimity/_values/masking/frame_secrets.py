@@ -9,13 +9,14 @@ import os
 import re
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import lru_cache
 from itertools import islice
 from types import FrameType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 from urllib.parse import unquote
 
 from ..._base.secrets import store_addresses
-from .credentials import is_secret_field, secrets_in_value
+from .credentials import UNKNOWN, is_secret_field, secrets_in_value
 
 _OUTER_FRAMES = _INNER_FRAMES = 8
 # A variable named `token` or `authorization` may as well hold an ordinary word.
@@ -26,13 +27,30 @@ _OBJECTS_MAX = 50
 _PASSWORD = re.compile(r"://[^:/]*:([^/]*)@|password ?= ?(?:'([^']*)'|([^\s&]*))")
 
 
-def secrets_of_process() -> set[str]:
+class HasOwnAttributes:
+    """An object of the package that applications hold, and to which they can add attributes."""
+
+    _own_attributes: frozenset[str] = frozenset()
+    """These have none of the application's values, so they are not searched."""
+
+
+def secrets_of_process() -> frozenset[str]:
     """Return the passwords of the stores, and the environment variables with secret names."""
-    found = ["".join(it) for one in store_addresses.copy() for it in _PASSWORD.findall(one)]
+    # Decoding the environment would take several calls for each variable.
+    environment = dict(getattr(os.environ, "_data", os.environ))
+    found = _secrets_of(frozenset(store_addresses), tuple(environment.items()))
+    if UNKNOWN in found:
+        _secrets_of.cache_clear()
+    return found
+
+
+@lru_cache(maxsize=1)
+def _secrets_of(addresses: frozenset[str], _environment: object) -> frozenset[str]:
+    found = ["".join(it) for one in addresses for it in _PASSWORD.findall(one)]
     variables = (os.environ.get(name, "") for name in os.environ if is_secret_field(name))
     # `PWD` and `GOOGLE_APPLICATION_CREDENTIALS` are paths.
     found += [*map(unquote, found), *(it for it in variables if not os.path.lexists(it))]
-    return _without_words(secrets_in_value({"secrets": dict(enumerate(found))}))
+    return frozenset(_without_words(secrets_in_value({"secrets": dict(enumerate(found))})))
 
 
 def secrets_in_frames(frames: Iterable[FrameType]) -> set[str]:
@@ -49,10 +67,18 @@ def secrets_in_frames(frames: Iterable[FrameType]) -> set[str]:
         for _ in range(_ATTRIBUTE_DEPTH):
             objects = (it for names in level for it in names.values() if _has_attributes(it))
             first = list(islice(objects, _OBJECTS_MAX))
-            searched |= {id(it): (it, attributes_of(it)) for it in first if id(it) not in searched}
+            searched |= {id(it): (it, _to_search(it)) for it in first if id(it) not in searched}
             level = [searched[id(it)][1] for it in first]
     found.update(*(secrets_in_value(it, is_brief=True) for _, it in searched.values()))
     return _without_words(found)
+
+
+def _to_search(value: Any) -> dict[str, Any]:
+    if not issubclass(type(value), HasOwnAttributes):
+        return attributes_of(value)
+    return {
+        name: it for name, it in vars(value).copy().items() if name not in value._own_attributes
+    }
 
 
 def _without_words(found: set[str]) -> set[str]:

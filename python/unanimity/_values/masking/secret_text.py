@@ -106,6 +106,16 @@ def masked_in_message(text: str) -> str:
     return _masked(text, _Kind.MESSAGE)
 
 
+def has_secret_name(text: str) -> bool:
+    """Whether a text has the name of a credential, with or without a value."""
+    at = 0
+    while stem := STEM.search(text, at):
+        start, at = _name_around(text, stem.start())
+        if is_secret_name(text[start:at]):
+            return True
+    return False
+
+
 def masked_in_source(line: str) -> str:
     """Mask the literal after each name of a credential, and the credentials inside strings."""
     line = _masked(line, _Kind.SOURCE)

@@ -33,7 +33,7 @@ from ..._engine import (
 from ..._observe.history.records import CoordinationRecord
 from ..._values.masking.credentials import secrets_in_value
 from ..._views.data import as_json
-from ..._views.masked import masked
+from ..._views.masked import SHORTENED, WHOLE, Visible, masked
 from ..._views.model import Code, Facts, Lane, Lanes, Section, Span, State, Table, View
 from ..._views.shortened import shortened
 from ..._views.viewed import Drawn
@@ -138,18 +138,19 @@ class WorkflowStep:
     def _values(self) -> tuple[Any, Any]:
         return self._read_values()
 
-    def _read_values(self) -> tuple[Any, Any]:
+    def _read_values(self, visible: Visible = WHOLE) -> tuple[Any, Any]:
         if "_recorded" not in vars(self):
             values: tuple[Any, Any] = vars(self).get("_values", (None, None))
             return values
-        call, of_run = vars(self)["_recorded"]
+        call, of_run, known = vars(self)["_recorded"]
         arguments = without_fingerprint(call.arguments())
         result = (call.outcome() or {}).get("value")
         secrets = of_run() | secrets_in_value(arguments)
-        return masked(arguments, secrets), masked(result, secrets)
+        return masked(arguments, secrets, visible, known), masked(result, secrets, visible, known)
 
     def _lazy_fields(self) -> dict[str, Any]:
-        return dict(zip(("arguments", "result"), map(shortened, self._read_values()), strict=True))
+        values = map(shortened, self._read_values(SHORTENED))
+        return dict(zip(("arguments", "result"), values, strict=True))
 
     def __getstate__(self) -> dict[str, Any]:
         state = {**vars(self), "_values": self._read_values()}
@@ -288,7 +289,7 @@ class WorkflowDescription(Drawn):
         return Table(title, _COLUMNS, rows, empty)
 
     def _values_table(self) -> Table:
-        values = ((it, *it._read_values()) for it in self.steps[-_VALUE_ROWS_MAX:])
+        values = ((it, *it._read_values(SHORTENED)) for it in self.steps[-_VALUE_ROWS_MAX:])
         rows = [
             (step.name, _brief(arguments), _brief(result), step.coordination_id)
             for step, arguments, result in values
@@ -504,7 +505,8 @@ def _description(
     secrets = secrets_in_value(arguments)
     calls = history.calls()
     of_calls = cache(partial(_secrets_of_calls, calls, secrets))
-    steps = tuple(_step_of(call, run.id, secrets, of_calls) for call in calls)
+    known: dict[str, str] = {}
+    steps = tuple(_step_of(call, run.id, secrets, of_calls, known) for call in calls)
     messages = [WorkflowMessage(id, it, utc_time(at), ok) for id, it, at, ok in history.messages()]
     if inherited is not None:
         messages = [it for it in messages if it.topic != RESUMPTION_TOPIC]
@@ -594,7 +596,11 @@ def _secrets_of_calls(calls: list[RecordedCall], known: set[str]) -> set[str]:
 
 
 def _step_of(
-    call: RecordedCall, run_id: str, secrets: set[str], of_calls: Callable[[], set[str]]
+    call: RecordedCall,
+    run_id: str,
+    secrets: set[str],
+    of_calls: Callable[[], set[str]],
+    known: dict[str, str],
 ) -> WorkflowStep:
     name, ended = call.name or "transaction", call.completed_at
     failures, error = _failures(call.errors(), secrets), _without(secrets, call.error)
@@ -619,7 +625,7 @@ def _step_of(
         traceback=traceback,
         failures=failures,
     )
-    step.__dict__["_recorded"] = call, of_calls
+    step.__dict__["_recorded"] = call, of_calls, known
     return step
 
 

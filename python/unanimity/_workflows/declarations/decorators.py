@@ -14,7 +14,7 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from enum import Enum
-from functools import partial, update_wrapper
+from functools import WRAPPER_ASSIGNMENTS, partial, update_wrapper
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from inspect import isasyncgenfunction, isgeneratorfunction
@@ -43,6 +43,7 @@ from ..._exceptions import ConfigError, InvalidRequest, InvalidUse
 from ..._runtime.bridge import in_step_thread
 from ..._stores import is_async
 from ..._values import module_of
+from ..._values.masking.frame_secrets import HasOwnAttributes
 from ..._values.type_hints.annotations import signature_of
 from ..._values.type_hints.argument_binding import CallForm
 from ..replay.code_fingerprints import fingerprint
@@ -238,8 +239,15 @@ def check_unshadowed(step: Registered) -> None:
         )
 
 
-class Decorated:
+class Decorated(HasOwnAttributes):
     """A step, a transaction function or a workflow, as the target of a call."""
+
+    _own_attributes = frozenset(
+        (
+            *("class_name", "declared", "is_async", "module", "name", "policy", "shape"),
+            *("__code__", "__wrapped__", "_is_called_plainly", *WRAPPER_ASSIGNMENTS),
+        )
+    )
 
     __name__: str
     shape: Shape

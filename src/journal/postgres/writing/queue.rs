@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 
 use crate::base::sync::lock;
 use crate::journal::postgres::reader::Query;
+use crate::journal::postgres::reader::lookups::Lookup;
 use crate::journal::queue::{self, Listener, QueuedWork};
 use crate::journal::runs::RunQuery;
 use crate::journal::{
@@ -32,6 +33,8 @@ pub(crate) enum Request {
     Query(Box<dyn Query>),
     /// A query that selects by key.
     QueryByKey(Box<dyn Query>),
+    /// A lookup that shares its statement with others.
+    Find(Lookup),
     History(HistoryFilter, JournalReply<Vec<StoredCoordination>>),
     /// Adopts, and wakes the runs that are due by this time, or else by now.
     Adopt(Vec<StoreName>, Option<Timestamp>, JournalReply<Vec<OpenCoordination>>),
@@ -63,6 +66,7 @@ impl queue::Request for Request {
             Self::Query(query) | Self::QueryByKey(query) | Self::Streams(query) => {
                 query.fail(error);
             }
+            Self::Find(lookup) => lookup.reply.send(Err(error)),
             Self::History(_, reply) => reply.send(Err(error)),
             Self::ReadRun(_, _, reply) => reply.send(Err(error)),
             Self::Adopt(.., reply) | Self::AdoptWoken(_, reply) => reply.send(Err(error)),

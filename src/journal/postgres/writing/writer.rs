@@ -378,8 +378,15 @@ impl<'a> Writer<'a> {
         if ids.is_empty() {
             return Ok(());
         }
-        let names: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();
-        let rows = table::find(connection, &names).await?;
+        // The runs of other processes leave the view with this batch.
+        let others = batch.iter().filter(|it| !matches!(it.append.record, Record::Message { .. }));
+        let changed: HashSet<_> = others.flat_map(|pending| ids_of(&pending.append)).collect();
+        let only_receive = ids.iter().filter(|id| !changed.contains(*id) && !tails::is_queue(id));
+        let names: Vec<&str> = only_receive.map(CoordinationId::as_str).collect();
+        let mut rows = run_table::recipients(connection, &names, &self.inner.own).await?;
+        let missing = ids.iter().filter(|id| rows.iter().all(|it| it.stored.request.id != **id));
+        let names: Vec<&str> = missing.map(CoordinationId::as_str).collect();
+        rows.extend(table::find(connection, &names).await?);
         for id in &ids {
             self.stale.remove(id);
             self.view.remove(id);
@@ -570,6 +577,13 @@ impl<'a> Writer<'a> {
                 reply.send(found.map_err(|error| error.at(inner.label())));
             }
             Request::Probe(reply) => reply.send(self.probe().await),
+            Request::Find(lookup) => {
+                if let Some(query) = self.inner.lookups.add(lookup)
+                    && let Err(unsent) = self.reader.send(Request::Query(query))
+                {
+                    unsent.0.fail(JournalError::Closed);
+                }
+            }
             Request::Streams(query) => {
                 if let Err(unsent) = self.streams.send(query) {
                     unsent.0.fail(JournalError::Closed);

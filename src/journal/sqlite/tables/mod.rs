@@ -1,5 +1,6 @@
 //! The SQLite tables that are derived from the log: their SQL, and the threads that use them.
 
+mod argument_rows;
 pub(super) mod event_table;
 pub(super) mod operation_table;
 pub(super) mod overlay;

@@ -23,7 +23,8 @@ const UPSERT: &str = "
     ON CONFLICT (coordination_id, operation_id) DO UPDATE SET
         state = excluded.state, retry_count = excluded.retry_count,
         error_message = excluded.error_message,
-        executed_at = excluded.executed_at, completed_at = excluded.completed_at";
+        executed_at = excluded.executed_at, completed_at = excluded.completed_at
+    WHERE (state, retry_count, error_message, executed_at, completed_at) IS NOT (?4,?5,?7,?8,?9)";
 
 /// The first nine columns of [`UPSERT`], which the view selects by position.
 #[derive(Serialize)]

@@ -64,10 +64,10 @@ impl Overlay {
             if self.0.contains_key(id) {
                 continue;
             }
-            if !table::may_match(row, filter)? {
+            if !table::may_match(connection, row, filter)? {
                 continue;
             }
-            let stored = table::read(row)?;
+            let stored = table::read(connection, row)?;
             while let Some(later) = ahead.next_if(|later| later.created_at >= stored.created_at) {
                 found.push(later);
             }

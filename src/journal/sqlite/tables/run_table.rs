@@ -48,7 +48,9 @@ pub(crate) fn create_in(transaction: &Transaction<'_>) -> Result<()> {
              WHERE instr(metadata, '\"unanimity.workflow\"')",
             table::COLUMNS
         );
-        for stored in transaction.prepare(&sql)?.query_and_then([], table::read)? {
+        for stored in
+            transaction.prepare(&sql)?.query_and_then([], |row| table::read(transaction, row))?
+        {
             index(transaction, &stored?)?;
         }
         transaction.pragma_update(None, "user_version", SCHEMA_WITH_RUNS)?;

@@ -5,6 +5,7 @@
 use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 use serde::de::DeserializeOwned;
 
+use super::argument_rows;
 use crate::journal::row::{self, CoordinationRow};
 use crate::journal::sqlite::error::{Result, StorageError};
 use crate::journal::texts::SEARCHED_COLUMNS;
@@ -43,9 +44,20 @@ pub(crate) fn find(
     let sql = format!("SELECT {COLUMNS} FROM coordination_transactions WHERE coordination_id = ?1");
     connection
         .prepare_cached(&sql)?
-        .query_row([id.as_str()], |row| Ok(read(row)))
+        .query_row([id.as_str()], |row| Ok(read(connection, row)))
         .optional()?
         .transpose()
+}
+
+/// Like [`find`], without the operations and the metadata.
+pub(crate) fn find_state(
+    connection: &Connection,
+    id: &CoordinationId,
+) -> Result<Option<StoredCoordination>> {
+    let columns =
+        COLUMNS.replace("operations", "'[]'").replace("metadata", "'{}'").replace("bytes", "NULL");
+    let sql = format!("SELECT {columns} FROM coordination_transactions WHERE coordination_id = ?1");
+    connection.prepare_cached(&sql)?.query_and_then([id.as_str()], read_alone)?.next().transpose()
 }
 
 /// Loads the rows with these ids. Uses a single statement, because each statement reacquires the
@@ -60,7 +72,7 @@ pub(crate) fn find_all(
         "SELECT {COLUMNS} FROM json_each(?1) CROSS JOIN coordination_transactions \
          ON coordination_id = value"
     );
-    connection.prepare_cached(&sql)?.query_and_then([ids], read)?.collect()
+    connection.prepare_cached(&sql)?.query_and_then([ids], |row| read(connection, row))?.collect()
 }
 
 /// Creates the index that separates suspended runs from other open coordinations.
@@ -84,21 +96,34 @@ pub(crate) fn has_sleepers(connection: &Connection) -> Result<bool> {
 }
 
 /// Decodes a row selected with [`COLUMNS`].
-pub(crate) fn read(row: &Row<'_>) -> Result<StoredCoordination> {
+pub(crate) fn read(connection: &Connection, row: &Row<'_>) -> Result<StoredCoordination> {
+    let mut stored = read_alone(row)?;
+    argument_rows::restore(connection, &mut stored)?;
+    Ok(stored)
+}
+
+fn read_alone(row: &Row<'_>) -> Result<StoredCoordination> {
     let id: String = row.get(0)?;
     read_columns(row, &id).map_err(|error| error.in_row("coordination_transactions", &id))
 }
 
 /// Whether a row selected with [`COLUMNS`] may contain the filter's search strings.
-pub(crate) fn may_match(row: &Row<'_>, filter: &HistoryFilter) -> Result<bool> {
+pub(crate) fn may_match(
+    connection: &Connection,
+    row: &Row<'_>,
+    filter: &HistoryFilter,
+) -> Result<bool> {
     let Some(texts) = &filter.texts else { return Ok(true) };
+    let bytes = row.get_ref(19)?.as_blob_or_null().map_err(rusqlite::Error::from)?;
     for index in SEARCHED_COLUMNS {
         let column = row.get_ref(index)?.as_str_or_null().map_err(rusqlite::Error::from)?;
-        if column.is_some_and(|column| texts.match_json(column)) {
+        if column.is_some_and(|column| texts.match_with_bytes(column, bytes)) {
             return Ok(true);
         }
     }
-    Ok(false)
+    // The row may lack the arguments of a run.
+    Ok(argument_rows::may_be_elsewhere(text(row, 3)?)
+        && texts.match_stored(&read(connection, row)?))
 }
 
 fn read_columns(row: &Row<'_>, id: &str) -> Result<StoredCoordination> {

@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
 
+use super::argument_rows::{self, Move};
 use super::{event_table, operation_table, run_table, table};
 use crate::journal::StoredCoordination;
 use crate::journal::progress::error_message;
@@ -32,6 +33,7 @@ use crate::journal::sqlite::view::{OpenRecord, Summary, View};
 use crate::model::ids::CoordinationId;
 use crate::model::lock::LockId;
 use crate::model::record::Record;
+use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::model::workflow::run::Kept;
 use crate::protocol::lock_plan::locks_of;
@@ -229,6 +231,37 @@ impl ProjectedCoordination {
         matches!(&self.summary, Summary::Unpacked(stored) if stored.is_asleep())
     }
 
+    /// Encodes the request for a new row. An existing row keeps its own, unless its arguments move.
+    fn request_columns(
+        &self,
+        connection: &Connection,
+        stored: &StoredCoordination,
+        layout: Layout,
+    ) -> Result<RequestColumns> {
+        let request = &*stored.request;
+        let encode = |request: &CoordinationRequest| {
+            RequestColumns::of(request, true).map_err(|error| serialize_error(&error))
+        };
+        if !request.is_large() {
+            return encode(request);
+        }
+        let update = || argument_rows::update(connection, stored, &self.run_records);
+        let columns = match layout.has_runs.then(update).transpose()?.flatten() {
+            Some(Move::Out) => encode(&request.without_arguments())?,
+            Some(Move::Back) => encode(request)?,
+            None if table::exists(connection, &self.id)? => {
+                let bodies = vec![String::new(); request.operations.len()];
+                return Ok(RequestColumns { bodies, ..RequestColumns::default() });
+            }
+            None => return encode(request),
+        };
+        let sql = "UPDATE coordination_transactions SET operations = ?2, metadata = ?3, bytes = ?4 \
+                   WHERE coordination_id = ?1";
+        let row = params![self.id.as_str(), columns.operations, columns.metadata, columns.bytes];
+        connection.prepare_cached(sql)?.execute(row)?;
+        Ok(columns)
+    }
+
     fn write(&self, transaction: &Transaction<'_>, before: i64, layout: Layout) -> Result<()> {
         // Another process has written the final row, and may have removed it since.
         let is_applied = self.positions.last().is_some_and(|last| *last <= before);
@@ -237,7 +270,8 @@ impl ProjectedCoordination {
         }
         let stored = &*self.summary.get();
         if !self.has_row {
-            upsert(transaction, stored, layout)?;
+            let columns = self.request_columns(transaction, stored, layout)?;
+            upsert(transaction, stored, &columns, layout)?;
             if layout.has_runs {
                 run_table::index(transaction, stored)?;
             }
@@ -269,9 +303,13 @@ fn serialize_error(error: &serde_json::Error) -> StorageError {
     StorageError::Corrupt(format!("cannot serialize a row: {error}"))
 }
 
-fn upsert(connection: &Connection, stored: &StoredCoordination, layout: Layout) -> Result<()> {
+fn upsert(
+    connection: &Connection,
+    stored: &StoredCoordination,
+    columns: &RequestColumns,
+    layout: Layout,
+) -> Result<()> {
     let request = &stored.request;
-    let columns = RequestColumns::of(request, true).map_err(|error| serialize_error(&error))?;
     let timeout_us = i64::try_from(request.timeout.as_micros()).unwrap_or(i64::MAX);
     let values = params![
         request.id.as_str(),

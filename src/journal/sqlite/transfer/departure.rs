@@ -168,7 +168,7 @@ impl Departure {
             let mut rows = statement.query(params![row, limit, first, last])?;
             let (mut found, mut bytes) = (Vec::new(), 0);
             while let Some(row) = rows.next()? {
-                let stored = table::read(row)?;
+                let stored = table::read(&self.connection, row)?;
                 let moved = self.without_records(stored)?;
                 bytes += moved.stored.request.json_size_bound();
                 bytes +=

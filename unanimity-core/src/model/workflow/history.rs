@@ -27,6 +27,8 @@ pub const HISTORY_VERSION_REMOTE: u32 = 3;
 pub const HISTORY_VERSION_RERUN: u32 = 5;
 /// The version for runs with a deadline, which earlier releases would ignore.
 pub const HISTORY_VERSION_DEADLINE: u32 = 6;
+/// The version for runs with packed floats or large arguments, which earlier releases cannot read.
+pub const HISTORY_VERSION_COMPACT: u32 = 6;
 
 /// The stream that has the checkpoints of all calls.
 pub const CHECKPOINTS: &str = "unanimity.checkpoints";
@@ -41,6 +43,10 @@ pub const FUNCTION: CallNumber = CallNumber::MAX;
 /// Identifies a shared value within its run: the position of its [`Entry::Value`] among all such
 /// entries.
 pub type ValueNumber = u32;
+
+/// As the base of a [`Definition::Collection`]: the value is a part of the run's arguments, and
+/// `rest` is the path to it. Earlier releases preserve such an entry, and find its value missing.
+pub const IN_ARGUMENTS: ValueNumber = ValueNumber::MAX;
 
 /// The stores that have an identity, each with the time at which it was created.
 pub type StoreIdentities = Vec<(StoreName, Timestamp)>;

@@ -23,7 +23,7 @@ impl Level {
     pub const DEADLINES: Self = Self(2);
     /// Can read operations without a `type`.
     pub const UNTYPED_OPERATIONS: Self = Self(2);
-    /// Can read packed lists of floats.
+    /// Can read packed lists of floats, and runs that store their arguments only once.
     pub const PACKED_FLOATS: Self = Self(2);
     /// The level of this release.
     pub const CURRENT: Self = Self::DEADLINES;

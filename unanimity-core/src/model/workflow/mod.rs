@@ -1,5 +1,6 @@
 //! The data of workflow runs, queues and schedules. Most of it is a stored format.
 
+mod arguments;
 pub mod census;
 pub mod dispatcher;
 pub mod history;

@@ -186,7 +186,11 @@ impl Workflow {
         let tickets = self.history.tickets.all();
         let mut all: Vec<_> = tickets.map(|it| self.report(now, it, Stage::Released)).collect();
         if let (Some((parent, call)), Some(completion)) = (self.parent(), self.completion()) {
-            let body = MessageBody::ChildEnded { call, completion: completion.into_owned() };
+            let mut completion = completion.into_owned();
+            if let Completion::Returned(result) = &mut completion {
+                self.pack(result);
+            }
+            let body = MessageBody::ChildEnded { call, completion };
             // The id says which incarnation of the parent the message is for.
             let incarnation = request.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
             let id = incarnation.map(|it| it.to_string().into()).unwrap_or_default();
@@ -227,7 +231,10 @@ impl Workflow {
         let (id, outcome) = (self.assignment.request.id.clone(), outcome_of(&completion));
         let is_expected = matches!(self.function, Function::Finished { is_expected: true, .. })
             || matches!(completion.cause(), Some(Cause::Cancelled | Cause::CancelledWhileParked));
-        let steps = vec![self.step_summary(Some(&completion), now)];
+        let mut steps = vec![self.step_summary(Some(&completion), now)];
+        if let Some(result) = steps[0].result.as_mut().filter(|_| outcome.is_success()) {
+            self.pack(result);
+        }
         let record = Record::End { outcome: outcome.clone(), stores: Vec::new(), steps };
         self.apply(Lifecycle::End);
         let out = &mut effects.early;

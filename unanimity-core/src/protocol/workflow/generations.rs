@@ -28,7 +28,7 @@ impl Workflow {
             && self.execution.to_undo.is_empty()
             && self.reads.scanned == self.history.inbox.len()
             && !self.reads.wants_history();
-        let arguments = match &mut self.function {
+        let mut arguments = match &mut self.function {
             Function::Continuing(arguments) if is_settled => std::mem::take(arguments),
             _ => return,
         };
@@ -39,6 +39,9 @@ impl Workflow {
             // There is nothing to compensate after a pivot, and no reason for a warning.
             self.execution.is_undoing_all = self.history.is_past_pivot;
             return self.advance_calls(now, effects);
+        }
+        if self.pack(&mut arguments) {
+            self.raise_version();
         }
         if self.has_news() {
             // The copies below may need several records, and must only repeat what is recorded.

@@ -11,7 +11,7 @@ use super::queueing::tickets::Tickets;
 use super::steps::failures::Failures;
 use super::steps::retries::Attempts;
 use super::streams::Streams;
-use super::values::{Values, weight};
+use super::values::Values;
 use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
@@ -223,7 +223,7 @@ impl History {
         if self.delivered_messages.contains(id)
             && let Some(MessageBody::Value { value, .. }) = self.message(id).map(|it| &it.body)
         {
-            self.bytes += weight(value) as u64;
+            self.bytes += value.weight() as u64;
         }
     }
 
@@ -318,7 +318,7 @@ impl History {
 
     fn publish(&mut self, value: &Arc<Publication>) {
         self.streams.push(value, false);
-        self.bytes += (size_of_val(&**value) + weight(&value.value)) as u64;
+        self.bytes += (size_of_val(&**value) + value.value.weight()) as u64;
         if let Some((call, _, attempt)) = &value.source
             && let Some(call) = self.open_call(*call)
         {

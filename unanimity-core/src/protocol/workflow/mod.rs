@@ -66,6 +66,7 @@ pub use status::{NEEDS_CODE, parked_in, running_outcome};
 pub use steps::failures::{FailedAttempt, Failures};
 pub use steps::retries::Attempts;
 pub use streams::{Streams, published_in};
+pub use values::resolve_arguments;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -89,10 +90,10 @@ use crate::model::ids::InstanceId;
 use crate::model::outcome::Outcome;
 use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
-use crate::model::value::{Text, Value};
+use crate::model::value::Text;
 use crate::model::workflow::history::{
-    CallNumber, Entry, HISTORY_VERSION, HISTORY_VERSION_DEADLINE, HISTORY_VERSION_REMOTE,
-    HISTORY_VERSION_RERUN, StoreIdentities, Stored,
+    CallNumber, Entry, HISTORY_VERSION, HISTORY_VERSION_COMPACT, HISTORY_VERSION_DEADLINE,
+    HISTORY_VERSION_REMOTE, HISTORY_VERSION_RERUN, StoreIdentities,
 };
 use crate::model::workflow::queue::{Holder, QueueSpec, RunOptions};
 use crate::model::workflow::rerun::Inheritance;
@@ -126,6 +127,9 @@ pub trait RunMachine: Machine {
     /// Sets whether it may be suspended. The caller knows whether the journal supports that, and
     /// whether anything here is waiting for it.
     fn allow_suspension(&mut self, suspension: Suspension);
+
+    /// Sets whether every live process can read compact values.
+    fn allow_compact_values(&mut self, _is_allowed: bool) {}
 
     /// Whether another process can take it over now, without repeating any work.
     fn can_hand_over(&self) -> bool;
@@ -261,6 +265,8 @@ pub struct Workflow {
 struct Writes {
     batches: u64,
     index: ValueIndex,
+    /// See [`RunMachine::allow_compact_values`].
+    may_compact: bool,
     /// The entries that are applied to the history, but not yet in a record.
     entries: Vec<Entry>,
     /// How many of them need no record of their own.
@@ -367,16 +373,6 @@ impl Workflow {
         self.writes.entries.len() > self.writes.lazy_entries || (has_unwritten && !is_writing)
     }
 
-    /// Returns the stored form of a value, and notes the definitions that it needs.
-    fn store(&mut self, value: &Value) -> Stored {
-        let mut definitions = Vec::new();
-        let stored = self.writes.index.store(value, &mut definitions);
-        for definition in definitions {
-            self.note(definition);
-        }
-        stored
-    }
-
     /// The begin record, and the event that follows it.
     fn begin(&self, durability: Durability) -> [Effect; 2] {
         let (request, at) = (&self.assignment.request, self.began_at);
@@ -441,6 +437,7 @@ impl Workflow {
     fn history_version(&self) -> u32 {
         match (&self.heir, self.options.is_remote) {
             _ if self.options.timeout.is_some() => HISTORY_VERSION_DEADLINE,
+            _ if self.has_compact_arguments() => HISTORY_VERSION_COMPACT,
             (Some(_), _) => HISTORY_VERSION_RERUN,
             (None, true) => HISTORY_VERSION_REMOTE,
             (None, false) => HISTORY_VERSION,
@@ -609,6 +606,10 @@ impl RunMachine for Workflow {
 
     fn allow_suspension(&mut self, suspension: Suspension) {
         self.suspension = suspension;
+    }
+
+    fn allow_compact_values(&mut self, is_allowed: bool) {
+        self.writes.may_compact = is_allowed;
     }
 
     fn can_hand_over(&self) -> bool {

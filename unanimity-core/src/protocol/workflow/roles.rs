@@ -88,8 +88,9 @@ impl Workflow {
             self.advance_ticket(Holder::Run, Stage::Released);
         }
         self.options.timeout = options.timeout;
-        let (version, options) =
-            (HISTORY_VERSION_REMOTE.max(self.history_version()), Some(options));
+        let needed = HISTORY_VERSION_REMOTE.max(self.history_version());
+        let version = needed.max(self.history.version.unwrap_or(0));
+        let options = Some(options);
         let stores = Vec::new();
         self.note(Entry::Started {
             version,

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from ...._base.formatting import begin_of, count_of
 from ...._views.data import as_json
+from ...._views.masked import SHORTENED, WHOLE, Visible
 from ...._views.shortened import shortened
 from ...._workflows.client.run_description import WorkflowDescription, WorkflowFailure, WorkflowStep
 from ..html.frame import pager, section
@@ -73,15 +74,15 @@ def _cut(text: str, most: int = _PREVIEW_CHARACTERS) -> str:
 
 def _preview(step: WorkflowStep) -> str:
     """Show the arguments and the result on one line."""
-    arguments = shortened(step.arguments)
+    arguments, result = map(shortened, step._read_values(SHORTENED))
     if isinstance(arguments, dict):
         given = ", ".join(f"{name}={as_json(value)}" for name, value in arguments.items())
     else:
         given = "" if arguments is None else as_json(arguments)
-    if step.result is None:
+    if result is None:
         return _cut(given)
     given = _cut(given, _PREVIEW_CHARACTERS // 3)
-    return _cut(f"{given} → {as_json(shortened(step.result))}".lstrip())
+    return _cut(f"{given} → {as_json(result)}".lstrip())
 
 
 def step_details(
@@ -89,6 +90,7 @@ def step_details(
 ) -> list[Markup | None]:
     """Render the facts, the values and the failed attempts of a step."""
     most = _WHOLE_CHARACTERS if is_whole else _LISTED_CHARACTERS
+    arguments, result = step._read_values(WHOLE if is_whole else Visible(characters=most))
     about = (
         ("id", _link(step)),
         ("reused", "from the original run" if step.is_reused else None),
@@ -98,9 +100,9 @@ def step_details(
     values = [
         tag("div", tag("h3", title), json_block(value, most))
         for title, value in (
-            ("Arguments", step.arguments),
+            ("Arguments", arguments),
             ("Checkpoint", step.checkpoint),
-            ("Result", step.result),
+            ("Result", result),
         )
         if value is not None
         and not (title == "Arguments" and isinstance(value, dict) and not value)

@@ -16,7 +16,7 @@ from ...._exceptions import InvalidRequest
 from ...._runtime.http_server import Response
 from ...._values.masking.credentials import secrets_in_value
 from ...._views.data import as_json
-from ...._views.masked import masked
+from ...._views.masked import SHORTENED, masked
 from ...._views.shortened import shortened
 from ...._workflows.client.bulk_actions import STATES, Selection
 from ...._workflows.client.failure_groups import Rerun, cause_of, latest_reruns
@@ -171,7 +171,7 @@ def _arguments(context: PageContext, run_id: str) -> str:
     given = {} if row is None else row["operations"][0].get("arguments") or {}
     if REMOTE_ARGUMENTS[0] in given:
         given = named_arguments(given, RunHistory(context.reader.read_run(run_id) or "[[], []]"))
-    values = masked(given, secrets_in_value(given))
+    values = masked(given, secrets_in_value(given), SHORTENED)
     text = ", ".join(f"{name}={as_json(shortened(it))}" for name, it in values.items())
     is_long = len(text) > _ARGUMENT_CHARACTERS
     return f"{begin_of(text, _ARGUMENT_CHARACTERS)}…" if is_long else text

@@ -164,6 +164,26 @@ fn version_6_keeps_its_meaning() {
 }
 
 #[test]
+fn the_compact_values_of_version_6_keep_their_meaning() {
+    use crate::model::ids::CoordinationId;
+    use crate::model::request::CoordinationRequest;
+    use crate::model::workflow::history::Stored;
+
+    let arguments = Value::from_json(r#"{"pages":{"$bytes":{"tuple":["a","b"]}}}"#).unwrap();
+    let id = CoordinationId::new("run").unwrap();
+    let request =
+        CoordinationRequest::of_run(id, ("w", arguments), Vec::new(), Timestamp(0)).unwrap();
+    let mut log = log_of(include_str!("values-6.jsonl"));
+    assert_eq!(History::of(&log).values.get(&Stored::Shared(0)), None);
+    super::super::resolve_arguments(&mut log.batches[0], &request);
+    let values = History::of(&log).values;
+    assert_eq!(values.get(&Stored::Shared(0)), Some("b".into()));
+    assert_eq!(values.get(&Stored::Shared(1)), Some(Value::List(vec![Value::Float(1.5)])));
+    let placeholder = r#"{"$bytes":{"py1:[\"stored elsewhere\",[],[],0]":null}}"#;
+    assert_eq!(request.without_arguments().arguments().unwrap().to_json(), placeholder);
+}
+
+#[test]
 fn buffered_topics_keep_their_meaning() {
     let entry = Entry::Handled { messages: 2, buffered: vec![("reply".into(), 1)] };
     let text = r#"{"handled":{"messages":2,"buffered":[["reply",1]]}}"#;

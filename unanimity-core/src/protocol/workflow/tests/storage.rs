@@ -3,7 +3,7 @@
 use super::super::rerun::digest_of;
 use super::super::values::{ValueIndex, Values};
 use crate::model::value::{Typed, Value};
-use crate::model::workflow::history::{Entry, Stored};
+use crate::model::workflow::history::{Definition, Entry, Stored};
 
 /// The values of one run, which go through JSON like those in a journal.
 #[derive(Default)]
@@ -81,6 +81,33 @@ fn a_growing_list_or_string_takes_linear_space() {
     for store in [lists, strings] {
         assert!(store.bytes < TURNS * TURN_BYTES * 3 / 2, "{}", store.bytes);
     }
+}
+
+#[test]
+fn a_growing_prompt_with_a_fixed_ending_takes_linear_space() {
+    let mut store = Store::default();
+    let mut transcript = String::new();
+    for number in 0..60 {
+        let reply = text(number, 1_000);
+        store.put(&reply);
+        transcript.push_str(reply.as_text().unwrap());
+        store.put(&format!("Instructions. {transcript} What next?").as_str().into());
+        if number % 7 == 0 {
+            store.reopen();
+        }
+    }
+    assert!(store.bytes < 60 * 2_700, "{}", store.bytes);
+}
+
+#[test]
+fn prompts_with_the_same_instructions_form_no_chain() {
+    let mut index = ValueIndex::default();
+    let mut entries = Vec::new();
+    for number in 0..50 {
+        index.store(&format!("{}{number}", "x".repeat(2_000)).as_str().into(), &mut entries);
+    }
+    let has_first = |it: &Entry| matches!(it, Entry::Value(Definition::Text { base: 0, .. }));
+    assert!(entries[1..].iter().all(has_first));
 }
 
 #[test]

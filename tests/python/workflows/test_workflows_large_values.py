@@ -1,0 +1,160 @@
+"""Large values are stored once and compactly, are not read again, and come back exactly."""
+
+from __future__ import annotations
+
+import array
+import asyncio
+import random
+import struct
+import subprocess
+import sys
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from servers.journal_databases import journal_dsn
+from suite import seed, sized
+from unanimity import CoordinationService, InvalidRequest, durable
+from workflow_journals import on_journal, quick_suspension, shows, until_suspended
+
+__all__ = ["on_journal", "quick_suspension"]
+
+SPECIAL = [-0.0, float("inf"), float("nan"), 5e-324, 1e300, 0.1, 1, True, None]
+DOCUMENT = random.Random(1).randbytes(50_000).hex()
+
+
+@dataclass
+class Chunk:
+    content: Any
+
+
+def generated(rng: random.Random, depth: int) -> Any:
+    if depth:
+        items = [generated(rng, rng.randrange(depth)) for _ in range(rng.randrange(1, 4))]
+        keyed = dict(zip(rng.sample(["b", "a", "$bytes", "0"], 3), items, strict=False))
+        return rng.choice([items, items * 2, tuple(items), keyed, Chunk(items)])
+    doubles = [rng.gauss(0, 1) for _ in range(rng.choice([3, 63, 64, 128, 300]))]
+    singles = array.array("f", doubles).tolist()
+    text = ("\xe9\U0001f600" + DOCUMENT[:7]) * rng.randrange(300) + str(rng.random())
+    mixed = [*singles, rng.choice(SPECIAL)]
+    return rng.choice([doubles, singles, tuple(singles), mixed, mixed, text, text.encode()])
+
+
+@durable.step
+async def echo(value: Any) -> Any:
+    return value
+
+
+@durable.workflow
+async def child(value: Any) -> Any:
+    return value
+
+
+@durable.workflow
+async def relay(values: list[Any], earlier: Any = None) -> Any:
+    """Pass the values along every path that a run has."""
+    if earlier is not None:
+        return [*earlier, await echo(values)]
+    each = [await echo(it) for it in values]
+    longer = await echo([*values, each])
+    received = await durable.receive("values")
+    paths = [each, longer[:-1], longer[-1], await echo(received), await child(values)]
+    await durable.continue_as_new(relay, values, paths)
+
+
+async def test_generated_values_come_back_exactly_after_a_restart(on_journal):
+    rng = random.Random(seed())
+    cases = [[generated(rng, 3) for _ in range(4)] for _ in range(sized(gate=3, long=40))]
+    cases = [[*it, DOCUMENT[: 20_000 * (n % 3)]] for n, it in enumerate(cases)]
+    async with on_journal(workflows=[relay, child]) as service:
+        for n, values in enumerate(cases):
+            await shows(await service.start_workflow(relay, values, id=f"r{n}"), "values")
+    async with on_journal(workflows=[relay, child]) as service:
+        for n, values in enumerate(cases):
+            run = await service.start_workflow(relay, values, id=f"r{n}")
+            await run.send("values", values)
+            # The second result is read from the journal.
+            for _ in range(2):
+                assert list(map(repr, await run.result())) == [repr(values)] * 6
+
+
+@durable.workflow
+async def review(value: Any) -> int:
+    size = len(await echo(value))
+    while token := await durable.receive("token"):
+        await durable.publish("tokens", token)
+    return size
+
+
+async def test_a_repeat_with_another_last_bit_is_a_conflict_and_a_rerun_reuses_the_step():
+    async with CoordinationService({}, journal="memory:", workflows=[review]) as service:
+        vector = [0.5] * 5_000
+        run = await service.start_workflow(review, vector, id="once")
+        (next_float,) = struct.unpack("<d", b"\x01" + struct.pack("<d", 0.5)[1:])
+        with pytest.raises(InvalidRequest, match="already"):
+            await service.start_workflow(review, [*vector[1:], next_float], id="once")
+        await shows(run, "token")
+        await run.cancel()
+        await service.wait_for(run.id)
+        again = await run.rerun()
+        await shows(again, "token")
+        (step,) = (await again.describe()).steps
+        assert (step.is_reused, step.arguments, step.result) == (True, {"value": vector}, vector)
+
+
+STORED_BYTES = """SELECT (SELECT sum(length(body)) FROM workflow_records)
+    + (SELECT sum(length(operation_data::text)) FROM coordination_operations)
+    + sum(length(operations::text) + length(steps_summary::text) + coalesce(length(bytes), 0))
+    FROM coordination_transactions"""
+
+
+async def test_postgres_has_one_copy_of_the_arguments_which_others_do_not_read(postgres):
+    dsn = journal_dsn(postgres)
+    database = dsn.rpartition("/")[2]
+    vectors = [array.array("f", [n / m for m in range(1, 2_501)]).tolist() for n in range(10)]
+    async with (
+        CoordinationService({}, journal=dsn, workflows=[review]) as worker,
+        CoordinationService({}, journal=dsn, workflows=[]) as web,
+    ):
+        await shows(await worker.start_workflow(review, [DOCUMENT, vectors], id="r"), "token")
+        assert int(postgres.query(database, STORED_BYTES)[0][0]) < 220_000
+        # Whoever reads the arguments from here on reports damage.
+        damage = "UPDATE coordination_transactions SET operations = '7' WHERE coordination_id = 'r'"
+        postgres.query(database, damage)
+        await (await worker.start_workflow(review, "", id="other")).send("token", "")
+        lookups = [web.describe(it) for it in ["other", "r", "unknown"] * 5]
+        found = await asyncio.gather(*lookups, return_exceptions=True)
+        assert [it.coordination_id for it in found[::3]] == ["other"] * 5
+        assert all("damaged" in str(it) for it in found[1::3])
+        assert found[2::3] == [None] * 5
+        run = web.get_workflow("r")
+        assert not (await run.status()).success
+        await run.send("token", "word")
+        async for item in run.follow("tokens"):
+            assert item.value == await run.latest("tokens") == "word"
+            await run.send("token", "")
+        assert (await web.wait_for("r")).success
+
+
+@pytest.mark.usefixtures("quick_suspension")
+async def test_the_row_of_a_run_in_a_file_has_its_arguments_only_once_it_has_finished(tmp_path):
+    def copies() -> str:
+        # Closing the file in this process would release the journal's locks on it.
+        sql = (
+            "SELECT length(operations) / 100000, (SELECT sum(length(body)) / 100000 FROM "
+            "workflow_records) FROM coordination_transactions WHERE coordination_id = 'r'"
+        )
+        code = "import sqlite3, sys; print(*sqlite3.connect(sys.argv[1]).execute(sys.argv[2]))"
+        return subprocess.check_output([sys.executable, "-Sc", code, path, sql], text=True).strip()
+
+    path = tmp_path / "journal.db"
+    async with CoordinationService({}, journal=path, workflows=[review]) as service:
+        run = await service.start_workflow(review, DOCUMENT, id="r")
+        await until_suspended(service, "r")
+        await service.list_workflows()
+        assert copies() == "(0, 1)"
+        assert (await run.describe()).steps[0].arguments == {"value": DOCUMENT}
+        await run.send("token", "")
+        assert await run.result() == len(DOCUMENT)
+    assert copies() == "(1, 0)"

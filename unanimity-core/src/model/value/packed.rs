@@ -1,0 +1,78 @@
+//! Packs the lists of floats in the values of a run (see `floats.rs`), always without loss.
+//!
+//! A run's values reach the application, to which an earlier release would return the raw bytes.
+//! Each list therefore has a second tag, for which that release asks for an upgrade instead.
+
+use std::borrow::Cow;
+
+use super::{Floats, Typed, Value};
+
+/// It has the form of the Python package's tags.
+const TAG: &str = r#"py1:["floats",[],[],0]"#;
+/// A list of this length is a shared value of its run even when it is packed.
+const FLOATS_MIN: usize = 128;
+
+impl Value {
+    /// Packs the long lists of floats in this value. Returns whether there were any.
+    pub fn pack_for_run(&mut self) -> bool {
+        let pack = |found: bool, part: &mut Self| part.pack_for_run() || found;
+        match self {
+            Self::List(items) => match packed(items) {
+                Some(floats) => {
+                    *self = Typed::new(TAG, floats).into();
+                    true
+                }
+                None => items.iter_mut().fold(false, pack),
+            },
+            Self::Map(entries) => entries.iter_mut().map(|(_, item)| item).fold(false, pack),
+            Self::Typed(typed) => typed.value.pack_for_run(),
+            _ => false,
+        }
+    }
+
+    /// Whether the value contains a packed list.
+    pub fn has_packed(&self) -> bool {
+        match self {
+            Self::List(items) => items.iter().any(Self::has_packed),
+            Self::Map(entries) => entries.iter().any(|(_, item)| item.has_packed()),
+            Self::Typed(typed) => typed.tag == TAG || typed.value.has_packed(),
+            _ => false,
+        }
+    }
+
+    /// The value as it was before [`Self::pack_for_run`].
+    pub fn unpacked(&self) -> Cow<'_, Self> {
+        let mut value = Cow::Borrowed(self);
+        if self.has_packed() {
+            value.to_mut().unpack();
+        }
+        value
+    }
+
+    fn unpack(&mut self) {
+        match self {
+            Self::List(items) => items.iter_mut().for_each(Self::unpack),
+            Self::Map(entries) => entries.iter_mut().map(|(_, item)| item).for_each(Self::unpack),
+            Self::Typed(typed) => match typed.packed_floats() {
+                Some(floats) => *self = Self::List(floats.numbers().map(Self::Float).collect()),
+                None => typed.value.unpack(),
+            },
+            _ => {}
+        }
+    }
+}
+
+impl Typed {
+    /// The items, if this is a packed list.
+    pub fn packed_floats(&self) -> Option<Floats<'_>> {
+        if self.tag == TAG { self.value.floats() } else { None }
+    }
+}
+
+fn packed(items: &[Value]) -> Option<Value> {
+    if items.len() < FLOATS_MIN {
+        return None;
+    }
+    let float = |item: &Value| if let Value::Float(number) = item { Some(*number) } else { None };
+    Some(Value::from_floats(&items.iter().map(float).collect::<Option<Vec<_>>>()?))
+}

@@ -1,0 +1,236 @@
+//! Finds the values that a run has already stored, and defines new ones in terms of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::digests::{Items, Tree, typed_digest};
+use super::prefixes::{Prefix, RECENT_TEXTS, RecentTexts};
+use super::{Digest, Values, is_large, items};
+use crate::model::value::Value;
+use crate::model::workflow::history::{Definition, Entry, IN_ARGUMENTS, Stored, ValueNumber};
+
+/// The digests of a run's values.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ValueIndex {
+    numbers: BTreeMap<Digest, ValueNumber>,
+    next: ValueNumber,
+    /// The path to each large part of the arguments.
+    in_arguments: BTreeMap<Digest, Vec<Value>>,
+    recent: RecentTexts,
+    /// What each string has taken from an earlier one.
+    text_bases: BTreeMap<ValueNumber, Prefix<ValueNumber>>,
+    /// The lengths of all collections.
+    item_counts: BTreeSet<usize>,
+}
+
+/// Computes the digests of a history's definitions in order, without rebuilding its collections.
+#[derive(Default)]
+struct Scan {
+    digests: Vec<Digest>,
+    /// For each collection that others extend: the last of them.
+    last_uses: BTreeMap<ValueNumber, ValueNumber>,
+    bases: BTreeMap<ValueNumber, Items>,
+    item_counts: BTreeSet<usize>,
+    /// The latest string that has a base. The next one usually extends it.
+    latest: Option<(ValueNumber, Value)>,
+}
+
+impl Scan {
+    fn digest(&mut self, values: &Values, number: ValueNumber) -> Option<Digest> {
+        let definition = values.definitions[number as usize].as_deref()?;
+        let mut all = match definition {
+            Definition::Collection { base, rest, shared } => {
+                let mut all = match base {
+                    Some(base) if self.last_uses[base] == number => self.bases.remove(base)?,
+                    Some(base) => self.bases.get(base)?.clone(),
+                    None => Items::new(rest),
+                };
+                let large = shared.iter().map(|it| Some((it.0, *self.digests.get(it.1 as usize)?)));
+                let large = large.collect::<Option<Vec<_>>>()?;
+                all.extend(&rest.unpacked(), large.into_iter(), |_| ());
+                all
+            }
+            Definition::Whole(value) => match &*value.unpacked() {
+                whole @ (Value::List(_) | Value::Map(_)) => Tree::of(whole).hash_items(|_| ()),
+                whole => return Some(Tree::of(whole).digest),
+            },
+            Definition::Typed { tag, value } => {
+                return Some(typed_digest(tag, self.digests.get(*value as usize)?));
+            }
+            Definition::Text { base, .. } => {
+                let text = match self.latest.take() {
+                    Some((last, text)) if last == *base => {
+                        values.extended(text, number, definition)
+                    }
+                    _ => values.shared(number),
+                }?;
+                let digest = Tree::of(&text).digest;
+                self.latest = Some((number, text));
+                return Some(digest);
+            }
+        };
+        let digest = all.digest();
+        self.item_counts.insert(all.count);
+        if self.last_uses.contains_key(&number) {
+            self.bases.insert(number, all);
+        }
+        Some(digest)
+    }
+}
+
+impl ValueIndex {
+    /// Indexes the values of a history that was read from the journal.
+    pub(crate) fn of(values: &Values) -> Self {
+        let mut index = Self::default();
+        let mut scan = Scan::default();
+        let mut texts: Vec<ValueNumber> = Vec::new();
+        for (number, definition) in (0..).zip(&values.definitions) {
+            match definition.as_deref() {
+                Some(Definition::Collection { base: Some(base), .. }) => {
+                    scan.last_uses.insert(*base, number);
+                }
+                Some(Definition::Text { base, keep, .. }) if *base < number => {
+                    index.text_bases.insert(number, Prefix { of: *base, length: *keep });
+                    texts.push(number);
+                }
+                Some(Definition::Whole(Value::Text(_))) => texts.push(number),
+                _ => {}
+            }
+        }
+        for _ in &values.definitions {
+            let digest = scan.digest(values, index.next).unwrap_or_default();
+            scan.digests.push(digest);
+            index.add(digest);
+        }
+        for number in texts.into_iter().rev().take(RECENT_TEXTS) {
+            if let Some(Value::Text(text)) = values.shared(number) {
+                index.recent.add_oldest(&text, scan.digests[number as usize]);
+            }
+        }
+        Self { item_counts: scan.item_counts, ..index }
+    }
+
+    /// Whether [`Self::add_arguments`] has been called.
+    pub(crate) fn has_arguments(&self) -> bool {
+        !self.in_arguments.is_empty()
+    }
+
+    /// Lets later definitions refer to the run's arguments, and to their parts.
+    pub(crate) fn add_arguments(&mut self, arguments: &Value) {
+        self.add_argument(&Tree::of(&arguments.unpacked()), Vec::new());
+    }
+
+    fn add_argument(&mut self, tree: &Tree<'_>, path: Vec<Value>) {
+        for part in &tree.parts {
+            let step = match tree.value {
+                Value::Map(entries) => Value::Text(entries[part.position].0.clone()),
+                _ => Value::Int(i64::try_from(part.position).unwrap_or(i64::MAX)),
+            };
+            self.add_argument(part, path.iter().cloned().chain([step]).collect());
+        }
+        if let Value::Text(text) = tree.value {
+            self.recent.add_oldest(text, tree.digest);
+        }
+        self.item_counts.insert(items(tree.value).count());
+        self.in_arguments.insert(tree.digest, path);
+    }
+
+    fn add(&mut self, digest: Digest) -> ValueNumber {
+        let number = self.next;
+        self.next = number.saturating_add(1);
+        self.numbers.insert(digest, number);
+        number
+    }
+
+    /// Returns the stored form of a value, and adds the definitions that it needs to `entries`.
+    pub(crate) fn store(&mut self, value: &Value, entries: &mut Vec<Entry>) -> Stored {
+        if is_large(value) {
+            Stored::Shared(self.share(&Tree::of(&value.unpacked()), entries))
+        } else {
+            Stored::Inline(value.clone())
+        }
+    }
+
+    /// The number of a stored value. A part of the arguments gets one when it is first used.
+    fn find(&mut self, digest: Digest, entries: &mut Vec<Entry>) -> Option<ValueNumber> {
+        if let Some(number) = self.numbers.get(&digest) {
+            return Some(*number);
+        }
+        let rest = Value::List(self.in_arguments.get(&digest)?.clone());
+        let base = Some(IN_ARGUMENTS);
+        entries.push(Entry::Value(Definition::Collection { base, rest, shared: Vec::new() }));
+        Some(self.add(digest))
+    }
+
+    fn share(&mut self, tree: &Tree<'_>, entries: &mut Vec<Entry>) -> ValueNumber {
+        if let Some(number) = self.find(tree.digest, entries) {
+            return number;
+        }
+        let definition = match (tree.value, tree.parts.as_slice()) {
+            (Value::List(_) | Value::Map(_), _) => Some(self.define_collection(tree, entries)),
+            (Value::Typed(typed), [inner]) => Some(Definition::Typed {
+                tag: typed.tag.clone(),
+                value: self.share(inner, entries),
+            }),
+            (Value::Text(text), _) => self.define_text(text, tree.digest, entries),
+            _ => None,
+        };
+        let whole = || Definition::Whole(tree.value.clone());
+        entries.push(Entry::Value(definition.unwrap_or_else(whole)));
+        self.add(tree.digest)
+    }
+
+    /// `None` unless the string starts like a recent one.
+    fn define_text(
+        &mut self,
+        text: &str,
+        digest: Digest,
+        entries: &mut Vec<Entry>,
+    ) -> Option<Definition> {
+        let Prefix { of, length } = self.recent.add(text, digest)?;
+        let mut base = self.find(of, entries)?;
+        // Prompts with the same instructions would otherwise form a chain as long as the run.
+        while let Some(earlier) = self.text_bases.get(&base).filter(|it| it.length >= length) {
+            base = earlier.of;
+        }
+        self.text_bases.insert(self.next, Prefix { of: base, length });
+        Some(Definition::Text { base, keep: length, rest: text[length..].into() })
+    }
+
+    fn define_collection(&mut self, tree: &Tree<'_>, entries: &mut Vec<Entry>) -> Definition {
+        let base = self.base_of(tree, entries);
+        let skipped = base.map_or(0, |it| it.length);
+        let mut shared = Vec::new();
+        for part in tree.parts.iter().filter(|it| it.position >= skipped) {
+            shared.push((part.position - skipped, self.share(part, entries)));
+        }
+        self.item_counts.insert(items(tree.value).count());
+        let rest = items(tree.value).skip(skipped);
+        let own = |item: &Value| if is_large(item) { Value::Null } else { item.clone() };
+        let rest = match tree.value {
+            Value::Map(_) => Value::Map(rest.map(|(key, it)| (key.into(), own(it))).collect()),
+            _ => Value::List(rest.map(|(_, item)| own(item)).collect()),
+        };
+        Definition::Collection { base: base.map(|it| it.of), rest, shared }
+    }
+
+    /// The longest stored collection that this one starts with.
+    #[inline(never)]
+    fn base_of(
+        &mut self,
+        tree: &Tree<'_>,
+        entries: &mut Vec<Entry>,
+    ) -> Option<Prefix<ValueNumber>> {
+        let mut prefixes = Vec::new();
+        let mut counts = self.item_counts.range(1..).copied().peekable();
+        counts.peek().filter(|shortest| **shortest < items(tree.value).count())?;
+        tree.hash_items(|first| {
+            if let Some(length) = counts.next_if_eq(&first.count) {
+                prefixes.push(Prefix { of: first.digest(), length });
+            }
+        });
+        prefixes
+            .into_iter()
+            .rev()
+            .find_map(|it| Some(Prefix { of: self.find(it.of, entries)?, length: it.length }))
+    }
+}
