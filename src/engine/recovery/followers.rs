@@ -27,6 +27,12 @@ use crate::engine::table::Entry;
 const SLEEPERS_EVERY: u32 = 20;
 /// The number of coordinations read per query.
 const BATCH_SIZE: usize = 250;
+/// While coordinations end concurrently, a poll waits this long for each that is followed,
+/// up to a limit. Their callers then share the queries, and the commits of their next work.
+const POLL_DELAY_EACH: Duration = Duration::from_micros(300);
+const POLL_DELAY_MAX: Duration = Duration::from_millis(20);
+/// With fewer, there is too little to share.
+const DELAYED_FROM: u32 = 16;
 
 /// A caller that is waiting for another process's coordination.
 pub(crate) struct Follower {
@@ -101,6 +107,8 @@ pub(crate) struct Followers {
     ticks: u32,
     /// The announced coordinations, which share the next query.
     notified: Vec<CoordinationId>,
+    /// The earliest time of that query.
+    poll_at: Timestamp,
 }
 
 impl Followers {
@@ -142,11 +150,22 @@ impl Followers {
         followed.is_notified = true;
         self.notified.push(id);
         if self.notified.len() == 1 {
-            core.post_work(|state, core| {
-                let ids = std::mem::take(&mut state.followers.notified);
-                state.followers.poll(core, ids);
-            });
+            let poll =
+                |core: &Core| core.post_work(|state, core| state.followers.poll_notified(core));
+            match self.poll_at.since(core.clock.now()) {
+                delay if delay.is_zero() => poll(core),
+                delay => core.after(delay, poll),
+            }
         }
+    }
+
+    fn poll_notified(&mut self, core: &Core) {
+        let ids = std::mem::take(&mut self.notified);
+        let followed = u32::try_from(self.by_id.len()).unwrap_or(u32::MAX);
+        if followed >= DELAYED_FROM && ids.iter().any(|id| *id != ids[0]) {
+            self.poll_at = core.clock.now() + POLL_DELAY_MAX.min(POLL_DELAY_EACH * followed);
+        }
+        self.poll(core, ids);
     }
 
     /// Polls the journal on a maintenance tick.

@@ -217,7 +217,14 @@ fn items_of(
 ) -> Result<Vec<Value>, BadValue> {
     let mut values = Vec::with_capacity(items.len()?.min(RESERVED_MAX));
     for (index, item) in items.try_iter()?.enumerate() {
-        let value = value_at(&item?, depth, budget);
+        let item = item?;
+        // An embedding has thousands of these.
+        if let Ok(number) = item.cast_exact::<PyFloat>() {
+            budget.spend(item.py(), 0)?;
+            values.push(Value::Float(number.value()));
+            continue;
+        }
+        let value = value_at(&item, depth, budget);
         values.push(value.map_err(|bad| bad.inside(&format!("[{index}]")))?);
     }
     Ok(values)
@@ -436,7 +443,10 @@ pub(crate) fn object_of(
         Value::List(values) => {
             let list = PyList::empty(py);
             for value in values {
-                list.append(object_of(py, value, on_missing)?)?;
+                match value {
+                    Value::Float(number) => list.append(*number)?,
+                    other => list.append(object_of(py, other, on_missing)?)?,
+                }
             }
             list.into_any().unbind()
         }
