@@ -414,6 +414,6 @@ async def test_a_person_is_found_in_values_that_are_stored_compactly(new_service
                 await run.result()
     async with new_service([digest]) as service:
         receipt = await service.erase(PERSON, {"rows": "facts.id"}, patience=PATIENCE)
-        assert await service.describe("in-field") is None
+        assert (await service.describe("in-field") is None) == is_finished
         listed = [id for id in arguments if id in " ".join(receipt.left)]
-        assert listed == ["in-text", "in-bytes", "in-prompt"]
+        assert listed == ["in-field", "in-text", "in-bytes", "in-prompt"][is_finished:]

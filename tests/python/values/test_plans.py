@@ -125,7 +125,7 @@ def cases(chosen):
         yield value, rng.choice([ANY, hint_of(type(value)), rng.choice(HINTS)]), rng.choice(HINTS)
         # In a longer value, the parts that a plan does not cover are converted separately.
         longer = [*[None] * 8, value, generated(rng, 2)]
-        yield rng.choice([longer, Line(longer)]), rng.choice([ANY, *HINTS[2:5]]), rng.choice(HINTS)
+        yield rng.choice([longer, Attributed(longer)]), rng.choice([ANY, *HINTS[2:5]]), rng.choice(HINTS)
         if number % 20 == 0:
             kind = Generator(chosen, number).kind()
             yield kind.make(), hint_of(kind.annotation), ANY
@@ -181,7 +181,7 @@ def test_ordinary_values_are_covered(value, mode):
 
 
 @pytest.mark.parametrize("unusual", [Open(price=1, other=[2]), Private(price=1), {1}, {2: 3}])
-@pytest.mark.parametrize("holder", [list, Line])
+@pytest.mark.parametrize("holder", [list, Attributed])
 def test_one_unusual_item_adds_no_calls_for_the_others(unusual, holder):
     def calls_with(count):
         value = holder([Model(price=unusual), *(Open(price=n, other=n) for n in range(count))])

@@ -152,7 +152,8 @@ async def test_the_row_of_a_run_in_a_file_has_its_arguments_only_once_it_has_fin
     async with CoordinationService({}, journal=path, workflows=[review]) as service:
         run = await service.start_workflow(review, DOCUMENT, id="r")
         await until_suspended(service, "r")
-        await service.list_workflows()
+        # A list waits until the tables are up to date.
+        assert [it.id async for it in service.list_workflows()] == ["r"]
         assert copies() == "(0, 1)"
         assert (await run.describe()).steps[0].arguments == {"value": DOCUMENT}
         await run.send("token", "")

@@ -49,6 +49,7 @@ _SECRET_MAX = 10_000
 _VALUES_SEARCHED = 10_000
 _BRIEF_VALUES, _BRIEF_LENGTH = 500, 64
 
+_LABELS = ("name", "Name", "key", "Key")
 _OPTION = re.compile(r"--[\w-]+")
 # JSON may escape slashes.
 _SLASH = r"\\{0,15}/"
@@ -113,7 +114,7 @@ def secrets_in(url: str, headers: Iterable[tuple[str, str]]) -> set[tuple[str, b
 def is_secret_field(name: object) -> bool:
     """Whether an argument or a field with this name usually contains a credential."""
     # Not cached, because a name may be personal data that is later erased.
-    return is_secret_name(_name_in(name))
+    return is_secret_name(name if type(name) is str else _name_in(name))
 
 
 def is_descriptive_field(field: object, credential: object) -> bool:
@@ -124,7 +125,7 @@ def is_descriptive_field(field: object, credential: object) -> bool:
 def named_fields(fields: Iterable[tuple[object, Any]]) -> list[tuple[object, Any]]:
     """Return the fields. If an entry names a credential, its `value` gets that name."""
     fields = list(fields)
-    labels = (it for name, it in fields if _name_in(name) in ("name", "Name", "key", "Key"))
+    labels = [it for n, it in fields if (n if type(n) is str else _name_in(n)) in _LABELS]
     if (label := next(filter(is_secret_field, labels), None)) is None:
         return fields
     return [(label if _name_in(name) in ("value", "Value") else name, it) for name, it in fields]
