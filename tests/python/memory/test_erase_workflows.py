@@ -416,4 +416,5 @@ async def test_a_person_is_found_in_values_that_are_stored_compactly(new_service
         receipt = await service.erase(PERSON, {"rows": "facts.id"}, patience=PATIENCE)
         assert (await service.describe("in-field") is None) == is_finished
         listed = [id for id in arguments if id in " ".join(receipt.left)]
-        assert listed == ["in-field", "in-text", "in-bytes", "in-prompt"][is_finished:]
+        assert listed == ["in-text", "in-bytes", "in-prompt"]
+        assert is_finished or receipt.left[0].startswith("1 coordination still open")

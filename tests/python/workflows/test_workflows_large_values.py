@@ -89,9 +89,9 @@ async def review(value: Any) -> int:
 
 async def test_a_repeat_with_another_last_bit_is_a_conflict_and_a_rerun_reuses_the_step():
     async with CoordinationService({}, journal="memory:", workflows=[review]) as service:
-        vector = [0.5] * 5_000
+        vector = [2**-10] * 5_000
         run = await service.start_workflow(review, vector, id="once")
-        (next_float,) = struct.unpack("<d", b"\x01" + struct.pack("<d", 0.5)[1:])
+        (next_float,) = struct.unpack("<d", b"\x01" + struct.pack("<d", vector[0])[1:])
         with pytest.raises(InvalidRequest, match="already"):
             await service.start_workflow(review, [*vector[1:], next_float], id="once")
         await shows(run, "token")

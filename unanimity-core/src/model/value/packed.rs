@@ -11,6 +11,8 @@ use super::{Floats, Typed, Value};
 const TAG: &str = r#"py1:["floats",[],[],0]"#;
 /// A list of this length is a shared value of its run even when it is packed.
 const FLOATS_MIN: usize = 128;
+/// The number of floats from which the length of a list's text is estimated.
+const SAMPLES: usize = 16;
 
 impl Value {
     /// Packs the long lists of floats in this value. Returns whether there were any.
@@ -74,5 +76,9 @@ fn packed(items: &[Value]) -> Option<Value> {
         return None;
     }
     let float = |item: &Value| if let Value::Float(number) = item { Some(*number) } else { None };
-    Some(Value::from_floats(&items.iter().map(float).collect::<Option<Vec<_>>>()?))
+    let packed = Value::from_floats(&items.iter().map(float).collect::<Option<Vec<_>>>()?);
+    // Zeros and rounded numbers are shorter as text, by which the limits of values are measured.
+    let sample = (0..SAMPLES).map(|it| items[it * (items.len() - 1) / (SAMPLES - 1)].clone());
+    let text_bytes = Value::List(sample.collect()).to_json().len() * items.len() / SAMPLES;
+    (packed.weight() / 3 * 4 < text_bytes).then_some(packed)
 }
