@@ -125,7 +125,11 @@ def cases(chosen):
         yield value, rng.choice([ANY, hint_of(type(value)), rng.choice(HINTS)]), rng.choice(HINTS)
         # In a longer value, the parts that a plan does not cover are converted separately.
         longer = [*[None] * 8, value, generated(rng, 2)]
-        yield rng.choice([longer, Attributed(longer)]), rng.choice([ANY, *HINTS[2:5]]), rng.choice(HINTS)
+        yield (
+            rng.choice([longer, Attributed(longer)]),
+            rng.choice([ANY, *HINTS[2:5]]),
+            rng.choice(HINTS),
+        )
         if number % 20 == 0:
             kind = Generator(chosen, number).kind()
             yield kind.make(), hint_of(kind.annotation), ANY
