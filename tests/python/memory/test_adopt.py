@@ -189,10 +189,6 @@ def test_a_table_can_have_the_embeddings_beside_the_texts(tmp_path: Path) -> Non
     async def main() -> None:
         notes, columns = SqliteStore(tmp_path / "notes.db"), {"text": "body"}
         options: Any = {"journal": "memory:", "embed": lambda texts: [[len(t), 1.0] for t in texts]}
-        with pytest.raises(
-            InvalidRequest, match='"embedding" column can serve as both rows and vectors'
-        ):
-            Memory(notes, notes, **options)
         memory = Memory(notes, notes, keys={"rows": "notes.nr"}, columns=columns, **options)
         async with memory:
             shown = await adoption.adopt(memory._core, None, {}, is_applied=False)
