@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 
 use super::*;
 use crate::model::request::{CoordinationRequest, RequestParts};
+use crate::model::value::Value;
 use crate::model::workflow::history::{Completion, FUNCTION, Target};
 use crate::model::workflow::run::{CANCEL_ID, Message, MessageBody, RunLog, RunState};
 
