@@ -1,10 +1,14 @@
-//! Spawns tasks with the type of their future erased.
+//! Spawns tasks with the type of their future erased, and runs the urgent ones on a thread.
 //!
 //! Tokio compiles its task machinery several times for each type of future, which slows the build.
 //! Boxed futures with the same output share one copy, at the cost of one allocation per task.
 
+use std::sync::mpsc;
+use std::thread;
+
 use futures_util::FutureExt;
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 
 /// Like `tokio::spawn`, but boxes the future.
@@ -36,5 +40,47 @@ impl<T: Send + 'static> SpawnBoxed<T> for &mut JoinSet<T> {
 
     fn spawn_boxed(self, future: impl Future<Output = T> + Send + 'static) -> Self::Task {
         self.spawn(future.boxed())
+    }
+}
+
+/// A dedicated heartbeat thread, which exits when this is dropped.
+///
+/// The shared runtime may have only one worker. If heartbeats ran there, a busy worker could let
+/// the session expire and lose its locks, even though both the holder and the server are healthy.
+/// Do not run work here that scales with the number of locks or waiters.
+pub(crate) struct Heartbeats {
+    /// Spawns tasks on the thread.
+    pub(crate) handle: Handle,
+    _alive: Option<oneshot::Sender<()>>,
+}
+
+impl Heartbeats {
+    /// Starts the thread. If that fails, heartbeats run on `fallback`.
+    pub(crate) fn start(fallback: &Handle) -> Self {
+        match Self::try_start() {
+            Ok(heartbeats) => heartbeats,
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    "could not start the heartbeat thread; heartbeats will run on the \
+                     shared runtime, and locks may be lost while it is busy"
+                );
+                Self { handle: fallback.clone(), _alive: None }
+            }
+        }
+    }
+
+    fn try_start() -> std::io::Result<Self> {
+        let (alive, gone) = oneshot::channel::<()>();
+        let (sender, built) = mpsc::channel::<Runtime>();
+        thread::Builder::new().name("unanimity-heartbeats".to_owned()).spawn(move || {
+            // Nothing is ever sent to `gone`. Its error only signals that the sender was dropped.
+            let _ = built.recv().map(|runtime| runtime.block_on(gone));
+        })?;
+        // Dropping a runtime in a task panics, so it is built only once its thread exists.
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        sender.send(runtime).expect("the thread waits for its runtime");
+        Ok(Self { handle, _alive: Some(alive) })
     }
 }

@@ -1,40 +1,29 @@
 //! A connection to unanimity's own tables: those of the journal, the event bus and the locks.
 //!
-//! It applies the session settings that correctness depends on, regardless of the server's
-//! defaults. It also puts a timeout on every request, and classifies server errors. Invariant: a
-//! timeout is treated as a broken connection, so that no caller waits forever.
+//! It behaves the same whether it is dedicated, shared within the process (`link`), or behind a
+//! pooler in transaction mode (`client`). It puts a timeout on every request, and classifies server
+//! errors. Invariants: a timeout is treated as a broken connection, so that no caller waits
+//! forever; a transaction that spans requests starts with [`Connection::begin`].
 
 use std::fmt;
-use std::future::poll_fn;
 use std::marker::PhantomData;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
+use futures_util::future::join3;
 use tokio::time::timeout;
+use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{AsyncMessage, Client, Notification, Row, Statement, ToStatement};
 
-use super::own_session::check_own_session;
-use super::server::{ConnectionDriver, Server, describe, is_refusal};
+use super::client::{Client, Query};
+use super::link::{Link, Traffic};
+use super::server::{Server, describe, is_refusal};
 use crate::base::sync::lock;
-use crate::base::tasks::spawn_boxed;
 
 const CONNECT_ADVICE: &str = "check that the server is running and accepting connections, and \
     check the dsn's user, password and database";
 
-/// Each statement sees everything committed before it started. Older servers lack some of these
-/// timeouts.
-const SETTINGS: &str = "SET default_transaction_isolation = 'read committed'; \
-     SET default_transaction_read_only = off; SET jit = off; \
-     SET statement_timeout = 0; SET lock_timeout = 0; \
-     SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ( \
-     'idle_in_transaction_session_timeout', 'idle_session_timeout', 'transaction_timeout')";
-
-/// A disabled plan type inflates the estimated cost, which would otherwise start parallel workers.
-const FORCE_INDEXES: &str = "; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; \
-     SET enable_hashjoin = off; SET enable_mergejoin = off; SET enable_bitmapscan = off; \
-     SET max_parallel_workers_per_gather = 0";
+pub(super) type Parameters<'a> = &'a [&'a (dyn ToSql + Sync)];
 
 /// The options of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -55,18 +44,8 @@ pub enum SynchronousCommit {
     On,
     /// The server's default, or `on` if the default is `off` or `local`.
     AtLeastLocalDisk,
-}
-
-impl SynchronousCommit {
-    fn sql(self) -> &'static str {
-        match self {
-            Self::On => "; SET synchronous_commit = on",
-            Self::AtLeastLocalDisk => {
-                "; SELECT set_config('synchronous_commit', 'on', false) \
-                 WHERE current_setting('synchronous_commit') IN ('off', 'local')"
-            }
-        }
-    }
+    /// `off`, for rows that a later commit flushes.
+    Off,
 }
 
 /// Why a connection could not be opened, or a statement failed.
@@ -111,12 +90,12 @@ impl ServerError {
         Self { is_refusal: true, ..Self::explained(message) }
     }
 
-    fn no_response() -> Self {
+    pub(super) fn no_response() -> Self {
         Self { message: "the server is not responding".to_owned(), ..Self::default() }
     }
 
     /// Marks the error as a connection failure, and says so in the message.
-    fn while_connecting(self) -> Self {
+    pub(super) fn while_connecting(self) -> Self {
         let message = format!("cannot connect: {}", self.message);
         Self { is_connecting: true, message, ..self }
     }
@@ -140,73 +119,196 @@ impl fmt::Display for ServerError {
     }
 }
 
-/// A connection, which is closed when dropped. `E` is the caller's error type.
+impl From<tokio_postgres::Error> for ServerError {
+    fn from(error: tokio_postgres::Error) -> Self {
+        Self::new(&error)
+    }
+}
+
+/// Whether the message of a failure to connect says that a server or a pooler has no free slot.
+/// Poolers have no SQLSTATE for that, so use this only to decide whether to wait.
+pub fn is_full(message: &str) -> bool {
+    let message = message.to_lowercase();
+    ["(sqlstate 53300)", "max_client_conn", "max client"].iter().any(|it| message.contains(it))
+}
+
+/// A frequently used statement.
+#[derive(Clone)]
+pub struct Statement {
+    sql: Arc<str>,
+    /// Only a dedicated session can keep it.
+    named: Option<tokio_postgres::Statement>,
+}
+
+/// An SQL string, or a [`Statement`].
+pub trait ToStatement {
+    /// The SQL.
+    fn sql(&self) -> &str;
+
+    /// The statement on the server, if it is prepared.
+    fn named(&self) -> Option<&tokio_postgres::Statement> {
+        None
+    }
+}
+
+impl ToStatement for str {
+    fn sql(&self) -> &str {
+        self
+    }
+}
+
+impl ToStatement for String {
+    fn sql(&self) -> &str {
+        self
+    }
+}
+
+impl ToStatement for Statement {
+    fn sql(&self) -> &str {
+        &self.sql
+    }
+
+    fn named(&self) -> Option<&tokio_postgres::Statement> {
+        self.named.as_ref()
+    }
+}
+
+/// A connection, which is closed when its last user drops it. `E` is the caller's error type.
 pub struct Connection<E> {
     /// The underlying client, for operations that have no wrapper here, such as migrations.
     pub client: Client,
-    driver: JoinHandle<()>,
-    answer_timeout: Duration,
-    forces_indexes: bool,
+    options: ConnectionOptions,
     /// The statement cache of [`Self::query_prepared`].
     prepared: Mutex<Vec<(&'static str, Statement)>>,
     error: PhantomData<fn() -> E>,
 }
 
-impl<E> Drop for Connection<E> {
-    fn drop(&mut self) {
-        // This closes the socket even if the server is not responding.
-        self.driver.abort();
-    }
-}
-
 impl<E: From<ServerError>> Connection<E> {
-    /// Connects and applies the settings.
+    /// Opens a dedicated connection.
     pub async fn open(server: &Server, options: &ConnectionOptions) -> Result<Self, E> {
-        Self::open_to_listen(server, options, |_| {}).await
+        let link = Link::dedicated(server, options).await?;
+        Ok(Self::new(Client::new(link, options, None), options))
     }
 
-    /// Like [`Self::open`], but passes LISTEN notifications to `notified`, which is dropped when
-    /// the connection closes.
-    pub async fn open_to_listen(
+    /// Joins the connection that this process shares for short statements that select by key, and
+    /// opens it if necessary. They wait only briefly for locks.
+    pub async fn shared(
         server: &Server,
         options: &ConnectionOptions,
-        notified: impl FnMut(Notification) + Send + 'static,
+        traffic: Traffic,
     ) -> Result<Self, E> {
-        let answer_timeout = options.answer_timeout;
-        let connected = timeout(answer_timeout, server.connect_to_cancel()).await;
-        let connected = connected.unwrap_or_else(|_| Err(ServerError::no_response()));
-        let (client, driver, canceller) = connected.map_err(ServerError::while_connecting)?;
-        let driver = spawn_boxed(drive_and_notify(driver, notified));
-        let (prepared, error) = (Mutex::default(), PhantomData);
-        let forces_indexes = options.forces_indexes;
-        let connection = Self { client, driver, answer_timeout, forces_indexes, prepared, error };
-        let checked = check_own_session(server, &connection.client, &canceller);
-        let checked = timeout(answer_timeout, checked).await;
-        let checked = checked.unwrap_or_else(|_| Err(ServerError::no_response()));
-        checked.map_err(ServerError::while_connecting)?;
-        let indexes = if options.forces_indexes { FORCE_INDEXES } else { "" };
-        let settings = [SETTINGS, options.synchronous_commit.sql(), indexes].concat();
-        connection.batch_execute(&settings).await?;
-        Ok(connection)
+        let link = Link::shared(server, options.answer_timeout, traffic).await?;
+        Ok(Self::new(Client::new(link, options, None), options))
+    }
+
+    /// Like [`Self::shared`], if that connection is already open.
+    pub fn existing(server: &Server, options: &ConnectionOptions) -> Option<Self> {
+        Some(Self::new(Client::new(Link::existing(server)?, options, None), options))
+    }
+
+    /// Borrows a shared connection for any statements. The server cancels each after `limit`.
+    #[must_use]
+    pub fn guest(&self, options: &ConnectionOptions, limit: Duration) -> Self {
+        Self::new(Client::new(Arc::clone(&self.client.link), options, Some(limit)), options)
+    }
+
+    /// Another user of this connection, for a transaction that other tasks must not join.
+    #[must_use]
+    pub fn separate(&self) -> Self {
+        Self::new(self.client.separate(), &self.options)
+    }
+
+    fn new(client: Client, options: &ConnectionOptions) -> Self {
+        Self { client, options: *options, prepared: Mutex::default(), error: PhantomData }
+    }
+
+    /// Whether this is a [guest](Self::guest).
+    pub fn is_guest(&self) -> bool {
+        self.client.is_guest
+    }
+
+    /// Whether the connection goes through a pooler in transaction mode.
+    pub fn is_pooled(&self) -> bool {
+        self.client.link.is_pooled()
+    }
+
+    /// Makes the server reject the writes of a dedicated connection.
+    pub async fn set_read_only(&mut self) -> Result<(), E> {
+        Ok(self.client.set_read_only(self.options.answer_timeout).await?)
     }
 
     /// Runs statements without parameters.
     pub async fn batch_execute(&self, sql: &str) -> Result<(), E> {
-        self.with_timeout(self.client.batch_execute(sql)).await
+        Ok(self.client.script(sql, Some(self.options.answer_timeout)).await?)
+    }
+
+    /// Runs a command that cannot be in a transaction. Behind a pooler, it lacks the settings.
+    pub async fn execute_alone(&self, sql: &str, limit: Duration) -> Result<(), E> {
+        Ok(self.client.bare(sql, Some(limit)).await?)
+    }
+
+    /// Begins a transaction, and runs the statements `first` in it. After any error, roll it back
+    /// or drop the connection.
+    pub async fn begin(&self, first: &str) -> Result<(), E> {
+        Ok(self.client.begin(self.client.modes, first, Some(self.options.answer_timeout)).await?)
+    }
+
+    /// Begins a transaction that reads one snapshot.
+    pub async fn begin_snapshot(&self) -> Result<(), E> {
+        let modes = "ISOLATION LEVEL REPEATABLE READ READ ONLY";
+        Ok(self.client.begin(modes, "", Some(self.options.answer_timeout)).await?)
+    }
+
+    /// Commits the transaction.
+    pub async fn commit(&self) -> Result<(), E> {
+        Ok(self.client.end("COMMIT", Some(self.options.answer_timeout)).await?)
+    }
+
+    /// Rolls the transaction back.
+    pub async fn roll_back(&self) -> Result<(), E> {
+        Ok(self.client.end("ROLLBACK", Some(self.options.answer_timeout)).await?)
     }
 
     /// Prepares a frequently used statement.
     pub async fn prepare(&self, sql: &str) -> Result<Statement, E> {
-        self.with_timeout(self.client.prepare(sql)).await
+        let mut statement = Statement { sql: sql.into(), named: None };
+        if self.client.owns_session() {
+            let prepared = self.client.raw().prepare(sql);
+            statement.named = Some(within(Some(self.options.answer_timeout), prepared).await?);
+        }
+        Ok(statement)
     }
 
-    /// Runs a prepared statement, or an SQL string, which is prepared on every call.
+    /// Runs a prepared statement, or an SQL string, which is planned on every call.
     pub async fn query<S: ?Sized + ToStatement>(
         &self,
         statement: &S,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<Vec<Row>, E> {
-        self.with_timeout(self.client.query(statement, parameters)).await
+        let Some(named) = statement.named() else {
+            let limit = self.options.answer_timeout;
+            return Box::pin(self.query_within(limit, statement.sql(), parameters)).await;
+        };
+        let rows = self.client.raw().query(named, parameters);
+        Ok(within(Some(self.options.answer_timeout), rows).await?)
+    }
+
+    /// Runs `first` and then the statement, in one transaction and one round trip.
+    pub async fn query_after(
+        &self,
+        first: &str,
+        statement: &Statement,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, E> {
+        if statement.named.is_none() {
+            let sql = statement.sql();
+            let query = Query { sql, parameters, first: Some(first), is_frequent: false };
+            return Ok(self.client.query(query, Some(self.options.answer_timeout)).await?);
+        }
+        // After an error, COMMIT rolls back.
+        let all = join3(self.begin(first), self.query(statement, parameters), self.commit());
+        let (begun, rows, committed) = Box::pin(all).await;
+        committed.and(begun).and(rows)
     }
 
     /// Runs a statement that is prepared on first use and cached for this connection.
@@ -215,6 +317,10 @@ impl<E: From<ServerError>> Connection<E> {
         sql: &'static str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<Vec<Row>, E> {
+        if !self.client.owns_session() {
+            let query = Query { sql, parameters, first: None, is_frequent: true };
+            return Ok(self.client.query(query, Some(self.options.answer_timeout)).await?);
+        }
         let prepared = || lock(&self.prepared);
         let known = prepared().iter().find(|(known, _)| *known == sql).map(|it| it.1.clone());
         let statement = match known {
@@ -235,7 +341,7 @@ impl<E: From<ServerError>> Connection<E> {
         sql: &'static str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<Vec<Row>, E> {
-        if self.forces_indexes {
+        if self.options.forces_indexes {
             self.query_prepared(sql, parameters).await
         } else {
             self.query(sql, parameters).await
@@ -249,44 +355,14 @@ impl<E: From<ServerError>> Connection<E> {
         sql: &str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<Vec<Row>, E> {
-        Ok(within(limit, self.client.query(sql, parameters)).await?)
-    }
-
-    async fn with_timeout<T>(
-        &self,
-        answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
-    ) -> Result<T, E> {
-        Ok(within(self.answer_timeout, answer).await?)
+        Ok(self.client.query(Query { sql, parameters, ..Query::default() }, Some(limit)).await?)
     }
 }
 
-async fn within<T>(
-    limit: Duration,
-    answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
+pub(super) async fn within<T, E: Into<ServerError>>(
+    limit: Option<Duration>,
+    response: impl Future<Output = Result<T, E>>,
 ) -> Result<T, ServerError> {
-    match timeout(limit, answer).await {
-        Ok(answer) => answer.map_err(|error| ServerError::new(&error)),
-        Err(_) => Err(ServerError::no_response()),
-    }
-}
-
-/// Polls a connection's driver until the connection closes. The caller spawns this as a task.
-pub async fn drive(driver: ConnectionDriver) {
-    drive_and_notify(driver, drop).await;
-}
-
-async fn drive_and_notify(
-    mut driver: ConnectionDriver,
-    mut notified: impl FnMut(Notification) + Send,
-) {
-    while let Some(message) = poll_fn(|context| driver.poll_message(context)).await {
-        match message {
-            Ok(AsyncMessage::Notification(notification)) => notified(notification),
-            Ok(_) => {}
-            Err(error) => {
-                tracing::debug!(error = %describe(&error), "a PostgreSQL connection was closed");
-                return;
-            }
-        }
-    }
+    let Some(limit) = limit else { return response.await.map_err(Into::into) };
+    timeout(limit, response).await.map_err(|_| ServerError::no_response())?.map_err(Into::into)
 }

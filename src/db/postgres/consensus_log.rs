@@ -4,16 +4,17 @@
 
 use std::time::{Duration, Instant};
 
-use tokio_postgres::Client;
-
-use super::{Server, describe, drive};
-use crate::base::tasks::spawn_boxed;
+use super::{Connection, ConnectionOptions, Server, ServerError, SynchronousCommit};
 
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// No flush is needed here: the journal's decision record follows, and its commit flushes this row
 /// too.
-const SETTINGS: &str = "SET synchronous_commit = off; SET default_transaction_read_only = off";
+const OPTIONS: ConnectionOptions = ConnectionOptions {
+    answer_timeout: Duration::from_secs(15),
+    synchronous_commit: SynchronousCommit::Off,
+    forces_indexes: false,
+};
 
 const INSERT: &str = "INSERT INTO consensus_log (term_number, coordination_id, decision_type, \
          decision_data, evidence, proposed_by, proposed_at, committed_at, applied_at) \
@@ -48,44 +49,38 @@ pub(crate) struct Columns {
 pub(crate) struct Table {
     server: Server,
     proposer: String,
-    client: Option<Client>,
+    connection: Option<Connection<ServerError>>,
     pruned_at: Instant,
 }
 
 impl Table {
     pub(crate) fn new(server: Server, proposer: String) -> Self {
-        Self { server, proposer, client: None, pruned_at: Instant::now() }
+        Self { server, proposer, connection: None, pruned_at: Instant::now() }
     }
 
     /// Writes the rows. The connection is reused only after a successful write.
     pub(crate) async fn write(&mut self, columns: &Columns) -> Result<(), String> {
-        let failed = |error: tokio_postgres::Error| describe(&error);
-        let client = match self.client.take().filter(|client| !client.is_closed()) {
-            Some(client) => client,
-            None => {
-                let opened = self.server.connect().await;
-                let (client, driver) = opened.map_err(|error| error.to_string())?;
-                spawn_boxed(drive(driver));
-                client.batch_execute(SETTINGS).await.map_err(failed)?;
-                client
-            }
+        let failed = |error: ServerError| error.to_string();
+        let connection = match self.connection.take().filter(|it| !it.client.is_closed()) {
+            Some(connection) => connection,
+            None => Connection::open(&self.server, &OPTIONS).await.map_err(failed)?,
         };
         let Columns { ids, decisions, terms, indexes, evidence, times } = columns;
         let proposer = &self.proposer;
-        client
-            .execute(INSERT, &[ids, decisions, terms, indexes, evidence, times, proposer])
+        connection
+            .query(INSERT, &[ids, decisions, terms, indexes, evidence, times, proposer])
             .await
             .map_err(failed)?;
         if self.pruned_at.elapsed() >= PRUNE_INTERVAL {
             self.pruned_at = Instant::now();
-            if let Err(error) = client.batch_execute(PRUNE).await {
+            if let Err(error) = connection.client.batch_execute(PRUNE).await {
                 tracing::warn!(
-                    error = describe(&error),
+                    %error,
                     "could not delete old rows from consensus_log"
                 );
             }
         }
-        self.client = Some(client);
+        self.connection = Some(connection);
         Ok(())
     }
 }

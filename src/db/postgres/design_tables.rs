@@ -4,7 +4,7 @@
 //! table is dropped only if it is empty, has exactly the original columns, and has no triggers or
 //! grants. CASCADE is never used, so a dependent view or foreign key causes an error.
 
-use tokio_postgres::{Client, Error};
+use super::{Client, ServerError};
 
 /// Each table, with the version table of its schema and its columns. Referencing tables come first.
 const TABLES: [(&str, &str, &str); 5] = [
@@ -50,19 +50,19 @@ const HAS_SHAPE: &str = "SELECT EXISTS (SELECT FROM pg_class c \
 
 /// Whether `name` is one of the five tables in its original form, and can be dropped without losing
 /// anything.
-pub(super) async fn is_unused(client: &Client, name: &str) -> Result<bool, Error> {
+pub(super) async fn is_unused(client: &Client, name: &str) -> Result<bool, ServerError> {
     let Some((table, _, columns)) = TABLES.into_iter().find(|(table, ..)| *table == name) else {
         return Ok(false);
     };
-    if !client.query_one(HAS_SHAPE, &[&table, &columns]).await?.get::<_, bool>(0) {
+    if !client.rows(HAS_SHAPE, &[&table, &columns]).await?.iter().any(|row| row.get(0)) {
         return Ok(false);
     }
     let is_empty = format!("SELECT NOT EXISTS (SELECT FROM {table})");
-    Ok(client.query_one(&is_empty, &[]).await?.get(0))
+    client.is_true(&is_empty).await
 }
 
 /// Drops a schema's unused original tables, in the transaction that creates that schema.
-pub(super) async fn drop_unused(client: &Client, version_table: &str) -> Result<(), Error> {
+pub(super) async fn drop_unused(client: &Client, version_table: &str) -> Result<(), ServerError> {
     for (table, schema, _) in TABLES {
         if schema != version_table || !is_unused(client, table).await? {
             continue;

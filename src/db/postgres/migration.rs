@@ -12,9 +12,10 @@
 use std::time::{Duration, Instant};
 
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, SimpleQueryMessage};
 
-use super::{Server, describe, design_tables, drive};
+use super::{
+    Client, Connection, ConnectionOptions, Server, ServerError, SynchronousCommit, design_tables,
+};
 use crate::db::DbError;
 
 /// A set of tables that are versioned together.
@@ -84,20 +85,19 @@ pub async fn make(
     patience: Duration,
 ) -> Result<Vec<bool>, DbError> {
     let label = &server.label;
-    let (client, driver) =
-        server.connect().await.map_err(|error| open_error(label, &error.to_string()))?;
-    let deadline = Instant::now() + patience;
-    let work = async {
-        let mut made = Vec::with_capacity(changes.len());
-        for change in changes {
-            made.push(apply_one(&client, label, change, deadline).await?);
-        }
-        Ok(made)
+    let options = ConnectionOptions {
+        answer_timeout: Duration::from_secs(30),
+        synchronous_commit: SynchronousCommit::AtLeastLocalDisk,
+        forces_indexes: false,
     };
-    tokio::select! {
-        made = work => made,
-        () = drive(driver) => Err(open_error(label, "the connection was closed")),
+    let connection = Connection::<ServerError>::open(server, &options).await;
+    let connection = connection.map_err(|error| open_error(label, &error.to_string()))?;
+    let deadline = Instant::now() + patience;
+    let mut made = Vec::with_capacity(changes.len());
+    for change in changes {
+        made.push(apply_one(&connection.client, label, change, deadline).await?);
     }
+    Ok(made)
 }
 
 async fn apply_one(
@@ -106,21 +106,20 @@ async fn apply_one(
     change: &Change,
     deadline: Instant,
 ) -> Result<bool, DbError> {
-    let failed = |error: tokio_postgres::Error| open_error(label, &describe(&error));
+    let failed = |error: ServerError| open_error(label, &error.message);
     let there = format!("SELECT {}", change.is_applied);
-    if client.query_one(&there, &[]).await.map_err(failed)?.get(0) {
+    if client.is_true(&there).await.map_err(failed)? {
         return Ok(false);
     }
     loop {
         let Err(error) = client.batch_execute(&change.text()).await else { return Ok(true) };
-        client.batch_execute("ROLLBACK").await.map_err(failed)?;
+        client.end("ROLLBACK", None).await.map_err(failed)?;
         if !is_lock_conflict(&error) {
             let owner = owner_of(client, change.table).await;
             let reason = format!(
                 "cannot alter its table {}{owner}: {}; run this command as the owner, or have \
                  the owner run the output of `unanimity migrate --print-sql`",
-                change.table,
-                describe(&error)
+                change.table, error.message
             );
             return Err(open_error(label, &reason));
         }
@@ -137,9 +136,9 @@ async fn apply_one(
 }
 
 /// Whether the error is a lock conflict, so that a retry may succeed.
-fn is_lock_conflict(error: &tokio_postgres::Error) -> bool {
+fn is_lock_conflict(error: &ServerError) -> bool {
     let codes = [SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED];
-    error.code().is_some_and(|code| codes.contains(code))
+    codes.iter().any(|code| code.code() == error.code)
 }
 
 /// A message fragment that names a table's owner. Empty if the owner cannot be determined.
@@ -147,7 +146,7 @@ async fn owner_of(client: &Client, table: &str) -> String {
     let text = format!(
         "SELECT pg_get_userbyid(relowner)::text FROM pg_class WHERE oid = to_regclass('{table}')"
     );
-    let owner = client.query_opt(&text, &[]).await.ok().flatten();
+    let owner = client.rows(&text, &[]).await.unwrap_or_default().pop();
     owner.map_or_else(String::new, |row| format!(" (its owner is '{}')", row.get::<_, &str>(0)))
 }
 
@@ -264,8 +263,8 @@ pub async fn create_event_tables(client: &Client, label: &str) -> Result<bool, D
     }
     let sql = "SELECT coalesce(has_table_privilege(to_regclass('coordination_events'), 'SELECT'), \
                false)";
-    let failed = |error: tokio_postgres::Error| open_error(label, &describe(&error));
-    Ok(client.query_one(sql, &[]).await.map_err(failed)?.get(0))
+    let failed = |error: ServerError| open_error(label, &error.message);
+    client.is_true(sql).await.map_err(failed)
 }
 
 /// The tables of workflow runs.
@@ -307,18 +306,14 @@ pub async fn create_run_tables(
                AND has_table_privilege(t.oid, 'INSERT') \
                AND t.oid IN (to_regclass('workflow_runs'), to_regclass('workflow_records'), \
                to_regclass('workflow_labels'))";
-    let failed = |error: tokio_postgres::Error| open_error(label, &describe(&error));
-    Ok(client.query_one(sql, &[]).await.map_err(failed)?.get(0))
+    let failed = |error: ServerError| open_error(label, &error.message);
+    client.is_true(sql).await.map_err(failed)
 }
 
 /// The schema version of a new journal.
 pub const JOURNAL_SCHEMA_KNOWN: u32 = 1;
 /// The schema version of a journal that stores the records of workflow runs.
 pub const JOURNAL_SCHEMA_WITH_RUNS: u32 = 2;
-
-/// The advisory locks that [`migrate_schema`] holds for the two schemas.
-const LOCKS_KEY: &str = "hashtextextended('unanimity_schema', 0)";
-const JOURNAL_KEY: &str = "hashtextextended('unanimity_journal_schema', 0)";
 
 /// Finds existing tables whose names collide with the journal's tables.
 const CONFLICTING_TABLES: &str = "SELECT name FROM unnest(ARRAY['coordination_transactions', \
@@ -346,25 +341,18 @@ pub async fn has_journal(client: &Client, label: &str) -> Result<bool, DbError> 
 /// conflicting tables from another program.
 pub async fn migrate_journal(client: &Client, label: &str) -> Result<(), DbError> {
     if check(client, label, &JOURNAL).await?.is_none() {
-        let failed = |error: tokio_postgres::Error| open_error(label, &describe(&error));
+        let failed = |error: ServerError| open_error(label, &error.message);
         // Keep other processes from creating or replacing tables while they are examined.
-        run(
-            client,
-            label,
-            &format!("SELECT pg_advisory_lock({LOCKS_KEY}), pg_advisory_lock({JOURNAL_KEY})"),
-        )
-        .await?;
-        let rows = client.query(CONFLICTING_TABLES, &[]).await.map_err(failed)?;
+        let locked = lock_schemas(client, &[&LOCKS, &JOURNAL]).await.map_err(failed)?;
+        let rows = locked.rows(CONFLICTING_TABLES, &[]).await.map_err(failed)?;
         let mut foreign = None;
         for name in rows.iter().map(|row| row.get::<_, &str>(0)) {
             // A table that cannot be read is assumed to belong to another program.
-            if !design_tables::is_unused(client, name).await.unwrap_or(false) {
+            if !design_tables::is_unused(&locked, name).await.unwrap_or(false) {
                 foreign = foreign.or(Some(name));
             }
         }
-        let unlock =
-            format!("SELECT pg_advisory_unlock({JOURNAL_KEY}), pg_advisory_unlock({LOCKS_KEY})");
-        run(client, label, &unlock).await?;
+        locked.end("ROLLBACK", None).await.map_err(failed)?;
         // Another process may have created the journal's tables between the two queries.
         if let Some(name) = foreign
             && check(client, label, &JOURNAL).await?.is_none()
@@ -405,7 +393,7 @@ impl PendingAddition {
             self.state = if self.state == Added::Later {
                 add(client, label, self.addition).await?
             } else {
-                let failed = |error: tokio_postgres::Error| open_error(label, &describe(&error));
+                let failed = |error: ServerError| open_error(label, &error.message);
                 let is_applied = is_applied(client, self.addition).await.map_err(failed)?;
                 if is_applied { Added::Yes } else { Added::Refused }
             };
@@ -417,12 +405,13 @@ impl PendingAddition {
 /// Applies an addition, unless its tables are locked or owned by another role. In that case, logs
 /// who can apply it and what services lack until then.
 pub async fn add(client: &Client, label: &str, addition: &Addition) -> Result<Added, DbError> {
-    let failed = |error: tokio_postgres::Error| open_error(label, &describe(&error));
+    let failed = |error: ServerError| open_error(label, &error.message);
     if is_applied(client, addition).await.map_err(failed)? {
         return Ok(Added::Yes);
     }
+    let client = &client.separate();
     let Err(error) = add_in_transaction(client, addition).await else { return Ok(Added::Yes) };
-    client.batch_execute("ROLLBACK").await.map_err(failed)?;
+    client.end("ROLLBACK", None).await.map_err(failed)?;
     // Check again: a transaction that waited for another process may not see the objects that
     // process created.
     if is_applied(client, addition).await.map_err(failed)? {
@@ -439,7 +428,7 @@ pub async fn add(client: &Client, label: &str, addition: &Addition) -> Result<Ad
         );
         return Ok(Added::Later);
     }
-    let (owner, error) = (owner_of(client, table).await, describe(&error));
+    let (owner, error) = (owner_of(client, table).await, error.message);
     tracing::warn!(
         server = label,
         table,
@@ -450,25 +439,22 @@ pub async fn add(client: &Client, label: &str, addition: &Addition) -> Result<Ad
     Ok(Added::Refused)
 }
 
-async fn is_applied(client: &Client, addition: &Addition) -> Result<bool, tokio_postgres::Error> {
-    Ok(client.query_one(&format!("SELECT {}", addition.is_applied), &[]).await?.get(0))
+async fn is_applied(client: &Client, addition: &Addition) -> Result<bool, ServerError> {
+    client.is_true(&format!("SELECT {}", addition.is_applied)).await
 }
 
-async fn add_in_transaction(
-    client: &Client,
-    addition: &Addition,
-) -> Result<(), tokio_postgres::Error> {
+async fn add_in_transaction(client: &Client, addition: &Addition) -> Result<(), ServerError> {
     let (wait, table) = (LOCK_WAIT.as_millis(), addition.table);
     let begin = format!(
-        "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE; SET LOCAL lock_timeout = {wait}; \
+        "SET LOCAL lock_timeout = {wait}; \
          SELECT pg_advisory_xact_lock(hashtextextended('unanimity addition {table}', 0))"
     );
-    client.batch_execute(&begin).await?;
+    client.begin(client.modes, &begin, None).await?;
     // Another process may have applied it first.
     if !is_applied(client, addition).await? {
         client.batch_execute(addition.sql).await?;
     }
-    client.batch_execute("COMMIT").await
+    client.end("COMMIT", None).await
 }
 
 /// Migrates the lock tables, like [`migrate_schema`].
@@ -483,17 +469,14 @@ pub async fn migrate_schema(client: &Client, label: &str, schema: &Schema) -> Re
     if check(client, label, schema).await?.is_some_and(|found| found >= known) {
         return warn_if_in_later_schema(client, label, table).await;
     }
-    // Use a session-level lock, so that the transaction starts after the previous holder's changes
-    // are committed.
-    let key = format!("hashtextextended('{table}', 0)");
-    run(client, label, &format!("SELECT pg_advisory_lock({key})")).await?;
-    run(client, label, "BEGIN ISOLATION LEVEL READ COMMITTED").await?;
+    let failed = |error: ServerError| open_error(label, &error.message);
+    let client = &lock_schemas(client, &[schema]).await.map_err(failed)?;
     // Check again under the lock, because another process may have migrated first.
     let found = check(client, label, schema).await?;
     if found.is_none() {
         check_encoding(client, label).await?;
         let dropped = design_tables::drop_unused(client, table).await;
-        dropped.map_err(|error| open_error(label, &describe(&error)))?;
+        dropped.map_err(|error| open_error(label, &error.message))?;
         // A publication rejects the update of a table without a key.
         let create = format!(
             "CREATE TABLE {table} (version integer PRIMARY KEY); INSERT INTO {table} VALUES (0)"
@@ -503,9 +486,23 @@ pub async fn migrate_schema(client: &Client, label: &str, schema: &Schema) -> Re
     for step in schema.steps.iter().skip(found.unwrap_or(0)) {
         run(client, label, step).await?;
     }
-    let version = format!("UPDATE {table} SET version = greatest(version, {known}); COMMIT");
+    let version = format!("UPDATE {table} SET version = greatest(version, {known})");
     run(client, label, &version).await?;
-    run(client, label, &format!("SELECT pg_advisory_unlock({key})")).await
+    client.end("COMMIT", None).await.map_err(failed)
+}
+
+/// Begins a transaction that keeps other processes from migrating these schemas.
+async fn lock_schemas(client: &Client, schemas: &[&Schema]) -> Result<Client, ServerError> {
+    let lock = |schema: &&Schema| {
+        format!("pg_advisory_xact_lock(hashtextextended('{}', 0))", schema.version_table)
+    };
+    let locks = schemas.iter().map(lock).collect::<Vec<_>>().join(", ");
+    // The backend refreshes its cache of the catalog only when it locks a table. Otherwise it would
+    // miss the tables that the previous holder has created.
+    let sql = format!("SET LOCAL lock_timeout = 0; SELECT {locks}; SELECT FROM pg_class LIMIT 0");
+    let locked = client.separate();
+    locked.begin(locked.modes, &sql, None).await?;
+    Ok(locked)
 }
 
 /// Tables in a later schema of the search path may belong to another application.
@@ -515,18 +512,17 @@ async fn warn_if_in_later_schema(client: &Client, label: &str, table: &str) -> R
          WHERE oid = to_regclass('{table}') \
          AND relnamespace <> (SELECT oid FROM pg_namespace WHERE nspname = current_schema())"
     );
-    let found = client.simple_query(&sql).await;
-    for message in found.map_err(|error| open_error(label, &describe(&error)))? {
-        if let SimpleQueryMessage::Row(row) = message {
-            let (used, first) = (row.get(0).unwrap_or_default(), row.get(1).unwrap_or_default());
-            tracing::warn!(
-                server = label,
-                table,
-                "using the existing tables in the schema {used}, although the search_path starts \
-                 with {first}; if they belong to another application, set search_path to {first} \
-                 alone, and otherwise to {used}"
-            );
-        }
+    let found = client.rows(&sql, &[]).await;
+    for row in found.map_err(|error| open_error(label, &error.message))? {
+        let used: &str = row.get(0);
+        let first: &str = row.get(1);
+        tracing::warn!(
+            server = label,
+            table,
+            "using the existing tables in the schema {used}, although the search_path starts \
+             with {first}; if they belong to another application, set search_path to {first} \
+             alone, and otherwise to {used}"
+        );
     }
     Ok(())
 }
@@ -534,8 +530,8 @@ async fn warn_if_in_later_schema(client: &Client, label: &str, table: &str) -> R
 /// Rejects a new database whose encoding cannot represent all of Unicode. A single unsupported name
 /// would fail everything else written in the same statement.
 async fn check_encoding(client: &Client, label: &str) -> Result<(), DbError> {
-    let failed = |error: tokio_postgres::Error| open_error(label, &describe(&error));
-    let Some(row) = client.query_opt(NARROW_ENCODING, &[]).await.map_err(failed)? else {
+    let failed = |error: ServerError| open_error(label, &error.message);
+    let Some(row) = client.rows(NARROW_ENCODING, &[]).await.map_err(failed)?.pop() else {
         return Ok(());
     };
     let reason = format!(
@@ -548,14 +544,18 @@ async fn check_encoding(client: &Client, label: &str) -> Result<(), DbError> {
 
 /// The schema version, or `None` if the tables do not exist.
 async fn check(client: &Client, label: &str, schema: &Schema) -> Result<Option<usize>, DbError> {
-    let failed = |error: tokio_postgres::Error| open_error(label, &describe(&error));
+    let failed = |error: ServerError| open_error(label, &error.message);
     let table = schema.version_table;
     let there = format!("SELECT to_regclass('{table}') IS NOT NULL");
-    if !client.query_one(&there, &[]).await.map_err(failed)?.get::<_, bool>(0) {
+    if !client.is_true(&there).await.map_err(failed)? {
         return Ok(None);
     }
     let version = format!("SELECT version FROM {table}");
-    let row = client.query_one(&version, &[]).await.map_err(failed)?;
+    let rows = client.rows(&version, &[]).await.map_err(failed)?;
+    let [row] = &rows[..] else {
+        let reason = format!("its table {table} must have one row, got {}", rows.len());
+        return Err(open_error(label, &reason));
+    };
     let found = u32::try_from(row.get::<_, i32>(0)).unwrap_or(u32::MAX);
     if found as usize > schema.accepted {
         let (path, known) = (label.to_owned(), u32::try_from(schema.accepted).unwrap_or(0));
@@ -569,7 +569,7 @@ async fn run(client: &Client, label: &str, text: &str) -> Result<(), DbError> {
         let reason = format!(
             "cannot create its tables: {}; grant CREATE on the first schema of the search_path \
              to the dsn's user, or use an empty schema",
-            describe(&error)
+            error.message
         );
         open_error(label, &reason)
     })

@@ -2,17 +2,21 @@
 //! migrations.
 
 mod address;
+mod client;
 mod confirm;
 mod connection;
 pub(crate) mod consensus_log;
 pub mod copy;
 mod credentials;
+mod demand;
 mod design_tables;
+mod link;
 pub mod migration;
 pub mod one_sync;
 mod own_session;
 mod server;
 mod session;
+mod settings;
 mod stream;
 mod syntax;
 mod tls;
@@ -20,8 +24,13 @@ pub mod unnamed;
 mod version;
 
 pub use self::address::{for_libpq, is_address};
+pub use self::client::Client;
 pub use self::confirm::{confirm_visible_sql, test_write_sql};
-pub use self::connection::{Connection, ConnectionOptions, ServerError, SynchronousCommit, drive};
-pub use self::own_session::check_own_session;
+pub use self::connection::{
+    Connection, ConnectionOptions, ServerError, Statement, SynchronousCommit, ToStatement, is_full,
+};
+pub use self::demand::Demand;
+pub use self::link::{Traffic, drive};
+pub use self::own_session::{Route, check_own_session};
 pub use self::server::{Canceller, ConnectionDriver, DsnError, Server, describe, rows_of};
 pub use self::session::{NEW_SESSION_ID, Scope, Session};

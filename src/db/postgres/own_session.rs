@@ -1,61 +1,119 @@
-//! Checks that a connection has a dedicated session on a writable server.
+//! Finds out whether a connection has a dedicated session.
 //!
-//! Locks, the journal and the event bus rely on session state: advisory locks, settings and LISTEN.
-//! A pooler in transaction mode hands the session to another client after each transaction, so
-//! locks would be lost silently. Each connection is therefore checked before it changes anything.
+//! A pooler in transaction mode hands the session to another client after each transaction, along
+//! with its settings, advisory locks and channels. Invariants: the probe changes nothing in a
+//! session; a delay alone never counts as proof of a dedicated one.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
 use super::connection::ServerError;
+use super::link;
 use super::server::{Canceller, Server, query_row, while_driving};
+use super::settings::Facts;
 
-const BACKEND: &str = "SELECT pg_backend_pid(), pg_is_in_recovery()";
-/// How many times a second client checks whether it is given the same session.
-const PROBES: u32 = 3;
-/// A pooler with no free session makes the second client wait, which shows that the first has a
-/// dedicated one.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// In each round, two clients ask for their backend twice. A busy pooler returns the same one by
+/// chance at most every second time.
+const ROUNDS: u32 = 5;
+/// How long the second client waits before the first one tries to overtake it.
+const HEAD_START: Duration = Duration::from_millis(200);
+const OVERTAKINGS: u32 = 10;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Rejects a standby, and a session that is shared with other clients. The client must have no open
-/// transaction.
+/// What lies between a client and its server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// Nothing, or a proxy that only forwards bytes.
+    Direct,
+    /// A proxy or a pooler that gives each client a dedicated session.
+    SessionPooler,
+    /// A pooler in transaction mode.
+    TransactionPooler,
+}
+
+/// Finds the route of a client that has no open transaction.
+pub(super) async fn find_route(
+    server: &Server,
+    client: &Client,
+    canceller: &Canceller,
+    facts: &Facts,
+) -> Result<Route, ServerError> {
+    // A pooler reports its own process ids to clients.
+    if canceller.process().await.is_some_and(|number| number.to_string() == facts.process) {
+        return Ok(Route::Direct);
+    }
+    if let Some(route) = link::known_pooler(server) {
+        return Ok(route);
+    }
+    let probe = async {
+        let (other, mut driver) = server.connect().await?;
+        while_driving(&mut driver, keeps_backend(client, &facts.process, &other)).await
+    };
+    let probed = timeout(PROBE_TIMEOUT, Box::pin(probe)).await;
+    let is_dedicated = probed.map_err(|_| ServerError::no_response())??;
+    Ok(if is_dedicated { Route::SessionPooler } else { Route::TransactionPooler })
+}
+
+/// Whether the backend `own` serves `client` alone.
+async fn keeps_backend(client: &Client, own: &str, other: &Client) -> Result<bool, ServerError> {
+    let mut waiting = pin!(backend(other));
+    let mut overtakings = 0;
+    let second = loop {
+        if let Ok(second) = timeout(HEAD_START, &mut waiting).await {
+            break second?;
+        }
+        // The pooler is full. In transaction mode, the waiting client would have had its turn.
+        if overtakings == OVERTAKINGS {
+            return Ok(true);
+        }
+        if backend(client).await? != own {
+            return Ok(false);
+        }
+        overtakings += 1;
+    };
+    if second == own {
+        return Ok(false);
+    }
+    for turn in 0..4 * ROUNDS {
+        let (asking, expected) = if turn % 4 < 2 { (client, own) } else { (other, &*second) };
+        if backend(asking).await? != expected {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+async fn backend(client: &Client) -> Result<String, ServerError> {
+    Ok(query_row(client, "SELECT pg_backend_pid()").await?.pop().unwrap_or_default())
+}
+
+/// Rejects a standby, and a session that is shared with other clients. `setting` names the place of
+/// the address. The client must have no open transaction.
 pub async fn check_own_session(
     server: &Server,
     client: &Client,
     canceller: &Canceller,
+    setting: &str,
 ) -> Result<(), ServerError> {
-    let (process, is_standby) = backend(client).await?;
-    if is_standby {
-        // This is retryable: after a failover, the standby may be promoted or another server may be
-        // found.
-        let message = "the server is a read-only standby; use the primary, or list all servers of \
-            the group: postgresql://user:password@one:5432,two:5432/database";
-        return Err(ServerError::explained(message));
-    }
-    if canceller.process().await.map(|number| number.to_string()) == Some(process.clone()) {
-        return Ok(());
-    }
-    // The connection goes through a pooler, which reports its own process ids to clients.
-    for _ in 0..PROBES {
-        let (other, mut driver) = server.connect().await?;
-        let probe = async {
-            // An open transaction pins the backend until the client is dropped.
-            query_row(&other, "BEGIN").await?;
-            backend(&other).await
-        };
-        let probe = timeout(PROBE_TIMEOUT, while_driving(&mut driver, probe)).await;
-        let Ok(other_backend) = probe else { return Ok(()) };
-        if other_backend?.0 == process || backend(client).await?.0 != process {
-            return Err(ServerError::refused(format!(
-                "the connection goes through a pooler in transaction mode, but a dedicated \
-                 session is required; {}",
-                advice(&server.label)
-            )));
+    let facts = Facts::read(client).await?;
+    find_route(server, client, canceller, &facts).await?.require_session(server, setting)
+}
+
+impl Route {
+    /// Rejects a pooler in transaction mode. `setting` names the place of the address.
+    pub fn require_session(self, server: &Server, setting: &str) -> Result<(), ServerError> {
+        if self != Self::TransactionPooler {
+            return Ok(());
         }
+        Err(ServerError::refused(format!(
+            "the connection goes through a pooler in transaction mode, but a dedicated session is \
+             required; change the address in {setting}: {}",
+            advice(&server.label)
+        )))
     }
-    Ok(())
 }
 
 /// Advice on bypassing the pooler, tailored to the major hosting providers.
@@ -75,12 +133,6 @@ fn advice(label: &str) -> String {
         _ => "connect to the server directly, or to a pooler database with pool_mode = session"
             .to_owned(),
     }
-}
-
-/// Returns the backend's process id, and whether the server is a standby.
-async fn backend(client: &Client) -> Result<(String, bool), ServerError> {
-    let row = query_row(client, BACKEND).await?;
-    Ok((row.first().cloned().unwrap_or_default(), row.get(1).is_some_and(|it| it == "t")))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Opens connections to the PostgreSQL database at an address, and sends cancel requests.
 //!
 //! All connections are opened here, so that TLS, multi-host failover and timeouts apply to all of
-//! them. Invariant: no string built here contains the password.
+//! them. Invariant: no message built here contains the password.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -46,6 +46,8 @@ pub struct Server {
     first: AtomicUsize,
     /// The host, port and database, for display.
     pub label: String,
+    /// Equal for addresses whose connections are interchangeable. Never displayed.
+    pub(super) identity: Arc<str>,
 }
 
 /// The half of a connection that does the socket I/O. The client gets no responses unless a task
@@ -189,7 +191,11 @@ impl Server {
         let address = Address::parse(dsn, &Environment(&variable))
             .map_err(|reason| DsnError { component: component.to_owned(), reason })?;
         let (tls, label) = (ClientTls::new(address.tls.clone()), address.label());
-        Ok(Self { address, tls, first: AtomicUsize::new(0), label })
+        // The environment supplies whatever the dsn omits.
+        let Address { hosts, user, database, password, options, ssl_mode, .. } = &address;
+        let parts = (dsn, hosts, user, database, password, options, ssl_mode);
+        let identity = format!("{parts:?}").into();
+        Ok(Self { address, tls, first: AtomicUsize::new(0), label, identity })
     }
 
     /// Opens a connection.

@@ -6,10 +6,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Row, Statement};
 
 use super::shared::{Connection, QueryError, SharedBus};
+use crate::db::postgres::{Statement, ToStatement};
 use crate::events::BusEvent;
 use crate::events::claims::{ClaimedEvent, Report, StreamBatch};
 use crate::events::member::Member;
@@ -146,7 +147,7 @@ fn put_back(reported: Reported) {
 
 async fn send(
     connection: &Connection,
-    statement: &(impl tokio_postgres::ToStatement + ?Sized),
+    statement: &(impl ToStatement + ?Sized),
     session: i64,
     reports: &Reports<'_>,
     claims: &Claims<'_>,

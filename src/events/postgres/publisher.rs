@@ -7,9 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio_postgres::Statement;
-
 use super::shared::{Connection, QueryError, Session, SharedBus, connect};
+use crate::db::postgres::Statement;
 use crate::events::{EventBusError, trace};
 use crate::protocol::retry::{Backoff, Delays};
 

@@ -11,12 +11,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio_postgres::Statement;
-
 use super::poll;
 use super::request;
 use super::shared::{self, Connection, QueryError, SharedBus, connect};
 use crate::db::postgres::NEW_SESSION_ID;
+use crate::db::postgres::Statement;
 use crate::db::postgres::migration::{LATE_GROUPS, PendingAddition};
 use crate::events::member::Member;
 use crate::events::request::BusQueue;

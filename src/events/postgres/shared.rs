@@ -167,6 +167,9 @@ impl SharedBus {
     }
 }
 
+const SETTING: &str =
+    "event_bus=PostgresEventBus(...), or in event_bus.url with event_bus.backend: postgres";
+
 const OPTIONS: ConnectionOptions = ConnectionOptions {
     // Must be shorter than the session lease.
     answer_timeout: Duration::from_secs(10),
@@ -209,7 +212,8 @@ pub(super) type Session = postgres::Session<QueryError>;
 /// members.
 pub(super) async fn connect(inner: &Arc<SharedBus>) -> Result<Session, QueryError> {
     let notified = Arc::clone(inner);
-    let connection = Session::open(&inner.server, &OPTIONS, move |_| notified.notified()).await?;
+    let connection =
+        Session::open(&inner.server, &OPTIONS, SETTING, move |_| notified.notified()).await?;
     let migration = migrate_schema(&connection.client, &inner.server.label, &BUS);
     let late = |_| QueryError::Unavailable("the server is not responding".to_owned());
     let migrated = timeout(OPTIONS.answer_timeout, migration).await.map_err(late)?;

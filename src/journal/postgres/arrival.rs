@@ -113,6 +113,10 @@ impl PostgresArrival {
 
     async fn prepare(&self) -> Result<Stage, JournalError> {
         let (connection, label) = (&self.connection, self.inner.label());
+        let route = connection.client.route();
+        let checked =
+            route.require_session(&self.inner.server, "the arguments of `unanimity move`");
+        checked.map_err(|error| self.refused(&error.message))?;
         if !self.at(lock(connection).await)? {
             return Err(self.refused("another `unanimity move` to this database is running"));
         }
@@ -185,19 +189,19 @@ impl PostgresArrival {
         let Self { runtime, connection, statements, cluster, .. } = self;
         let Some(statements) = statements else { return Err(self.has_arrived()) };
         let done = runtime.block_on(async {
-            connection.batch_execute("BEGIN").await?;
+            connection.begin("").await?;
             let done = async {
                 work(connection, statements).await?;
                 if let Some(copied) = copied {
                     let sql = "UPDATE journal_meta SET value = $2 WHERE key = $1";
                     connection.query(sql, &[&ARRIVING, &encode_mark(cluster, copied)]).await?;
                 }
-                connection.batch_execute("COMMIT").await
+                connection.commit().await
             };
             let done = done.await;
             if done.is_err() {
                 // If this fails, the connection is lost, and the server rolls back automatically.
-                let _ = connection.batch_execute("ROLLBACK").await;
+                let _ = connection.roll_back().await;
             }
             done
         });
@@ -277,7 +281,7 @@ async fn reject_used_bus(connection: &Connection) -> Result<()> {
 
 async fn copy_in(connection: &Connection, rows: &TableRows) -> Result<()> {
     let failed = |error: tokio_postgres::Error| StorageError::Unavailable(describe(&error));
-    let sink = connection.client.copy_in(&rows.copy).await.map_err(failed)?;
+    let sink = connection.client.raw().copy_in(&rows.copy).await.map_err(failed)?;
     let mut sink = pin!(sink);
     for chunk in rows.text.as_bytes().chunks(CHUNK_BYTES) {
         sink.feed(Bytes::copy_from_slice(chunk)).await.map_err(failed)?;

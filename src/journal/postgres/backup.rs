@@ -79,7 +79,7 @@ pub(crate) async fn write(connection: &Connection, file: &Path) -> Result<Backup
     let created = private::create(file, None).map_err(failed)?;
     let mut output =
         ChecksummedFile { file: BufWriter::new(created), hasher: crc32fast::Hasher::new() };
-    connection.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
+    connection.begin_snapshot().await?;
     let tokens = connection.query("SELECT last_value FROM lock_fencing_token_seq", &[]).await?;
     let tokens: i64 = first(&tokens)?;
     let schema = run_table::version(connection).await?;
@@ -100,7 +100,7 @@ pub(crate) async fn write(connection: &Connection, file: &Path) -> Result<Backup
             columns.into()
         };
         let copy = format!("COPY (SELECT {selected} FROM {table}) TO STDOUT");
-        let copied = connection.client.copy_out(&copy).await;
+        let copied = connection.client.raw().copy_out(&copy).await;
         let mut copied = pin!(copied.map_err(unavailable)?);
         while let Some(rows) = copied.next().await {
             output.put(&rows.map_err(unavailable)?).map_err(failed)?;
@@ -108,7 +108,7 @@ pub(crate) async fn write(connection: &Connection, file: &Path) -> Result<Backup
         output.put(b"\\.\n").map_err(failed)?;
     }
     let summary = summary(connection).await?;
-    connection.batch_execute("COMMIT").await?;
+    connection.commit().await?;
     output.end().map_err(failed)?;
     check(file).map_err(failed)?;
     Ok(summary)
@@ -211,10 +211,10 @@ async fn read(connection: &Connection, file: &Path, keeps_events: bool) -> Resul
     next(&mut line)?;
     let tokens =
         number(&line, TOKENS).ok_or_else(|| invalid("the backup has no fencing token line"))?;
-    connection.batch_execute("BEGIN; DELETE FROM journal_meta").await?;
+    connection.begin("DELETE FROM journal_meta").await?;
     while next(&mut line)? > 0 && line.starts_with(b"COPY ") {
         let sql = std::str::from_utf8(&line).map_err(|error| invalid(&error.to_string()))?;
-        let sink = connection.client.copy_in(sql.trim_end().trim_end_matches(';')).await;
+        let sink = connection.client.raw().copy_in(sql.trim_end().trim_end_matches(';')).await;
         let mut sink = pin!(sink.map_err(unavailable)?);
         while next(&mut line)? > 0 && line != b"\\.\n" {
             sink.feed(Bytes::copy_from_slice(&line)).await.map_err(unavailable)?;
@@ -243,6 +243,6 @@ async fn read(connection: &Connection, file: &Path, keeps_events: bool) -> Resul
     connection.batch_execute(&version).await?;
     connection.batch_execute(&mark_restored_sql()).await?;
     let summary = summary(connection).await?;
-    connection.batch_execute("COMMIT").await?;
+    connection.commit().await?;
     Ok(summary)
 }

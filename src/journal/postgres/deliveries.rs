@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use super::error::{Connection, Result, StorageError};
+use super::pool::CROWDED_MAX;
 use super::reader::boxed;
 use super::shared::Inner;
 use super::table::{COLUMNS, StoredRow, first, get};
@@ -138,21 +139,21 @@ fn create_index(inner: Arc<Inner>) {
     }
     spawn_boxed(async move {
         let made = async {
+            let guest = inner.borrow(false, CROWDED_MAX).await?;
+            let found = guest.query(IS_ABANDONED, &[&INDEX]).await?;
+            if !found.is_empty() && !first::<bool>(&found)? {
+                return Ok(());
+            }
             let connection = inner.connect().await?;
-            let found = connection.query(IS_ABANDONED, &[&INDEX]).await?;
             if !found.is_empty() {
-                let is_abandoned: bool = first(&found)?;
-                if !is_abandoned {
-                    return Ok(());
-                }
                 let sql = format!("DROP INDEX CONCURRENTLY IF EXISTS {INDEX}");
-                connection.query_within(INDEX_TIMEOUT, &sql, &[]).await?;
+                connection.execute_alone(&sql, INDEX_TIMEOUT).await?;
             }
             let sql = format!(
                 "CREATE INDEX CONCURRENTLY IF NOT EXISTS {INDEX} \
                  ON coordination_transactions(position)"
             );
-            connection.query_within(INDEX_TIMEOUT, &sql, &[]).await.map(drop)
+            connection.execute_alone(&sql, INDEX_TIMEOUT).await
         };
         if let Err(error) = made.await {
             let error = error.at(inner.label());

@@ -6,6 +6,9 @@
 //! loses its connection reacquires its lock, and the database rejects its writes to coordinations
 //! that others have adopted since.
 //!
+//! Behind a pooler in transaction mode, an instance cannot hold the lock. It dates its heartbeats
+//! ahead instead, so that every release grants it as much time as one that holds its lock.
+//!
 //! Invariants: an instance on this machine is considered dead as soon as its process exits; an
 //! instance that may only have lost its connection gets a grace period; an instance without a row
 //! is dead.
@@ -49,9 +52,10 @@ const INSTANCES: &str = "WITH held AS MATERIALIZED (SELECT l.classid, l.objid FR
 /// Also returns whether queues may have tails.
 static HEARTBEAT: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "INSERT INTO journal_instances (instance_id, lock_key, machine, process) \
-         VALUES ($1::text, hashtextextended('unanimity journal ' || $1::text, 0), $2, $3) \
-         ON CONFLICT (instance_id) DO UPDATE SET heartbeat_at = clock_timestamp() \
+        "INSERT INTO journal_instances (instance_id, lock_key, machine, process, heartbeat_at) \
+         VALUES ($1::text, hashtextextended('unanimity journal ' || $1::text, 0), $2, $3, \
+             clock_timestamp() + make_interval(secs => $4)) \
+         ON CONFLICT (instance_id) DO UPDATE SET heartbeat_at = excluded.heartbeat_at \
          RETURNING {HAS_QUEUE_TAILS} AND NOT EXISTS (SELECT FROM journal_instances \
              WHERE substr(instance_id, 21, 4) <> '{REGISTERS:04x}')"
     )
@@ -103,6 +107,7 @@ pub(crate) async fn run(inner: &Inner, joined: Session, additions: [PendingAddit
             () = inner.outbox.wait(), if connection.is_some() => false,
         };
         if let Some(session) = connection.as_ref().filter(|_| !is_due) {
+            inner.polls.expect_response();
             if let Err(error) = inner.outbox.send(session, &channel).await {
                 tracing::debug!(error = %error.at(inner.label()), "cannot notify other processes");
                 connection.take_if(|_| matches!(error, StorageError::NoResponse(_)));
@@ -165,8 +170,9 @@ async fn keep_alive(inner: &Inner, session: &mut Session) -> Result<()> {
     // Take the lock first, so that other instances never see the row without the lock.
     session.hold(&format!("unanimity journal {}", inner.own)).await?;
     let (machine, process) = (process::machine(), process::process());
-    let rows =
-        session.query_prepared(&HEARTBEAT, &[&inner.own.as_str(), &machine, &process]).await?;
+    let ahead = inner.takeover_delay().saturating_sub(inner.options.grace).as_secs_f64();
+    let own = inner.own.as_str();
+    let rows = session.query_prepared(&HEARTBEAT, &[&own, &machine, &process, &ahead]).await?;
     inner.has_tails.store(first(&rows)?, Ordering::Relaxed);
     Ok(())
 }

@@ -10,7 +10,8 @@
 //! projections. `runs` and `run_table` store workflow runs. `statement` composes the SQL for a
 //! batch, `tails` appends to busy queues and locks contended rows, `notifications` announces
 //! messages to other processes, and `horizon` warns about transactions that hold back vacuum.
-//! `read_only` serves the queries of a journal without a writer.
+//! `read_only` serves the queries of a journal without a writer. `polling` replaces notifications
+//! behind a pooler.
 //!
 //! Invariants: a coordination's row counts its records, and each write states the count that it
 //! expects, so the owner, epoch, first begin and first decision are validated against the current
@@ -29,6 +30,7 @@ mod horizon;
 mod instances;
 mod notifications;
 mod options;
+mod polling;
 mod pool;
 mod read_only;
 mod reader;
@@ -45,7 +47,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Runtime};
 
@@ -72,6 +74,7 @@ use super::{
 use crate::base::clock::now;
 use crate::base::sync::{join_unless_current, lock};
 use crate::db::instance;
+use crate::db::postgres::is_full;
 use crate::db::postgres::migration::{
     BYTES, PendingAddition, QUEUE_TAILS, create_event_tables, create_run_tables, has_journal,
     migrate_journal,
@@ -82,6 +85,8 @@ const COMPONENT: &str = "the PostgreSQL journal";
 /// The maximum bytes of requests per commit. Each request appears twice in the message, and
 /// PostgreSQL limits a message to 1 GiB.
 const BATCH_BYTES_MAX: usize = 128 << 20;
+/// The delay between attempts to connect to a full server.
+const FULL_PAUSE: Duration = Duration::from_millis(200);
 
 /// A journal in a PostgreSQL database.
 pub struct PostgresJournal {
@@ -166,8 +171,10 @@ fn run(runtime: &Runtime, inner: &Inner, opened: Opened) {
     };
     runtime.block_on(async {
         let heartbeats = instances::run(inner, opened.joined, opened.additions);
-        tokio::join!(writing, reader.run(received), reader::run_streams(inner, asked), heartbeats);
+        let streams = reader::run_streams(inner, asked);
+        tokio::join!(writing, reader.run(received), streams, heartbeats, polling::run(inner));
     });
+    *lock(&inner.borrowed) = None;
     inner.queue.drain(&JournalError::Closed);
 }
 
@@ -187,10 +194,23 @@ fn cannot_open(label: &str, error: StorageError) -> JournalError {
     }
 }
 
+/// Waits for a full server, because other processes close their surplus connections within seconds.
+async fn when_free<T>(inner: &Inner, connect: impl AsyncFn(&Inner) -> Result<T>) -> Result<T> {
+    let until = Instant::now() + inner.options.patience;
+    loop {
+        match connect(inner).await {
+            Err(StorageError::Unavailable(why)) if is_full(&why) && Instant::now() < until => {}
+            connected => return connected,
+        }
+        tokio::time::sleep(FULL_PAUSE).await;
+    }
+}
+
 /// Connects, and checks that the journal is not being moved here, and exists if it must.
 async fn connect_to_journal(inner: &Inner) -> Result<Connection, JournalError> {
     let label = inner.label();
-    let connection = inner.connect_for_keys().await.map_err(|it| cannot_open(label, it))?;
+    let connection = when_free(inner, Inner::connect_for_keys).await;
+    let connection = connection.map_err(|it| cannot_open(label, it))?;
     // A read-only command fails immediately if there is no journal yet.
     let patience = if inner.options.must_exist { Duration::ZERO } else { super::moving::PATIENCE };
     arrival::wait_until_arrived(&connection, label, patience).await?;
@@ -225,7 +245,7 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
             );
         }
         let cluster = cluster(&connection).await?;
-        let joined = instances::join(inner).await?;
+        let joined = when_free(inner, instances::join).await?;
         let statements = writing::batch::prepare(&connection, has_bytes, has_events).await?;
         Ok(Opened { cluster, writer: (connection, statements), joined, additions: [bytes, tails] })
     };
@@ -292,6 +312,7 @@ impl Journal for PostgresJournal {
     }
 
     fn adopt(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
+        self.inner.polls.watch(&stores);
         self.inner.queue.submit(Request::Adopt(stores, None, reply));
     }
 
@@ -323,7 +344,7 @@ impl Journal for PostgresJournal {
 
     /// Always false, because a process on any machine may open the journal at any time.
     fn takeover_delay(&self) -> Option<Duration> {
-        Some(self.inner.options.grace)
+        Some(self.inner.takeover_delay())
     }
 
     fn is_alone(&self) -> bool {
@@ -371,7 +392,12 @@ impl Journal for PostgresJournal {
     }
 
     fn backup(&self, file: PathBuf, reply: JournalReply<BackupSummary>) {
-        self.query(reply, async move |connection, _| backup::write(connection, &file).await);
+        self.query(reply, async move |connection, inner| {
+            if connection.is_guest() {
+                return backup::write(&inner.connect().await?, &file).await;
+            }
+            backup::write(connection, &file).await
+        });
     }
 
     fn retain_some(

@@ -177,14 +177,8 @@ async fn with_retries<T>(
 ) -> Result<T, JournalError> {
     let until = Instant::now() + inner.options.patience;
     loop {
-        let error = match pool.take().await {
-            Ok(connection) => match query(&connection, inner).await {
-                Ok(answer) => {
-                    pool.check_in(connection);
-                    return Ok(answer);
-                }
-                Err(error) => error,
-            },
+        let error = match pool.run(&query).await {
+            Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
         let is_temporary = matches!(

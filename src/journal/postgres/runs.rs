@@ -122,7 +122,7 @@ async fn enable(connection: &Connection, inner: &Inner) -> Result<RunSupport> {
     if older.is_none() && !run_table::are_enabled(connection).await? {
         // This reads every coordination once, so it has no time limit.
         match connection.client.batch_execute(&run_table::enable_sql()).await {
-            Err(error) if error.code().is_some_and(|code| code.code() == "42501") => {
+            Err(error) if error.code == "42501" => {
                 return Ok(RunSupport::Missing(NO_TABLES.to_owned()));
             }
             done => done.map_err(|error| StorageError::Unavailable(error.to_string()))?,

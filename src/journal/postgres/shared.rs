@@ -13,12 +13,13 @@ use super::COMPONENT;
 use super::error::{Connection, Result, Session, StorageError};
 use super::notifications::{self, CHANNEL, Outbox, Woken};
 use super::options::PostgresJournalOptions;
+use super::polling::Polls;
 use super::reader::lookups::Lookups;
 use super::writing::queue::{Queue, Request};
 use crate::base::sync::lock;
 use crate::db::instance::mint_instance_id;
 use crate::db::postgres::{
-    ConnectionOptions, Scope, Server, SynchronousCommit, confirm_visible_sql,
+    ConnectionOptions, Scope, Server, SynchronousCommit, Traffic, confirm_visible_sql,
 };
 use crate::journal::JournalError;
 use crate::journal::queue::Request as _;
@@ -55,6 +56,9 @@ pub(crate) struct Inner {
     pub(crate) outbox: Outbox,
     pub(crate) lookups: Lookups,
     pub(crate) woken: Arc<Woken>,
+    pub(crate) polls: Polls,
+    /// The process's shared connection, once a query has borrowed it.
+    pub(crate) borrowed: Mutex<Option<Connection>>,
     /// Whether this process has tried to create the index for reads of the stores.
     pub(crate) has_tried_index: AtomicBool,
     /// See [`crate::journal::Journal::take_foreign_changes`].
@@ -94,6 +98,8 @@ impl Inner {
             outbox: Outbox::default(),
             lookups: Lookups::default(),
             woken: Arc::default(),
+            polls: Polls::default(),
+            borrowed: Mutex::new(None),
             has_tried_index: AtomicBool::new(false),
             has_foreign_changes: AtomicBool::new(false),
             scope: OnceLock::new(),
@@ -158,13 +164,28 @@ impl Inner {
         self.open_confirmed(&options).await
     }
 
-    /// A new connection may follow a crash, which makes unconfirmed commits visible.
+    /// Borrows the process's shared connection, for statements that each take less than `limit`.
+    pub(crate) async fn borrow(&self, forces_indexes: bool, limit: Duration) -> Result<Connection> {
+        let options = ConnectionOptions { forces_indexes, ..CONNECTION_OPTIONS };
+        if let Some(open) = lock(&self.borrowed).as_ref().filter(|it| !it.client.is_closed()) {
+            return Ok(open.guest(&options, limit));
+        }
+        let shared = Connection::shared(&self.server, &options, Traffic::Requests).await?;
+        let shared = Self::confirmed(shared).await?;
+        Ok(lock(&self.borrowed).insert(shared).guest(&options, limit))
+    }
+
     async fn open_confirmed(&self, options: &ConnectionOptions) -> Result<Connection> {
-        let connection = Connection::open(&self.server, options).await?;
+        let mut connection = Connection::open(&self.server, options).await?;
         if self.options.is_read_only {
-            connection.batch_execute("SET default_transaction_read_only = on").await?;
+            connection.set_read_only().await?;
             return Ok(connection);
         }
+        Self::confirmed(connection).await
+    }
+
+    /// A new connection may follow a crash, which makes unconfirmed commits visible.
+    async fn confirmed(connection: Connection) -> Result<Connection> {
         match connection.batch_execute(&confirm_visible_sql(TEST_ROW)).await {
             Err(error @ StorageError::NoResponse(_)) => Err(error),
             // The tables may not exist yet, and a full disk must not prevent queries.
@@ -177,7 +198,7 @@ impl Inner {
         self.scope.get().cloned().unwrap_or_default().name(CHANNEL)
     }
 
-    /// Like [`Self::connect_for_keys`], and reports the messages that other processes announce.
+    /// Joins the shared connection, and reports the messages that other processes announce.
     pub(crate) async fn connect_to_listen(&self) -> Result<Session> {
         let options = ConnectionOptions { forces_indexes: true, ..CONNECTION_OPTIONS };
         let (listener, woken) = (self.queue.listener.clone(), Arc::clone(&self.woken));
@@ -185,7 +206,9 @@ impl Inner {
             // Another program may use the channel.
             let _ = notifications::receive(notification.payload(), &listener, &woken);
         };
-        let session = Session::open(&self.server, &options, notified).await?;
+        let shared = Connection::shared(&self.server, &options, Traffic::Heartbeats).await?;
+        self.polls.set_needed(shared.is_pooled());
+        let session = Session::on(shared, notified);
         if self.scope.get().is_none() {
             let scope = session.scope_of("journal_meta").await?;
             self.scope.get_or_init(|| scope);
@@ -196,6 +219,11 @@ impl Inner {
             session.listen(&self.channel()).await?;
         }
         Ok(session)
+    }
+
+    /// How long an instance like this one counts as alive after it has lost its connection.
+    pub(crate) fn takeover_delay(&self) -> Duration {
+        if self.polls.is_needed() { self.options.heartbeat_timeout } else { self.options.grace }
     }
 
     /// When this instance last reconnected, if it has ever lost its connection.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio_postgres::Notification;
 
 use super::shared::Inner;
-use crate::db::postgres::{self, ConnectionOptions, ServerError, SynchronousCommit};
+use crate::db::postgres::{self, ConnectionOptions, ServerError, SynchronousCommit, Traffic};
 
 /// A promoted standby may be missing the old primary's last grants, and would reissue their fencing
 /// tokens. To prevent that, each server timeline uses a higher range of 2^40 tokens. A restore can
@@ -56,14 +56,19 @@ pub(super) async fn connect(inner: &Arc<Inner>) -> Result<Connection, QueryError
     Ok(connection)
 }
 
-/// Like [`connect`], but passes the server's notifications to `notified`.
+/// Joins the process's shared connection, and passes the server's notifications to `notified`.
 pub(super) async fn connect_to_listen(
     inner: &Arc<Inner>,
     notified: impl FnMut(Notification) + Send + 'static,
 ) -> Result<Session, QueryError> {
-    let session = Session::open(&inner.server, &options(inner), notified).await?;
+    let shared = Connection::shared(&inner.server, &options(inner), Traffic::Requests).await?;
+    let session = Session::on(shared, notified);
     raise_tokens(&session).await;
     Ok(session)
+}
+
+pub(super) async fn connect_for_heartbeats(inner: &Inner) -> Result<Connection, QueryError> {
+    Connection::shared(&inner.server, &options(inner), Traffic::Heartbeats).await
 }
 
 fn options(inner: &Inner) -> ConnectionOptions {
@@ -82,8 +87,8 @@ async fn raise_tokens(connection: &Connection) {
         tracing::warn!(
             why,
             "could not advance the fencing token sequence, so tokens may repeat after a \
-             failover without synchronous replication; grant SELECT and UPDATE on the sequence \
-             lock_fencing_token_seq"
+             failover without synchronous replication; the user needs SELECT and UPDATE on the \
+             sequence lock_fencing_token_seq, and the server must support pg_current_wal_lsn()"
         );
     }
 }

@@ -1,7 +1,7 @@
-//! Sends the session's heartbeats, on a dedicated thread and connection.
+//! Sends the session's heartbeats, from a dedicated thread over the process's shared connection.
 //!
-//! Invariants: heartbeats are not delayed by other work in this process or by other statements. A
-//! session expires by the local clock before the server considers its heartbeat stale.
+//! Invariants: heartbeats are not delayed by other work in this process, and need no new slot on
+//! the server. A session expires by the local clock before the server considers it stale.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Row;
 
 use super::command::timestamp;
-use super::connection::{Connection, QueryError, connect};
+use super::connection::{Connection, QueryError, connect_for_heartbeats};
 use super::shared::{Inner, SESSION_EXPIRED, Session};
 
 const HEARTBEAT: &str = "UPDATE lock_sessions SET heartbeat_at = clock_timestamp() \
@@ -25,7 +25,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
 async fn send_regularly(inner: &Arc<Inner>) {
     let interval = inner.options.session_timeout / 5;
     let mut connection: Option<Connection> = None;
-    // Starting a session counts as a heartbeat, and most sessions end before the next one is due.
+    // Starting a session counts as a heartbeat.
     inner.session_begins().await;
     tokio::time::sleep(interval).await;
     while !inner.is_stopping() {
@@ -47,7 +47,7 @@ async fn send_next(
 ) -> Result<(), QueryError> {
     let open = match connection.take().filter(|connection| !connection.client.is_closed()) {
         Some(open) => connection.insert(open),
-        None => connection.insert(connect(inner).await?),
+        None => connection.insert(connect_for_heartbeats(inner).await?),
     };
     inner.session_begins().await;
     match inner.session_id() {
@@ -71,7 +71,7 @@ pub(super) async fn send(
     session: i64,
 ) -> Result<(), QueryError> {
     let sent = Instant::now();
-    let rows = connection.query(HEARTBEAT, &[&session]).await?;
+    let rows = connection.query_prepared(HEARTBEAT, &[&session]).await?;
     let Some(row) = rows.first() else {
         inner.lose_session(session, SESSION_EXPIRED);
         return Err(QueryError::SessionEnded);

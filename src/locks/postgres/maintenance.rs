@@ -16,6 +16,7 @@ use super::command::{journal_tag, timestamp};
 use super::connection::{Connection, QueryError, connect};
 use super::shared::Inner;
 use super::{query, response};
+use crate::db::postgres::Demand;
 use crate::db::process;
 use crate::locks::client::Wire;
 use crate::locks::{Deadlock, RequesterId};
@@ -31,8 +32,7 @@ const SWEEP: &str = "SELECT * FROM unanimity_lock_sweep($1, $2, $3)";
 const ORPHANED: &str = "SELECT DISTINCT holder_id, split_part(wait_id, '@', 2) \
      FROM distributed_locks WHERE session_id = 0";
 const REFUSE: &str = "SELECT * FROM unanimity_lock_refuse($1, $2, $3, $4)";
-const DETECT: &str =
-    "BEGIN; SELECT pg_advisory_xact_lock(hashtextextended('unanimity_lock_detect', 0))";
+const DETECT: &str = "SELECT pg_advisory_xact_lock(hashtextextended('unanimity_lock_detect', 0))";
 const MAY_CLOSE_CYCLE: &str = "SELECT unanimity_lock_may_close_circle($1)";
 /// After a full search, the next one is delayed by this multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
@@ -54,7 +54,7 @@ fn is_due(last: Option<Instant>, every: Duration) -> bool {
 
 /// Runs until the manager's tasks are stopped.
 pub(super) async fn run(inner: Arc<Inner>) {
-    // Deadlock detection runs in a transaction, so it needs a dedicated connection.
+    let demand = Demand::default();
     let mut own: Option<Arc<Connection>> = None;
     let search_time = Duration::ZERO;
     let mut schedule = Schedule { swept: None, swept_fully: None, detected: None, search_time };
@@ -67,13 +67,16 @@ pub(super) async fn run(inner: Arc<Inner>) {
         }
         pause = inner.options.detection_interval;
         let Some(session) = inner.session_id() else { continue };
-        own = own.filter(|connection| !connection.client.is_closed());
-        if own.is_none() && inner.state().client.has_waiting() {
-            own = connect(&inner).await.ok().map(Arc::new);
+        let is_needed = demand.is_high() || inner.state().client.has_waiting();
+        own = own.filter(|connection| is_needed && !connection.client.is_closed());
+        if own.is_none() && demand.is_high() {
+            own = demand.connect(connect(&inner)).await.map(Arc::new);
         }
-        let may_detect = own.is_some();
         let Some(open) = own.clone().or_else(|| inner.session_connection()) else { continue };
-        match run_due(&inner, &open, (session, may_detect), &mut schedule).await {
+        let began = Instant::now();
+        let done = run_due(&inner, &open, session, &mut schedule).await;
+        demand.record(1, began);
+        match done {
             Ok(next) => pause = next,
             Err(_) => own = None,
         }
@@ -84,12 +87,15 @@ pub(super) async fn run(inner: Arc<Inner>) {
 async fn run_due(
     inner: &Arc<Inner>,
     connection: &Connection,
-    (session, may_detect): (i64, bool),
+    session: i64,
     schedule: &mut Schedule,
 ) -> Result<Duration, QueryError> {
     let interval = inner.options.detection_interval;
     let has_waiting = inner.state().client.has_waiting();
     let full_interval = inner.options.session_timeout / 2;
+    if inner.is_sweep_requested.swap(false, Ordering::Relaxed) {
+        schedule.swept_fully = None;
+    }
     let is_full = is_due(schedule.swept_fully, full_interval);
     let next_lease = if has_waiting { next_lease(connection).await? } else { None };
     let is_lease_over = next_lease.is_some_and(|next| next.is_zero());
@@ -103,8 +109,8 @@ async fn run_due(
         schedule.swept = Some(Instant::now());
         schedule.swept_fully = if is_full { schedule.swept } else { schedule.swept_fully };
     }
-    let candidates = may_detect.then(|| std::mem::take(&mut inner.state().wire.candidates));
-    if let Some(candidates) = candidates.filter(|_| inner.options.detects) {
+    let candidates = std::mem::take(&mut inner.state().wire.candidates);
+    if inner.options.detects {
         // The cost of a full search grows with the number of waiters, so it is limited to a small
         // fraction of the time. It finds cycles that the per-wait checks miss.
         let pause = interval.max(schedule.search_time * PAUSE_FACTOR);
@@ -191,20 +197,25 @@ async fn detect(
     connection: &Connection,
     session: i64,
 ) -> Result<(), QueryError> {
+    // A transaction holds up the other users of a shared connection, and cycles are rare.
+    if query::snapshot(&query::waited_claims(connection).await?).cycles().is_empty() {
+        return Ok(());
+    }
+    let connection = &connection.separate();
     for _ in 0..CYCLES_MAX {
-        connection.batch_execute(DETECT).await?;
+        connection.begin(DETECT).await?;
         let claims = query::waited_claims(connection).await?;
         let cycles = query::snapshot(&claims).cycles();
         let now = timestamp(SystemTime::now());
         let Some(deadlock) = cycles.into_iter().find_map(|cycle| cycle.deadlock(now)) else {
-            return connection.batch_execute("COMMIT").await;
+            return connection.commit().await;
         };
         let Deadlock { victim, resource, .. } = &deadlock;
         let record = response::encode_deadlock(&deadlock);
         let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] =
             [&session, &victim.as_str(), &resource.as_str(), &record];
         let rows = connection.query(REFUSE, &parameters).await?;
-        connection.batch_execute("COMMIT").await?;
+        connection.commit().await?;
         let is_refused = |row: &tokio_postgres::Row| row.get::<_, &str>(0) == "d";
         // The notification completes the victim's request, which must not be completed twice.
         let (refused, granted): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_refused);

@@ -5,14 +5,13 @@
 //! requests and locks to a session. Each `worker` sends `command`s on one connection, `response`
 //! applies the results, and `query` performs reads. `session` receives grant notifications, and
 //! `heartbeat` keeps the session alive. `maintenance` cleans up dead sessions and detects
-//! deadlocks. `connection` opens connections, which must go directly to the server or through a
-//! pooler in session mode.
+//! deadlocks. `connection` opens connections.
 //!
 //! Invariants: the rows are the source of truth for lock ownership. A holder loses a lock by its
 //! own clock before another requester can be granted that lock.
 //!
-//! An idle manager has no session and no connection. It starts with the notification connection
-//! only; workers, heartbeats and deadlock detection connect when they have work.
+//! All tasks use the connection that the process shares with its journal. Workers and maintenance
+//! open dedicated ones while they are busy, if the server has room.
 
 mod command;
 mod connection;
@@ -52,7 +51,7 @@ use crate::protocol::lock_client::{EndReason, Standing};
 /// The manager's name in error messages.
 const NAME: &str = "the PostgreSQL lock manager";
 /// A manager that is idle for this long ends its session and closes its connections.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long closing waits for in-flight requests, and then again for the session to end.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -66,9 +65,8 @@ pub struct PostgresLockOptions {
     pub detection_interval: Duration,
     /// Whether to detect deadlocks. If not, a deadlock lasts until a waiter times out.
     pub detects: bool,
-    /// The maximum number of connections for requests and releases. Notifications, deadlock
-    /// detection and heartbeats each use one more. Connections are opened on demand, and all are
-    /// closed when there are no locks, requests or orphaned locks of this process's journals.
+    /// The maximum number of dedicated connections for requests and releases. They are open only
+    /// under load.
     pub connections: usize,
 }
 

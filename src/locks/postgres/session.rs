@@ -5,7 +5,8 @@
 //! session is started.
 //!
 //! Invariants: a session expires by the local clock before the server considers its heartbeat
-//! stale. The process listens for notifications before it makes any request in a session.
+//! stale. The process listens for notifications before it makes any request in a session. Behind a
+//! pooler in transaction mode, it reads its rows instead while a request is waiting.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -34,6 +35,9 @@ const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(20), Duration::f
 /// The cost of reconciliation grows with the number of rows, so the next run is delayed by this
 /// multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
+
+/// A granted lock is unused until the next poll, so the cap limits the rate of a contended lock.
+const POLLS: Delays = Backoff::doubling(Duration::from_millis(10), Duration::from_millis(200));
 
 const TABLES: &str = "SELECT concat('-', oid, '-', 'lock_sessions'::regclass::oid), \
         coalesce(has_function_privilege(to_regprocedure('pg_control_system()'), 'EXECUTE'), false) \
@@ -81,7 +85,10 @@ async fn serve_connection(
     delays.reset();
     let interval = inner.options.session_timeout / 5;
     let mut next_reconcile = Instant::now();
+    let mut polls = POLLS;
+    let mut next_poll = connection.is_pooled().then(Instant::now);
     loop {
+        let poll_at = next_poll.unwrap_or(next_reconcile);
         tokio::select! {
             notification = received.recv() => match notification {
                 Some(notification) => inner.notified(session, &notification),
@@ -93,6 +100,17 @@ async fn serve_connection(
                 reconcile(inner, &connection, session).await?;
                 add_functions(inner, functions, &connection).await?;
                 next_reconcile = Instant::now() + interval.max(began.elapsed() * PAUSE_FACTOR);
+            }
+            () = inner.grant_awaited.notified(), if connection.is_pooled() => {
+                polls.reset();
+                let soon = Instant::now() + polls.advance();
+                next_poll = Some(next_poll.map_or(soon, |at| at.min(soon)));
+            }
+            () = tokio::time::sleep_until(poll_at.into()), if next_poll.is_some() => {
+                let began = Instant::now();
+                reconcile(inner, &connection, session).await?;
+                let pause = polls.advance().max(began.elapsed());
+                next_poll = inner.state().client.has_waiting().then(|| Instant::now() + pause);
             }
             () = inner.session_ends(session) => {
                 return Err(QueryError::Unavailable("the lock session expired".to_owned()));
@@ -148,9 +166,13 @@ async fn add_functions(
 async fn establish(inner: &Arc<Inner>, connection: &Session) -> Result<i64, QueryError> {
     if let Some(session) = inner.session_id() {
         connection.listen(&format!("unanimity_lock_{session}")).await?;
-        if heartbeat::send(inner, connection, session).await.is_ok() {
-            *lock(&inner.session_connection) = Arc::downgrade(connection);
-            return Ok(session);
+        match heartbeat::send(inner, connection, session).await {
+            Ok(()) => {
+                *lock(&inner.session_connection) = Arc::downgrade(connection);
+                return Ok(session);
+            }
+            Err(QueryError::SessionEnded) => {}
+            Err(error) => return Err(error),
         }
     }
     let ended_sessions = inner.state().wire.ended.clone();
@@ -192,7 +214,7 @@ async fn reconcile(
     session: i64,
 ) -> Result<(), QueryError> {
     let before = KnownState::of(&inner.state());
-    let rows = connection.query(ROWS, &[&session]).await?;
+    let rows = connection.query_prepared(ROWS, &[&session]).await?;
     let mut state = inner.state();
     let (mut locks, mut waits, mut stray) = (HashSet::new(), HashSet::new(), Vec::new());
     for row in &rows {

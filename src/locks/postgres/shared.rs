@@ -50,6 +50,10 @@ pub(super) struct Inner {
     is_used: Notify,
     /// Wakes the deadlock detector.
     pub(super) wait_began: Notify,
+    /// Wakes a session that has to poll for its grants.
+    pub(super) grant_awaited: Notify,
+    /// Whether the next maintenance pass must sweep everything.
+    pub(super) is_sweep_requested: AtomicBool,
     /// Whether this release's lock functions are installed in the database.
     pub(super) has_functions: AtomicBool,
     /// Whether a listener's journal may have orphaned locks, so that another sweep is needed.
@@ -76,6 +80,8 @@ impl Inner {
             commands: AtomicU64::new(0),
             is_used: Notify::new(),
             wait_began: Notify::new(),
+            grant_awaited: Notify::new(),
+            is_sweep_requested: AtomicBool::new(false),
             has_functions: AtomicBool::new(false),
             has_orphaned: AtomicBool::new(false),
             token_space: Mutex::default(),
@@ -163,6 +169,8 @@ impl Inner {
     /// Keeps the manager active until it has looked for orphaned locks.
     pub(super) fn request_sweep(&self) {
         self.has_orphaned.store(true, Ordering::Relaxed);
+        self.is_sweep_requested.store(true, Ordering::Relaxed);
+        self.wait_began.notify_one();
         self.is_used.notify_one();
     }
 
@@ -268,6 +276,7 @@ impl Inner {
             state.wire.candidates.extend(requester);
         }
         self.wait_began.notify_one();
+        self.grant_awaited.notify_one();
     }
 
     /// Applies a grant made in a session. `sent` is the send time of the statement that returned

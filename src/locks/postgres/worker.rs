@@ -3,7 +3,7 @@
 //!
 //! Commands that arrive during a round trip are batched into the next one, so a busy worker spends
 //! less time per lock and an idle one sends immediately. A worker shares the session's connection
-//! until it becomes busy, and then opens its own. Invariants: a resource always maps to the same
+//! except while it is busy enough to open its own. Invariants: a resource always maps to the same
 //! worker, so its requests are sent in order. A worker has at most one round trip in flight.
 
 use std::collections::{HashSet, VecDeque};
@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
+use tokio::time::MissedTickBehavior;
 use tokio_postgres::types::ToSql;
 
 use super::command::{Batch, Columns, Command, Query, QueryKind};
@@ -20,6 +21,7 @@ use super::query;
 use super::response::Response;
 use super::shared::Inner;
 use crate::base::sync::lock;
+use crate::db::postgres::Demand;
 use crate::locks::client::Wire;
 use crate::protocol::retry::{Backoff, Delays};
 
@@ -30,9 +32,6 @@ const RELEASE: &str = "SELECT unanimity_lock_release_one($1, $2, $3, $4)";
 /// The maximum number of commands in a batch. Each may use an entry in the server's lock table,
 /// which has 64 entries per connection by default.
 const BATCH_MAX: usize = 64;
-/// A worker is busy once the round trips that ended with commands queued outnumber the others by
-/// this many.
-const BUSY_AT: u32 = 4;
 const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(20), Duration::from_millis(500));
 
 /// The commands queued for one worker.
@@ -96,13 +95,19 @@ impl CommandQueue {
 /// Sends a queue's commands until the manager's tasks are stopped.
 pub(super) async fn run(inner: Arc<Inner>, index: usize) {
     let queue = &inner.queues[index];
-    let (mut own, mut busy) = (None, 0_u32);
+    let mut own: Option<Arc<Connection>> = None;
+    let demand = Demand::default();
+    let mut checks = tokio::time::interval(Demand::LINGER);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !inner.is_stopping() {
         if queue.is_empty() {
-            inner.until_stopping(queue.wake.notified()).await;
+            tokio::select! {
+                _ = inner.until_stopping(queue.wake.notified()) => {}
+                _ = checks.tick(), if own.is_some() => own = own.filter(|_| demand.is_high()),
+            }
             continue;
         }
-        let ready = wait_until_ready(&inner, queue, &mut own, busy >= BUSY_AT).await;
+        let ready = wait_until_ready(&inner, queue, &mut own, &demand).await;
         let Some((session, open)) = ready else {
             continue;
         };
@@ -110,6 +115,8 @@ pub(super) async fn run(inner: Arc<Inner>, index: usize) {
             continue;
         };
         let open = &*open;
+        let began = Instant::now();
+        let count = if let Next::Batch(commands) = &next { commands.len() } else { 1 };
         let outcome = match next {
             Next::Batch(commands) => send(&inner, queue, open, session, commands).await,
             Next::Query(pending) => {
@@ -126,7 +133,7 @@ pub(super) async fn run(inner: Arc<Inner>, index: usize) {
             }
             inner.connection_failed(error, Some(session));
         }
-        busy = if queue.is_empty() { busy.saturating_sub(1) } else { busy.saturating_add(1) };
+        demand.record(count, began);
     }
 }
 
@@ -135,7 +142,7 @@ async fn wait_until_ready(
     inner: &Arc<Inner>,
     queue: &CommandQueue,
     own: &mut Option<Arc<Connection>>,
-    is_busy: bool,
+    demand: &Demand,
 ) -> Option<(i64, Arc<Connection>)> {
     let mut delays = BACKOFF;
     loop {
@@ -143,10 +150,10 @@ async fn wait_until_ready(
             *own = None;
         }
         let session = inner.session_id();
-        if session.is_some() && own.is_none() && is_busy {
+        if session.is_some() && own.is_none() && demand.is_high() {
             // The server may have no free connection slots. On failure, keep using the session's
             // connection.
-            *own = connect(inner).await.ok().map(Arc::new);
+            *own = demand.connect(connect(inner)).await.map(Arc::new);
         }
         // The session may have expired while the connection was being opened.
         let open = own.clone().or_else(|| inner.session_connection());

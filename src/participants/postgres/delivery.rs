@@ -5,11 +5,16 @@
 //! "already committed" are based only on the marker, or on a receipt stored by version 0.1.0; an
 //! abort is only acknowledged once nothing is prepared and a later prepare would be rejected.
 
+use std::time::Duration;
+
+use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error};
 
 use crate::base::tasks::spawn_boxed;
-use crate::db::postgres::{Server, describe, drive, rows_of};
+use crate::db::postgres::{
+    Connection, ConnectionOptions, Server, ServerError, SynchronousCommit, describe, drive, rows_of,
+};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision};
 use crate::participants::sql::DeliveryDialect;
@@ -26,6 +31,9 @@ use super::{Lease, Postgres, Scope, Store};
 const UNKNOWN_OUTCOME: &str = "no transaction is prepared under its gid, and the server cannot \
     report the transaction's outcome";
 
+/// How long a decision waits for one of the store's connections before it tries the journal's.
+const LEASE_WAIT: Duration = Duration::from_millis(100);
+
 impl DeliveryDialect<Self> for Postgres {
     /// Commits or rolls back a coordination's prepared transaction.
     async fn deliver(
@@ -36,7 +44,20 @@ impl DeliveryDialect<Self> for Postgres {
     ) -> Result<Acknowledgement, String> {
         let (gid, server) = (scope.names.gid(&call.id), &store.pool.connector.server);
         loop {
-            let mut lease = store.pool.lease(Purpose::Delivery).await?;
+            let mut leasing = Box::pin(store.pool.lease(Purpose::Delivery));
+            let mut lease = loop {
+                if let Ok(lease) = timeout(LEASE_WAIT, &mut leasing).await {
+                    break lease?;
+                }
+                if store.pool.shortage().is_none() {
+                    continue;
+                }
+                if Box::pin(end_without_lease(server, &gid, decision)).await {
+                    store.dialect.places.leave(&call.id, store.dialect.number);
+                    return Ok(Acknowledgement::Done);
+                }
+                break leasing.await?;
+            };
             let was_idle = lease.was_idle();
             let answer = match end(&mut lease, server, &gid, decision).await {
                 Ok(true) => Ok(Acknowledgement::Done),
@@ -100,6 +121,24 @@ impl DeliveryDialect<Self> for Postgres {
     }
 }
 
+fn command_for(decision: Decision) -> &'static str {
+    if decision == Decision::Commit { "COMMIT PREPARED" } else { "ROLLBACK PREPARED" }
+}
+
+/// Ends the transaction on the connection that the journal or the locks have to the same address.
+/// On a full server, all of the store's connections may be waiting for this transaction's rows.
+/// After a failure, the usual path finds out what has happened.
+async fn end_without_lease(server: &Server, gid: &Gid, decision: Decision) -> bool {
+    let options = ConnectionOptions {
+        answer_timeout: Duration::from_secs(15),
+        synchronous_commit: SynchronousCommit::On,
+        forces_indexes: false,
+    };
+    let Some(shared) = Connection::<ServerError>::existing(server, &options) else { return false };
+    let text = format!("{} {}", command_for(decision), literal(&gid.text));
+    shared.execute_alone(&text, options.answer_timeout).await.is_ok()
+}
+
 /// Ends the transaction under whichever of the gid's names it has, and returns whether there was
 /// one. Leaves the lease clean unless the connection is broken.
 async fn end(
@@ -108,8 +147,7 @@ async fn end(
     gid: &Gid,
     decision: Decision,
 ) -> Result<bool, String> {
-    let command =
-        if decision == Decision::Commit { "COMMIT PREPARED" } else { "ROLLBACK PREPARED" };
+    let command = command_for(decision);
     for gid in gid.names() {
         let text = format!("{command} {}", literal(gid));
         let Err(error) = lease.session().client.batch_execute(&text).await else {

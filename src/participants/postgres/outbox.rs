@@ -88,6 +88,7 @@ const DELETE: &str = "DELETE FROM unanimity_outbox WHERE position = ANY ($1)";
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 /// Replans each execution, because an empty table may soon have many rows.
 const REPLAN: &str = "SET plan_cache_mode = force_custom_plan";
+const SETTING: &str = "the PostgresStore that has serves_outbox=True";
 const OPTIONS: ConnectionOptions = ConnectionOptions {
     answer_timeout: Duration::from_secs(15),
     synchronous_commit: SynchronousCommit::AtLeastLocalDisk,
@@ -163,12 +164,12 @@ impl OutboxSession for PostgresSession {
         let server = &pool.connector.server;
         let unreachable = |error: ServerError| server.unreachable(&pool.connector.store, &error);
         let waker = Waker(Arc::clone(woken));
-        let session = Session::open(server, &OPTIONS, move |_| waker.wake()).await;
+        let session = Session::open(server, &OPTIONS, SETTING, move |_| waker.wake()).await;
         let session = session.map_err(unreachable)?;
-        set_up(&session.client).await.map_err(|error| describe(&error))?;
+        set_up(session.client.raw()).await.map_err(|error| describe(&error))?;
         let scope = session.scope_of("unanimity_outbox").await.map_err(unreachable)?;
         session.listen("unanimity_outbox").await.map_err(unreachable)?;
-        let prepared = Prepared::new(&session.client, &scope).await;
+        let prepared = Prepared::new(session.client.raw(), &scope).await;
         let prepared = prepared.map_err(|error| describe(&error))?;
         Ok(Self { session, prepared, is_in_batch: false })
     }
@@ -205,7 +206,7 @@ impl OutboxSession for PostgresSession {
     }
 
     async fn waiting(&mut self) -> Result<Vec<(String, String)>, String> {
-        let rows = self.session.client.query_typed(SELECT_WAITING, &[]).await;
+        let rows = self.session.client.raw().query_typed(SELECT_WAITING, &[]).await;
         let rows = rows.map_err(|error| describe(&error))?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
@@ -223,10 +224,10 @@ impl PostgresSession {
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<Vec<Row>, Error> {
         let (_, begun, rows, synced) = join4(
-            self.session.client.batch_execute(one_sync::BEGIN),
-            self.session.client.execute(&self.prepared.begin, &[]),
-            self.session.client.query(query, parameters),
-            self.session.client.batch_execute(one_sync::END),
+            self.session.client.raw().batch_execute(one_sync::BEGIN),
+            self.session.client.raw().execute(&self.prepared.begin, &[]),
+            self.session.client.raw().query(query, parameters),
+            self.session.client.raw().batch_execute(one_sync::END),
         )
         .await;
         begun?;
@@ -238,25 +239,26 @@ impl PostgresSession {
         let Settlement { accepted, explained, kept, released } = settlement;
         for (position, reason) in explained {
             let text = "UPDATE unanimity_outbox SET refused = $2 WHERE position = $1";
-            self.session.client.execute(text, &[position, reason]).await?;
+            self.session.client.raw().execute(text, &[position, reason]).await?;
         }
         let Prepared { delete, keep, release_kept, commit, .. } = &self.prepared;
         if !self.is_in_batch {
             if !accepted.is_empty() {
-                self.session.client.execute(delete, &[accepted]).await?;
+                self.session.client.raw().execute(delete, &[accepted]).await?;
             }
-            return self.session.client.execute(release_kept, &[released]).await.map(drop);
+            return self.session.client.raw().execute(release_kept, &[released]).await.map(drop);
         }
         // After an error, the server skips the remaining requests.
         let mut requests: Vec<Request<'_, u64>> =
-            vec![internal_batch(&self.session.client, one_sync::BEGIN)];
+            vec![internal_batch(self.session.client.raw(), one_sync::BEGIN)];
         for (statement, positions) in [(delete, accepted), (keep, kept)] {
             if !positions.is_empty() {
-                requests.push(Box::pin(self.session.client.execute_raw(statement, [positions])));
+                requests
+                    .push(Box::pin(self.session.client.raw().execute_raw(statement, [positions])));
             }
         }
-        requests.push(Box::pin(self.session.client.execute(commit, &[])));
-        requests.push(internal_batch(&self.session.client, one_sync::END));
+        requests.push(Box::pin(self.session.client.raw().execute(commit, &[])));
+        requests.push(internal_batch(self.session.client.raw(), one_sync::END));
         pipeline(requests).await.into_iter().collect::<Result<Vec<u64>, Error>>()?;
         self.is_in_batch = false;
         Ok(())
@@ -283,7 +285,7 @@ pub(super) async fn check(server: &postgres::Server, lease: &mut Lease) -> Resul
     if session.is_direct {
         return Ok(());
     }
-    let checked = check_own_session(server, &session.client, &session.canceller).await;
+    let checked = check_own_session(server, &session.client, &session.canceller, SETTING).await;
     checked.map_err(|error| format!("cannot serve the outbox: {error}"))
 }
 

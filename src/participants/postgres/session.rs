@@ -52,6 +52,13 @@ pub(crate) struct PostgresConnector {
 impl Connector for PostgresConnector {
     type Session = Session;
 
+    /// Hosted servers have few connections, which other processes may be waiting for.
+    const IDLE_MAX: Duration = Duration::from_secs(5);
+
+    fn is_full(error: &str) -> bool {
+        crate::db::postgres::is_full(error)
+    }
+
     fn store(&self) -> &str {
         &self.store
     }

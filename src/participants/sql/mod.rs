@@ -178,6 +178,10 @@ impl<D: Dialect> Store<D> {
     async fn lease_until(&self, deadline: Instant) -> Result<Lease<D>, String> {
         let lease = timeout_at(deadline, self.pool.lease(Purpose::Work)).await;
         lease.unwrap_or_else(|_| {
+            if let Some(error) = self.pool.shortage() {
+                let server = self.server();
+                return Err(format!("timed out waiting for a connection to {server}: {error}"));
+            }
             let reason = if D::KEEPS_CONNECTIONS {
                 "each prepared transaction occupies a connection; "
             } else {

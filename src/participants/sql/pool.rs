@@ -5,26 +5,32 @@
 //! there are never more than `max` connections; a connection only returns to the pool if its user
 //! declares that no transaction is open on it, and is closed otherwise.
 //!
-//! A pooler in session mode makes further clients wait until one disconnects, and the journal or
-//! the locks of any process may be among them. So connections above the minimum are only borrowed
-//! from a pooler: they are closed when they are briefly idle, and in turn under a constant load.
+//! A full server or pooler admits no client until one disconnects, and the journal or the locks of
+//! any process may be waiting. So connections above the minimum are closed when they are idle, and
+//! in turn under a constant load. A caller that is not admitted waits for an open connection.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{sleep, timeout};
 
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed as _;
 
-/// Connections above the minimum are closed after being idle for this long.
-const IDLE_MAX: Duration = Duration::from_secs(300);
+/// How long a pool without any connection waits for a full server. Other pools close their surplus
+/// within this time.
+const FULL_WAIT: Duration = Duration::from_secs(8);
+/// The delay between attempts to connect to a full server.
+const FULL_PAUSE: Duration = Duration::from_millis(500);
+/// If connecting takes longer, a pooler is probably making the client wait.
+const OPEN_WAIT: Duration = Duration::from_secs(2);
 
-/// The same behind a pooler.
+/// Like [`Connector::IDLE_MAX`], behind a pooler.
 const BORROWED_IDLE_MAX: Duration = Duration::from_millis(250);
 
 /// What a connection is leased for.
@@ -40,6 +46,14 @@ pub(crate) enum Purpose {
 pub(crate) trait Connector: Send + Sync + 'static {
     /// A connection and its cached state.
     type Session: Send + 'static;
+
+    /// Connections above the minimum are closed after being idle for this long.
+    const IDLE_MAX: Duration = Duration::from_secs(300);
+
+    /// Whether an error of [`Self::open`] says that the server has no free slot.
+    fn is_full(_: &str) -> bool {
+        false
+    }
 
     /// Describes the store in messages, such as "the `MySQL` store 'orders'".
     fn store(&self) -> &str;
@@ -84,8 +98,13 @@ pub(crate) struct Pool<S: Connector> {
     work: Arc<Semaphore>,
     is_closed: AtomicBool,
     is_trim_scheduled: AtomicBool,
-    /// When a busy connection was last given back to a pooler.
+    /// When a busy connection was last given back to the server.
     returned_at: Mutex<Instant>,
+    /// The number of leases that will return their connection.
+    leased: AtomicUsize,
+    became_idle: Notify,
+    /// When the server last had no room for a connection, and its error.
+    rejection: Mutex<Option<(Instant, String)>>,
 }
 
 impl<S: Connector> Pool<S> {
@@ -102,6 +121,9 @@ impl<S: Connector> Pool<S> {
             is_closed: AtomicBool::new(false),
             is_trim_scheduled: AtomicBool::new(false),
             returned_at: Mutex::new(Instant::now()),
+            leased: AtomicUsize::new(0),
+            became_idle: Notify::new(),
+            rejection: Mutex::new(None),
         }
     }
 
@@ -116,10 +138,67 @@ impl<S: Connector> Pool<S> {
         }
         let (session, idle) = match self.pop().await {
             Some(Idle { session, since }) => (Some(session), Some(since.elapsed())),
-            None => (Some(self.connector.open().await?), None),
+            None => Box::pin(self.open_or_wait()).await.map(|(it, idle)| (Some(it), idle))?,
         };
+        self.leased.fetch_add(1, Ordering::Relaxed);
         let pool = self.clone();
         Ok(Lease { pool, session, idle, is_clean: false, is_discarded: false, permits })
+    }
+
+    /// Opens a connection or, if the server is full, takes the next idle one with its idle time.
+    async fn open_or_wait(&self) -> Result<(S::Session, Option<Duration>), String> {
+        let mut until = Instant::now() + FULL_WAIT;
+        let returned = async {
+            loop {
+                if let Some(Idle { session, since }) = self.pop().await {
+                    return (session, Some(since.elapsed()));
+                }
+                self.became_idle.notified().await;
+            }
+        };
+        let mut returned = std::pin::pin!(returned);
+        loop {
+            self.check_open()?;
+            if self.rejection_within(FULL_PAUSE).is_none() {
+                let mut opening = std::pin::pin!(self.connector.open());
+                let opened = match timeout(OPEN_WAIT, &mut opening).await {
+                    Ok(opened) => opened,
+                    Err(_) => {
+                        self.rejected("it has not accepted another connection");
+                        tokio::select! {
+                            opened = opening => opened,
+                            idle = &mut returned => return Ok(idle),
+                        }
+                    }
+                };
+                match opened {
+                    Err(error) if S::is_full(&error) => self.rejected(&error),
+                    opened => return Ok((opened?, None)),
+                }
+            }
+            if self.leased.load(Ordering::Relaxed) > 0 {
+                until = Instant::now() + FULL_WAIT;
+            } else if let Some(error) = self.shortage().filter(|_| Instant::now() >= until) {
+                return Err(error);
+            }
+            if let Ok(idle) = timeout(FULL_PAUSE, &mut returned).await {
+                return Ok(idle);
+            }
+        }
+    }
+
+    fn rejected(&self, error: &str) {
+        *lock(&self.rejection) = Some((Instant::now(), error.to_owned()));
+    }
+
+    fn rejection_within(&self, time: Duration) -> Option<String> {
+        let rejection = lock(&self.rejection);
+        rejection.as_ref().filter(|(at, _)| at.elapsed() < time).map(|(_, error)| error.clone())
+    }
+
+    /// The server's error, if it has recently had no room for a connection.
+    pub(crate) fn shortage(&self) -> Option<String> {
+        self.rejection_within(OPEN_WAIT)
     }
 
     /// Opens a connection outside the pool, for long-running use. It is closed afterwards.
@@ -145,7 +224,7 @@ impl<S: Connector> Pool<S> {
         self.is_closed.store(false, Ordering::Release);
         let missing = self.min.max(1).saturating_sub(lock(&self.idle).len());
         for _ in 0..missing {
-            let session = self.connector.open().await?;
+            let (session, _) = Box::pin(self.open_or_wait()).await?;
             lock(&self.idle).push(Idle { session, since: Instant::now() });
         }
         Ok(())
@@ -184,22 +263,22 @@ impl<S: Connector> Pool<S> {
     }
 
     /// Closes the idle connections above the minimum, until no more are idle.
-    fn schedule_trim(self: &Arc<Self>) {
+    fn schedule_trim(self: &Arc<Self>, idle_max: Duration) {
         let Ok(runtime) = Handle::try_current() else { return };
         if self.is_trim_scheduled.swap(true, Ordering::AcqRel) {
             return;
         }
         let pool = Arc::downgrade(self);
         runtime.spawn_boxed(async move {
-            tokio::time::sleep(BORROWED_IDLE_MAX).await;
+            sleep(idle_max / 4).await;
             let Some(pool) = pool.upgrade() else { return };
             pool.is_trim_scheduled.store(false, Ordering::Release);
             let mut idle = lock(&pool.idle);
             let surplus = pool.size(idle.len()).saturating_sub(pool.min.max(1)).min(idle.len());
-            let old = idle.partition_point(|it| it.since.elapsed() >= BORROWED_IDLE_MAX);
+            let old = idle.partition_point(|it| it.since.elapsed() >= idle_max);
             idle.drain(..surplus.min(old));
             if surplus > old {
-                pool.schedule_trim();
+                pool.schedule_trim(idle_max);
             }
         });
     }
@@ -208,20 +287,20 @@ impl<S: Connector> Pool<S> {
         if self.is_closed() {
             return;
         }
-        if S::is_borrowed(&session) && self.size(lock(&self.idle).len()) > self.min.max(1) {
-            self.schedule_trim();
+        if self.size(lock(&self.idle).len()) > self.min.max(1) {
+            let idle_max = if S::is_borrowed(&session) { BORROWED_IDLE_MAX } else { S::IDLE_MAX };
+            self.schedule_trim(idle_max);
             let mut returned_at = lock(&self.returned_at);
-            if returned_at.elapsed() >= BORROWED_IDLE_MAX {
+            // The size includes callers that are still waiting. The last connection must stay.
+            let has_another = self.leased.load(Ordering::Relaxed) + lock(&self.idle).len() > 0;
+            if has_another && returned_at.elapsed() >= idle_max {
                 *returned_at = Instant::now();
                 return;
             }
         }
         let mut idle = lock(&self.idle);
         idle.push(Idle { session, since: Instant::now() });
-        // The first one has been idle the longest.
-        if idle.len() > self.min && idle[0].since.elapsed() > IDLE_MAX {
-            idle.remove(0);
-        }
+        self.became_idle.notify_one();
         debug_assert!(idle.len() <= self.max, "more connections than permits");
     }
 }
@@ -270,6 +349,9 @@ impl<S: Connector> Lease<S> {
 
 impl<S: Connector> Drop for Lease<S> {
     fn drop(&mut self) {
+        if !self.permits.is_empty() {
+            self.pool.leased.fetch_sub(1, Ordering::Relaxed);
+        }
         if !self.is_clean || self.is_discarded {
             return;
         }

@@ -242,15 +242,15 @@ def outbox(dsn: str) -> Any:
 
 
 @_POOLED
-@pytest.mark.parametrize("use", [journal, locks, events, outbox])
+@pytest.mark.parametrize(("use", "setting"), [(events, "event_bus.url"), (outbox, "serves_outbox")])
 def test_components_that_need_a_session_detect_the_pool_mode(
-    postgres: PostgresCluster, use: Callable[[str], Any], tmp_path: Path, monkeypatch
+    postgres: PostgresCluster, use: Callable[[str], Any], setting: str, tmp_path: Path, monkeypatch
 ) -> None:
     # The service of the outbox has the default journal.
     monkeypatch.chdir(tmp_path)
     database = postgres.create_database()
     with PgBouncer(postgres.port, connections=20) as pooler:
-        with pytest.raises(UnanimityError, match="pool_mode = session"):
+        with pytest.raises(UnanimityError, match=f"{setting}.*pool_mode = session"):
             asyncio.run(use(pooler.dsn(database)))
         assert pooler.query(database, "SHOW enable_seqscan").strip() == "on"
     assert postgres.query(

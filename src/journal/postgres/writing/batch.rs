@@ -5,7 +5,7 @@
 //! nothing if any row is not in the state that its change expects. The only exception is a begin
 //! whose stream versions do not match, which is skipped.
 
-use futures_util::future::{join, join3};
+use futures_util::future::join;
 
 use super::events::EventColumns;
 use super::statement::{self, Composition, Parameter, Prepared};
@@ -124,19 +124,13 @@ async fn write_batch<'a>(
         !batch.buckets.is_empty() && has_foreign(connection, batch.begins.begun_by[0]).await
     };
     let write = async {
-        let write = connection.query(&statement, &composition.parameters);
-        let Some(lock) = batch.ticket_lock else { return write.await };
-        let begin = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {lock}");
-        // After an error, COMMIT rolls back.
-        let (begun, rows, committed) = Box::pin(join3(
-            connection.batch_execute(&begin),
-            write,
-            connection.batch_execute("COMMIT"),
-        ))
-        .await;
-        committed.and(begun).and(rows)
+        match batch.ticket_lock {
+            Some(lock) => connection.query_after(lock, &statement, &composition.parameters).await,
+            None => connection.query(&statement, &composition.parameters).await,
+        }
     };
-    let (rows, has_foreign_changes) = join(write, check).await;
+    let (rows, has_foreign_changes) =
+        if connection.is_pooled() { (write.await, check.await) } else { join(write, check).await };
     let (rows, mut written) = (rows?, Written { has_foreign_changes, ..Written::default() });
     if let Some((row, column)) = rows.first().zip(composition.column_of(&statement::TAILS)) {
         written.tails = get(row, column)?;

@@ -8,10 +8,10 @@ use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::Mutex;
 
-use tokio_postgres::Statement;
 use tokio_postgres::types::ToSql;
 
 use crate::base::sync::lock;
+use crate::db::postgres::Statement;
 use crate::journal::postgres::error::{Connection, Result};
 
 /// The number of compositions that a connection keeps prepared.

@@ -190,7 +190,7 @@ pub(crate) fn apply_results(changes: &mut [RowChange], results: &[String]) {
     }
 }
 
-const BEGIN: &str = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '5s'";
+const IDLE_LIMIT: &str = "SET LOCAL idle_in_transaction_session_timeout = '5s'";
 
 /// Whether a batch that has had this many conflicts is likely to have another.
 pub(crate) fn is_contended(batch: &[&Pending], conflicts: u32) -> bool {
@@ -220,7 +220,7 @@ pub(crate) async fn lock(
     ids.sort_by_key(|id| are_queues_last && is_queue(id));
     let (names, versions): (Vec<&str>, Vec<i64>) =
         ids.iter().map(|id| (id.as_str(), view.get(*id).map_or(0, |it| it.version))).unzip();
-    connection.batch_execute(BEGIN).await?;
+    connection.begin(IDLE_LIMIT).await?;
     for row in connection.query_prepared(&SQL, &[&names, &versions]).await? {
         let StoredRow { stored, version, .. } = StoredRow::read(&row)?;
         view.insert(

@@ -257,13 +257,13 @@ impl<'a> Writer<'a> {
             };
             match &written {
                 Ok(_) if is_locking => {
-                    written = connection.batch_execute("COMMIT").await.and(written);
+                    written = connection.commit().await.and(written);
                 }
                 // After any other error, the connection is closed.
                 Err(
                     StorageError::Conflict | StorageError::Aborted | StorageError::InvalidData(_),
                 ) if is_locking => {
-                    connection.batch_execute("ROLLBACK").await?;
+                    connection.roll_back().await?;
                 }
                 _ => {}
             }

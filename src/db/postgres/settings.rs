@@ -1,0 +1,137 @@
+//! The server settings that unanimity's own statements rely on, regardless of the defaults.
+//!
+//! A dedicated session gets them once. Behind a pooler in transaction mode, each transaction sets
+//! them locally. Invariant: both forms are built from one list.
+
+use std::time::Duration;
+
+use tokio_postgres::Client;
+
+use super::connection::{ConnectionOptions, ServerError, SynchronousCommit};
+use super::server::query_row;
+
+const FACTS: &str = "SELECT pg_backend_pid(), pg_is_in_recovery(), \
+     current_setting('server_version_num'), \
+     (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, \
+     bool_or(name = 'default_toast_compression' AND 'lz4' = ANY (enumvals)), \
+     max(reset_val) FILTER (WHERE name = 'synchronous_commit') FROM pg_settings";
+
+/// A disabled plan type inflates the estimated cost, which would otherwise start parallel workers.
+const FORCE_INDEXES: [(&str, &str); 6] = [
+    ("plan_cache_mode", "force_generic_plan"),
+    ("enable_seqscan", "off"),
+    ("enable_hashjoin", "off"),
+    ("enable_mergejoin", "off"),
+    ("enable_bitmapscan", "off"),
+    ("max_parallel_workers_per_gather", "0"),
+];
+
+/// How long a statement on a shared connection waits for a lock. Heartbeats wait behind it.
+const SHARED_LOCK_TIMEOUT: &str = "500ms";
+
+/// The SQLSTATE with which [`Facts::for_transaction`] fails on another server: division by zero.
+pub(super) const OTHER_SERVER: &str = "22012";
+
+/// What a new connection learns about its server.
+pub(super) struct Facts {
+    /// The id of the backend that has responded.
+    pub(super) process: String,
+    version: u32,
+    started_at: i64,
+    has_lz4: bool,
+    /// The default of `synchronous_commit`, if it waits at least as long as `on` for the disk.
+    durable_commit: &'static str,
+}
+
+impl Facts {
+    /// Reads the facts, and rejects a standby.
+    pub(super) async fn read(client: &Client) -> Result<Self, ServerError> {
+        let row = query_row(client, FACTS).await?;
+        let column = |index: usize| row.get(index).map_or("", String::as_str);
+        if column(1) == "t" {
+            // This is retryable: after a failover, the standby may be promoted or another server
+            // may be found.
+            return Err(ServerError::explained(
+                "the server is a read-only standby; use the primary, or list all servers of the \
+                 group: postgresql://user:password@one:5432,two:5432/database",
+            ));
+        }
+        let remote = ["remote_write", "remote_apply"].into_iter().find(|it| *it == column(5));
+        Ok(Self {
+            process: column(0).to_owned(),
+            version: column(2).parse().unwrap_or_default(),
+            started_at: column(3).parse().unwrap_or_default(),
+            has_lz4: column(4) == "t",
+            durable_commit: remote.unwrap_or("on"),
+        })
+    }
+
+    /// The statement that configures a dedicated session.
+    pub(super) fn for_session(&self, options: &ConnectionOptions, is_shared: bool) -> String {
+        let mut settings = self.list(options, is_shared);
+        // Each statement sees everything committed before it started.
+        settings.push(("default_transaction_isolation", Some("read committed")));
+        settings.push(("default_transaction_read_only", Some("off")));
+        settings.push(("statement_timeout", Some("0")));
+        if self.version >= 140_000 {
+            settings.push(("idle_session_timeout", Some("0")));
+        }
+        select(&settings, false)
+    }
+
+    /// The statement that configures one transaction, whose statements may each run for `limit`.
+    ///
+    /// A pooler's clients stay connected during a restart or a failover, after which callers must
+    /// repeat their set-up. So the statement fails unless the server is still the same.
+    pub(super) fn for_transaction(
+        &self,
+        options: &ConnectionOptions,
+        is_shared: bool,
+        limit: Option<Duration>,
+    ) -> String {
+        let limit = limit.unwrap_or_default().as_millis().to_string();
+        let mut settings: Vec<Setting<'_>> = self.list(options, is_shared);
+        settings.push(("statement_timeout", Some(&limit)));
+        format!(
+            "{}, 1 / ((extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint \
+             = {})::int",
+            select(&settings, true),
+            self.started_at
+        )
+    }
+
+    fn list(&self, options: &ConnectionOptions, is_shared: bool) -> Vec<Setting<'static>> {
+        let commit = match options.synchronous_commit {
+            SynchronousCommit::On => "on",
+            SynchronousCommit::AtLeastLocalDisk => self.durable_commit,
+            SynchronousCommit::Off => "off",
+        };
+        let mut settings = vec![
+            ("jit", Some("off")),
+            ("lock_timeout", Some(if is_shared { SHARED_LOCK_TIMEOUT } else { "0" })),
+            ("idle_in_transaction_session_timeout", Some("0")),
+            ("synchronous_commit", Some(commit)),
+        ];
+        if self.version >= 170_000 {
+            settings.push(("transaction_timeout", Some("0")));
+        }
+        if self.has_lz4 {
+            // It is several times faster than the default, and every release can read its values.
+            settings.push(("default_toast_compression", Some("lz4")));
+        }
+        let forced = |value| options.forces_indexes.then_some(value);
+        settings.extend(FORCE_INDEXES.map(|(name, value)| (name, forced(value))));
+        settings
+    }
+}
+
+/// A name, and its value or `None` for the default.
+type Setting<'a> = (&'static str, Option<&'a str>);
+
+fn select(settings: &[Setting<'_>], is_local: bool) -> String {
+    let call = |(name, value): &Setting<'_>| match value {
+        Some(value) => format!("set_config('{name}', '{value}', {is_local})"),
+        None => format!("set_config('{name}', NULL, {is_local})"),
+    };
+    format!("SELECT {}", settings.iter().map(call).collect::<Vec<_>>().join(", "))
+}
