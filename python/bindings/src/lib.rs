@@ -86,7 +86,7 @@ mod _engine {
     #[pymodule_export]
     use crate::service::reader::{
         JournalReader, execute_in_postgres, make_operations_view, migrate_postgres, postgres_ddl,
-        read_postgres_locks, restore_postgres_journal, revive_journal,
+        postgres_pool_mode, read_postgres_locks, restore_postgres_journal, revive_journal,
     };
     #[pymodule_export]
     use crate::service::sagas::check_saga_order;

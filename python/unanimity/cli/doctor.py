@@ -24,6 +24,7 @@ from .._observe.history.records import ALL, CoordinationRecord, history_filter
 from .._operate.control.stuck import AFTER_SECONDS, causes_of, find_open_work
 from .._views.text import text_table
 from .config import notes_on
+from .doctor_address import address_findings
 from .doctor_certificates import certificate_findings
 from .doctor_cluster import cluster_findings, quorum_findings
 from .doctor_file import file_findings
@@ -93,7 +94,9 @@ def _file_and_journal(arguments: Namespace, path: str) -> Iterator[Finding]:
     """Check the journal's file or server, then its contents."""
     try:
         existing_journal(path)
-        if not is_postgres_journal(path):
+        if is_postgres_journal(path):
+            yield from address_findings(path, arguments.settings)
+        else:
             # Run this before SQLite opens the file: closing a second descriptor releases its locks.
             yield from file_findings(path)
         with open_journal(path) as reader:

@@ -14,7 +14,7 @@ use pyo3::types::PyDict;
 use unanimity::base::reply::Reply;
 use unanimity::db::postgres::migration::{self, BUS, Change, JOURNAL, LOCKS};
 use unanimity::db::postgres::{
-    Connection, ConnectionOptions, Server, ServerError, SynchronousCommit,
+    Connection, ConnectionOptions, Route, Server, ServerError, SynchronousCommit,
 };
 use unanimity::engine::locks::held_locks::held_locks;
 use unanimity::engine::operator::dead_letters::dead_letters;
@@ -104,22 +104,36 @@ pub(crate) fn migrate_postgres(
     Ok(changes.iter().map(|change| change.table).zip(made).collect())
 }
 
+const OPTIONS: ConnectionOptions = ConnectionOptions {
+    answer_timeout: Duration::from_secs(30),
+    synchronous_commit: SynchronousCommit::AtLeastLocalDisk,
+    forces_indexes: false,
+};
+
 /// Runs an SQL script. Raises `ConfigError` with the server's message.
 #[pyfunction]
 pub(crate) fn execute_in_postgres(py: Python<'_>, dsn: &str, script: &str) -> PyResult<()> {
     let server = Server::parse(dsn, "migrate").map_err(|error| errors::config(py, error))?;
-    let options = ConnectionOptions {
-        answer_timeout: Duration::from_secs(30),
-        synchronous_commit: SynchronousCommit::AtLeastLocalDisk,
-        forces_indexes: false,
-    };
     let runtime = runtime::handle(None)?;
     let executed = py.detach(|| {
         runtime.block_on(async {
-            Connection::<ServerError>::open(&server, &options).await?.batch_execute(script).await
+            Connection::<ServerError>::open(&server, &OPTIONS).await?.batch_execute(script).await
         })
     });
     executed.map_err(|error| errors::config(py, error))
+}
+
+/// Returns the mode of the pooler at an address, or `None` for a direct connection.
+#[pyfunction]
+pub(crate) fn postgres_pool_mode(py: Python<'_>, dsn: &str) -> PyResult<Option<&'static str>> {
+    let server = Server::parse(dsn, "doctor").map_err(|error| errors::config(py, error))?;
+    let runtime = runtime::handle(None)?;
+    let opened = py.detach(|| runtime.block_on(Connection::<ServerError>::open(&server, &OPTIONS)));
+    Ok(match opened.map_err(|error| errors::config(py, error))?.client.route() {
+        Route::Direct => None,
+        Route::SessionPooler => Some("session"),
+        Route::TransactionPooler => Some("transaction"),
+    })
 }
 
 /// Reads the `locks` and the `waits` in a database, without writing to it.
