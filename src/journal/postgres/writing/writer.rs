@@ -427,6 +427,10 @@ impl<'a> Writer<'a> {
             let Append { id, record, .. } = &pending.append;
             if record.is_announced(pending.append.epoch) {
                 inner.outbox.published(id);
+                if inner.polls.is_needed() {
+                    // This process does not receive its own notification.
+                    inner.queue.listener.published(id);
+                }
             }
             let is_message = matches!(record, Record::Message { .. }) || record.offers_run();
             let Some(cached) = is_message.then(|| self.view.get(id)).flatten() else { continue };
