@@ -96,6 +96,7 @@ __all__ = [
     "CALL_KEY",
     "CHECKPOINTS",
     "HOLDS_UP",
+    "LEVEL_JOINS",
     "LEVEL_ROSTERS",
     "SET_ASIDE",
     "INCARNATION_KEY",
@@ -118,6 +119,8 @@ __all__ = [
     "children_in",
     "plan_rerun",
     "RERUN_KEY",
+    "MESSAGES_KEY",
+    "RECEIVE_PATCH",
     "RESUMPTION_TOPIC",
     "queue_id",
     "request_of_runs",
@@ -542,7 +545,9 @@ def check_saga_order(
 def is_small(value: Any, items: int, text_bytes: int) -> bool: ...
 
 # Returns NotImplemented if the plan does not cover the value.
-def run_plan(value: Any, plan: Any, bytes_max: int | None = None, fallback: Any = None, /) -> Any: ...
+def run_plan(
+    value: Any, plan: Any, bytes_max: int | None = None, fallback: Any = None, /
+) -> Any: ...
 
 # Workflows. Times are in microseconds since the Unix epoch. An outcome is a dict with the key
 # "value", "error" (plus "refused" if the call had no effect, or "expected" if the run has not
@@ -551,6 +556,7 @@ def run_plan(value: Any, plan: Any, bytes_max: int | None = None, fallback: Any 
 CALL_KEY: str
 CHECKPOINTS: str
 HOLDS_UP: str
+LEVEL_JOINS: int
 LEVEL_ROSTERS: int
 SET_ASIDE: str
 INCARNATION_KEY: str
@@ -568,6 +574,8 @@ SCHEDULE_WORKFLOW: str
 CANCEL_TOPIC: str
 RETRY_TOPIC: str
 RERUN_KEY: str
+MESSAGES_KEY: str
+RECEIVE_PATCH: str
 CLEANUP_PATCH: str
 RESUMPTION_TOPIC: str
 DRAFT_KEY: str
@@ -853,7 +861,8 @@ class Runs:
     def is_enabled(self) -> bool: ...
     def attempts_running(self) -> int: ...
     def tombstone_id(self, request: object) -> str | None: ...
-    def keep_place(self, request: object, future: Future[bool]) -> None: ...
+    def keep_place(self, request: object, queue: str, key: str, future: Future[bool]) -> None: ...
+    def signature_of(self, workflow: str, future: Future[str]) -> None: ...
     def lowest_level(self, future: Future[int]) -> None: ...
     @staticmethod
     def level_of(options: str) -> int: ...

@@ -159,6 +159,7 @@ def workflow(
     debounce_seconds: float | timedelta | None = None,
     debounce_max_seconds: float | timedelta | None = None,
     replace: bool = False,
+    join: bool = False,
     timeout_seconds: float | timedelta | None = None,
 ) -> Callable[
     [Callable[_Parameters, Awaitable[_Result]]], WorkflowFunction[_Parameters, _Result]
@@ -173,6 +174,7 @@ def workflow(
     debounce_seconds: float | timedelta | None = None,
     debounce_max_seconds: float | timedelta | None = None,
     replace: bool = False,
+    join: bool = False,
     timeout_seconds: float | timedelta | None = None,
 ) -> Any:
     """Decorate an `async def` function as a workflow.
@@ -185,7 +187,8 @@ def workflow(
     Runs wait for a slot in `queue`. `key` names the parameter that identifies a tenant or a
     subject. With `debounce_seconds`, the starts of one key become one run, which begins when none
     has arrived for that long, or `debounce_max_seconds` after the first. With `replace`, a start
-    cancels the open run of its key.
+    cancels the open run of its key. With `join`, its handle and its messages go to that run, and a
+    function that returns with an unread message on a topic that it has waited for is called again.
 
     A run that is still open `timeout_seconds` after its start, or after its `start_at`, is
     cancelled, and fails with `WorkflowTimedOut`.
@@ -204,7 +207,13 @@ def workflow(
         'hello ann'
     """
     options = RunOptions(
-        queue, key, debounce_seconds, debounce_max_seconds, replace, timeout_seconds=timeout_seconds
+        queue,
+        key,
+        debounce_seconds,
+        debounce_max_seconds,
+        replace,
+        timeout_seconds=timeout_seconds,
+        joins=join,
     )
     if function is None:
         return lambda given: WorkflowFunction(given, name, options)

@@ -40,9 +40,13 @@ pub trait WorkflowWorker: Send + Sync {
         Text::default()
     }
 
-    /// That queue, if the runs enter it with a key. Those with debounce or replace wait elsewhere
-    /// first.
-    fn keyed_queue(&self) -> Option<&QueueSpec> {
+    /// The first queue that the runs enter with a key, unless they are debounced or replace others.
+    fn keyed_queue(&self) -> Option<&Text> {
+        None
+    }
+
+    /// The position of the key parameter, unless it can only be passed by name.
+    fn key_position(&self) -> Option<usize> {
         None
     }
 

@@ -154,6 +154,7 @@ mod _engine {
         module.add("READ_LOCKS_KEY", notes::READ_LOCKS_KEY)?;
         module.add("ERASURE_NOTE_KEY", notes::ERASURE_NOTE_KEY)?;
         module.add("DRAFT_KEY", notes::DRAFT_KEY)?;
+        module.add("MESSAGES_KEY", notes::MESSAGES_KEY)?;
         module.add("RERUN_KEY", notes::RERUN_KEY)?;
         module.add("POSTGRES_BARRIER", postgres::CREATE_BARRIER)?;
         module.add("SQLITE_BARRIER", sqlite::CREATE_BARRIER)?;

@@ -85,6 +85,9 @@ class WorkflowHost(Protocol):
     ) -> tuple[str, str, dict[str, Any]]:
         """Return the store, type and fields of an operation that sends a message to a run."""
 
+    async def check_eventual(self, operations: list[dict[str, Any]], /) -> None:
+        """Raise `InvalidRequest` if an eventual request has a start that can no longer happen."""
+
     async def send(self, run_id: str, topic: str, value: Any, message_id: str | None, /) -> bool:
         """Send a message to a run. Returns False if the run has finished."""
 

@@ -141,6 +141,7 @@ def workflow(
     debounce_seconds: float | timedelta | None = None,
     debounce_max_seconds: float | timedelta | None = None,
     replace: bool = False,
+    join: bool = False,
     timeout_seconds: float | timedelta | None = None,
 ) -> Callable[[Callable[_Parameters, _Result]], WorkflowFunction[_Parameters, _Result]]: ...
 @same_signature(cast("Any", _durable.workflow))

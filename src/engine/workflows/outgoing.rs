@@ -11,15 +11,16 @@
 use std::sync::{Arc, LazyLock, Mutex};
 
 use crate::base::sync::lock;
-use crate::journal::Append;
+use crate::journal::runs::RunQuery;
+use crate::journal::{Append, JournalError};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{CoordinationResult, OutcomeKind};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationRequest;
 use crate::model::workflow::dispatcher::{DROPPED, queue_id};
-use crate::model::workflow::run::MessageBody;
+use crate::model::workflow::run::{Message as RunMessage, MessageBody, RunLog};
 use crate::model::workflow::schedule::ScheduleCommand;
-use crate::protocol::workflow::{Outgoing, RunEffect, RunInput, Sent};
+use crate::protocol::workflow::{History, Outgoing, RunEffect, RunInput, Sent};
 use crate::protocol::{Effect, Input};
 
 use super::messages::{SendReply, append_of, unavailable};
@@ -84,6 +85,33 @@ impl EngineState {
             }
         }
         sending
+    }
+
+    /// Executes a [`RunEffect::Forward`].
+    pub(crate) fn forward(
+        &mut self,
+        core: &Core,
+        key: SlotKey,
+        to: CoordinationId,
+        message: Arc<RunMessage>,
+    ) {
+        let id = message.id.clone();
+        let append = append_of(to.clone(), core.clock.now(), message);
+        let respond =
+            move |core: &Core, sent| core.post_input(key, Input::Run(RunInput::Forwarded(sent)));
+        let check = move |core: &Arc<Core>, log: Result<Option<RunLog>, JournalError>| match log {
+            Ok(Some(log)) if History::of(&log).has_message(&id) => respond(core, Sent::Recorded),
+            Ok(_) => respond(core, Sent::Closed),
+            Err(_) => respond(core, Sent::Failed),
+        };
+        let reply = core.reply(move |core, sent: Result<bool, EngineError>| {
+            match (sent, core.runs_port()) {
+                (Ok(true), _) => respond(core, Sent::Recorded),
+                (Ok(false), Ok(runs)) => runs.read_run(to, RunQuery::ALL, core.reply(check)),
+                _ => respond(core, Sent::Failed),
+            }
+        });
+        self.send(core, Append { durability: Durability::Accepted, ..append }, reply);
     }
 
     /// Submits the writes that follow the record for which a run has just begun to wait.

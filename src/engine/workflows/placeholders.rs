@@ -1,7 +1,8 @@
 //! Keeps the places of runs that were started without their definitions, until they have keys.
 //!
 //! The process that starts such a run finds its queue in the registry, and requests a placeholder
-//! there. If no worker has ever declared that queue, the first one does so for the backlog, before
+//! there, with the key if the registry says how to compute it.
+//! If no worker has ever declared that queue, the first one does so for the backlog, before
 //! it adopts runs or queues. Invariant: one of the two sees the other, because the starter reads
 //! the registry after recording the run, and the worker lists the runs after registering.
 
@@ -16,15 +17,15 @@ use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
 use crate::engine::Coordinator;
 use crate::engine::core::{Core, Message};
-use crate::engine::error::EngineError;
+use crate::engine::error::{EngineError, EngineReply};
 use crate::journal::runs::RunFilter;
 use crate::journal::{Append, Durability};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
-use crate::model::workflow::dispatcher::{REGISTRY, queue_id, workflow_of};
-use crate::model::workflow::queue::Report;
+use crate::model::workflow::dispatcher::{KEYS_PREFIX, REGISTRY, queue_id, workflow_of};
+use crate::model::workflow::queue::{Report, Signature};
 use crate::model::workflow::run::{Message as RunMessage, MessageBody, RunState};
 use crate::protocol::workflow::dispatch::Roster;
 
@@ -34,16 +35,25 @@ const RUNS_PER_PAGE: usize = 200;
 pub(crate) type Backlog = OnceCell<()>;
 
 /// The request for a run's placeholder, if it needs one. A delayed run has time to get its key.
-fn placeholder_of(request: &CoordinationRequest, now: Timestamp) -> Option<Report> {
-    let options =
-        request.run_options().ok().filter(|it| it.is_remote && it.start_at <= Some(now))?;
+fn placeholder_of(
+    request: &CoordinationRequest,
+    queue: &str,
+    key: Text,
+    now: Timestamp,
+) -> Option<Report> {
+    let options = request.run_options().ok().filter(|it| it.is_remote || it.joins())?;
     let at = request.incarnation().map(Timestamp).max(options.start_at)?;
-    Some(Report::placeholder(request.id.clone(), workflow_of(&request.stores[0])?.into(), at))
+    // Runs join without a worker, so their placeholders must apply without one.
+    let workflow =
+        if queue.starts_with(KEYS_PREFIX) { "" } else { workflow_of(&request.stores[0])? };
+    let key = if options.joins() { options.key } else { key };
+    (options.start_at <= Some(now))
+        .then(|| Report::placeholder(request.id.clone(), workflow.into(), key, at))
 }
 
 impl Core {
     fn keyed_queues(&self) -> impl Iterator<Item = (&StoreName, &Text)> {
-        self.own_workers().filter_map(|(store, it)| Some((store, &it.keyed_queue()?.name)))
+        self.own_workers().filter_map(|(store, it)| Some((store, it.keyed_queue()?)))
     }
 
     pub(crate) fn is_backlog_placed(&self) -> bool {
@@ -67,7 +77,7 @@ impl Core {
 
     async fn place_backlog(&self) -> Result<(), EngineError> {
         let roster = answer_of(|reply| self.read_roster(reply)).await?;
-        let known = |store| roster.keyed_queues.get(workflow_of(store)?);
+        let known = |store| roster.signatures.get(workflow_of(store)?)?.keyed_queue.as_ref();
         let new: Vec<_> = self.keyed_queues().filter(|it| known(it.0) != Some(it.1)).collect();
         if new.is_empty() {
             return Ok(());
@@ -99,7 +109,8 @@ impl Core {
                 let page = answer_of(|reply| runs.list_runs(filter.clone(), reply)).await?;
                 let mut writes = Vec::new();
                 for run in &page {
-                    if let Some(report) = placeholder_of(&run.request, self.run_time())
+                    if let Some(report) =
+                        placeholder_of(&run.request, queue, Text::default(), self.run_time())
                         && placed.insert(run.request.id.clone())
                     {
                         writes.push(answer_of(|reply| self.send_placeholder(queue, report, reply)));
@@ -126,22 +137,28 @@ impl Core {
 
 impl Coordinator {
     /// Keeps the place of a run that was just recorded. Responds with whether that was needed.
-    pub fn keep_place(&self, request: &CoordinationRequest, reply: SendReply) {
-        let Some(report) = placeholder_of(request, self.core.run_time()) else {
-            return reply.send(Ok(false));
-        };
-        let workflow = Text::from(request.operations[0].kind.as_str());
-        let latest =
-            self.core.rosters.latest().filter(|it| it.keyed_queues.contains_key(&workflow));
-        let place = self.core.reply(move |core, roster: Result<Arc<Roster>, EngineError>| {
-            match roster.map(|it| it.keyed_queues.get(&workflow).cloned().unwrap_or_default()) {
-                Ok(queue) if !queue.is_empty() => core.send_placeholder(&queue, report, reply),
-                other => reply.send(other.map(|_| false)),
-            }
+    pub fn keep_place(
+        &self,
+        request: &CoordinationRequest,
+        queue: &str,
+        key: Text,
+        reply: SendReply,
+    ) {
+        match placeholder_of(request, queue, key, self.core.run_time()) {
+            Some(report) => self.core.send_placeholder(queue, report, reply),
+            None => reply.send(Ok(false)),
+        }
+    }
+
+    /// What the workers have last declared about a workflow's queue and key.
+    pub fn signature_of(&self, workflow: Text, reply: EngineReply<Option<Signature>>) {
+        let latest = self.core.rosters.latest().filter(|it| it.signatures.contains_key(&workflow));
+        let reply = reply.from_answer(move |roster: Result<Arc<Roster>, EngineError>| {
+            Ok(roster?.signatures.get(&workflow).cloned())
         });
         match latest {
-            Some(roster) => place.send(Ok(roster)),
-            None => self.core.read_roster(place),
+            Some(roster) => reply.send(Ok(roster)),
+            None => self.core.read_roster(reply),
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::model::time::Timestamp;
 use crate::model::value::Text;
 use crate::model::workflow::dispatcher::{OTHER_WORKFLOWS, REGISTRY, queue_id, workflow_of};
 use crate::model::workflow::level::Level;
-use crate::model::workflow::queue::{Declaration, Signature};
+use crate::model::workflow::queue::{Declaration, KeyParameter, Signature};
 use crate::model::workflow::run::{Message as RunMessage, MessageBody, RunLog};
 use crate::protocol::workflow::dispatch::Roster;
 
@@ -71,9 +71,10 @@ impl Core {
                 name: workflow_of(store).unwrap_or(store.as_str()).into(),
                 required: worker.required().to_vec(),
                 code: worker.code(),
-                keyed_queue: Some(
-                    worker.keyed_queue().map(|it| it.name.clone()).unwrap_or_default(),
-                ),
+                keyed_queue: Some(worker.keyed_queue().cloned().unwrap_or_default()),
+                key: Some(worker.key_parameter())
+                    .filter(|it| !it.is_empty())
+                    .map(|name| KeyParameter { name, position: worker.key_position() }),
             });
             let declared = Declaration { workflows: workflows.collect(), ..Declaration::default() };
             let workers =

@@ -402,6 +402,7 @@ impl EngineState {
                 self.read_for(core, key, request.id.clone(), query);
             }
             (RunEffect::Send(outgoing), _) => self.send_all(core, key, outgoing).release(core),
+            (RunEffect::Forward(to, message), _) => self.forward(core, key, to, message),
             (RunEffect::CheckId, _) => self.check_id(core, key),
             (RunEffect::Confirm, _) => core.post_input(key, Input::Run(RunInput::Confirmed)),
             (RunEffect::FindWorkers, _) => {

@@ -77,6 +77,13 @@ impl Settle<()> for GroupSettler {
         let excess = events.len().saturating_sub(PARKED_MAX);
         let oldest = events.iter().take(excess).position(|it| !it.message.starts_with(SET_ASIDE));
         let dropped = oldest.and_then(|index| events.remove(index));
+        if let Some((ParkedEvent { event, group, .. }, new)) =
+            dropped.as_ref().zip(events.back_mut())
+        {
+            let note =
+                format!("parking it dropped the event '{}' of the group '{group}'", event.id);
+            new.message = format!("{} ({note})", new.message);
+        }
         drop(events);
         if let Some(ParkedEvent { event, group, message, .. }) = dropped {
             let id = event.id;

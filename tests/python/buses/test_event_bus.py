@@ -26,6 +26,7 @@ from unanimity import (
     InProcessEventBus,
     InvalidRequest,
     ParkedEvent,
+    Permanent,
 )
 from waiting import until
 
@@ -529,3 +530,27 @@ def test_a_bus_that_a_forked_child_inherited_is_refused(
     code, output, complaints = run_program(source, tmp_path)
     assert (code, complaints) == (0, "")
     assert "this event bus belongs to process" in output
+
+
+@pytest.mark.long
+async def test_a_parked_event_names_the_one_that_it_has_displaced() -> None:
+    async def reject(event: dict[str, object]) -> None:
+        raise Permanent("no template")
+
+    async def has_parked(count: int) -> bool:
+        return len(await bus.parked(count)) == count
+
+    async def has_dropped() -> bool:
+        return await bus.parked(1) != [oldest]
+
+    async with InProcessEventBus() as bus:
+        await bus.subscribe("SHIPPED", reject, group="mail")
+        for _ in range(10_000):
+            await bus.publish_event({"type": "SHIPPED"})
+        await until(lambda: has_parked(10_000))
+        [oldest] = await bus.parked(1)
+        await bus.publish_event({"type": "SHIPPED"})
+        await until(has_dropped)
+        assert (
+            f"dropped the event '{oldest.event_id}'" in (await bus.parked(10_000))[-1].error_message
+        )

@@ -6,6 +6,7 @@ The victim uses a model that blocks at a known call, so the kill always interrup
 import asyncio
 import json
 import os
+import runpy
 import sqlite3
 import sys
 from collections import Counter
@@ -57,7 +58,7 @@ async def model(memory, text):
         if text == "m4":
             await asyncio.Event().wait()
 
-asyncio.run(Agent(model).serve(sys.argv[1], "ann"))
+asyncio.run(Agent(model).serve(sys.argv[1]))
 """
 
 
@@ -169,25 +170,26 @@ async def test_the_chat_agent_answers_each_message_once_and_in_order_when_it_is_
 
     victim = start("-c", BLOCKING_AGENT, journal)
     await until(lambda: "ready" in victim.lines(), "the agent")
-    watcher = start(EXAMPLES / "chat_agent.py", journal, "ann", "watch")
+    watcher = start(EXAMPLES / "chat_agent.py", journal, "watch", "ann")
+    say = runpy.run_path(str(EXAMPLES / "chat_agent.py"))["say"]
     async with CoordinationService({}, journal=journal, workflows=[]) as service:
-        run = service.get_workflow("chat-ann")
+        run = service.get_workflow("m0")
         for text in texts[:6]:
-            assert await run.send("says", text, id=text)
+            await say(journal, "ann", text, text)
         await until(lambda: "m4" in watcher.lines(), "a partial reply in the second generation")
         victim.kill()
         assert await run.latest("replies", str) == replies[3]
 
         # No agent is running. The first six repeat answered, interrupted and unread messages.
         for text in [*texts, "bye"]:
-            await run.send("says", text, id=text)
-        agent = start(EXAMPLES / "chat_agent.py", journal, "ann", "serve")
+            await say(journal, "ann", text, text)
+        start(EXAMPLES / "chat_agent.py", journal, "serve")
 
         items = await asyncio.wait_for(collect(run.follow("replies", str)), TIMEOUT)
         assert [(item.position, item.value) for item in items] == list(enumerate(replies, 1))
         rest = await asyncio.wait_for(collect(run.follow("replies", str, after=4)), TIMEOUT)
         assert [item.value for item in rest] == replies[4:]
-        assert not await run.send("says", "too late")
+        await say(journal, "ann", "bye", "next day")
+        assert await service.get_workflow("next day").result(TIMEOUT) == 0
 
-    assert agent.finish() == ["ready", "8 turns"]
-    assert watcher.finish() == [*replies[:4], "m4 [interrupted]", *replies[4:]]
+    assert watcher.finish() == [*replies[:4], "m4 [interrupted]", *replies[4:], "8 turns"]

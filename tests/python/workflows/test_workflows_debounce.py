@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import datetime, timedelta, timezone
+from unittest.mock import Mock
 
 import pytest
 
@@ -36,6 +37,18 @@ async def index(source, version, is_final=False):
         await go_live()
     await durable.sleep(3600)
     await note(f"done {version}")
+
+
+async def test_the_readers_of_a_burst_share_one_walk_along_it(monkeypatch):
+    async with memory_service(workflows=[summarize]) as service:
+        runs = [await service.start_workflow(summarize, "ann", turn) for turn in range(40)]
+        await skip_time(service, 3000)
+        await runs[-1].result()
+        reads = [Mock(wraps=service._workflows.call), Mock(wraps=service._describe)]
+        monkeypatch.setattr(service._workflows, "call", reads[0])
+        monkeypatch.setattr(service, "_describe", reads[1])
+        assert set(await asyncio.gather(*(it.latest("turn") for it in runs))) == {39}
+        assert sum(it.call_count for it in reads) <= 8 * len(runs)
 
 
 async def test_every_id_leads_to_the_run_with_the_newest_arguments(on_journal, quick_suspension):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ import pytest
 
 from operating import cli_process
 from unanimity import (
+    CoordinationRequest,
     CoordinationResult,
     CoordinationService,
     CoordinationType,
@@ -221,19 +221,39 @@ async def test_an_eventual_message_does_not_go_to_another_run_with_the_id(
     assert await run.result(PATIENCE) == 1
 
 
-@pytest.mark.long
-@pytest.mark.xfail(
-    strict=True,
-    raises=AssertionError,
-    reason="an eventual request has no vote; stuck lists the message",
-)
-async def test_an_eventual_start_and_message_for_a_finished_run_is_rejected(
+async def test_an_eventual_start_of_a_finished_or_erased_run_is_rejected(
     service: CoordinationService,
 ) -> None:
-    await sign_up(service, "order-1")
-    tx = service.transaction(coordination_type=CoordinationType.EVENTUAL_CONSISTENCY)
-    with suppress(InvalidRequest, TransactionAborted):
-        async with tx:
+    async def start_and_pay(id: str) -> None:
+        async with service.transaction(
+            id, coordination_type=CoordinationType.EVENTUAL_CONSISTENCY
+        ) as tx:
+            tx.on("users").execute("INSERT INTO users VALUES ('ann', 'ann')")
             tx.start_workflow(order, "ann", id="order-1")
             tx.send("order-1", "payment", 5)
-    assert not tx.result
+        await service.wait_for(id, PATIENCE)
+
+    for _ in range(2):
+        await start_and_pay("first")
+        await service.get_workflow("order-1").result(PATIENCE)
+    with pytest.raises(InvalidRequest, match=r"already finished.*new id"):
+        await start_and_pay("second")
+    await service.erase("ann", {"users": "users.id"})
+    with pytest.raises(InvalidRequest, match=r"was erased.*new id"):
+        await start_and_pay("third")
+    assert not await service.stores["users"].fetch("SELECT * FROM users")
+
+
+async def test_a_late_message_in_the_format_of_an_earlier_release_is_listed(
+    service: CoordinationService,
+) -> None:
+    await sign_up(service, "order-1", "read")
+    for id in ("read", "late"):
+        fields = {"run": "order-1", "message_id": id, "topic": "payment", "value": 5}
+        operations = [{"store": "workflows", "type": "message", **fields}]
+        kind = CoordinationType.EVENTUAL_CONSISTENCY
+        await service.coordinate_transaction(
+            CoordinationRequest(id, kind, ["workflows"], operations)
+        )
+        await service.wait_for(id, PATIENCE)
+    assert list(await dropped(service)) == ["late//late:0"]

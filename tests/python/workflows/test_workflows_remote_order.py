@@ -79,6 +79,26 @@ async def test_random_starts_keep_their_order(
 
 
 @on_one_journal
+async def test_a_busy_worker_delays_no_other_key(
+    on_journal: NewService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve = WorkflowStore._resolve
+    held: list[Any] = []
+    monkeypatch.setattr(WorkflowStore, "_resolve", lambda *arguments: held.append(arguments))
+    booked.clear()
+    async with on_journal(workflows=[credit]), on_journal(workflows=[debit]) as service:
+        await service.start_workflow(durable.remote("credit"), "a", 0)
+        await service.start_workflow(durable.remote("credit"), number=1, account="a")
+        last = await service.start_workflow(debit, "a", 2)
+        await (await service.start_workflow(debit, "b", 3)).result(PATIENCE)
+        monkeypatch.undo()
+        for arguments in reversed(held):
+            resolve(*arguments)
+        await last.result(PATIENCE)
+    assert booked == [("b", 3), ("a", 0), ("a", 1), ("a", 2)]
+
+
+@on_one_journal
 async def test_a_run_without_a_worker_or_with_a_new_definition_delays_no_other(
     on_journal: NewService,
 ) -> None:

@@ -46,6 +46,10 @@ pub const OPTIONS_KEY: &str = "unanimity.options";
 /// The `metadata` key for the [`super::workflow::rerun::Inheritance`] of a rerun.
 pub const RERUN_KEY: &str = "unanimity.rerun";
 
+/// The `metadata` key for the messages that a transaction sends to a run which it starts, and which
+/// may join another. Each is a map with a `message_id`, a `topic` and a `value`.
+pub const MESSAGES_KEY: &str = "unanimity.messages";
+
 /// The `metadata` key for the id of the original, in the transaction that starts its rerun. That
 /// transaction is the link between the two, and has the original's [`INCARNATION_KEY`].
 pub const ORIGINAL_KEY: &str = "unanimity.rerun_of";
@@ -99,6 +103,7 @@ pub(crate) fn is_internal_key(key: &str) -> bool {
             .contains(&key)
         || [WORKFLOW_KEY, LABELS_KEY, OPTIONS_KEY, HISTORY_KEY, RESTORE_KEY].contains(&key)
         || key == TIME_PARAMETER_KEY
+        || key == MESSAGES_KEY
         || key == REVERSIBLE_PIVOT_KEY
 }
 

@@ -4,6 +4,7 @@
 #![allow(missing_docs)]
 
 mod coverage;
+mod joins;
 mod lock_matrix;
 mod lock_table;
 mod protocols_page;

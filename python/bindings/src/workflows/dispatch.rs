@@ -183,6 +183,7 @@ pub(crate) fn dropped_in(py: Python<'_>, text: &str) -> PyResult<Vec<(String, i6
 pub(super) fn add_constants(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("CALL_KEY", CALL_KEY)?;
     module.add("CHECKPOINTS", CHECKPOINTS)?;
+    module.add("LEVEL_JOINS", Level::JOINS.0)?;
     module.add("LEVEL_ROSTERS", Level::ROSTERS.0)?;
     module.add("INCARNATION_KEY", INCARNATION_KEY)?;
     module.add("COMPACT_TOPIC", COMPACT_TOPIC)?;

@@ -27,6 +27,7 @@ pub(crate) use self::worker::PythonWorker;
 
 pub(crate) fn add_constants(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("CANCEL_TOPIC", values::CANCEL_TOPIC)?;
+    module.add("RECEIVE_PATCH", unanimity::model::workflow::run::RECEIVE_PATCH)?;
     module.add("CLEANUP_PATCH", unanimity::model::workflow::run::CLEANUP_PATCH)?;
     module.add("RESUMPTION_TOPIC", unanimity::model::workflow::rerun::RESUMPTION_TOPIC)?;
     module.add("RETRY_TOPIC", values::RETRY_TOPIC)?;

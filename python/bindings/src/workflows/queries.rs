@@ -18,7 +18,7 @@ use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
 use unanimity::model::workflow::dispatcher::{queue_id, schedule_id};
 use unanimity::model::workflow::level::Level;
-use unanimity::model::workflow::queue::{Declaration, RunOptions};
+use unanimity::model::workflow::queue::{Declaration, RunOptions, Signature};
 use unanimity::model::workflow::run::{CANCEL_ID, MessageBody, RunLog, RunState};
 use unanimity::protocol::workflow::NEEDS_CODE;
 
@@ -96,9 +96,26 @@ impl Runs {
         Ok(request_of(request)?.tombstone_id(now).map(|id| id.to_string()))
     }
 
-    fn keep_place(&self, request: &Bound<'_, PyAny>, future: Py<PyAny>) -> PyResult<()> {
+    fn keep_place(
+        &self,
+        request: &Bound<'_, PyAny>,
+        queue: &str,
+        key: &str,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
         let run = request_of(request)?;
-        self.engine.ask(request.py(), future, plain, |engine, reply| engine.keep_place(&run, reply))
+        self.engine.ask(request.py(), future, plain, |engine, reply| {
+            engine.keep_place(&run, queue, key.into(), reply);
+        })
+    }
+
+    /// Completes the future with the registered signature of a workflow, as JSON.
+    fn signature_of(&self, py: Python<'_>, workflow: &str, future: Py<PyAny>) -> PyResult<()> {
+        let make = |py: Python<'_>, found: Option<Signature>| {
+            serde_json::to_string(&found).map_err(json_error)?.into_py_any(py)
+        };
+        self.engine
+            .ask(py, future, make, |engine, reply| engine.signature_of(workflow.into(), reply))
     }
 
     /// Completes the future with the lowest feature level among the live processes.

@@ -53,7 +53,8 @@ pub(crate) struct PythonWorker {
     required: Vec<Text>,
     code: Text,
     key: Text,
-    supersedes: bool,
+    keyed_queue: Option<Text>,
+    key_position: Option<usize>,
 }
 
 impl PythonWorker {
@@ -72,9 +73,22 @@ impl PythonWorker {
         let required = strings("required")?.into_iter().map(Text::from).collect();
         let code = worker.getattr("code")?.extract::<String>()?.into();
         let key = worker.getattr("key")?.extract::<String>()?.into();
-        let supersedes = worker.getattr("supersedes")?.extract()?;
+        let keyed_queue =
+            worker.getattr("keyed_queue")?.extract::<Option<String>>()?.map(Text::from);
+        let key_position = worker.getattr("key_position")?.extract()?;
         let (bridge, worker) = (Arc::clone(bridge), Arc::new(worker.unbind()));
-        Ok(Self { bridge, worker, work, queue, step_queues, required, code, key, supersedes })
+        Ok(Self {
+            bridge,
+            worker,
+            work,
+            queue,
+            step_queues,
+            required,
+            code,
+            key,
+            keyed_queue,
+            key_position,
+        })
     }
 
     fn run(&self, call: impl FnOnce(&Bound<'_, PyAny>) -> PyResult<Py<PyAny>> + Send + 'static) {
@@ -88,8 +102,12 @@ impl WorkflowWorker for PythonWorker {
         self.queue.as_ref()
     }
 
-    fn keyed_queue(&self) -> Option<&QueueSpec> {
-        self.queue().filter(|_| !self.key.is_empty() && !self.supersedes)
+    fn keyed_queue(&self) -> Option<&Text> {
+        self.keyed_queue.as_ref()
+    }
+
+    fn key_position(&self) -> Option<usize> {
+        self.key_position
     }
 
     fn step_queues(&self) -> &[QueueSpec] {

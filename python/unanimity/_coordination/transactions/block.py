@@ -25,7 +25,13 @@ from ..._runtime.noted_calls import noted_by
 from ..._stores.names import name_in, offered_by
 from ..._stores.operations import OffersOperations, add_to
 from ..._stores.vectors import with_packing
-from ..._types import CoordinationRequest, CoordinationResult, LockType, TransactionState
+from ..._types import (
+    CoordinationRequest,
+    CoordinationResult,
+    CoordinationType,
+    LockType,
+    TransactionState,
+)
 from ..._values.operation_id import OperationId
 from ..lock_holders import name_blockers
 from ..service_locks import KeyLocks
@@ -65,6 +71,7 @@ class Transaction:
         self._is_new = is_new
         self._has_begun = False
         self._has_ended = False
+        self._has_starts = False
         self._start_error: UnanimityError | None = None
         self._enlisted: EnlistedTransaction | None = None
         self._locks: KeyLocks | None = None
@@ -120,7 +127,9 @@ class Transaction:
         self, workflow: Workflow, /, *args: Any, id: str, **kwargs: Any
     ) -> OperationId:
         """Start a workflow run if and only if the transaction commits."""
-        return self._add(*self._service._runs().operation_to_start(workflow, args, kwargs, id))
+        start = self._service._runs().operation_to_start(workflow, args, kwargs, id)
+        self._has_starts = True
+        return self._add(*start)
 
     def send(
         self, run_id: str, topic: str, value: Any = None, *, id: str | None = None
@@ -302,6 +311,8 @@ class Transaction:
             if self._enlisted is not None:
                 await self._coordinate(self._enlisted)
             elif self._request.operations or self._request.participating_stores:
+                if self._has_starts:
+                    await self._check_starts()
                 request = with_packing(self._request, self._service._vector_stores)
                 self.result = await self._service.coordinate_transaction(request)
                 if not self.result.success:
@@ -314,6 +325,12 @@ class Transaction:
         finally:
             if self._locks is not None:
                 await self._locks.release()
+
+    async def _check_starts(self) -> None:
+        """Check the starts of an eventual request, which has no vote. A repeat keeps its result."""
+        is_eventual = self._request.coordination_type is CoordinationType.EVENTUAL_CONSISTENCY
+        if is_eventual and (self._is_new or not await self._has_run_before()):
+            await self._service._runs().check_eventual(self._request.operations)
 
     async def _roll_back(self) -> None:
         if self._enlisted is not None:

@@ -189,8 +189,8 @@ class WorkflowDescription(Drawn):
 
     `generation` counts how often the run has continued as new; the steps and messages are those of
     the current generation. `streams` counts the values published to each stream. `queue` is the
-    queue in which the run or one of its steps is waiting. `joined` is the id of the later run that
-    a debounced run has joined.
+    queue in which the run or one of its steps is waiting. `joined` is the id of the run that
+    does this one's work, after a debounce or a join.
 
     `traceback` is that of the error in `message`. `failures` has the errors of the function that
     have parked the run, or have caused its compensations. `arguments`, `result` and the last 100

@@ -247,13 +247,30 @@ _Link = tuple[str, int]
 
 
 class Bursts:
-    """The last run of the burst of each joined run that was recently awaited."""
+    """The last run of the burst of each joined run that was recently awaited or read."""
 
     def __init__(self, workflows: Workflows) -> None:
         """Start without any."""
         self._workflows = workflows
         self._walks: dict[_Link, asyncio.Task[str]] = {}
         self._ends: OrderedDict[_Link, str] = OrderedDict()
+        self._newest: OrderedDict[_Link, str] = OrderedDict()
+        self._reading = asyncio.Lock()
+
+    async def newest_run(self, run_id: str) -> str:
+        """Return the run at which the chain from this one currently ends."""
+        passed: dict[_Link, None] = {}
+        async with self._reading:
+            while record := await self._workflows.internals.describe(run_id):
+                row = record._run
+                if not row or not row["joined"] or (link := (run_id, row["started_at"])) in passed:
+                    break
+                passed[link] = None
+                run_id = self._newest.pop(link, row["joined"])
+            self._newest.update(dict.fromkeys(reversed(passed), run_id))
+            while len(self._newest) > _REMEMBERED_MAX:
+                self._newest.popitem(last=False)
+        return run_id
 
     async def last_run(self, joined: Mapping[str, Any]) -> str:
         """Wait for the last run to finish, and return its id. Takes the row of a joined run."""

@@ -172,7 +172,7 @@ async def define(
     workflow = workflow.options(labels={"schedule": checked_id(schedule.id)})
     parameter, arguments = _bind(workflow, *call)
     metadata = workflow.metadata(arguments)
-    await schedule._workflows.require_support(metadata)
+    await schedule._workflows.require_support(workflow.name, metadata)
     arguments.pop(parameter or "", None)
     plan = {"id": schedule.id, "workflow": workflow.name, "time_parameter": parameter}
     await schedule._send(

@@ -120,6 +120,14 @@ def _normalized(key: Any) -> Any:
     return int(key) if isinstance(key, float) and key.is_integer() else key
 
 
+def is_plain_key(record: Any) -> bool:
+    """Whether a key has no fields, which the class in a worker could complete or change."""
+    key = untagged(record)
+    if isinstance(key, (list, tuple)):
+        return all(map(is_plain_key, key))
+    return not isinstance(key, dict)
+
+
 def digest_of_key(name: str, key: str, arguments: dict[str, Any]) -> str:
     """Return the key of a call. Queues store only this digest, because a key may name a person."""
     if key not in arguments:

@@ -114,18 +114,18 @@ def completed_options(
             *(name, queue, own.queue.name),
         )
     own = replace(own, priority=given.get("priority", 0), held=tuple(given.get("held", ())))
-    if own.debounce_seconds is not None and (is_child or "start_at" in given):
+    if own.sharing and (is_child or "start_at" in given):
         if not (is_final or has_begun or "succession" in given):
             # It would overlap with the other runs of its key.
             what = "be a child workflow" if is_child else "be started with start_at"
             raise InvalidRequest(
-                f"{name}() is debounced, so it cannot {what}; cancel this run, or remove "
-                "debounce_seconds"
+                f"{name}() {own.sharing}, so it cannot {what}; cancel this run, or remove "
+                f"{'join' if own.joins else 'debounce_seconds'}"
             )
-        own = replace(own, debounce_seconds=None, debounce_max_seconds=None)
+        own = replace(own, debounce_seconds=None, debounce_max_seconds=None, joins=False)
     if "succession" in given:
-        # Debouncing and replacing are already decided.
-        own = replace(own, debounce_seconds=None, debounce_max_seconds=None, replaces=False)
+        # Debouncing, replacing and joining are already decided.
+        own = own.without_succession()
     try:
         args, kwargs = workflow.shape.arguments(arguments)
         named = workflow.shape.bind(tuple(args), kwargs, name)
@@ -140,7 +140,7 @@ def completed_options(
                 f"the remote start of {name}() has no valid key: {problem}"
             ) from None
         # All such runs share one key, under which they must not supersede each other.
-        own = replace(own, debounce_seconds=None, debounce_max_seconds=None, replaces=False)
+        own = own.without_succession()
         found = json.loads(own.recorded(name, {own.key or "": None}) or "{}")
     if "timeout" in given:
         found["timeout"] = given["timeout"]

@@ -33,12 +33,19 @@ class RunOptions:
     is_remote: bool = False
     """Whether the first process with the workflow's definition must complete the options."""
     timeout_seconds: float | timedelta | None = None
+    joins: bool = False
 
     def check(self, name: str, parameters: frozenset[str]) -> None:
         """Validate the arguments of the decorator."""
         check_queue_use(name, parameters, self.queue, self.key)
-        if type(self.replaces) is not bool:
-            raise ConfigError(f"replace of {name}() must be True or False, got {self.replaces!r}")
+        for option, value in {"replace": self.replaces, "join": self.joins}.items():
+            if type(value) is not bool:
+                raise ConfigError(f"{option} of {name}() must be True or False, got {value!r}")
+        if self.joins and (self.replaces or self.debounce_seconds is not None):
+            raise ConfigError(
+                f"join of {name}() cannot be combined with debounce_seconds or replace, because a "
+                "new run cannot both join an earlier run and supersede it; remove one of them"
+            )
         self._succession(name)
         self.timeout(name)
         if self.key is None and self.queue is not None and self.queue.max_per_key is not None:
@@ -70,8 +77,27 @@ class RunOptions:
                 f"got {self.debounce_max_seconds!r} and {self.debounce_seconds!r}"
             )
         if delay is None and not self.replaces:
-            return None
+            return {"joins": True} if self.joins else None
         return {"debounce": delay, "debounce_max": longest, "replaces": self.replaces}
+
+    def without_succession(self) -> RunOptions:
+        """Return the options of a run that ignores the other runs of its key."""
+        return replace(
+            self, debounce_seconds=None, debounce_max_seconds=None, replaces=False, joins=False
+        )
+
+    @property
+    def sharing(self) -> str | None:
+        """Why another run may do the work of a start, as a phrase; None if that cannot happen."""
+        if self.joins:
+            return "has join=True"
+        return None if self.debounce_seconds is None else "is debounced"
+
+    def keyed_queue(self, name: str) -> str | None:
+        """Return the queue in which a run must keep its place among those of its key."""
+        if self.joins:
+            return KEYS_PREFIX + name
+        return self.queue.name if self.queue and self.key and not self._succession(name) else None
 
     def with_start(self, priority: int | None, start_at: datetime | None) -> RunOptions:
         """Add the arguments of `options()`."""
@@ -83,12 +109,10 @@ class RunOptions:
                 "start_at must be a datetime with a time zone, such as datetime.now(timezone.utc), "
                 f"got {start_at!r}"
             )
-        if start_at is not None and (
-            start_at.year > _YEAR_MAX or self.debounce_seconds is not None
-        ):
+        if start_at is not None and (start_at.year > _YEAR_MAX or self.sharing):
             raise InvalidRequest(
                 f"start_at must be in the year {_YEAR_MAX} or earlier, and cannot be combined with "
-                f"debounce_seconds, got {start_at!r}"
+                f"debounce_seconds or join, got {start_at!r}"
             )
         priority = self.priority if priority is None else priority
         return replace(self, priority=priority, start_at=start_at or self.start_at)
@@ -107,9 +131,9 @@ class RunOptions:
 
     def for_child(self, name: str, arguments: dict[str, Any], parent: str | None) -> RunOptions:
         """Add the slots from the parent's recorded options. Rejects a child that cannot begin."""
-        if self.debounce_seconds is not None:
+        if self.sharing:
             raise InvalidUse(
-                f"{name}() is debounced, so it cannot be a child workflow; start it with "
+                f"{name}() {self.sharing}, so it cannot be a child workflow; start it with "
                 "tx.start_workflow(...) in a durable.transaction()"
             )
         held = [] if parent is None else json.loads(parent).get("held", [])
@@ -143,6 +167,13 @@ class RunOptions:
 
 
 NO_OPTIONS = RunOptions()
+
+
+def has_join(options: str | None) -> bool:
+    """Whether a run with these recorded options joins the open run of its key."""
+    if options is None or '"joins"' not in options:
+        return False
+    return "joins" in (json.loads(options).get("succession") or ())
 
 
 def check_step_queue(name: str, queue: Queue, key: str | None, of_run: str | None) -> None:

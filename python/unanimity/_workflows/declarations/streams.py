@@ -102,7 +102,7 @@ class _Page(NamedTuple):
 
 
 class _Reader:
-    """Reads one stream. If the run has joined a later one, `run_id` changes to that run."""
+    """Reads one stream. If the run has joined another, `run_id` changes to that run."""
 
     def __init__(self, workflows: Workflows, run_id: str, stream: str, kind: Any) -> None:
         self.workflows, self.run_id = workflows, run_id
@@ -115,6 +115,7 @@ class _Reader:
         """Read from a batch on: the values after a position, or with None only the last value."""
         await self.workflows.internals.ready()
         read = self.workflows.runs.read_stream
+        first = self.run_id
         while True:
             page: dict[str, Any] | None
             page = await self.workflows.call(read, self.run_id, self._stream, (batch, after))
@@ -123,7 +124,12 @@ class _Reader:
             if not (page["is_sealed"] and page["joined"]):
                 items = [StreamItem(n, value, *(step or ())) for n, value, step in page["items"]]
                 return _Page(items, page["batches"], page["is_sealed"])
-            self.run_id, batch = page["joined"], 0
+            if self.run_id == first:
+                self.run_id = page["joined"]
+            else:
+                self.run_id = await self.workflows.bursts.newest_run(page["joined"])
+            # A search from the end starts again there.
+            batch = batch if batch == _END else 0
 
     def rebuilt(self, item: StreamItem[Any]) -> StreamItem[Any]:
         """Convert a recorded value to the requested type."""

@@ -17,7 +17,15 @@ from ..._base.log import logger
 from ..._base.module_names import keep_module_name
 from ..._base.workflow_names import INBOX_STORE
 from ..._coordination.dropped_work import record_dropped
-from ..._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, check_request
+from ..._engine import (
+    CANCEL_TOPIC,
+    LEVEL_JOINS,
+    MESSAGES_KEY,
+    QUEUE_WORKFLOW,
+    RETRY_TOPIC,
+    SCHEDULE_WORKFLOW,
+    check_request,
+)
 from ..._exceptions import InvalidRequest
 from ..._stores import (
     AbortResult,
@@ -70,17 +78,27 @@ class Inbox(IStorageStore):
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
         """Apply an eventual operation, or deliver a message in an earlier release's format."""
         operation = request.operation
-        if operation["type"] not in ("start", "send"):
-            await forward(self._workflows, operation)
-        elif dropped := await self._apply(request.transaction_id, await self._with_start(request)):
+        dropped = []
+        if operation["type"] in ("start", "send"):
+            dropped = await self._apply(request.transaction_id, await self._with_start(request))
+        elif problem := await forward(self._workflows, operation):
+            # That release has not recorded the ids of the messages that its runs have read.
+            why = f"the message '{operation['topic']}' may not have been read: {problem}"
+            dropped = [_Loss(operation["run"], why)]
+        if dropped:
             await self._record(f"{request.transaction_id}//{request.operation_id}", dropped)
         return OperationResult(self.store_name, "SUCCESS")
 
     async def _with_start(self, request: OperationRequest) -> list[dict[str, Any]]:
         """Return an operation, after the start on which it depends. Repeating that is harmless."""
         operation = request.operation
-        others = await self._recorded(request.transaction_id) if operation["type"] == "send" else []
-        starts = [it for it in others if it["type"] == "start" and it["run"] == operation["run"]]
+        if operation["type"] == "start" and not await self._may_join(operation):
+            return [operation]
+        recorded = await self._recorded(request.transaction_id)
+        own = [it for it in recorded if it["run"] == operation["run"]]
+        if operation["type"] == "start":
+            return (await self._with_messages([operation, *own]))[:1]
+        starts = [it for it in await self._with_messages(own) if it["type"] == "start"]
         return [*starts[:1], operation]
 
     async def _recorded(self, transaction_id: str) -> list[dict[str, Any]]:
@@ -88,9 +106,44 @@ class Inbox(IStorageStore):
         operations = [] if record is None else record.operations
         return [it for it in operations if it["store"] == self.store_name]
 
+    async def _may_join(self, start: dict[str, Any]) -> bool:
+        workflows = self._workflows
+        joins = await workflows.will_join(start["workflow"], start.get("options"))
+        if joins is None:
+            # Older releases would take the copied messages for part of the call.
+            return bool(await workflows.call(workflows.runs.lowest_level) >= LEVEL_JOINS)
+        return joins
+
+    async def _with_messages(self, operations: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Copy the messages of runs that may join into their starts, so that none comes late."""
+        messages: dict[str, list[dict[str, Any]]] = {}
+        for it in filter(_is_message, operations):
+            if it["topic"] not in (CANCEL_TOPIC, RETRY_TOPIC):
+                fields = {name: it[name] for name in ("message_id", "topic", "value")}
+                messages.setdefault(it["run"], []).append(fields)
+        return [
+            {**it, "messages": messages[it["run"]]}
+            if it["type"] == "start" and it["run"] in messages and await self._may_join(it)
+            else it
+            for it in operations
+        ]
+
+    async def _sent_with(self, start: dict[str, Any]) -> set[str]:
+        """Return the ids of the messages that a run is certain to take from its own request."""
+        workflows = self._workflows
+        # A workflow that is still unknown may go to a worker of an older release.
+        if "messages" not in start or not await workflows.will_join(
+            start["workflow"], start["options"]
+        ):
+            return set()
+        # An earlier start with the same id may have had other messages.
+        record = await workflows.internals.describe(start["run"])
+        messages = () if record is None else record.metadata.get(MESSAGES_KEY, ())
+        return {it["message_id"] for it in messages}
+
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
         """Check that every run can be started, and every message sent."""
-        problem = await self._problem_of(request.operations)
+        problem = await self._problem_of(await self._with_messages(request.operations))
         if problem is not None:
             return PrepareResult(self.store_name, "ABORT", problem)
         return PrepareResult(self.store_name, "COMMIT")
@@ -103,14 +156,6 @@ class Inbox(IStorageStore):
                 if not _is_message(operation):
                     return "a message needs a topic, a value and an id; use tx.send()"
                 if start is not None:
-                    run = operation["run"]
-                    if await self._workflows.is_too_late(
-                        run, operation["message_id"], if_missing=False
-                    ):
-                        return (
-                            f"the run '{run}' has already finished, so it can neither start again "
-                            f"nor receive the message '{operation['topic']}'; give the run a new id"
-                        )
                     continue
             elif start is not operation and not _is_same_start(operation, starts[operation["run"]]):
                 return (
@@ -119,11 +164,23 @@ class Inbox(IStorageStore):
                 )
             if (problem := await self._workflows.problem_of(operation)) is not None:
                 return problem
+        return await self.late_message_in(operations)
+
+    async def late_message_in(self, operations: list[dict[str, Any]]) -> str | None:
+        """Describe a message for a run that these operations start, but that has finished."""
+        started = {it["run"] for it in operations if it["type"] == "start"}
+        for message in (it for it in operations if it["type"] != "start" and it["run"] in started):
+            run = message["run"]
+            if await self._workflows.is_too_late(run, message["message_id"], if_missing=False):
+                return (
+                    f"the run '{run}' has already finished, so it can neither start again nor "
+                    f"receive the message '{message['topic']}'; give the run a new id"
+                )
         return None
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
         """Apply the recorded operations. This is idempotent: the record determines all ids."""
-        own = await self._recorded(transaction_id)
+        own = await self._with_messages(await self._recorded(transaction_id))
         if dropped := await self._apply(transaction_id, own):
             why = await self._record(transaction_id, dropped)
             return PartialCommitResult(self.store_name, "SUCCESS", why, dropped=len(dropped))
@@ -133,6 +190,7 @@ class Inbox(IStorageStore):
         """Apply the operations, and describe those that can never take effect."""
         dropped = []
         unstarted = {}
+        sent = {}
         # Runs start first, because a message may be for one of them.
         starts = [it for it in operations if it["type"] == "start"]
         for start, at in zip(starts, await self._start_times(transaction_id, starts), strict=True):
@@ -141,7 +199,11 @@ class Inbox(IStorageStore):
                 dropped.append(_Loss(start["run"], why))
                 # Its messages must not go to the run that has the id instead.
                 unstarted[start["run"]] = f"the run '{start['run']}' was not started"
+            else:
+                sent[start["run"]] = await self._sent_with(start)
         for message in (it for it in operations if it["type"] != "start"):
+            if message["message_id"] in sent.get(message["run"], ()):
+                continue
             problem = unstarted.get(message["run"]) or await self._workflows.send_with_commit(
                 message
             )

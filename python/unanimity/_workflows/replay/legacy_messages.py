@@ -7,7 +7,6 @@ reaches its run even if the run is converted at the same time.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
@@ -57,14 +56,12 @@ async def send_to_older_release(
     return True
 
 
-async def forward(workflows: Workflows, message: Mapping[str, Any]) -> None:
-    """Wake the run of a message in the old format, or repeat the message in the new one."""
-    run_id = message["run"]
+async def forward(workflows: Workflows, message: dict[str, Any]) -> str | None:
+    """Wake the run of a message in the old format, or repeat the message in the new one.
+
+    Returns why that can never succeed, if so.
+    """
     if await is_older_release_running(workflows):
-        await workflows.call(workflows.runs.wake_for_older_release, run_id)
-        return
-    try:
-        await workflows.deliver(run_id, message["topic"], message["value"], message["message_id"])
-    except InvalidRequest as error:
-        if error.code != "request.not_found":
-            raise
+        await workflows.call(workflows.runs.wake_for_older_release, message["run"])
+        return None
+    return await workflows.send_with_commit(message)

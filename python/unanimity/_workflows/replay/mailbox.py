@@ -11,10 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ..._base.workflow_names import waiting_words
+from ..._engine import RECEIVE_PATCH
 from ..errors import ReplayMismatch
-
-RECEIVE_PATCH = "unanimity.receive "
-"""Begins the record of a call of `receive`. It is a patch, because earlier releases skip those."""
 
 
 @dataclass(frozen=True)

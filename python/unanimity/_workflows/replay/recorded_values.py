@@ -310,6 +310,12 @@ class Shape:
         args, kwargs = self._remote_call(recorded)
         return {**dict(zip(self._signature.parameters, args, strict=False)), **kwargs}
 
+    def position_of(self, name: str) -> int | None:
+        """Return the position at which a call can pass a parameter, if there is one."""
+        parameters = self._signature.parameters.values()
+        names = [it.name for it in parameters if it.kind < it.VAR_POSITIONAL]
+        return names.index(name) if name in names else None
+
     def positional_names(self, recorded: dict[str, Any]) -> list[str]:
         """Return the parameters that receive the positional arguments of a remote start."""
         count = len(self._remote_call(recorded)[0]) if REMOTE_ARGUMENTS[0] in recorded else 0

@@ -15,13 +15,14 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ..._engine import RECEIVE_PATCH
 from ..._values.masking.credentials import masked_message
 from ..._values.tracebacks import location_in, stack_text
 from ..errors import ReplayMismatch
 from .asyncio_patches import OTHER_PIN, PINNED
 from .call_sites import stack_at
 from .error_policy import is_mistake
-from .mailbox import RECEIVE_PATCH, Message
+from .mailbox import Message
 from .recorded_values import is_same
 from .run_state import Call, Run
 

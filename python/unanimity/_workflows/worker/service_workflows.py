@@ -25,7 +25,9 @@ from ..._coordination.internals import Internals
 from ..._engine import (
     CANCEL_TOPIC,
     LABELS_KEY,
+    LEVEL_JOINS,
     LEVEL_ROSTERS,
+    MESSAGES_KEY,
     OPTIONS_KEY,
     OTHER_WORKFLOWS,
     REMOTE_ARGUMENTS,
@@ -53,6 +55,7 @@ from ..replay.error_policy import is_interruption
 from ..replay.legacy_messages import is_older_release_running, send_to_older_release
 from ..replay.recorded_values import is_same, plain
 from .run_driver import Driver, Scheduler
+from .start_order import keep_place, will_join
 from .task_dispatcher import WorkflowStore
 
 if TYPE_CHECKING:
@@ -71,7 +74,7 @@ _CHECK_SECONDS, _CHECK_WAIT_SECONDS = 5.0, 1.0
 _SMALL = (4_096, 1_024)
 # How long the starts of runs share one check of the feature levels, and what needs each level.
 _SUPPORT_SECONDS = 1.0
-_ACTION_OF_LEVEL = {2: "start a run with timeout_seconds"}
+_ACTION_OF_LEVEL = {2: "start a run with timeout_seconds or join"}
 SETTINGS: dict[str, float] = {}
 """Overrides the engine's delays for runs in new services. Only tests use this."""
 
@@ -86,7 +89,12 @@ def _start_in(
     operation: dict[str, Any], at: int | None = None
 ) -> tuple[str, dict[str, Any], str, dict[str, Any]]:
     """Return the arguments of `Workflows.start` for the operation of a transaction."""
-    fields = {LABELS_KEY: "labels", OPTIONS_KEY: "options", RERUN_KEY: "rerun"}
+    fields = {
+        LABELS_KEY: "labels",
+        OPTIONS_KEY: "options",
+        RERUN_KEY: "rerun",
+        MESSAGES_KEY: "messages",
+    }
     metadata = {key: operation[it] for key, it in fields.items() if it in operation}
     if (at := operation.get("at", at)) is not None:
         metadata[WORKFLOW_KEY] = at
@@ -271,7 +279,7 @@ class Workflows:
             raise LockLost(f"not started: {problem}", coordination_id=run_id)
         metadata = known.metadata(arguments)
         if metadata:
-            await self.require_support(metadata)
+            await self.require_support(known.name, metadata)
         try:
             await self.start(known.name, arguments, run_id, metadata)
         except InvalidRequest as error:
@@ -330,14 +338,13 @@ class Workflows:
             result.raise_for_state()
         if name not in self.known and result.outcome is Outcome.UNKNOWN:
             await self.warn_unless_served(name)
-            if is_remote(metadata.get(OPTIONS_KEY)):
-                await self._keep_place(request)
+        if OPTIONS_KEY in metadata and result.outcome is Outcome.UNKNOWN:
+            await self._keep_place(request)
         return result
 
     async def _keep_place(self, request: CoordinationRequest) -> None:
-        """Keep later runs from overtaking a run whose key only a worker can compute."""
         try:
-            await self.call(self.runs.keep_place, request)
+            await keep_place(self, request)
         except UnanimityError as error:
             # The start is recorded, so it must not fail.
             _logger.warning("the run %s may begin out of order: %s", request.coordination_id, error)
@@ -352,7 +359,7 @@ class Workflows:
 
     async def _check(self, request: CoordinationRequest) -> None:
         """Raise `InvalidRequest` if the engine would never accept the request of a run."""
-        await self.require_support(request.metadata)
+        await self.require_support(request.operations[0]["type"], request.metadata)
         if await is_older_release_running(self):
             # The engine accepts the options of a run only once that release has exited.
             check_request(request)
@@ -378,16 +385,20 @@ class Workflows:
         checked.add_done_callback(lambda it: it.cancelled() or it.exception())
         await asyncio.wait([checked], timeout=_CHECK_WAIT_SECONDS)
 
-    async def require_support(self, metadata: Mapping[str, Any]) -> None:
+    async def require_support(self, name: str, metadata: Mapping[str, Any]) -> None:
         """Raise `InvalidRequest` while a process is alive that would ignore a run's options."""
         options = metadata.get(OPTIONS_KEY)
         try:
             level = 0 if options is None else Runs.level_of(options)
         except ValueError as error:
             raise InvalidRequest(f"the options of the run are invalid: {error}") from error
+        if is_remote(options) and await self.will_join(name, options):
+            level = max(level, LEVEL_JOINS)
         if level and monotonic() >= self._supported_until.get(level, 0):
             await self.require_current_release(_ACTION_OF_LEVEL[level], level)
             self._supported_until[level] = monotonic() + _SUPPORT_SECONDS
+
+    will_join = will_join
 
     async def require_current_release(self, action: str, level: int = LEVEL_ROSTERS) -> None:
         """Raise `InvalidRequest` while a process is alive whose feature level is lower."""
@@ -578,6 +589,15 @@ class Workflows:
         if use is not IdUse.FREE and "rerun" in operation:
             return f"the id '{run_id}' is already in use; give the rerun another"
         return None if use in (IdUse.FREE, IdUse.SAME_CALL) else _obstacle(use, run_id)
+
+    async def check_eventual(self, operations: list[dict[str, Any]]) -> None:
+        """Reject the starts of a request without a vote, if their runs are erased or finished."""
+        own = [it for it in operations if it["store"] == Inbox.store_name]
+        for start in (it for it in own if it["type"] == "start"):
+            if await self._use_of(self._request(*_start_in(start))) is IdUse.ERASED:
+                raise InvalidRequest(_obstacle(IdUse.ERASED, start["run"]), code="request.erased")
+        if problem := await cast("Inbox", self.stores[Inbox.store_name]).late_message_in(own):
+            raise InvalidRequest(problem, code="request.conflict")
 
     async def is_too_late(self, run_id: str, message_id: str, *, if_missing: bool) -> bool:
         """Whether a run has finished without this message. A joined run forwards its messages."""

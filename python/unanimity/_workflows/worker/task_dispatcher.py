@@ -53,7 +53,8 @@ class WorkflowStore(IStorageStore):
         queue = workflow.run_options.queue
         self.queue = None if queue is None else queue._json()
         self.key = workflow.run_options.key or ""
-        self.supersedes = workflow.run_options._succession(workflow.name) is not None
+        self.key_position = workflow.shape.position_of(self.key)
+        self.keyed_queue = workflow.run_options.keyed_queue(workflow.name)
         self.required = workflow.shape.required
         self.code = fingerprint_of_workflow(workflow.function)
         self.interrupt, self.end_isolation = self._executor.interrupt, self._executor.end_isolation

@@ -25,7 +25,7 @@ pub const HISTORY_VERSION_REMOTE: u32 = 3;
 /// The version for reruns, whose reused calls earlier releases would make or compensate.
 /// Reruns of version 4 made changes before they had reached the effects of their originals.
 pub const HISTORY_VERSION_RERUN: u32 = 5;
-/// The version for runs with a deadline, which earlier releases would ignore.
+/// The version for runs with a deadline or with `joins`, which earlier releases would ignore.
 pub const HISTORY_VERSION_DEADLINE: u32 = 6;
 /// The version for runs with packed floats or large arguments, which earlier releases cannot read.
 pub const HISTORY_VERSION_COMPACT: u32 = 6;
@@ -499,6 +499,9 @@ pub enum Entry {
         /// The new counts of buffered messages, for the topics whose counts have changed.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         buffered: Vec<(Text, u64)>,
+        /// The id of a message that the open run of the key has accepted from this one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        forwarded: Option<Text>,
     },
     /// A message from an earlier release or generation, or from the run itself. It precedes those
     /// in the inbox.
@@ -594,7 +597,9 @@ impl Entry {
                 }
                 _ => 4 * WITHOUT_VALUES,
             },
-            Self::Handled { buffered, .. } => buffered.iter().map(|it| 6 * it.0.len() + 32).sum(),
+            Self::Handled { buffered, forwarded, .. } => {
+                buffered.iter().map(|it| &it.0).chain(forwarded).map(|it| 6 * it.len() + 32).sum()
+            }
             Self::Ticket(_) => 4 * WITHOUT_VALUES,
             Self::Started { options, stores, .. } => {
                 4 * WITHOUT_VALUES * (usize::from(options.is_some()) + stores.len())

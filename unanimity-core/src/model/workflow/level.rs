@@ -25,6 +25,8 @@ impl Level {
     pub const UNTYPED_OPERATIONS: Self = Self(2);
     /// Can read packed lists of floats, and runs that store their arguments only once.
     pub const PACKED_FLOATS: Self = Self(2);
+    /// Knows runs that join the open run of their key.
+    pub const JOINS: Self = Self(2);
     /// The level of this release.
     pub const CURRENT: Self = Self::DEADLINES;
 
@@ -60,7 +62,8 @@ impl InstanceId {
 impl RunOptions {
     /// The level that every live process needs for a run with these options.
     pub fn level(&self) -> Level {
-        if self.timeout.is_some() { Level::DEADLINES } else { Level::default() }
+        let deadlines = self.timeout.map(|_| Level::DEADLINES);
+        deadlines.max(self.joins().then_some(Level::JOINS)).unwrap_or_default()
     }
 }
 

@@ -18,7 +18,7 @@ pub type TicketNumber = u64;
 /// Identifies a ticket within its queue.
 pub type TicketId = (CoordinationId, TicketNumber);
 
-/// The number of a *placeholder*: a ticket that keeps the place of a run whose key is not known
+/// The number of a *placeholder*: a ticket that keeps the place of a run that has made no request
 /// yet. It is requested on the run's behalf, and the run's own request replaces it.
 pub const PLACEHOLDER: TicketNumber = 1 << 40;
 
@@ -105,6 +105,18 @@ pub struct Signature {
     /// The queue in which its runs wait with a key. Empty if there is none, `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyed_queue: Option<Text>,
+    /// Its key, for processes without the code.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<KeyParameter>,
+}
+
+/// Where a start has its key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyParameter {
+    /// The name of the parameter.
+    pub name: Text,
+    /// Its position, unless it can only be passed by name.
+    pub position: Option<usize>,
 }
 
 /// What an instance tells a queue (its limits, or controls), or the registry of workers.
@@ -158,6 +170,9 @@ pub struct Succession {
     pub debounce_max: Option<i64>,
     /// Whether it cancels a run that has begun.
     pub replaces: bool,
+    /// Whether it joins an open run instead. This excludes the other fields.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub joins: bool,
 }
 
 /// The options that a run was started with.
@@ -166,7 +181,7 @@ pub struct Succession {
 pub struct RunOptions {
     /// The queue that limits the run.
     pub queue: Option<QueueSpec>,
-    /// Set if the run is debounced, or replaces others.
+    /// Set if the run is debounced, or replaces or joins others.
     pub succession: Option<Succession>,
     /// A digest of the run's key. Empty if it has none.
     pub key: Text,
@@ -193,6 +208,11 @@ pub struct RunOptions {
 }
 
 impl RunOptions {
+    /// See [`Succession::joins`].
+    pub fn joins(&self) -> bool {
+        self.succession.is_some_and(|it| it.joins)
+    }
+
     /// The deadline of the run whose request has this metadata. A restored run has none, because
     /// its history may lack steps that a cancellation would have to compensate, or its pivot.
     pub fn deadline(&self, metadata: &Value) -> Option<Timestamp> {
@@ -223,6 +243,13 @@ pub struct Claim {
     /// See [`RunOptions::succession`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub succession: Option<Succession>,
+}
+
+impl Claim {
+    /// See [`Succession::joins`].
+    pub fn joins(&self) -> bool {
+        self.succession.is_some_and(|it| it.joins)
+    }
 }
 
 /// How far a ticket has come.
@@ -291,13 +318,13 @@ pub struct Report {
 }
 
 impl Report {
-    /// Requests the [`PLACEHOLDER`] of a run that was started at this time.
-    pub fn placeholder(run: CoordinationId, workflow: Text, at: Timestamp) -> Self {
+    /// Requests the [`PLACEHOLDER`] of a run that was started at this time. The key may be empty.
+    pub fn placeholder(run: CoordinationId, workflow: Text, key: Text, at: Timestamp) -> Self {
         Self {
             ticket: (run, PLACEHOLDER),
             stage: Stage::Requested,
             // Earlier releases grant it, and the run returns it. That must not count as a start.
-            claim: Some(Claim { at, workflow, is_resumption: true, ..Claim::default() }),
+            claim: Some(Claim { key, at, workflow, is_resumption: true, ..Claim::default() }),
             limits: Limits::default(),
             declared_by: None,
         }
@@ -315,7 +342,7 @@ pub enum Notice {
         /// Whether the run must report the start of its work.
         is_rated: bool,
     },
-    /// This later run does the work instead.
+    /// This run does the work instead.
     Joined(CoordinationId),
 }
 
@@ -337,7 +364,7 @@ pub struct Member {
     /// The time from which the delay of the first claim that it has superseded has counted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_at: Option<Timestamp>,
-    /// The run that has superseded it.
+    /// The run that has superseded it, or that it is joining.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<CoordinationId>,
 }

@@ -23,6 +23,14 @@ pub const CANCEL_ID: &str = "unanimity.cancel";
 /// The patch that marks a run whose function has code that must run if it is cancelled.
 pub const CLEANUP_PATCH: &str = "unanimity.cleanup";
 
+/// Begins the patch that records a call of `receive`. Its number, position and topic follow.
+pub const RECEIVE_PATCH: &str = "unanimity.receive ";
+
+/// The topic in a patch, if it is a [`RECEIVE_PATCH`].
+pub(crate) fn topic_received_in(patch: &str) -> Option<&str> {
+    patch.strip_prefix(RECEIVE_PATCH)?.splitn(3, ' ').nth(2)
+}
+
 /// The number of parked calls that a status lists, so that a record has a bounded size.
 pub const PARKED_LISTED: usize = 5;
 
@@ -50,7 +58,7 @@ named_enum! {
         Failed = "failed",
         /// The run has not begun. It is waiting for a slot, or for its start time.
         Queued = "queued",
-        /// The run was debounced, and a later run does its work.
+        /// Another run of its key does its work.
         Joined = "joined",
     }
 }

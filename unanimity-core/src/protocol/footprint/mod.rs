@@ -424,6 +424,9 @@ impl<'a> Footprint<'a> {
                 Event::Result(_) | Event::Time | Event::FunctionEnded => {}
             },
             Entry::Imported(message) => self.message(message),
+            Entry::Handled { forwarded, messages: _, buffered: _ } => {
+                self.ids.extend(forwarded.as_deref());
+            }
             Entry::Joined(run) => self.ids.push(run.as_str()),
             Entry::Published(publication) | Entry::Carried(publication) => {
                 let Publication { stream, value, position: _, source: _ } = &**publication;
@@ -460,7 +463,6 @@ impl<'a> Footprint<'a> {
             | Entry::Parked { call: _, at: _ }
             | Entry::ChildStarted { call: _ }
             | Entry::Patched { name: _ }
-            | Entry::Handled { messages: _, buffered: _ }
             | Entry::Ticket(_)
             | Entry::TicketMoved { ticket: _, stage: _, is_reported: _ }
             | Entry::Deferred { call: _ }

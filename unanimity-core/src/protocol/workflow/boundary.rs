@@ -405,6 +405,8 @@ pub enum RunInput {
     Outdated,
     /// The response to [`RunEffect::Send`], in the same order.
     Sent(Vec<Sent>),
+    /// The response to [`RunEffect::Forward`].
+    Forwarded(Sent),
     /// The response to [`RunEffect::Confirm`].
     Confirmed,
     /// The response to [`RunEffect::FindWorkers`]; `None` if the read failed.
@@ -445,6 +447,9 @@ pub enum RunEffect {
     Evict,
     /// Write to other coordinations, in order. At most one such effect is outstanding.
     Send(Vec<Outgoing>),
+    /// Append a message to the inbox of this run. If that is sealed, the message counts as recorded
+    /// if the run has one with its id. At most one such effect is outstanding.
+    Forward(CoordinationId, Arc<Message>),
     /// Respond once the preceding records are written.
     Confirm,
     /// Read the roster.

@@ -34,7 +34,9 @@ impl Workflow {
     /// The deadline, in the run's time, unless the run is already ending.
     pub(crate) fn pending_deadline(&self) -> Option<Timestamp> {
         let deadline = self.options.deadline(&self.assignment.request.metadata)?;
-        let is_ending = self.history.message(CANCEL_ID).is_some() || self.completion().is_some();
+        let is_ending = self.history.message(CANCEL_ID).is_some()
+            || self.completion().is_some()
+            || self.slots.joining.is_some();
         (!is_ending && !self.history.is_too_new()).then_some(deadline)
     }
 

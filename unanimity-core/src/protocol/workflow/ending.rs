@@ -109,9 +109,7 @@ impl Workflow {
         match (self.history.aborted(), &self.function) {
             (Some(aborted), _) => Some(Cow::Owned(aborted)),
             (None, Function::Finished { completion, .. }) => Some(Cow::Borrowed(completion)),
-            _ => {
-                self.history.joined.as_ref().map(|_| Cow::Owned(Completion::Returned(Value::Null)))
-            }
+            _ => self.joined().map(|_| Cow::Owned(Completion::Returned(Value::Null))),
         }
     }
 
@@ -132,7 +130,7 @@ impl Workflow {
         } else {
             (RunState::Undoing, Decision::Abort)
         };
-        let joined = self.history.joined.clone().filter(|_| is_success);
+        let joined = self.joined().cloned().filter(|_| is_success);
         let unread = if joined.is_some() { Vec::new() } else { self.unread() };
         let kept = self.status.kept;
         let status = RunStatus { state, unread, joined, kept, ..RunStatus::default() };
@@ -152,7 +150,7 @@ impl Workflow {
             // In a chain, the end depends on the messages. Forwarding one may take two writes, and
             // so may the first item of dropped work.
             if self.settings.has_chains
-                && self.status.joined.is_none()
+                && self.history.joined.is_none()
                 && self.status.unread.is_empty()
             {
                 self.end(now, effects);
@@ -162,7 +160,7 @@ impl Workflow {
     }
 
     /// Each topic with the number of messages that the function has not received.
-    fn unread(&self) -> Vec<(Text, u64)> {
+    pub(crate) fn unread(&self) -> Vec<(Text, u64)> {
         let undelivered = self.history.undelivered().filter_map(|message| match &message.body {
             MessageBody::Value { topic, .. } => Some(topic),
             _ => None,

@@ -24,6 +24,7 @@ const IDS_KEPT: usize = 1_000;
 impl Workflow {
     /// Begins the next generation, once the calls that the function has abandoned are settled.
     pub(crate) fn advance_generation(&mut self, now: Timestamp, effects: &mut Effects) {
+        self.restart_if_unread(effects);
         let is_settled = self.open.is_empty()
             && self.execution.to_undo.is_empty()
             && self.reads.scanned == self.history.inbox.len()
@@ -54,7 +55,13 @@ impl Workflow {
         let (stores, code) = (old.stores.clone(), old.code.clone());
         let mut entries =
             vec![Entry::Started { version, converted: 0, next_call, options, stores, code }];
-        entries.extend(unread.into_iter().map(Entry::Imported));
+        for mut message in unread {
+            if self.options.joins() && message.sent_at > self.run_time(now) {
+                // Its sender's clock is ahead, so the same timeout would precede it again.
+                Arc::make_mut(&mut message).sent_at = self.run_time(now);
+            }
+            entries.push(Entry::Imported(message));
+        }
         entries.extend(old.streams.to_carry());
         entries.extend(old.tickets.all().map(|ticket| Entry::Ticket(Box::new(ticket.clone()))));
         let latest = old.events.last().map(|(_, at)| *at).max(old.began_at);
@@ -95,7 +102,7 @@ impl Workflow {
     }
 
     /// The ids of the latest messages that were received, and the unread messages, both in order.
-    fn sort_messages(&self) -> (Vec<Text>, Vec<Arc<Message>>) {
+    pub(crate) fn sort_messages(&self) -> (Vec<Text>, Vec<Arc<Message>>) {
         let (history, mut buffered) = (&self.history, BTreeMap::from_iter(self.buffered.clone()));
         let (mut received, mut unread) = (Vec::new(), Vec::new());
         for (event, _) in history.events.iter().rev() {
@@ -113,6 +120,7 @@ impl Workflow {
             }
         }
         received.extend(history.generation.iter().flat_map(|it| it.received.iter().rev().cloned()));
+        received.extend(history.forwarded.iter().cloned());
         received.truncate(IDS_KEPT);
         received.reverse();
         unread.reverse();

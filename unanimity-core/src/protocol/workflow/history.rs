@@ -97,6 +97,8 @@ pub struct History {
     /// The first message with each id, for the kinds that the function receives.
     first_messages: BTreeMap<Text, Arc<Message>>,
     pub(crate) delivered_messages: BTreeSet<Text>,
+    /// The messages that another run has accepted in this one's place.
+    pub(crate) forwarded: BTreeSet<Text>,
     /// The number of inbox messages whose commands have been handled.
     pub(crate) handled: usize,
     /// The counts of buffered messages when a status last had too many topics.
@@ -281,7 +283,8 @@ impl History {
             }
             Entry::Delivered { event, at } => self.deliver(event, *at),
             Entry::Patched { name } => drop(self.patches.insert(name.clone())),
-            Entry::Handled { messages, buffered } => {
+            Entry::Handled { messages, buffered, forwarded } => {
+                self.forwarded.extend(forwarded.clone());
                 self.handled = *messages;
                 self.buffered.extend(buffered.iter().cloned());
                 self.buffered.retain(|_, count| *count > 0);
@@ -397,8 +400,9 @@ impl History {
     pub fn messages(&self) -> impl Iterator<Item = (&Arc<Message>, bool)> {
         let mut seen = BTreeSet::new();
         let all = self.imported.iter().chain(&self.inbox);
-        all.filter(move |it| self.is_for_generation(it) && seen.insert(&it.id))
-            .map(|it| (it, self.delivered_messages.contains(&it.id)))
+        all.filter(move |it| self.is_for_generation(it) && seen.insert(&it.id)).map(|it| {
+            (it, self.delivered_messages.contains(&it.id) || self.forwarded.contains(&it.id))
+        })
     }
 
     /// The messages that the function has not received, in order.

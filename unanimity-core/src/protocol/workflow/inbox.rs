@@ -178,7 +178,7 @@ impl Workflow {
         buffered.retain(|(topic, count)| recorded.remove(topic) != Some(*count));
         buffered.extend(recorded.into_keys().map(|topic| (topic, 0)));
         if !buffered.is_empty() {
-            self.note(Entry::Handled { messages: self.history.handled, buffered });
+            self.note(Entry::Handled { messages: self.history.handled, buffered, forwarded: None });
         }
     }
 
@@ -204,7 +204,8 @@ impl Workflow {
     /// Continues a run that had no history, with the entries for an earlier release's records.
     pub(crate) fn converted(&mut self, mut entries: Vec<Entry>, next_call: CallNumber) {
         let converted = entries.len();
-        let is_special = self.heir.is_some() || self.options.timeout.is_some();
+        let is_special =
+            self.heir.is_some() || self.options.timeout.is_some() || self.options.joins();
         let version = if is_special { self.history_version() } else { HISTORY_VERSION };
         entries.push(Entry::started(version, converted, next_call));
         self.history = Arc::new(History::from_entries(entries.iter(), &self.history.inbox));
@@ -239,7 +240,11 @@ impl Workflow {
             self.reads.scanned += 1;
         }
         if has_effect {
-            self.note(Entry::Handled { messages: self.reads.scanned, buffered: Vec::new() });
+            self.note(Entry::Handled {
+                messages: self.reads.scanned,
+                buffered: Vec::new(),
+                forwarded: None,
+            });
         }
     }
 

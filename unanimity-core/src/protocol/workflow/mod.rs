@@ -12,7 +12,7 @@
 //! process cannot execute. `streams` publishes values, and `generations` continues the run as new.
 //! `crashes` parks a function that crashes its process, `growth` limits the history, and `stores`
 //! binds the run to its stores. `restores` keeps its idempotency keys after a restore.
-//! `deadlines` cancels it when its time is up.
+//! `deadlines` cancels it when its time is up. `joining` hands its messages to another run.
 //! `dispatch` has the machines of queues and schedules, and
 //! `deadlocks` finds runs that wait for each other's slots. `rerun` reuses the results of a
 //! finished run. `rules` has the transition tables.
@@ -419,7 +419,7 @@ impl Workflow {
         });
         self.begin_rerun();
         if is_deferred {
-            if self.options.succession.is_some() {
+            if self.claimed_succession().is_some() {
                 self.start = Start::Queuing(now + SUCCESSION_WAIT);
             }
             return self.advance(now, Effects { early: effects, late: Vec::new() });
@@ -436,7 +436,7 @@ impl Workflow {
     /// The oldest version of the format that can hold this run.
     fn history_version(&self) -> u32 {
         match (&self.heir, self.options.is_remote) {
-            _ if self.options.timeout.is_some() => HISTORY_VERSION_DEADLINE,
+            _ if self.options.timeout.is_some() || self.options.joins() => HISTORY_VERSION_DEADLINE,
             _ if self.has_compact_arguments() => HISTORY_VERSION_COMPACT,
             (Some(_), _) => HISTORY_VERSION_RERUN,
             (None, true) => HISTORY_VERSION_REMOTE,
@@ -486,6 +486,7 @@ impl Workflow {
             RunInput::Outdated => self.outdated(),
             RunInput::Sent(results) if self.phase == Phase::Active => self.reported(now, &results),
             RunInput::Sent(results) => self.end_reported(now, &results, effects),
+            RunInput::Forwarded(result) => self.forwarded(now, result),
             RunInput::Confirmed => self.writes.values.is_writing = false,
             RunInput::Began(call) => self.began(Holder::Call(call)),
             RunInput::Published(attempt, item) => self.step_published(attempt, *item),
@@ -505,6 +506,7 @@ impl Workflow {
             {
                 self.options = (**options).clone();
             }
+            self.import_first_messages();
             self.handle_commands(now, &mut effects);
             if let Some(message) = self.history.stop_of_child.clone() {
                 self.stop_rerun(message, &mut effects);
@@ -525,6 +527,7 @@ impl Workflow {
                 self.seal(now, &mut effects);
                 return effects.early;
             }
+            self.advance_joining(now, &mut effects);
             self.yield_run_slot(now);
             self.raise_alerts(&mut effects);
             self.warn_about_growth(&mut effects);
@@ -633,6 +636,7 @@ impl RunMachine for Workflow {
             && !self.reads.is_active()
             && !self.has_news()
             && self.has_reported()
+            && self.slots.joining.is_none()
     }
 
     fn is_outcome_current(&self) -> bool {

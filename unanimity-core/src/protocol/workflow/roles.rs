@@ -88,6 +88,7 @@ impl Workflow {
             self.advance_ticket(Holder::Run, Stage::Released);
         }
         self.options.timeout = options.timeout;
+        self.options.succession = options.succession;
         let needed = HISTORY_VERSION_REMOTE.max(self.history_version());
         let version = needed.max(self.history.version.unwrap_or(0));
         let options = Some(options);

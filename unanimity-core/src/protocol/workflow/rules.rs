@@ -96,6 +96,8 @@ pub mod function {
             "replay it as soon as possible";
         Continue: [Replaying, Running] "Replied", "it continues as new" => Continuing,
             "settle the abandoned calls";
+        Restart: [Finished] "any", "with join, it has returned and left an awaited topic unread"
+            => Continuing, "keep its arguments";
         Renew: [Continuing] "any", "no call is open" => Absent, "replace the history (forced)";
         Finish: [Replaying, Running] "Replied", "it has finished" => Finished,
             "after an error, compensate the calls in reverse order";
@@ -131,6 +133,8 @@ pub mod ticket {
         Supersede: [Requested, Granted, Started, Paused] "Report of a later run",
             "it is waiting, or the later run replaces it" => same,
             "join a waiting run that is debounced; otherwise cancel the run";
+        Join: [Requested] "any", "with join, it is next, and its key's holder has started" => same,
+            "record (accepted); notify its run; it stays next";
         Grant: [Requested] "any", "it is next, and the limits and the workers allow it" => Granted,
             "record (accepted); notify its run";
         Start: [Granted] "Report", "started" => Started, "begin its window of the rate limit";

@@ -4,12 +4,14 @@
 //! For all: `begin`; `resume` replaces the owner; `advance 30s`; `may-suspend`; `outdated` rejects
 //! the latest suspension or seal; `sent ok|failed|closed` responds to the outstanding messages.
 //!
-//! For a run, before `begin`: `child`, `remote`, `older-release`. The function responds with
-//! `waits [call NAME] [recorded NAME] [timer 30s] [costly]`, `returns`, `raises`, `continues`,
+//! For a run, before `begin`: `child`, `remote`, `joins`, `older-release`; later, `granted`.
+//! The function responds with
+//! `waits [call NAME] [recorded NAME] [topic go] [timer 30s] [costly]`,
+//! `returns`, `raises`, `continues`,
 //! `parks`, `interrupted`, `converted` or `resolved`. `done 0` completes a call, and `message`,
 //! `abort` and `retry` go to the inbox. Every call has a compensation.
 //!
-//! For a queue with one slot: `request RUN [debounce|replace]`; `report RUN STAGE`.
+//! For a queue with one slot: `request RUN [debounce|replace|join]`; `report RUN STAGE`.
 //!
 //! For a schedule: `define WORKFLOW 10s [skip]`, `pause`, `unpause`, `run-ended`;
 //! `workers WORKFLOW` responds with a roster. This process has only the workflow `job`.
@@ -26,7 +28,7 @@ use unanimity_core::model::value::Value;
 use unanimity_core::model::workflow::dispatcher::{queue_id, schedule_id};
 use unanimity_core::model::workflow::history::{Completion, Target};
 use unanimity_core::model::workflow::queue::{
-    Claim, Declaration, Limits, Report, RunOptions, Signature, Stage, Succession,
+    Claim, Declaration, Limits, Notice, Report, RunOptions, Signature, Stage, Succession,
 };
 use unanimity_core::model::workflow::run::{Message, MessageBody, RunLog, RunStatus};
 use unanimity_core::model::workflow::schedule::{
@@ -109,6 +111,9 @@ impl RunsRunner {
         match words {
             ["child"] => self.metadata.push((RUN_KEY, "parent")),
             ["remote"] => self.options.is_remote = true,
+            ["joins"] => {
+                self.options.succession = Some(Succession { joins: true, ..Succession::default() });
+            }
             ["older-release"] => self.settings.can_record = false,
             ["begin"] => self.own(Input::Started),
             ["resume"] => self.own(Input::Resumed),
@@ -157,6 +162,11 @@ impl RunsRunner {
                         ["recorded", name] => {
                             commands.push(Command::Resume(name.into(), policy(name)));
                         }
+                        ["topic", topic] => {
+                            commands.push(Command::Patch(
+                                format!("unanimity.receive 1 1/0 {topic}").into(),
+                            ));
+                        }
                         ["timer", time] => wait.timer = Some(self.now + duration(time)),
                         _ => assert_eq!(pair, ["costly"]),
                     }
@@ -193,6 +203,10 @@ impl RunsRunner {
         };
         MessageBody::Schedule(match *words {
             ["message"] => return MessageBody::Value { topic: "go".into(), value: Value::Null },
+            ["granted"] => {
+                let notice = Notice::Granted { is_rated: false };
+                return MessageBody::Notice { queue: "q".into(), ticket: 0, notice };
+            }
             ["abort"] => return MessageBody::Abort { reason: "aborted on request".to_owned() },
             ["retry"] => return MessageBody::Retry { call: None, reason: None },
             ["request", run, ref how @ ..] => {
@@ -200,6 +214,7 @@ impl RunsRunner {
                     debounce: (*how == "debounce").then_some(1_000_000),
                     debounce_max: None,
                     replaces: *how == "replace",
+                    joins: *how == "join",
                 });
                 let claim = Claim { key: "k".into(), at: self.now, succession, ..Claim::default() };
                 return report(run, Stage::Requested, Some(claim));

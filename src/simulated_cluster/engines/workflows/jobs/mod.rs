@@ -68,7 +68,12 @@ impl Kind {
         let replaces = matches!(self, Self::Replacing | Self::Latest);
         let [debounce, debounce_max] =
             [700_000, 2_000_000].map(|it| self.is_debounced().then_some(it));
-        (replaces || self.is_debounced()).then_some(Succession { debounce, debounce_max, replaces })
+        (replaces || self.is_debounced()).then_some(Succession {
+            debounce,
+            debounce_max,
+            replaces,
+            joins: false,
+        })
     }
 }
 

@@ -20,6 +20,10 @@ pub const DROPPED_TOPIC: &str = "dropped";
 /// The topic of a message that removes an item. Its value is the reason.
 pub const DISMISSED_TOPIC: &str = "dismissed";
 
+/// Beyond this number of items, the oldest tenth is replaced by one item, which has this id.
+const ITEMS_MAX: usize = 10_000;
+const OLDER_ID: &str = "unanimity.dropped//older";
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct DroppedWork {
     items: BTreeMap<Text, Arc<Message>>,
@@ -32,11 +36,14 @@ pub(crate) fn dropped_item(
     why: String,
     sent_at: Timestamp,
 ) -> Outgoing {
-    let runs = Value::List(vec![run.as_str().into()]);
-    let value = Value::Map(vec![("why".into(), Value::Text(why.into())), ("runs".into(), runs)]);
-    let body = MessageBody::Value { topic: DROPPED_TOPIC.into(), value };
-    let message = Message { id: format!("{run}//{part}").into(), sent_at, body };
-    Outgoing::Message(queue_id(DROPPED), Arc::new(message))
+    let id = format!("{run}//{part}").into();
+    Outgoing::Message(queue_id(DROPPED), item(id, why, vec![run.as_str().into()], sent_at))
+}
+
+fn item(id: Text, why: String, runs: Vec<Value>, sent_at: Timestamp) -> Arc<Message> {
+    let fields = vec![("why".into(), Value::Text(why.into())), ("runs".into(), Value::List(runs))];
+    let body = MessageBody::Value { topic: DROPPED_TOPIC.into(), value: Value::Map(fields) };
+    Arc::new(Message { id, sent_at, body })
 }
 
 /// The items in these records that have not been dismissed, oldest first.
@@ -49,6 +56,23 @@ pub fn dropped_in(log: &RunLog) -> Vec<Arc<Message>> {
     let mut items: Vec<_> = list.items.into_values().collect();
     items.sort_by_key(|it| it.sent_at);
     items
+}
+
+impl DroppedWork {
+    fn remove_oldest(&mut self) {
+        let mut oldest: Vec<_> = self.items.values().cloned().collect();
+        oldest.sort_by_key(|it| it.sent_at);
+        oldest.truncate(ITEMS_MAX / 10);
+        for item in &oldest {
+            self.items.remove(&item.id);
+        }
+        let why = format!(
+            "more than {ITEMS_MAX} items of dropped work were not dismissed, so those up to this \
+             time are no longer listed; their transactions and runs still show them"
+        );
+        let sent_at = oldest.last().map(|it| it.sent_at).unwrap_or_default();
+        self.items.insert(OLDER_ID.into(), item(OLDER_ID.into(), why, Vec::new(), sent_at));
+    }
 }
 
 impl Rules for DroppedWork {
@@ -64,6 +88,9 @@ impl Rules for DroppedWork {
         let MessageBody::Value { topic, .. } = &message.body else { return };
         if topic == DROPPED_TOPIC {
             self.items.insert(message.id.clone(), Arc::new(message.clone()));
+            if self.items.len() > ITEMS_MAX {
+                self.remove_oldest();
+            }
         } else if topic == DISMISSED_TOPIC {
             self.items.remove(&message.id);
         }

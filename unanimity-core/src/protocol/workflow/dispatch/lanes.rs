@@ -4,7 +4,7 @@
 //! arrival decide. Invariant: the cost of an operation is logarithmic in the number of tickets,
 //! however many of them are blocked, and linear in the number of workflows.
 //!
-//! A placeholder may turn out to have any key, so it holds back all later tickets that have one.
+//! A placeholder holds back the later tickets of its key, or of all keys if its own is unknown.
 //! Invariant: no ticket waits for one whose workflow has no live process.
 
 use std::cmp::Reverse;
@@ -19,6 +19,26 @@ use crate::model::workflow::queue::{
 use crate::protocol::include;
 
 type Rank = (Reverse<(bool, i32)>, Timestamp, u64, TicketId);
+
+/// Placeholders by workflow, oldest first. No set is empty.
+#[derive(Clone, Debug, Default)]
+struct Placeholders(BTreeMap<Text, BTreeSet<(Timestamp, TicketId)>>);
+
+impl Placeholders {
+    fn include(&mut self, id: &TicketId, Member { claim, .. }: &Member, is_added: bool) {
+        include(
+            self.0.entry(claim.workflow.clone()).or_default(),
+            (claim.at, id.clone()),
+            is_added,
+        );
+        self.0.retain(|_, all| !all.is_empty());
+    }
+
+    fn oldest(&self, unserved: &BTreeSet<Text>) -> Option<&(Timestamp, TicketId)> {
+        let served = self.0.iter().filter(|it| !unserved.contains(it.0));
+        served.filter_map(|(_, all)| all.first()).min()
+    }
+}
 
 /// The tickets that can only be granted under the same conditions, whatever their keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +58,10 @@ struct Lane {
     held: usize,
     /// The tickets that a later one may supersede.
     rivals: BTreeSet<TicketId>,
+    /// The waiting tickets that join an open run, and the ticket that has last started.
+    joiners: BTreeSet<Rank>,
+    started: Option<TicketId>,
+    placeholders: Placeholders,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -48,11 +72,14 @@ pub(super) struct Lanes {
     ready: BTreeMap<Class, BTreeMap<u64, Text>>,
     /// The debounced tickets, by the end of their delay.
     delayed: BTreeSet<(Timestamp, TicketId)>,
-    /// The placeholders of each workflow, oldest first. No set is empty.
-    placeholders: BTreeMap<Text, BTreeSet<(Timestamp, TicketId)>>,
+    /// The lanes whose next ticket can join the one that has started.
+    joinable: BTreeSet<Text>,
+    /// All placeholders, and those without a key.
+    placeholders: Placeholders,
+    keyless: Placeholders,
     /// The workflows that are known to have no live process.
     unserved: BTreeSet<Text>,
-    /// The oldest placeholder of the other workflows.
+    /// The oldest placeholder without a key among the other workflows.
     barrier: Option<(Timestamp, TicketId)>,
     /// The key of the latest grant. It yields even to keys that have arrived since.
     served: Option<Text>,
@@ -70,7 +97,16 @@ pub(super) struct Lanes {
 
 fn rank(id: &TicketId, member: &Member) -> Rank {
     let claim = &member.claim;
-    (Reverse((claim.is_resumption, claim.priority)), claim.at, member.arrival, id.clone())
+    (Reverse((goes_first(member), claim.priority)), claim.at, member.arrival, id.clone())
+}
+
+/// Whether its run has begun to work, or to forward its messages.
+fn goes_first(member: &Member) -> bool {
+    member.claim.is_resumption || (member.claim.joins() && member.successor.is_some())
+}
+
+fn is_first((Reverse((goes_first, _)), ..): &Rank) -> bool {
+    *goes_first
 }
 
 pub(super) fn is_placeholder(id: &TicketId, member: &Member) -> bool {
@@ -123,12 +159,6 @@ impl Lanes {
     }
 
     fn index(&mut self, id: &TicketId, member: &Member, is_added: bool) {
-        if is_placeholder(id, member) {
-            let own = self.placeholders.entry(member.claim.workflow.clone()).or_default();
-            include(own, (member.claim.at, id.clone()), is_added);
-            self.placeholders.retain(|_, all| !all.is_empty());
-            return;
-        }
         let count = |total: &mut usize, applies: bool| {
             *total = if is_added {
                 *total + usize::from(applies)
@@ -136,7 +166,18 @@ impl Lanes {
                 *total - usize::from(applies)
             };
         };
-        let is_waiting = member.stage == Stage::Requested && member.successor.is_none();
+        if is_placeholder(id, member) {
+            self.placeholders.include(id, member, is_added);
+            if member.claim.key.is_empty() {
+                return self.keyless.include(id, member, is_added);
+            }
+            return self.update(&member.claim.key, |lane| {
+                count(&mut lane.tickets, true);
+                lane.placeholders.include(id, member, is_added);
+            });
+        }
+        let joins = member.claim.joins();
+        let is_waiting = member.stage == Stage::Requested && (member.successor.is_none() || joins);
         count(&mut self.waiting, is_waiting);
         if matches!(member.stage, Stage::Granted | Stage::Started) {
             count(&mut self.running, true);
@@ -155,21 +196,39 @@ impl Lanes {
             count(&mut lane.tickets, true);
             count(&mut lane.held, member.stage != Stage::Requested && !member.claim.is_resumption);
             lane.include(class(member), rank(id, member), is_ready);
-            if member.claim.succession.is_some() {
+            if member.stage == Stage::Started {
+                lane.started = is_added.then(|| id.clone());
+            }
+            if joins {
+                include(&mut lane.joiners, rank(id, member), is_ready);
+            } else if member.claim.succession.is_some() {
                 include(&mut lane.rivals, id.clone(), is_added && member.successor.is_none());
             }
         });
     }
 
-    fn is_held_back(&self, id: &TicketId, Member { claim, .. }: &Member) -> bool {
+    /// A ticket that can join the open run of its key now, and that run.
+    pub(super) fn next_to_join(&self) -> Option<(TicketId, CoordinationId)> {
+        let lane = self.by_key.get(self.joinable.first()?)?;
+        let (.., id) = lane.joiners.first()?;
+        Some((id.clone(), lane.started.as_ref()?.0.clone()))
+    }
+
+    /// Whether a new ticket of this key may have to wait for a placeholder.
+    pub(super) fn has_placeholder_for(&self, key: &str) -> bool {
+        !self.keyless.0.is_empty()
+            || self.by_key.get(key).is_some_and(|lane| !lane.placeholders.0.is_empty())
+    }
+
+    fn is_held_back(&self, id: &TicketId, member: &Member) -> bool {
+        let claim = &member.claim;
         let is_later = self.barrier.as_ref().is_some_and(|it| (it.0, &it.1) < (claim.at, id));
-        is_later && !claim.key.is_empty() && !claim.is_resumption
+        is_later && !claim.key.is_empty() && !goes_first(member)
     }
 
     /// Applies the changes of placeholders and of unserved workflows. It must precede grants.
     pub(super) fn move_barrier(&mut self) {
-        let served = self.placeholders.iter().filter(|it| !self.unserved.contains(it.0));
-        let new = served.filter_map(|(_, all)| all.first()).min().cloned();
+        let new = self.keyless.oldest(&self.unserved).cloned();
         let passed = match (std::mem::replace(&mut self.barrier, new.clone()), new) {
             (Some(old), Some(new)) => self.by_age.range((&old).min(&new)..(&old).max(&new)),
             (Some(only), None) | (None, Some(only)) => self.by_age.range(only..),
@@ -182,7 +241,7 @@ impl Lanes {
 
     /// The oldest placeholders, up to this number for each workflow.
     pub(super) fn placeholders(&self, most: usize) -> impl Iterator<Item = &TicketId> {
-        self.placeholders.values().flat_map(move |all| all.iter().take(most)).map(|(_, id)| id)
+        self.placeholders.0.values().flat_map(move |all| all.iter().take(most)).map(|(_, id)| id)
     }
 
     /// Whether a run has a ticket with a key.
@@ -197,7 +256,7 @@ impl Lanes {
 
     /// Notes which of the workflows that could hold others back have a live process.
     pub(super) fn set_served(&mut self, is_served: impl Fn(&str) -> bool) {
-        let workflows = self.ready.keys().map(|it| &it.workflow).chain(self.placeholders.keys());
+        let workflows = self.ready.keys().map(|it| &it.workflow).chain(self.placeholders.0.keys());
         let unserved = workflows.filter(|it| !it.is_empty() && !is_served(it)).cloned().collect();
         if self.unserved != unserved {
             self.unserved = unserved;
@@ -231,9 +290,18 @@ impl Lanes {
         let line = lane.waiting.iter().filter(|(class, _)| is_in_line(class));
         let first = line.min_by_key(|(_, ranks)| ranks.first()).map(|(class, _)| class);
         let is_next = |it: &Class| has_room && (!is_in_line(it) || first == Some(it));
-        for class in lane.waiting.keys().filter(|class| class.is_resumption || is_next(class)) {
-            self.ready.entry(class.clone()).or_default().insert(lane.turn, key.clone());
+        let placeholder = lane.placeholders.oldest(&self.unserved);
+        let is_ahead = |rank: &Rank| {
+            let (_, at, _, id) = rank;
+            is_first(rank) || placeholder.is_none_or(|it| (at, id) < (&it.0, &it.1))
+        };
+        for (class, ranks) in &lane.waiting {
+            if class.is_resumption || (is_next(class) && ranks.first().is_some_and(is_ahead)) {
+                self.ready.entry(class.clone()).or_default().insert(lane.turn, key.clone());
+            }
         }
+        let can_join = lane.joiners.first().is_some_and(|it| !is_first(it) && is_ahead(it));
+        include(&mut self.joinable, key.clone(), can_join && lane.started.is_some());
     }
 
     pub(super) fn set_max_per_key(&mut self, limit: Option<usize>) {

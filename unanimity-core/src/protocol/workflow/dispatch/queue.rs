@@ -1,4 +1,4 @@
-//! The rules of a queue: which tickets get slots, and which runs supersede others.
+//! The rules of a queue: which tickets get slots, and which runs supersede or join others.
 //!
 //! Invariants: a grant never exceeds an operator's override, or else the lowest declared limit, and
 //! is made only while the processes with its workflow have capacity, so that it does not lie idle.
@@ -240,7 +240,8 @@ impl Queue {
             self.note(QueueEntry::Start(self.start_count, time));
         }
         let Member { claim, successor, .. } = &member;
-        if stage == Stage::Released && claim.succession.is_some() && successor.is_none() {
+        let supersedes = claim.succession.is_some() && !claim.joins();
+        if stage == Stage::Released && supersedes && successor.is_none() {
             // The clock of the process that started the run may be ahead.
             self.note(LatestRuns::entry(id.0.clone(), claim.key.clone(), claim.at.min(time)));
         }
@@ -259,7 +260,12 @@ impl Queue {
             self.advance(time, &placeholder, Stage::Released);
         }
         let mut new = Member::new(claim, Stage::Requested, self.arrivals);
-        if let Some(succession) = new.claim.succession {
+        if new.claim.joins() {
+            // The caller of its run waits for a notice, and must not wait for a worker.
+            if self.lanes.has_placeholder_for(&new.claim.key) {
+                self.to_notify.push_back(id.clone());
+            }
+        } else if let Some(succession) = new.claim.succession {
             new.delayed_from = late_delay_start(&new.claim, time);
             new.successor = self.latest.successor_of(&new.claim, time);
             for other in self.lanes.rivals(&new.claim.key) {
@@ -360,9 +366,9 @@ impl Queue {
     /// The message that tells a run the state of its ticket.
     fn notice(&self, time: Timestamp, id: &TicketId) -> Option<Outgoing> {
         let member = self.lanes.members().get(id)?;
-        let is_debounced = member.claim.succession.is_some_and(|it| it.debounce.is_some());
+        let joins = member.claim.succession.is_some_and(|it| it.joins || it.debounce.is_some());
         let notice = match (&member.successor, member.stage) {
-            (Some(run), Stage::Requested) if is_debounced => Notice::Joined(run.clone()),
+            (Some(run), Stage::Requested) if joins => Notice::Joined(run.clone()),
             (Some(run), _) => {
                 let body = MessageBody::cancel(format!("it was replaced by the run '{run}'"));
                 let message = Message { id: CANCEL_ID.into(), sent_at: time, body };
@@ -424,6 +430,11 @@ impl Rules for Queue {
     fn decide(&mut self, time: Timestamp, roster: &Roster) {
         self.lanes.move_barrier();
         self.lanes.end_delays(time);
+        while let Some((id, open)) = self.lanes.next_to_join() {
+            let member = Member { successor: Some(open), ..self.lanes.members()[&id].clone() };
+            self.set(Rule::Join, id.clone(), Some(member));
+            self.to_notify.push_back(id);
+        }
         while self.has_room() {
             let may_start = self.next_start_at().is_some_and(|at| at <= time);
             let may_go = |it: &Class| {
@@ -431,6 +442,7 @@ impl Rules for Queue {
             };
             let Some(id) = self.lanes.next(may_go).cloned() else { return };
             let mut member = Member { stage: Stage::Granted, ..self.lanes.members()[&id].clone() };
+            member.successor = None;
             member.is_rated = !member.claim.is_resumption && self.rates().next().is_some();
             self.note(QueueEntry::Served(member.claim.key.clone()));
             self.set(Rule::Grant, id.clone(), Some(member));

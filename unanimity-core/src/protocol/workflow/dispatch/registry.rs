@@ -30,8 +30,9 @@ pub struct Roster {
     pub has_unlisted: bool,
     /// The workflows that an instance has had, or that one has found runs of.
     pub known: BTreeSet<Text>,
-    /// The latest [`Signature::keyed_queue`] of each workflow, even of one without an instance.
-    pub keyed_queues: BTreeMap<Text, Text>,
+    /// The latest signature with a [`Signature::keyed_queue`] of each workflow, even of one without
+    /// an instance.
+    pub signatures: BTreeMap<Text, Signature>,
 }
 
 impl Roster {
@@ -50,11 +51,11 @@ impl Roster {
         let mut declared: Vec<_> = workers.iter().collect();
         declared.sort_by_key(|(id, _)| (alive.contains(*id), **id != InstanceId::nobody()));
         let signatures = declared.into_iter().flat_map(|(_, it)| &it.workflows);
-        let keyed_queues =
-            signatures.filter_map(|it| Some((it.name.clone(), it.keyed_queue.clone()?))).collect();
+        let signatures = signatures.filter(|it| it.keyed_queue.is_some());
+        let signatures = signatures.map(|it| (it.name.clone(), it.clone())).collect();
         workers.retain(|instance, _| alive.contains(instance));
         let has_unlisted = alive.iter().any(InstanceId::is_before_rosters);
-        Self { alive, workers, has_unlisted, known, keyed_queues }
+        Self { alive, workers, has_unlisted, known, signatures }
     }
 
     /// Whether any process may execute workflows.
@@ -125,16 +126,13 @@ impl Registry {
 
     fn remember(&mut self, workflows: &[Signature]) {
         let mut all = self.instances.get(&InstanceId::nobody()).cloned().unwrap_or_default();
-        for Signature { name, keyed_queue, .. } in workflows {
-            let keyed_queue = keyed_queue.clone();
-            if let Some(known) = all.workflows.iter_mut().find(|it| it.name == *name) {
-                known.keyed_queue = keyed_queue.or(known.keyed_queue.take());
-            } else {
-                all.workflows.push(Signature {
-                    name: name.clone(),
-                    keyed_queue,
-                    ..Signature::default()
-                });
+        for signature in workflows {
+            let new =
+                Signature { required: Vec::new(), code: Text::default(), ..signature.clone() };
+            match all.workflows.iter_mut().find(|it| it.name == new.name) {
+                Some(known) if new.keyed_queue.is_some() => *known = new,
+                Some(_) => {}
+                None => all.workflows.push(new),
             }
         }
         all.workflows.drain(..all.workflows.len().saturating_sub(NAMES_MAX));

@@ -2,5 +2,6 @@
 
 pub(super) mod capacity;
 pub(super) mod deadlocks;
+mod joining;
 pub(super) mod slots;
 pub(super) mod tickets;

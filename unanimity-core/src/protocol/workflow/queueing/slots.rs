@@ -7,13 +7,15 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::capacity::Reservations;
+use super::joining::Joining;
 use crate::model::notes::WORKFLOW_KEY;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 use crate::model::workflow::dispatcher::{KEYS_PREFIX, queue_id};
 use crate::model::workflow::history::{CallNumber, Entry};
 use crate::model::workflow::queue::{
-    Claim, Holder, Limits, Notice, PLACEHOLDER, QueueSpec, Report, Stage, Ticket, TicketNumber,
+    Claim, Holder, Limits, Notice, PLACEHOLDER, QueueSpec, Report, Stage, Succession, Ticket,
+    TicketNumber,
 };
 use crate::model::workflow::run::MessageBody;
 use crate::protocol::Effect;
@@ -37,9 +39,10 @@ pub(crate) struct Slots {
     /// For each queue with `max_per_process`: that limit, and the calls that may not request a slot
     /// yet, because the run could not use it.
     held_back: BTreeMap<Text, (usize, VecDeque<CallNumber>)>,
+    pub(crate) joining: Option<Joining>,
     /// The outstanding reports.
     pub(crate) reports: Vec<(TicketNumber, Stage)>,
-    /// When the reports, or the last messages of a sealed run, are sent again.
+    /// When the reports, a forwarded message, or the last messages of a sealed run are sent again.
     pub(crate) retry_at: Option<Timestamp>,
 }
 
@@ -100,7 +103,7 @@ impl Workflow {
 
     /// Lets a queued run begin, once its time has come and it has its slots.
     pub(crate) fn advance_admission(&mut self, now: Timestamp, effects: &mut Effects) {
-        if !self.is_queued() {
+        if !self.is_queued() || self.slots.joining.is_some() {
             return;
         }
         if let Some(reason) = self.history.undelivered_cancellation().map(str::to_owned) {
@@ -112,12 +115,15 @@ impl Workflow {
         let (time, request) = (self.run_time(now), &self.assignment.request);
         let started_at = request.metadata.get(WORKFLOW_KEY).and_then(Value::as_int).map(Timestamp);
         // A delayed run replaces earlier runs immediately, and later ones replace it.
-        if let succession @ Some(_) = self.options.succession {
+        if self.options.succession.is_some() {
             let name = format!("{KEYS_PREFIX}{}", request.operations[0].kind).into();
             let queue =
                 QueueSpec { name, limits: Limits { max_per_key: Some(1), ..Limits::default() } };
             let claim = self.claim(started_at.unwrap_or(time));
-            let claim = Claim { succession, workflow: Text::default(), ..claim };
+            let succession = self.claimed_succession();
+            // A priority must not reorder the messages of a key.
+            let priority = if self.options.joins() { 0 } else { claim.priority };
+            let claim = Claim { succession, priority, workflow: Text::default(), ..claim };
             if !self.acquire(Holder::Key, queue, claim) {
                 return;
             }
@@ -131,6 +137,11 @@ impl Workflow {
         if is_granted && self.has_code() && !self.is_closing && self.reserve_for_run() {
             self.note(Entry::Admitted { at: time });
         }
+    }
+
+    /// What the run asks of the queue of its key. With `None`, it only waits for its turn.
+    pub(crate) fn claimed_succession(&self) -> Option<Succession> {
+        self.options.succession.filter(|it| !it.joins || self.may_join())
     }
 
     fn reserve_for_run(&mut self) -> bool {
@@ -259,15 +270,19 @@ impl Workflow {
 
     /// Handles a message from a queue. Returns false if it must wait for the outstanding reports.
     pub(crate) fn noticed(&mut self, queue: &Text, number: TicketNumber, notice: &Notice) -> bool {
-        if self.respond_by().is_some() {
+        // The caller of a joining run waits for its end, so that no later message overtakes it.
+        let is_joining = self.may_join() && matches!(notice, Notice::Joined(_));
+        if self.respond_by().is_some() && !is_joining {
             self.start = Start::Written;
         }
         let known = self.history.tickets.get(number).map(|it| (it.stage, it.holder));
-        let is_obsolete = number == PLACEHOLDER && !self.options.is_remote;
+        let is_obsolete = number == PLACEHOLDER && !self.options.is_remote && !self.may_join();
         match (notice, known) {
             (Notice::Granted { is_rated }, Some((Stage::Requested, holder))) => {
                 let stage = if *is_rated { Stage::Granted } else { Stage::Started };
-                self.note(Entry::TicketMoved { ticket: number, stage, is_reported: true });
+                // Others may join this run only once it can no longer join another itself.
+                let is_reported = holder != Holder::Key || !self.options.joins();
+                self.note(Entry::TicketMoved { ticket: number, stage, is_reported });
                 if let Holder::Call(call) = holder {
                     self.leave_queue(call, true);
                 }
@@ -288,11 +303,15 @@ impl Workflow {
                 })));
             }
             (Notice::Joined(run), _) if self.is_queued() => {
-                // An earlier cancellation must not be forwarded to the later run.
+                // An earlier cancellation must not be forwarded to the other run.
                 let mut earlier = self.history.inbox[..self.reads.scanned].iter();
-                if !earlier.any(|it| matches!(it.body, MessageBody::Cancel { .. })) {
-                    self.note(Entry::Joined(run.clone()));
+                if earlier.any(|it| matches!(it.body, MessageBody::Cancel { .. })) {
+                    return true;
                 }
+                if is_joining {
+                    return !self.history.tickets.is_waiting(Holder::Key) || self.join(run);
+                }
+                self.note(Entry::Joined(run.clone()));
             }
             _ => {}
         }

@@ -66,6 +66,7 @@ pub fn facts(
     mark_stale(&mut calls, &numbers, &history);
     let known: BTreeSet<_> = all.messages.iter().map(|it| it.id.clone()).collect();
     let messages = history.messages().map(|it| it.0).filter(|it| !known.contains(&it.id));
+    let messages = messages.filter(|it| !history.forwarded.contains(&it.id));
     let messages = messages.filter(|it| matches!(it.body, MessageBody::Value { .. }));
     all.messages.extend(messages.cloned());
     (all.of, all.stores) = (id.clone(), history.stores.clone());

@@ -28,3 +28,17 @@ fn dropped_work_is_listed_until_it_is_dismissed_across_restarts_and_snapshots() 
     }
     assert!(list.log.messages.len() < 100);
 }
+
+#[test]
+fn one_item_stands_for_the_oldest_of_too_many() {
+    let mut list = Driver::start(&queue_id("unanimity.keys unanimity.dropped"), Timestamp(0));
+    for number in 0..12_000_i64 {
+        let body = MessageBody::Value { topic: "dropped".into(), value: "why".into() };
+        let id = number.to_string().into();
+        list.log.messages.push(Arc::new(Message { id, sent_at: Timestamp(number), body }));
+    }
+    let items = dropped_in(&list.log);
+    assert!((9_000..=10_000).contains(&items.len()));
+    assert_eq!(items[0].id, "unanimity.dropped//older");
+    assert!(items.iter().map(|it| it.sent_at.0).eq(items[0].sent_at.0..12_000));
+}

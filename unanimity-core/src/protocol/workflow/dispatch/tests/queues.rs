@@ -235,7 +235,7 @@ fn the_lowest_limit_applies_until_its_instance_has_exited() {
 fn endless_debounced_starts_fire_at_the_maximum_and_a_later_one_waits_for_that_run() {
     let mut queue = Driver::queue(Limits { max_per_key: Some(1), ..Limits::default() });
     let succession =
-        Some(Succession { debounce: Some(30), debounce_max: Some(100), replaces: false });
+        Some(Succession { debounce: Some(30), debounce_max: Some(100), ..Succession::default() });
     let start = |queue: &mut Driver, number| {
         queue.request(number, Claim { at: queue.now, succession, ..claim("ann") });
     };
@@ -263,7 +263,8 @@ fn starts_that_arrive_after_their_delay_are_merged_in_any_order() {
         for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {
             let mut queue = Driver::queue(Limits { max_per_key: Some(1), ..Limits::default() });
             let debounce = Some(delay * SECOND);
-            let succession = Some(Succession { debounce, debounce_max: debounce, replaces: false });
+            let succession =
+                Some(Succession { debounce, debounce_max: debounce, ..Succession::default() });
             queue.wait_until(Timestamp(100 * SECOND));
             for number in order {
                 let at = Timestamp(number);

@@ -62,6 +62,8 @@ fn placeholder(number: u64, claim: &Claim) -> MessageBody {
     MessageBody::Report(Box::new(Report::placeholder(
         run(number),
         claim.workflow.clone(),
+        // The starters of the others do not know their keys.
+        if number.is_multiple_of(2) { claim.key.clone() } else { "".into() },
         claim.at,
     )))
 }
@@ -118,6 +120,17 @@ fn the_runs_of_a_key_keep_their_order_whenever_their_keys_become_known() {
         }
         assert!(open.is_empty(), "seed {seed}: {open:?}");
     }
+}
+
+#[test]
+fn a_placeholder_with_a_key_holds_back_only_that_key() {
+    let mut queue = accounts();
+    let claim =
+        |key: &str| Claim { key: key.into(), workflow: "credit".into(), ..Claim::default() };
+    queue.send(placeholder(0, &claim("a")));
+    queue.request(1, claim("a"));
+    queue.request(2, claim("b"));
+    assert_eq!(queue.grants(), [2]);
 }
 
 #[test]

@@ -1,0 +1,415 @@
+//! Simulates the runs of one key with `joins`: the real machines of the runs and their queue, on a
+//! model of the journal. Effects and responses interleave randomly, writes fail, and owners are
+//! replaced while they may still be working.
+//!
+//! Two races matter most: the open run is sealed while another is joining it, and a run joins or
+//! finishes before the message of its transaction arrives. Planted flaws show that both occur.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use unanimity_core::model::ids::{CoordinationId, InstanceId};
+use unanimity_core::model::notes::MESSAGES_KEY;
+use unanimity_core::model::record::Record;
+use unanimity_core::model::request::CoordinationRequest;
+use unanimity_core::model::time::Timestamp;
+use unanimity_core::model::value::{Text, Value};
+use unanimity_core::model::workflow::dispatcher::{KEYS_PREFIX, queue_id};
+use unanimity_core::model::workflow::history::{Completion, Entry, Event};
+use unanimity_core::model::workflow::queue::{Report, RunOptions, Succession};
+use unanimity_core::model::workflow::run::{Message, MessageBody, RECEIVE_PATCH, RunLog};
+use unanimity_core::protocol::workflow::dispatch::{Dispatcher, Roster};
+use unanimity_core::protocol::workflow::{
+    Activation, ActivationReply, Admission, Command, Delivery, History, Job, Outgoing, RunEffect,
+    RunInput, RunMachine, Sent, Settings, Wait, Workflow, admit,
+};
+use unanimity_core::protocol::{Assignment, Effect, Input};
+
+use crate::random::Random;
+use crate::seed::{first_seed, from_environment, sized};
+
+const MESSAGES: usize = 24;
+const TICK: Duration = Duration::from_millis(10);
+const TICKS_MAX: usize = 100_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Flaw {
+    /// Nobody checks whether a sealed run has accepted an earlier attempt to forward a message.
+    DoubtIgnored,
+    /// A transaction sends its message only after its start.
+    MessageFollowsStart,
+    NoPlaceholder,
+}
+
+struct Row {
+    request: Arc<CoordinationRequest>,
+    is_remote: bool,
+    /// The outcome of each generation of its function.
+    completion: Completion,
+    epoch: u32,
+    log: RunLog,
+    has_begun: bool,
+    has_ended: bool,
+}
+
+impl Row {
+    fn read(&self, messages_from: u64, with_history: bool) -> RunLog {
+        let mut log = self.log.clone();
+        let kept = log.summary.status.kept;
+        log.batches.drain(..usize::try_from(kept.first_batch).unwrap());
+        log.batches.retain(|_| with_history);
+        log.messages.drain(..usize::try_from(messages_from.max(kept.first_message)).unwrap());
+        log
+    }
+
+    fn history(&self) -> History {
+        History::of(&self.read(0, true))
+    }
+}
+
+struct Owner {
+    id: CoordinationId,
+    epoch: u32,
+    machine: Box<dyn RunMachine>,
+    effects: VecDeque<Effect>,
+    responses: Vec<RunInput>,
+    /// When the function returns, unless it receives a message first.
+    timer: Timestamp,
+}
+
+struct World {
+    random: Random,
+    flaw: Option<Flaw>,
+    now: Timestamp,
+    idle: Duration,
+    rows: BTreeMap<CoordinationId, Row>,
+    owners: Vec<Owner>,
+    accepted: Vec<Text>,
+    /// The messages that were read or reported, in order.
+    settled: Vec<Text>,
+}
+
+fn options() -> RunOptions {
+    let succession = Some(Succession { joins: true, ..Succession::default() });
+    RunOptions { succession, key: "ann".into(), ..RunOptions::default() }
+}
+
+fn queue() -> CoordinationId {
+    queue_id(&format!("{KEYS_PREFIX}chat"))
+}
+
+fn roster() -> Arc<Roster> {
+    Arc::new(Roster { has_unlisted: true, ..Roster::default() })
+}
+
+impl World {
+    fn begin(&mut self, request: CoordinationRequest) {
+        let id = request.id.clone();
+        let completion = if self.random.chance(10) {
+            Completion::Raised {
+                error: Value::Null,
+                message: "failed".into(),
+                had_no_effect: false,
+            }
+        } else {
+            Completion::Returned(Value::Null)
+        };
+        let row = Row {
+            request: Arc::new(request),
+            is_remote: self.random.chance(30),
+            completion,
+            epoch: 0,
+            log: RunLog::default(),
+            has_begun: false,
+            has_ended: false,
+        };
+        self.rows.insert(id.clone(), row);
+        self.own(id, Input::Started);
+    }
+
+    fn own(&mut self, id: CoordinationId, first: Input) {
+        let row = self.rows.get_mut(&id).unwrap();
+        row.epoch += 1;
+        let epoch = row.epoch;
+        let assignment = Assignment {
+            request: Arc::clone(&row.request),
+            owner: InstanceId::new("n1").unwrap(),
+            epoch,
+            locks: Arc::default(),
+        };
+        let settings = Settings::default();
+        let mut machine: Box<dyn RunMachine> = if id == queue() {
+            Box::new(Dispatcher::new(assignment, settings, roster(), self.now))
+        } else {
+            let remote = RunOptions { is_remote: true, ..RunOptions::default() };
+            let machine = match first {
+                Input::Started => Workflow::new(assignment, settings, 7, self.now),
+                _ => Workflow::from_records(assignment, settings, 7, &[]),
+            };
+            Box::new(machine.with_options(if row.is_remote { remote } else { options() }, None))
+        };
+        let effects = machine.step(self.now, first).unwrap().into();
+        let responses = Vec::new();
+        self.owners.push(Owner { id, epoch, machine, effects, responses, timer: self.now });
+    }
+
+    fn append(&mut self, to: &CoordinationId, message: Arc<Message>) -> Sent {
+        let Some(row) = self.rows.get_mut(to).filter(|it| !it.log.summary.is_sealed) else {
+            return Sent::Closed;
+        };
+        row.log.messages.push(message);
+        row.log.summary.messages += 1;
+        for owner in self.owners.iter_mut().filter(|it| it.id == *to) {
+            owner.responses.push(RunInput::Notified(row.log.summary.messages));
+        }
+        Sent::Recorded
+    }
+
+    /// Like `append`, but the write or its response may be lost.
+    fn send(&mut self, to: &CoordinationId, message: Arc<Message>) -> Sent {
+        let sent = if self.random.chance(3) { Sent::Failed } else { self.append(to, message) };
+        if self.random.chance(5) { Sent::Failed } else { sent }
+    }
+
+    /// Starts a run, and returns whether its request has the message.
+    fn start(&mut self, run: &CoordinationId, message: &Text) -> bool {
+        let has_message = self.random.chance(60) && self.flaw != Some(Flaw::MessageFollowsStart);
+        let fields = [("message_id", message.as_str()), ("topic", "says"), ("value", "")];
+        let fields = Value::Map(fields.map(|(key, text)| (key.into(), text.into())).into());
+        let metadata = has_message.then(|| (MESSAGES_KEY.into(), Value::List(vec![fields])));
+        let metadata = metadata.into_iter().collect();
+        let call = ("chat", Value::Null);
+        self.begin(CoordinationRequest::of_run(run.clone(), call, metadata, self.now).unwrap());
+        if self.flaw != Some(Flaw::NoPlaceholder) {
+            let key = if self.random.chance(70) { "ann" } else { "" };
+            let report = Report::placeholder(run.clone(), Text::default(), key.into(), self.now);
+            let body = MessageBody::Report(Box::new(report));
+            self.append(&queue(), Arc::new(Message { id: "".into(), sent_at: self.now, body }));
+        }
+        has_message
+    }
+
+    /// Sends a message through the handle of a run. Returns whether it was accepted.
+    fn say(&mut self, run: &CoordinationId, id: &Text) -> bool {
+        let summary = &self.rows[run].log.summary;
+        let joined = summary.status.joined.clone().filter(|_| summary.is_sealed);
+        let body = MessageBody::Value { topic: "says".into(), value: "".into() };
+        let message = Arc::new(Message { id: id.clone(), sent_at: self.now, body });
+        self.append(joined.as_ref().unwrap_or(run), message) == Sent::Recorded
+    }
+
+    /// The function receives messages until none has been sent for a while.
+    fn activate(&self, owner: &mut Owner, activation: &Activation) -> ActivationReply {
+        let mut commands = vec![Command::Patch(format!("{RECEIVE_PATCH}1 1/0 says").into())];
+        let mut has_returned = false;
+        for job in &activation.jobs {
+            match job {
+                _ if has_returned => {}
+                Job::Convert => return ActivationReply::Converted(Vec::new(), 0),
+                Job::Resolve => return ActivationReply::Resolved(Arc::new(options())),
+                Job::Replay(history) => {
+                    let last = history.events.last();
+                    has_returned = last.is_some_and(|it| it.0 == Event::Time);
+                    owner.timer = last.map(|it| it.1).or(history.began_at).unwrap() + self.idle;
+                }
+                Job::Message(message) if message.sent_at < owner.timer => {
+                    let delivery = Delivery::Message(message.id.clone());
+                    commands.push(Command::Delivered(delivery, activation.now));
+                    owner.timer = activation.now + self.idle;
+                }
+                _ => {
+                    commands.push(Command::Delivered(Delivery::Time, activation.now));
+                    has_returned = true;
+                }
+            }
+        }
+        if has_returned {
+            let completion = self.rows[&owner.id].completion.clone();
+            let unread = Vec::new();
+            return ActivationReply::Finished { commands, completion, is_expected: false, unread };
+        }
+        let wait =
+            Wait { timer: Some(owner.timer), topics: vec!["says".into()], ..Wait::default() };
+        ActivationReply::Waiting(commands, wait)
+    }
+
+    fn write(&mut self, id: &CoordinationId, record: Record) {
+        let row = self.rows.get_mut(id).unwrap();
+        match record {
+            Record::History { entries, status, .. } => {
+                for entry in entries.iter() {
+                    row.has_begun |= matches!(entry, Entry::Admitted { .. });
+                    if let Entry::Delivered { event: Event::Message(id), .. } = entry {
+                        self.settled.push(id.clone());
+                    }
+                }
+                row.log.batches.push(entries);
+                row.log.summary.batches += 1;
+                row.log.summary.status = status;
+            }
+            Record::Sealed { .. } => {
+                row.log.summary.is_sealed = true;
+                if row.completion.error_message().is_some() {
+                    let reported = row.log.summary.status.unread.first().map_or(0, |it| it.1);
+                    let history = row.history();
+                    let unread = history.messages().filter(|it| !it.1).map(|it| it.0.id.clone());
+                    self.settled.extend(unread.take(reported.try_into().unwrap()));
+                }
+            }
+            Record::End { .. } => row.has_ended = true,
+            _ => {}
+        }
+        let running = self.rows.values().filter(|it| it.has_begun && !it.log.summary.is_sealed);
+        assert!(running.count() <= 1, "the key has two running functions");
+    }
+
+    fn respond_to(&mut self, owner: &mut Owner, effect: RunEffect) -> Option<RunInput> {
+        Some(match effect {
+            RunEffect::Read { messages_from, with_history } => {
+                let log = self.rows[&owner.id].read(messages_from, with_history);
+                RunInput::Read(Some(Box::new(log)))
+            }
+            RunEffect::Activate(number, activation) => {
+                RunInput::Replied(number, self.activate(owner, &activation))
+            }
+            RunEffect::Send(all) => {
+                let send = |outgoing| match outgoing {
+                    Outgoing::Message(to, message) => self.send(&to, message),
+                    Outgoing::Start(_) => unreachable!("there is no schedule"),
+                };
+                RunInput::Sent(all.into_iter().map(send).collect())
+            }
+            RunEffect::Forward(to, message) => {
+                let sent = self.send(&to, Arc::clone(&message));
+                let has_it = sent == Sent::Closed
+                    && self.flaw != Some(Flaw::DoubtIgnored)
+                    && self.rows[&to].history().has_message(&message.id);
+                RunInput::Forwarded(if has_it { Sent::Recorded } else { sent })
+            }
+            RunEffect::FindWorkers => RunInput::FoundWorkers(Some(roster())),
+            RunEffect::Confirm => RunInput::Confirmed,
+            _ => return None,
+        })
+    }
+
+    /// Lets an owner do one thing. Returns whether it continues.
+    fn work(&mut self, owner: &mut Owner) -> bool {
+        let takes_response = owner.effects.is_empty() || self.random.chance(30);
+        let input = if takes_response && !owner.responses.is_empty() {
+            Input::Run(owner.responses.swap_remove(self.random.below(owner.responses.len())))
+        } else {
+            let row = &self.rows[&owner.id];
+            match owner.effects.pop_front() {
+                Some(Effect::Record { .. }) if row.epoch != owner.epoch => return false,
+                Some(Effect::Record { record, .. }) => {
+                    let admission = admit(Some(&row.log.summary), row.has_ended, &record);
+                    if admission == Admission::Write {
+                        self.write(&owner.id, record);
+                    }
+                    if admission != Admission::Outdated {
+                        return !self.rows[&owner.id].has_ended;
+                    }
+                    owner.effects.clear();
+                    Input::Run(RunInput::Outdated)
+                }
+                Some(Effect::Run(effect)) => {
+                    let response = self.respond_to(owner, effect);
+                    owner.responses.extend(response);
+                    return true;
+                }
+                None if owner.machine.deadline().is_some_and(|at| at <= self.now) => {
+                    Input::TimeReached
+                }
+                _ => return true,
+            }
+        };
+        owner.effects.extend(owner.machine.step(self.now, input).unwrap());
+        true
+    }
+
+    fn tick(&mut self) {
+        self.now = self.now + TICK;
+        for _ in 0..self.owners.len() {
+            let mut owner = self.owners.swap_remove(self.random.below(self.owners.len()));
+            let row = &self.rows[&owner.id];
+            // A run that changes its owner too often would be parked.
+            let may_move = row.epoch == owner.epoch && (row.epoch < 4 || owner.id == queue());
+            if may_move && !owner.effects.is_empty() && self.random.chance(3) {
+                self.own(owner.id.clone(), Input::Resumed);
+                self.owners.extend(self.random.chance(50).then_some(owner));
+            } else if self.work(&mut owner) {
+                self.owners.push(owner);
+            }
+        }
+    }
+
+    fn pause(&mut self) {
+        let most = [2, 10, 50, 300][self.random.below(4)];
+        for _ in 0..=self.random.below(most) {
+            self.tick();
+        }
+    }
+}
+
+fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
+    let mut random = Random::new(seed);
+    let mut world = World {
+        idle: random.millis(20, 800),
+        random,
+        flaw,
+        now: Timestamp(1),
+        rows: BTreeMap::new(),
+        owners: Vec::new(),
+        accepted: Vec::new(),
+        settled: Vec::new(),
+    };
+    world.begin(CoordinationRequest::of_dispatcher(&queue(), world.now).unwrap());
+    let mut run = queue();
+    for number in 0..MESSAGES {
+        let message = Text::from(number.to_string());
+        let is_start = number == 0 || world.random.chance(70);
+        if is_start {
+            run = CoordinationId::new(&format!("run-{number}")).unwrap();
+        }
+        let mut is_accepted = is_start && world.start(&run, &message);
+        for _ in 0..world.random.below(2) + usize::from(!is_accepted) {
+            world.pause();
+            is_accepted |= world.say(&run, &message);
+        }
+        let is_committed = is_start && flaw == Some(Flaw::MessageFollowsStart);
+        world.accepted.extend((is_accepted || is_committed).then_some(message));
+        world.pause();
+    }
+    let has_ended = (0..TICKS_MAX).any(|_| {
+        world.tick();
+        world.rows.values().filter(|it| !it.has_ended).count() == 1
+    });
+    match world.settled.len().cmp(&world.accepted.len()) {
+        _ if !has_ended => Err("a run never finishes"),
+        std::cmp::Ordering::Less => Err("a message is lost"),
+        std::cmp::Ordering::Greater => Err("a message is read twice"),
+        std::cmp::Ordering::Equal if world.settled == world.accepted => Ok(()),
+        std::cmp::Ordering::Equal => Err("messages are out of order"),
+    }
+}
+
+#[test]
+fn each_accepted_message_is_read_once_and_in_order_or_reported_with_a_failed_run() {
+    let first = first_seed();
+    for seed in first..first + from_environment("SEEDS").unwrap_or(sized(20, 3_000)) {
+        assert_eq!(simulate(seed, None), Ok(()), "SEED={seed}");
+    }
+}
+
+#[test]
+fn every_planted_flaw_is_detected() {
+    let flaws = [
+        (Flaw::DoubtIgnored, "a message is read twice"),
+        (Flaw::MessageFollowsStart, "a message is lost"),
+        (Flaw::NoPlaceholder, "messages are out of order"),
+    ];
+    for (flaw, verdict) in flaws {
+        assert!((1..200).any(|seed| simulate(seed, Some(flaw)) == Err(verdict)), "{flaw:?}");
+    }
+}
