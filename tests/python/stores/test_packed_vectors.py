@@ -28,17 +28,18 @@ from unanimity import (
     UnanimityError,
 )
 from unanimity.stores import ChromaStore, LanceStore, QdrantStore, SqliteStore
+from waiting import eventually
 
 SIZE = 256
 CLIENTS = pytest.mark.long("clients")
 Serve = Callable[[dict[str, Any]], CoordinationService]
 
 
-def make(kind: Any, folder: Path) -> Any:
+def make(kind: Any, folder: Path, size: int = SIZE) -> Any:
     store = kind(folder / "data", "texts", staging=folder / "staging.db")
     if isinstance(store, QdrantStore):
         store.client.create_collection(
-            "texts", store._models.VectorParams(size=SIZE, distance="Dot")
+            "texts", store._models.VectorParams(size=size, distance="Dot")
         )
     return store
 
@@ -153,6 +154,31 @@ async def test_only_a_hand_built_request_keeps_its_numbers_as_text(tmp_path: Pat
     stored = stored_operations(tmp_path / "journal.db")
     assert json.loads(stored["plain"]) == by_hand("plain", doubles()).operations[0]
     assert max(len(stored["transaction"]), len(stored["saga"])) < 4 * SIZE
+
+
+async def test_a_slow_batch_takes_less_than_three_times_its_size(tmp_path: Path) -> None:
+    journal = tmp_path / "journal.db"
+    vector = doubles() * 64
+
+    def is_in_the_tables() -> bool:
+        select = "SELECT 1 FROM coordination_transactions WHERE state = 'committing'"
+        with closing(sqlite3.connect(journal)) as connection:
+            return bool(connection.execute(select).fetchall())
+
+    class Slow(QdrantStore):
+        def _apply(self, changes: Any) -> None:
+            eventually(is_in_the_tables)
+            super()._apply(changes)
+
+    store = make(Slow, tmp_path, len(vector))
+    async with CoordinationService({"texts": store}, journal=journal) as service:
+        async with service.transaction("slow") as tx:
+            for number in range(6):
+                tx.on(store).put(str(number), vector)
+        assert tx.result.success
+    assert journal.stat().st_size < 3 * 6 * 8 * len(vector)
+    async with CoordinationService({"texts": store}, journal=journal) as service:
+        assert await recorded(service, "slow") == vector
 
 
 async def test_a_subclass_gets_the_exact_list(tmp_path: Path) -> None:

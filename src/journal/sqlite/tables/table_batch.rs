@@ -18,7 +18,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use rusqlite::{Connection, Transaction, TransactionBehavior, params};
+use rusqlite::{Connection, OptionalExtension as _, Transaction, TransactionBehavior, params};
 
 use super::argument_rows::{self, Move};
 use super::{event_table, operation_table, run_table, table};
@@ -271,7 +271,9 @@ impl ProjectedCoordination {
         let stored = &*self.summary.get();
         if !self.has_row {
             let columns = self.request_columns(transaction, stored, layout)?;
-            upsert(transaction, stored, &columns, layout)?;
+            reusing_pages(transaction, &stored.request, || {
+                upsert(transaction, stored, &columns, layout)
+            })?;
             if layout.has_runs {
                 run_table::index(transaction, stored)?;
             }
@@ -293,6 +295,29 @@ impl ProjectedCoordination {
         let kept = self.positions.partition_point(|position| *position <= before);
         log::delete_rows(transaction, &self.positions[..kept])
     }
+}
+
+/// Updates a row without its binary data, and then puts that back into the pages that it had.
+/// SQLite would write the new row before it frees the old one, so the file would grow by a copy.
+fn reusing_pages(
+    connection: &Connection,
+    request: &CoordinationRequest,
+    update: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    if request.is_workflow_run() || !request.is_large() {
+        return update();
+    }
+    let id = request.id.as_str();
+    let select = "SELECT bytes FROM coordination_transactions \
+                  WHERE coordination_id = ?1 AND length(bytes) > 0";
+    let bytes: Option<Vec<u8>> =
+        connection.prepare_cached(select)?.query_row([id], |row| row.get(0)).optional()?;
+    let Some(bytes) = bytes else { return update() };
+    let set = "UPDATE coordination_transactions SET bytes = ?2 WHERE coordination_id = ?1";
+    connection.prepare_cached(set)?.execute(params![id, rusqlite::types::Null])?;
+    update()?;
+    connection.prepare_cached(set)?.execute(params![id, bytes])?;
+    Ok(())
 }
 
 fn json<T: serde::Serialize>(value: &T) -> Result<String> {
