@@ -128,6 +128,28 @@ async fn a_follower_and_then_a_leader_that_lost_their_folders_are_refused() {
     cluster.close().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_late_node_that_loses_its_folder_before_it_is_recorded_is_refused() {
+    let mut cluster = Cluster::on_disk();
+    cluster.start("a", &ALL).await;
+    cluster.start("b", &ALL).await;
+    let leader = Arc::clone(cluster.node(&cluster.leader().await));
+    // The leader records nothing during an operator's change.
+    let changing = leader.inner.membership_changes.read().await;
+    cluster.start("c", &ALL).await;
+    assert_eq!(stands(cluster.node("c"), "x", Commit).await, Commit);
+    assert_eq!(leader.inner.recorded("c"), None);
+    cluster.crash("c").await;
+    empty(&cluster, "c");
+    let emptied = cluster.start("c", &ALL).await;
+    assert!(stopped(&emptied).await.contains("remove-node c"));
+    drop(changing);
+    for other in ["a", "b"] {
+        assert!(refused(cluster.node(other), "c").await.contains("remove-node c"));
+    }
+    cluster.close().await;
+}
+
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {

@@ -80,7 +80,7 @@ async fn hello(inner: &Inner, from: &str, route: Route) -> Answer {
     let _ = inner.record_incarnation(from, route.from);
     // A stopped node is treated as initialized.
     let is_initialized = inner.raft.is_initialized().await.unwrap_or(true);
-    let recorded = inner.recorded(from);
+    let recorded = inner.expected(from);
     let rules = Rules::LATEST.number();
     Answer::Hello { is_initialized, incarnation: inner.incarnation, recorded, rules }
 }

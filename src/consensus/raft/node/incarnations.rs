@@ -91,6 +91,13 @@ impl Inner {
         self.membership().membership().get_node(&number(id))?.incarnation
     }
 
+    /// The incarnation that a member's data must continue. A member that missed the bootstrap makes
+    /// promises before it is recorded, so until then the one that this node has seen counts.
+    pub(in crate::consensus::raft) fn expected(&self, id: &str) -> Option<Incarnation> {
+        let recorded = self.membership().membership().get_node(&number(id))?.incarnation;
+        recorded.or_else(|| lock(&self.last_incarnations).get(id).copied())
+    }
+
     fn is_recorded(&self) -> bool {
         self.recorded(&self.options.node_id) == self.incarnation
     }
@@ -147,6 +154,12 @@ impl Inner {
         incarnation: Option<Incarnation>,
     ) -> Option<String> {
         let (incarnation, recorded) = (incarnation?, self.recorded(from));
+        if recorded.is_none()
+            && self.expected(from).is_some_and(|seen| !incarnation.shares_directory(seen))
+        {
+            // Keep the first directory, which the leader is about to record.
+            return Some(lost_data_message(from));
+        }
         let is_new = {
             let mut last_incarnations = lock(&self.last_incarnations);
             let last = last_incarnations.get(from).copied();
