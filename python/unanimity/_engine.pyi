@@ -10,7 +10,7 @@ from asyncio import Future
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import Context
 from os import PathLike
-from typing import Any, Generic, Literal, TypeAlias, TypeVar, final
+from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar, final
 
 from ._backends.locks import ActiveLock, Deadlock, LockAcquisitionResult, LockInfo
 from ._types import CoordinationRequest, CoordinationResult, Event, LockType
@@ -139,6 +139,7 @@ __all__ = [
     "texts_in",
     "LABELS_KEY",
     "Policy",
+    "Commands",
     "RETRY_TOPIC",
     "DRAFT_KEY",
     "RecordedCall",
@@ -604,11 +605,46 @@ class Policy:
     def with_key(self, key: str) -> Policy: ...
     def with_id(self, id: str) -> Policy: ...
 
-# Jobs: ("start",), ("replay", history), ("convert",), ("result", at, path, outcome),
-# ("message", at, (id, topic, value, at)) and ("time", at).
-# Commands: ("result", at, path), ("message", at, id), ("time", at), ("ended", at),
-# ("schedule", path, policy, arguments, undoing, draws), ("resume", path, policy),
-# ("abandon", path), ("compensate", paths), ("patch", name) and ("publish", stream, value).
+@final
+class Commands:
+    def __new__(cls, bytes_max: int) -> Commands: ...
+    def clear(self) -> None: ...
+    def delivered_result(self, path: str, at: int) -> None: ...
+    def delivered_message(self, id: str, at: int) -> None: ...
+    def delivered_time(self, at: int) -> None: ...
+    def delivered_end(self, at: int) -> None: ...
+    def schedule(
+        self,
+        path: str,
+        policy: Policy,
+        arguments: object,
+        undoing: object,
+        draws: _Draws | None,
+        place_in_rerun: _PlaceInRerun | None,
+    ) -> None: ...
+    def resume(self, path: str, policy: Policy) -> None: ...
+    def abandon(self, path: str) -> None: ...
+    def withdraw_pivots(self) -> None: ...
+    def compensate(self, paths: list[str]) -> None: ...
+    def publish(self, stream: str, value: object) -> None: ...
+    def patch(self, name: str) -> None: ...
+
+class _Draws(Protocol):
+    @property
+    def ids(self) -> Sequence[Sequence[int]]: ...
+    @property
+    def has_others(self) -> bool: ...
+
+class _PlaceInRerun(Protocol):
+    @property
+    def same_as(self) -> str: ...
+    @property
+    def is_in_handler(self) -> bool: ...
+    @property
+    def is_in_loop(self) -> bool: ...
+
+# Jobs: ("start",), ("replay", history), ("convert",), ("resolve",), ("result", at, path, outcome),
+# ("message", at, (id, topic, value, at, is_timeout)) and ("time", at).
 # Converted entries: ("scheduled", at, call, path, policy, arguments, undoing, undoes,
 # is_after_pivot), ("failed", at, call, attempt, message), ("parked", at, call),
 # ("child", at, call), ("completed", at, call, attempts, outcome), ("patched", at, name),
@@ -634,28 +670,26 @@ class Activation:
     @property
     def time_parameter(self) -> str | None: ...
     def origin(self) -> dict[str, Any] | None: ...
-    # In a rerun, "schedule" also has the digest of an equal one of these, and `is_in_handler`.
     def earlier_calls(self) -> list[list[Any]]: ...
     def jobs(self) -> list[tuple[Any, ...]]: ...
     def waiting(
         self,
-        commands: list[tuple[Any, ...]],
+        commands: Commands,
         timer: int | None,
         # The awaited topics, and the number of buffered messages by topic.
         messages: tuple[list[str], dict[str, int]],
         is_costly: bool,
-        bytes_max: int,
     ) -> None: ...
     def finished(
         self,
-        commands: list[tuple[Any, ...]],
+        commands: Commands,
         outcome: dict[str, Any],
         unread: dict[str, int],
         bytes_max: int,
     ) -> None: ...
     def continued(
         self,
-        commands: list[tuple[Any, ...]],
+        commands: Commands,
         arguments: object,
         unread: dict[str, int],
         bytes_max: int,

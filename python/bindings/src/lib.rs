@@ -121,6 +121,8 @@ mod _engine {
     #[pymodule_export]
     use crate::workflows::activation::{Activation, Policy};
     #[pymodule_export]
+    use crate::workflows::commands::Commands;
+    #[pymodule_export]
     use crate::workflows::dispatch::{
         QueueMirror, dropped_in, position_in_queue, queue_id, queue_in, request_of_runs,
         schedule_arguments, schedule_id, schedule_in, workflows_by_roster,

@@ -1,27 +1,24 @@
-//! A request to run a workflow function, as a Python object. Jobs and commands are tuples whose
-//! first item names their kind; `_engine.pyi` lists them.
+//! A request to run a workflow function, as a Python object. Jobs are tuples whose first item
+//! names their kind; `_engine.pyi` lists them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::types::{PyList, PyTuple};
+use pyo3::types::PyList;
 use unanimity::model::notes::{OPTIONS_KEY, RERUN_KEY, TIME_PARAMETER_KEY, WORKFLOW_KEY};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
-use unanimity::model::workflow::history::{Author, CallKind, Draws, Target};
+use unanimity::model::workflow::history::{Author, CallKind, Target};
 use unanimity::participants::workflows::DrivenRun;
-use unanimity::protocol::workflow::{
-    self, ActivationReply, Command, Delays, Delivery, Job, NewCall, Wait,
-};
+use unanimity::protocol::workflow::{self, ActivationReply, Delays, Job, Wait};
 
+use super::commands::Commands;
 use super::dispatch::queue_of;
 use super::history::{RunHistory, entries_of};
-use super::streams::VALUE_BYTES_MAX;
 use super::values::{
-    completion_of, delay_of, json_error, lossy, message_row, outcome_of, recordable, text_of,
-    traceback_of,
+    completion_of, delay_of, json_error, lossy, message_row, outcome_of, recordable, traceback_of,
 };
 use super::worker::ReplyOnce;
 use crate::callbacks::call::Caller;
@@ -220,28 +217,25 @@ impl Activation {
 
     fn waiting(
         &self,
-        commands: &Bound<'_, PyList>,
+        commands: &Bound<'_, Commands>,
         timer: Option<i64>,
         messages: (Vec<String>, BTreeMap<String, u64>),
         is_costly: bool,
-        bytes_max: usize,
     ) -> PyResult<()> {
         let (topics, buffered) = (texts(messages.0), counts(messages.1));
         let wait = Wait { timer: timer.map(Timestamp), topics, buffered, is_costly };
-        self.reply.respond(
-            commands.py(),
-            ActivationReply::Waiting(commands_of(commands, bytes_max)?, wait),
-        )
+        let reply = ActivationReply::Waiting(commands.try_borrow_mut()?.take(), wait);
+        self.reply.respond(commands.py(), reply)
     }
 
     fn finished(
         &self,
-        commands: &Bound<'_, PyList>,
+        commands: &Bound<'_, Commands>,
         outcome: &Bound<'_, PyAny>,
         unread: BTreeMap<String, u64>,
         bytes_max: usize,
     ) -> PyResult<()> {
-        let (commands, unread) = (commands_of(commands, bytes_max)?, counts(unread));
+        let (commands, unread) = (commands.try_borrow_mut()?.take(), counts(unread));
         let completion = completion_of(outcome, bytes_max)?;
         let is_expected = completion.error_message().is_some() && outcome.contains("expected")?;
         let reply = ActivationReply::Finished { commands, completion, is_expected, unread };
@@ -250,13 +244,13 @@ impl Activation {
 
     fn continued(
         &self,
-        commands: &Bound<'_, PyList>,
+        commands: &Bound<'_, Commands>,
         arguments: &Bound<'_, PyAny>,
         unread: BTreeMap<String, u64>,
         bytes_max: usize,
     ) -> PyResult<()> {
         let (py, commands, unread) =
-            (commands.py(), commands_of(commands, bytes_max)?, counts(unread));
+            (commands.py(), commands.try_borrow_mut()?.take(), counts(unread));
         let arguments = recordable(arguments, "input of the next generation", bytes_max)?;
         self.reply.respond(py, ActivationReply::Continued { commands, arguments, unread })
     }
@@ -282,57 +276,10 @@ impl Activation {
     }
 }
 
-fn texts(strings: Vec<String>) -> Vec<Text> {
+pub(super) fn texts(strings: Vec<String>) -> Vec<Text> {
     strings.into_iter().map(|text| text.as_str().into()).collect()
 }
 
 fn counts(topics: BTreeMap<String, u64>) -> Vec<(Text, u64)> {
     topics.into_iter().map(|(topic, count)| (topic.as_str().into(), count)).collect()
-}
-
-fn commands_of(commands: &Bound<'_, PyList>, bytes_max: usize) -> PyResult<Vec<Command>> {
-    commands.iter().map(|command| command_of(command.cast()?, bytes_max)).collect()
-}
-
-fn command_of(command: &Bound<'_, PyTuple>, bytes_max: usize) -> PyResult<Command> {
-    let item = |index| command.get_item(index);
-    let text = |index| text_of(&item(index)?);
-    let delivered = |delivery| Ok(Command::Delivered(delivery, Timestamp(item(1)?.extract()?)));
-    match text(0)?.as_str() {
-        "result" => delivered(Delivery::Result(text(2)?)),
-        "message" => delivered(Delivery::Message(text(2)?)),
-        "time" => delivered(Delivery::Time),
-        "ended" => delivered(Delivery::FunctionEnded),
-        "schedule" => {
-            let (path, policy) = (text(1)?, policy_of(&item(2)?)?);
-            let what = format!("input of {}()", policy.target.name);
-            let arguments = Arc::new(recordable(&item(3)?, &what, bytes_max)?);
-            let undoing = Some(item(4)?).filter(|it| !it.is_none());
-            let undoing =
-                undoing.map(|it| recordable(&it, "compensation", bytes_max)).transpose()?;
-            let mut call = NewCall { undoing, ..NewCall::new(path, policy, arguments) };
-            let draws = item(5)?;
-            if !draws.is_none() {
-                let ids = draws.getattr("ids")?.extract()?;
-                let has_others = draws.getattr("has_others")?.extract()?;
-                call.draws = Some(Box::new(Draws { ids, has_others }));
-            }
-            if command.len() > 6 {
-                call.same_as = Some(text(6)?).filter(|it| !it.is_empty());
-                call.is_in_handler = item(7)?.extract()?;
-                call.is_in_loop = item(8)?.extract()?;
-            }
-            Ok(Command::Schedule(call))
-        }
-        "resume" => Ok(Command::Resume(text(1)?, policy_of(&item(2)?)?)),
-        "abandon" => Ok(Command::Abandon(text(1)?)),
-        "withdraw" => Ok(Command::WithdrawPivots),
-        "compensate" => Ok(Command::Compensate(texts(item(1)?.extract()?))),
-        "publish" => Ok(Command::Publish(
-            text(1)?,
-            recordable(&item(2)?, "published value", VALUE_BYTES_MAX)?,
-        )),
-        "patch" => Ok(Command::Patch(text(1)?)),
-        other => Err(unknown("command", other)),
-    }
 }

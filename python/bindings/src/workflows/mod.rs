@@ -8,6 +8,7 @@
 
 pub(crate) mod activation;
 pub(crate) mod census;
+pub(crate) mod commands;
 pub(crate) mod dispatch;
 pub(crate) mod history;
 mod queries;

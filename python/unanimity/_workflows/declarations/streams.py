@@ -82,7 +82,7 @@ def publish(stream: str, value: Any) -> Awaitable[None]:
     try:
         record = plain(value, "the published value")
         if run is not None:
-            run.published.append(("publish", stream, record))
+            run.published.append((stream, record))
         elif current is not None:
             current.workflows.runs.publish(current.task, stream, record)
     except InvalidRequest as problem:

@@ -218,8 +218,8 @@ class Run:
         self.patches: dict[str, bool] = {}
         self.new_patches: list[str] = []
         """The patches that apply, and are not recorded yet."""
-        self.published: list[tuple[str, str, Any]] = []
-        """The commands for the values that the function has published."""
+        self.published: list[tuple[str, Any]] = []
+        """The streams and the values that the function has published."""
         self._finished: list[Call] = []
         self._made: dict[int, CoroutineType[Any, Any, Any]] = {}
         self._made_count = 0

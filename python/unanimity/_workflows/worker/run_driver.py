@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from contextvars import Context
 from math import ceil
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..._engine import CANCEL_TOPIC
+from ..._engine import CANCEL_TOPIC, Commands
 from ..._exceptions import DraftOutdated, InvalidUse, TransactionFailed, UnanimityError
 from ..._values.tracebacks import report_of
 from ..._values.type_hints.annotations import signature_of
@@ -121,7 +121,7 @@ class Driver:
         self.workflows, self._has_cleanup = workflows, has_cleanup
         self._activation: Activation | None = None
         self._jobs: deque[tuple[Any, ...]] = deque()
-        self._commands: list[tuple[Any, ...]] = []
+        self._commands = Commands(workflows.limits[0])
         self._replaying: Iterator[None] | None = None
         self._is_new = False
         self._now = 0
@@ -140,7 +140,7 @@ class Driver:
         """Drop the function. No step runs as a result, and a later activation replays it."""
         activation, self._activation = self._activation, None
         self._jobs.clear()
-        self._commands = []
+        self._commands.clear()
         self._drop_run()
         if activation is not None:
             activation.interrupted()
@@ -256,7 +256,7 @@ class Driver:
         for path, call in run.calls.items():
             if call.is_started:
                 self._offer(call)
-                self._commands.append(("resume", path, call.work.policy))
+                self._commands.resume(path, call.work.policy)
 
     def _offer(self, call: Call) -> None:
         """Keep what the worker needs for the attempts of a call."""
@@ -271,7 +271,7 @@ class Driver:
         job = self._jobs[0]
         due = None if run.used_timers is None else run.used_timers.next_due()
         if due is not None and due <= job[1] / 1e6 + 1e-6:
-            self._commands.append(("time", job[1]))
+            self._commands.delivered_time(job[1])
             return run.deliver_time(job[1])
         kind = self._jobs.popleft()[0]
         if kind == "result":
@@ -279,7 +279,7 @@ class Driver:
             self.variables.pop(job[2], None)
             if call is not None and not (call.is_over or call.future.done()):
                 run.deliver_result(call, self._now, job[3])
-                self._commands.append(("result", self._now, job[2]))
+                self._commands.delivered_result(job[2], self._now)
                 if call.options.compensation is None:
                     self.targets.pop(job[2], None)
         elif kind == "message":
@@ -287,7 +287,7 @@ class Driver:
             id, topic, value, _, is_timeout = job[2]
             message = Message(id, topic, value, is_timeout)
             at = max(job[1], self._now)
-            self._commands.append(("message", at, message.id))
+            self._commands.delivered_message(message.id, at)
             run.deliver_message(message, at)
 
     # ---- responses -----------------------------------------------------------------------------
@@ -304,7 +304,7 @@ class Driver:
         is_new, self._is_new = self._is_new, False
         if is_new and not (task.done() or run.open_calls):
             # Without an event, a replay could not tell that the function has come this far.
-            self._commands.append(("time", round(run.now * 1e6)))
+            self._commands.delivered_time(round(run.now * 1e6))
             run.deliver_time(round(run.now * 1e6))
             return False
         if not task.done():
@@ -314,7 +314,7 @@ class Driver:
         if run.cancel_unfinished():
             # Cancel the remaining tasks, as `asyncio.run()` does. A replay must do so at the same
             # point.
-            self._commands.append(("ended", int(run.now * 1e6)))
+            self._commands.delivered_end(int(run.now * 1e6))
             return False
         if run.open_calls:
             # Cancelled tasks are running their cleanup steps.
@@ -327,10 +327,9 @@ class Driver:
         due = None if run.used_timers is None else run.used_timers.next_due()
         timer = None if due is None else ceil(min(due, _TIME_MAX) * 1e6)
         inbox = ([], {}) if run.used_mailbox is None else (run.awaited_topics(), run.unread())
-        commands = self._take_commands(run)
-        is_costly, bytes_max = not self.workflow.is_async, self.workflows.limits[0]
+        is_costly = not self.workflow.is_async
         try:
-            activation.waiting(commands, timer, inbox, is_costly, bytes_max)
+            activation.waiting(self._take_commands(run), timer, inbox, is_costly)
         except UnanimityError as problem:
             message = (
                 f"the arguments of a call, or a published value, cannot be recorded: {problem}"
@@ -364,9 +363,9 @@ class Driver:
                 outcome = {"value": self.workflow.shape.record_result(task.result(), name)}
             except UnanimityError as problem:
                 raise ReplayMismatch(str(problem)) from problem
-        commands, bytes_max = self._take_commands(run), self.workflows.limits[1]
+        bytes_max = self.workflows.limits[1]
         try:
-            activation.finished(commands, outcome, run.unread(), bytes_max)
+            activation.finished(self._take_commands(run), outcome, run.unread(), bytes_max)
         except UnanimityError as problem:
             message = f"the result of {name}() cannot be recorded: {problem}"
             raise ReplayMismatch(message) from problem
@@ -374,21 +373,22 @@ class Driver:
         self.returned = [] if error is not None else [outcome["value"]]
         self.evict()
 
-    def _take_commands(self, run: Run) -> list[tuple[Any, ...]]:
-        commands, self._commands = self._commands, []
+    def _take_commands(self, run: Run) -> Commands:
+        commands = self._commands
         if run.published:
-            commands += run.published
+            for stream, value in run.published:
+                commands.publish(stream, value)
             run.published.clear()
         while run.new_patches:
-            commands.append(("patch", run.new_patches.pop()))
+            commands.patch(run.new_patches.pop())
         if run.to_undo:
-            commands.append(("compensate", [call.call_path for call in run.to_undo]))
+            commands.compensate([call.call_path for call in run.to_undo])
             while run.to_undo:
                 run.to_undo.pop().has_effect = False
         for call in run.cut_off:
             if call.is_started and not call.is_over:
                 call.is_over = True
-                commands.append(("abandon", call.call_path))
+                commands.abandon(call.call_path)
         run.cut_off.clear()
         while run.new:
             call = run.new.popleft()
@@ -396,13 +396,14 @@ class Driver:
             if not (call.is_started or call.future.done()):
                 call.is_started, work = True, call.work
                 self._offer(call)
-                command = ("schedule", call.call_path, work.policy, call.arguments, work.undoing)
-                more = () if run.origin is None else _in_rerun(run, call)
-                commands.append((*command, call.draws, *more))
+                place = None if run.origin is None else _in_rerun(run, call)
+                commands.schedule(
+                    call.call_path, work.policy, call.arguments, work.undoing, call.draws, place
+                )
                 # The history has them now, and stores what calls share only once.
                 call.arguments = None
         if run.has_deferred_cancel and run.awaits_pivot:
-            commands.append(("withdraw",))
+            commands.withdraw_pivots()
         return commands
 
     def _park(self, activation: Activation, mismatch: ReplayMismatch) -> None:
@@ -425,10 +426,17 @@ class Driver:
         return self._replaying is None and not any(map(task_has_cleanup, run.pending_tasks()))
 
 
-def _in_rerun(run: Run, call: Call) -> tuple[str, bool, bool]:
+class _PlaceInRerun(NamedTuple):
+    same_as: str
+    """The digest of a call of the original with equal arguments, or an empty string."""
+    is_in_handler: bool
+    is_in_loop: bool
+
+
+def _in_rerun(run: Run, call: Call) -> _PlaceInRerun:
     same = run.same_as(call)
     may_correct = not same and run.earlier_counts[call.name] == 1
-    return same, call.is_in_handler, may_correct and is_in_loop(run, call.call_path)
+    return _PlaceInRerun(same, call.is_in_handler, may_correct and is_in_loop(run, call.call_path))
 
 
 def _check_awaited(forgotten: str | None) -> None:

@@ -1,0 +1,125 @@
+//! The commands that a workflow function has issued since its last response, in order.
+
+use std::sync::Arc;
+
+use pyo3::prelude::*;
+use unanimity::model::time::Timestamp;
+use unanimity::model::workflow::history::Draws;
+use unanimity::protocol::workflow::{Command, Delivery, NewCall};
+
+use super::activation::{policy_of, texts};
+use super::streams::VALUE_BYTES_MAX;
+use super::values::recordable;
+
+/// Each method adds one [`Command`]. A response of an activation takes them all.
+#[pyclass]
+pub(crate) struct Commands {
+    issued: Vec<Command>,
+    /// The limit for the arguments of a call.
+    bytes_max: usize,
+}
+
+/// Where a rerun makes a call.
+#[derive(FromPyObject)]
+struct PlaceInRerun {
+    same_as: String,
+    is_in_handler: bool,
+    is_in_loop: bool,
+}
+
+#[derive(FromPyObject)]
+struct DrawnValues {
+    ids: Vec<[u32; 2]>,
+    has_others: bool,
+}
+
+impl Commands {
+    pub(super) fn take(&mut self) -> Vec<Command> {
+        std::mem::take(&mut self.issued)
+    }
+
+    fn delivered(&mut self, delivery: Delivery, at: i64) {
+        self.issued.push(Command::Delivered(delivery, Timestamp(at)));
+    }
+}
+
+#[pymethods]
+impl Commands {
+    #[new]
+    fn new(bytes_max: usize) -> Self {
+        Self { issued: Vec::new(), bytes_max }
+    }
+
+    fn clear(&mut self) {
+        self.issued.clear();
+    }
+
+    fn delivered_result(&mut self, path: &str, at: i64) {
+        self.delivered(Delivery::Result(path.into()), at);
+    }
+
+    fn delivered_message(&mut self, id: &str, at: i64) {
+        self.delivered(Delivery::Message(id.into()), at);
+    }
+
+    fn delivered_time(&mut self, at: i64) {
+        self.delivered(Delivery::Time, at);
+    }
+
+    fn delivered_end(&mut self, at: i64) {
+        self.delivered(Delivery::FunctionEnded, at);
+    }
+
+    #[expect(clippy::too_many_arguments, reason = "they are the fields of a call")]
+    fn schedule(
+        &mut self,
+        path: &str,
+        policy: &Bound<'_, PyAny>,
+        arguments: &Bound<'_, PyAny>,
+        undoing: Option<&Bound<'_, PyAny>>,
+        draws: Option<DrawnValues>,
+        place_in_rerun: Option<PlaceInRerun>,
+    ) -> PyResult<()> {
+        let policy = policy_of(policy)?;
+        let what = format!("input of {}()", policy.target.name);
+        let arguments = Arc::new(recordable(arguments, &what, self.bytes_max)?);
+        let mut call = NewCall::new(path.into(), policy, arguments);
+        call.undoing =
+            undoing.map(|it| recordable(it, "compensation", self.bytes_max)).transpose()?;
+        call.draws = draws.map(|it| Box::new(Draws { ids: it.ids, has_others: it.has_others }));
+        if let Some(place) = place_in_rerun {
+            call.same_as = (!place.same_as.is_empty()).then(|| place.same_as.as_str().into());
+            call.is_in_handler = place.is_in_handler;
+            call.is_in_loop = place.is_in_loop;
+        }
+        self.issued.push(Command::Schedule(call));
+        Ok(())
+    }
+
+    fn resume(&mut self, path: &str, policy: &Bound<'_, PyAny>) -> PyResult<()> {
+        self.issued.push(Command::Resume(path.into(), policy_of(policy)?));
+        Ok(())
+    }
+
+    fn abandon(&mut self, path: &str) {
+        self.issued.push(Command::Abandon(path.into()));
+    }
+
+    fn withdraw_pivots(&mut self) {
+        self.issued.push(Command::WithdrawPivots);
+    }
+
+    fn compensate(&mut self, paths: Vec<String>) {
+        self.issued.push(Command::Compensate(texts(paths)));
+    }
+
+    fn publish(&mut self, stream: &str, value: &Bound<'_, PyAny>) -> PyResult<()> {
+        let value = recordable(value, "published value", VALUE_BYTES_MAX)?;
+        self.issued.push(Command::Publish(stream.into(), value));
+        Ok(())
+    }
+
+    fn patch(&mut self, name: &str) {
+        self.issued.push(Command::Patch(name.into()));
+    }
+}
