@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use unanimity_core::protocol::workflow::rules::{function, lifecycle, schedule, ticket};
+use unanimity_core::protocol::workflow::rules::{call, function, lifecycle, schedule, ticket};
 use unanimity_core::protocol::{
     choreography, event_sourcing, eventual, lock_table, saga, two_phase,
 };
@@ -56,6 +56,8 @@ fn every_row_of_a_workflow_run_is_applied() {
     assert_eq!(missed(rules, |it| it as u8, &applied), []);
     let rules = function::TRANSITIONS.iter().map(|row| row.rule);
     assert_eq!(missed(rules, |it| OWN_RULES + it as u8, &applied), []);
+    let rules = call::TRANSITIONS.iter().map(|row| row.rule);
+    assert_eq!(missed(rules, |it| 2 * OWN_RULES + it as u8, &applied), []);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use unanimity_core::model::lock::LockMode;
-use unanimity_core::protocol::workflow::rules::{function, lifecycle, schedule, ticket};
+use unanimity_core::protocol::workflow::rules::{call, function, lifecycle, schedule, ticket};
 use unanimity_core::protocol::{
     choreography, event_sourcing, eventual, lock_table, saga, two_phase,
 };
@@ -95,7 +95,7 @@ A run is one coordination with a history and an inbox
 ([decision 0016](decisions/0016-workflows-as-a-state-machine.md)). Every input changes its state,
 and rows with the input `any` then apply as soon as their condition is true. Queues and schedules
 have the same lifecycle, but never end. A scenario in `unanimity-core/tests/scenarios/workflow`
-covers every row of this table and the next.
+covers every row of this table and the next two.
 
 ### States
 
@@ -106,6 +106,15 @@ const FUNCTION: &str = "
 
 At most one activation is outstanding. The function may receive a result before that is on disk,
 but an attempt starts only once its call, and everything that the function had received, is.
+
+### States
+
+";
+
+const CALLS: &str = "
+## The calls of a run
+
+A call has at most one outstanding task. A new owner reopens it where the history has left it.
 
 ### States
 
@@ -168,6 +177,7 @@ fn page() -> String {
     for (head, rows) in [
         (RUNS, lifecycle_rows()),
         (FUNCTION, function_rows()),
+        (CALLS, call_rows()),
         (QUEUES, ticket_rows()),
         (SCHEDULES, schedule_rows()),
     ] {
@@ -251,6 +261,7 @@ rows!(eventual_rows, eventual);
 rows!(event_sourcing_rows, event_sourcing);
 rows!(lifecycle_rows, lifecycle);
 rows!(function_rows, function);
+rows!(call_rows, call);
 rows!(ticket_rows, ticket);
 rows!(schedule_rows, schedule);
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::boundary::{Job, RunEffect};
 use super::function::{Function, PendingJob};
 use super::history::History;
+use super::rules::call::Rule as CallRule;
 use super::rules::function::Rule;
 use super::steps::open_calls::Activity;
 use super::values::ValueIndex;
@@ -328,8 +329,9 @@ impl Workflow {
         };
         for call in self.open.numbers().filter(is_chosen).collect::<Vec<_>>() {
             self.note(Entry::Redriven { call, reason: reason.cloned() });
+            self.open.apply(CallRule::Redrive, call, Activity::Ready);
             self.open.update(call, |open| {
-                (open.activity, open.is_resumed) = (Activity::Ready, true);
+                open.is_resumed = true;
                 (open.outages, open.is_failing) = (0, false);
             });
         }

@@ -341,9 +341,9 @@ impl Workflow {
         Self { role, ..self }
     }
 
-    /// The rules of the lifecycle and of the function that have been applied, as bit sets.
-    pub fn rules_applied(&self) -> [u64; 2] {
-        self.applied
+    /// The rules of the lifecycle, the function and the calls that have been applied, as bit sets.
+    pub fn rules_applied(&self) -> [u64; 3] {
+        [self.applied[0], self.applied[1], self.open.applied]
     }
 
     fn apply(&mut self, rule: Lifecycle) {

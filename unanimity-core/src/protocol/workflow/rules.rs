@@ -1,8 +1,9 @@
 //! The transition tables of runs, queues and schedules. `lifecycle` is for the machines of all
-//! three, `function` for the function of a run, and `ticket` for each request for a slot.
+//! three, `function` for the function of a run, `call` for each of its calls, and `ticket` for each
+//! request for a slot.
 //!
-//! Invariant: a rule is applied only in one of its `from` states. The rules of `function` and
-//! `ticket` apply to every step, so only builds with debug assertions check their results.
+//! Invariant: a rule is applied only in one of its `from` states. The rules of `function`, `call`
+//! and `ticket` apply to every step, so only builds with debug assertions check their results.
 
 /// How far a run, a queue or a schedule has come in its machine.
 pub mod lifecycle {
@@ -104,6 +105,72 @@ pub mod function {
         Abort: [Absent, Replaying, Running, Waiting, Evicted, Parked, Continuing, Finished] "any",
             "an abort, a deadlock, or a cancellation that it cannot receive" => Absent,
             "evict it; stop the calls; compensate them unless a pivot has succeeded";
+    }
+}
+
+/// What a run does with one call: a step, a transaction, a child or a compensation.
+pub mod call {
+    use crate::protocol::table::{states, transitions};
+
+    states! {
+        /// The activity of the call.
+        pub enum State {
+            /// It is not open in this machine.
+            Absent,
+            /// Its next task can start.
+            Ready,
+            /// It waits for a slot of its queue.
+            Queued,
+            /// It is suspected of crashes, and now runs without other suspects.
+            Isolated,
+            /// The worker has a task for it.
+            Working,
+            /// It waits for the time of its next attempt.
+            Delayed,
+            /// The worker could not do a task, which is repeated soon.
+            Paused,
+            /// Its child workflow is running.
+            Delegated,
+            /// This code cannot make it.
+            Held,
+            /// It waits for an operator.
+            Parked,
+        }
+    }
+
+    transitions! {
+        Open: [Absent] "Replied, Read", "it is new, or the history has not completed it" => Ready,
+            "record a new call (forced)";
+        Enqueue: [Ready, Isolated] "any", "it has a queue, and no slot" => Queued, "ask for a slot";
+        Dequeue: [Queued] "any", "its ticket is granted or released" => Ready, "decide again";
+        Isolate: [Ready] "any", "the process has died twice during its attempts" => Working,
+            "wait for the other suspects";
+        Admit: [Working] "Answered", "no other suspect runs" => Isolated, "keep them waiting";
+        Inspect: [Ready, Delayed] "any", "an earlier owner may have committed it" => Working,
+            "look up its transaction";
+        Inspected: [Working] "Answered", "it has not committed" => Ready, "decide again";
+        Attempt: [Ready, Isolated] "any", "it may work, and is no withdrawn pivot" => Working,
+            "record the start of a repeated attempt; make the attempt";
+        Delegate: [Absent, Working] "Answered, Read", "its child is running" => Delegated,
+            "record that once; wait for the child's report";
+        Delay: [Absent, Ready, Isolated, Working] "any", "a retry is due later" => Delayed,
+            "record the failure, unless it continues a long outage; free its slot";
+        Pause: [Working] "Answered", "the task had no result" => Paused, "free its slot";
+        Hold: [Ready, Isolated, Working] "any", "a bug, missing code or repeated crashes" => Held,
+            "record a bug; park the run";
+        Park: [Absent, Working] "Answered, Read", "it must succeed, and has no retries" => Parked,
+            "record that once; park the run";
+        Wake: [Delayed, Paused, Held] "any", "its time has come" => Ready, "decide again";
+        Redrive: [Ready, Delayed, Held, Parked] "Retry", "" => Ready, "record; reset its counts";
+        Interrupt: [Working] "any", "it is abandoned, and is no pivot that has begun" => same,
+            "cancel the task";
+        Interrupted: [Working] "Answered", "the cancelled task had no result" => Ready,
+            "decide again";
+        Stop: [Ready, Queued, Isolated, Delayed, Delegated, Held, Parked] "any",
+            "it is an abandoned transaction or child" => Working, "stop or abort it";
+        Complete: [Ready, Queued, Isolated, Working, Delayed, Paused, Delegated, Held, Parked]
+            "any", "it has an outcome, is resolved or withdrawn, or is an abandoned step" => Absent,
+            "record the outcome; deliver it, or compensate an abandoned call";
     }
 }
 

@@ -9,7 +9,9 @@
 //! `waits [call NAME] [recorded NAME] [topic go] [timer 30s] [costly]`,
 //! `returns`, `raises`, `continues`,
 //! `parks`, `interrupted`, `converted` or `resolved`. `done 0` completes a call, and `message`,
-//! `abort` and `retry` go to the inbox. Every call has a compensation.
+//! `abort` and `retry` go to the inbox. Every call has a compensation. A call named `child`,
+//! `transaction`, `pivot` or `queued` is just that. A task can also end with `task 0` and
+//! `pending`, `interrupted`, `fails` or `bug`.
 //!
 //! For a queue with one slot: `request RUN [debounce|replace|join]`; `report RUN STAGE`.
 //!
@@ -26,9 +28,9 @@ use unanimity_core::model::request::CoordinationRequest;
 use unanimity_core::model::time::Timestamp;
 use unanimity_core::model::value::Value;
 use unanimity_core::model::workflow::dispatcher::{queue_id, schedule_id};
-use unanimity_core::model::workflow::history::{Completion, Target};
+use unanimity_core::model::workflow::history::{CallKind, Completion, Target};
 use unanimity_core::model::workflow::queue::{
-    Claim, Declaration, Limits, Notice, Report, RunOptions, Signature, Stage, Succession,
+    Claim, Declaration, Limits, Notice, QueueSpec, Report, RunOptions, Signature, Stage, Succession,
 };
 use unanimity_core::model::workflow::run::{Message, MessageBody, RunLog, RunStatus};
 use unanimity_core::model::workflow::schedule::{
@@ -36,8 +38,8 @@ use unanimity_core::model::workflow::schedule::{
 };
 use unanimity_core::protocol::workflow::dispatch::{Dispatcher, Roster, Schedule};
 use unanimity_core::protocol::workflow::{
-    ActivationReply, Command, Delivery, Job, NewCall, Outgoing, Policy, RunEffect, RunInput,
-    RunMachine, Sent, Settings, Suspension, TaskAnswer, Wait, Workflow,
+    ActivationReply, Command, Delivery, Job, NewCall, Outgoing, Policy, Purpose, RunEffect,
+    RunInput, RunMachine, Sent, Settings, Suspension, TaskAnswer, Wait, Workflow,
 };
 use unanimity_core::protocol::{Assignment, Effect, Input};
 
@@ -66,7 +68,7 @@ pub(super) struct RunsRunner {
     /// The number of the latest activation, and the events in it.
     activation: (u64, Vec<Delivery>),
     outgoing: usize,
-    applied: [u64; 2],
+    applied: [u64; 3],
     output: String,
 }
 
@@ -85,8 +87,36 @@ fn roster_with(workflow: &str) -> Arc<Roster> {
 }
 
 fn policy(name: &str) -> Arc<Policy> {
-    let target = Target { name: name.into(), is_compensable: true, ..Target::default() };
-    Arc::new(Policy::default_for(Arc::new(target)))
+    let target = Target {
+        name: name.into(),
+        kind: CallKind::parse(name).unwrap_or(CallKind::Step),
+        is_pivot: name == "pivot",
+        is_compensable: name != "pivot",
+        ..Target::default()
+    };
+    let limits = Limits { max_running: Some(1), ..Limits::default() };
+    let queue = (name == "queued").then(|| QueueSpec { name: "q".into(), limits });
+    Arc::new(Policy { queue, max_retries: Some(1), ..Policy::default_for(Arc::new(target)) })
+}
+
+fn answer_of(word: &str) -> TaskAnswer {
+    let message = "it failed".to_owned();
+    match word {
+        "pending" => TaskAnswer::Pending,
+        "interrupted" => TaskAnswer::Interrupted,
+        "fails" => TaskAnswer::Failed {
+            error: Value::Null,
+            summary: message.clone(),
+            message,
+            is_outage: false,
+            is_in_doubt: false,
+            policy: None,
+        },
+        "bug" => {
+            TaskAnswer::NeedsCode { message, is_bug: true, traceback: None, is_for_store: false }
+        }
+        _ => panic!("there is no answer {word}"),
+    }
 }
 
 /// The name of an enum's variant.
@@ -134,6 +164,10 @@ impl RunsRunner {
             ["done", call] => {
                 let done = TaskAnswer::Completed(Completion::Returned(Value::Null), None);
                 self.step(Input::Run(RunInput::Answered(call.parse().expect("a number"), done)));
+            }
+            ["task", call, answer] => {
+                let call = call.parse().expect("a number");
+                self.step(Input::Run(RunInput::Answered(call, answer_of(answer))));
             }
             ["workers", workflow] => {
                 self.step(Input::Run(RunInput::FoundWorkers(Some(roster_with(workflow)))));
@@ -306,11 +340,13 @@ impl RunsRunner {
         let now = self.now;
         let effects = self.machine().step(now, input).expect("the input is possible");
         let applied = match &self.subject {
-            Some(Subject::Run(machine)) => machine.rules_applied(),
-            Some(Subject::Dispatcher(machine)) => machine.rules_applied(),
-            None => [0; 2],
+            Some(Subject::Run(machine)) => machine.rules_applied().to_vec(),
+            Some(Subject::Dispatcher(machine)) => machine.rules_applied().to_vec(),
+            None => Vec::new(),
         };
-        self.applied = [0, 1].map(|table| self.applied[table] | applied[table]);
+        for (all, new) in self.applied.iter_mut().zip(applied) {
+            *all |= new;
+        }
         let mut read = None;
         for effect in effects {
             if let Effect::Run(RunEffect::Read { messages_from, with_history }) = effect {
@@ -353,6 +389,9 @@ impl RunsRunner {
                 };
                 self.activation = (number, activation.jobs.iter().filter_map(event).collect());
                 format!("activate: {}", listed(activation.jobs.iter().map(variant)))
+            }
+            Effect::Run(RunEffect::Work(task)) if task.purpose != Purpose::Attempt => {
+                format!("call {}: {}", task.call, variant(&task.purpose).to_lowercase())
             }
             Effect::Run(RunEffect::Work(task)) => {
                 let what = if task.compensation.is_some() { "the compensation of " } else { "" };
@@ -401,6 +440,6 @@ impl Runner for RunsRunner {
     fn rules(&self) -> Vec<u8> {
         let is_applied =
             |it: &u8| self.applied[usize::from(it / OWN_RULES)] & (1 << (it % OWN_RULES)) != 0;
-        (0..2 * OWN_RULES).filter(is_applied).collect()
+        (0..3 * OWN_RULES).filter(is_applied).collect()
     }
 }

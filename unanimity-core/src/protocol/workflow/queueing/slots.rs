@@ -21,6 +21,7 @@ use crate::model::workflow::run::MessageBody;
 use crate::protocol::Effect;
 use crate::protocol::workflow::boundary::{Outgoing, RunEffect, Sent};
 use crate::protocol::workflow::function::Function;
+use crate::protocol::workflow::rules::call::Rule;
 use crate::protocol::workflow::steps::open_calls::{Activity, Group};
 use crate::protocol::workflow::{Effects, PAUSE, Phase, Start, Workflow};
 
@@ -217,7 +218,8 @@ impl Workflow {
             }
             _ => drop(self.acquire(Holder::Call(call), queue, claim)),
         }
-        self.open.update(call, |open| (open.activity, open.is_resumed) = (Activity::Queued, true));
+        self.open.update(call, |open| open.is_resumed = true);
+        self.open.apply(Rule::Enqueue, call, Activity::Queued);
         false
     }
 
@@ -230,12 +232,10 @@ impl Workflow {
     }
 
     fn leave_queue(&mut self, call: CallNumber, has_slot: bool) {
-        self.open.update(call, |open| {
-            open.has_slot = has_slot;
-            if open.activity == Activity::Queued {
-                open.activity = Activity::Ready;
-            }
-        });
+        self.open.update(call, |open| open.has_slot = has_slot);
+        if self.open.get(call).is_some_and(|open| open.activity == Activity::Queued) {
+            self.open.apply(Rule::Dequeue, call, Activity::Ready);
+        }
     }
 
     /// Starts the rate limit's window for work that has begun.

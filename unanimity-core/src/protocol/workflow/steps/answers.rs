@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::failures::FailedAttempt;
-use super::open_calls::{Activity, Group};
+use super::open_calls::{Activity, Group, OpenCall};
 use super::retries::{Verdict, is_outage_recorded, requested_delay};
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
@@ -15,6 +15,7 @@ use crate::model::workflow::traceback::Traceback;
 use crate::protocol::Effect;
 use crate::protocol::workflow::boundary::{Policy, Purpose, RunEffect, TaskAnswer};
 use crate::protocol::workflow::function::PendingJob;
+use crate::protocol::workflow::rules::call::Rule;
 use crate::protocol::workflow::{Effects, PAUSE, Phase, Workflow};
 
 const IN_DOUBT: &str = "the step is a pivot and may have succeeded; check that, and then retry or \
@@ -50,10 +51,6 @@ impl Workflow {
             effects.late.push(Effect::Run(RunEffect::EndIsolation(call)));
             self.suspicion.raise();
         }
-        self.open.set(
-            call,
-            if is_interrupted { Activity::Ready } else { Activity::Paused(now + PAUSE) },
-        );
         if matches!(answer, TaskAnswer::RetryInDoubt(_)) {
             self.open.update(call, |open| open.is_in_doubt = true);
         }
@@ -93,6 +90,13 @@ impl Workflow {
             }
             _ => {}
         }
+        if self.open.get(call).is_some_and(OpenCall::has_task) {
+            if is_interrupted {
+                self.open.apply(Rule::Interrupted, call, Activity::Ready);
+            } else {
+                self.open.apply(Rule::Pause, call, Activity::Paused(now + PAUSE));
+            }
+        }
         if purpose == Purpose::Attempt {
             self.release_step_slot(call);
             // The next attempt is recorded, and must not count this one as a crash.
@@ -107,23 +111,31 @@ impl Workflow {
         let Some(recorded) = self.history.calls.get(&call) else { return };
         let is_child = recorded.scheduled.target.kind == CallKind::Child;
         let due = recorded.attempts.due;
-        self.open.update(call, |open| match purpose {
-            Purpose::Isolate => (open.activity, open.is_isolated) = (Activity::Isolated, true),
+        match purpose {
+            Purpose::Isolate => {
+                self.open.update(call, |open| open.is_isolated = true);
+                self.open.apply(Rule::Admit, call, Activity::Isolated);
+            }
             Purpose::Inspect => {
-                open.may_have_committed = false;
-                open.activity = due.map_or(Activity::Ready, Activity::Delayed);
+                self.open.update(call, |open| open.may_have_committed = false);
+                self.open.apply(Rule::Inspected, call, Activity::Ready);
+                if let Some(due) = due {
+                    self.open.apply(Rule::Delay, call, Activity::Delayed(due));
+                }
             }
             Purpose::Attempt if is_child => {
-                (open.activity, open.arguments, open.is_failing) =
-                    (Activity::Delegated, None, false);
+                self.open.update(call, |open| {
+                    open.arguments = None;
+                    open.is_failing = false;
+                });
+                self.open.apply(Rule::Delegate, call, Activity::Delegated);
+                self.note(Entry::ChildStarted { call });
             }
             Purpose::Stop | Purpose::Abort if is_child => {
-                (open.activity, open.is_stopping) = (Activity::Delegated, true);
+                self.open.update(call, |open| open.is_stopping = true);
+                self.open.apply(Rule::Delegate, call, Activity::Delegated);
             }
             _ => {}
-        });
-        if is_child && purpose == Purpose::Attempt {
-            self.note(Entry::ChildStarted { call });
         }
     }
 
@@ -167,7 +179,7 @@ impl Workflow {
                 self.note_failure(time, call, Failure::Error, (summary, traceback), None);
                 if must_succeed {
                     self.note(Entry::Parked { call, at: time });
-                    self.open.set(call, Activity::Parked);
+                    self.open.apply(Rule::Park, call, Activity::Parked);
                 } else {
                     self.complete(time, call, raised);
                 }
@@ -188,8 +200,9 @@ impl Workflow {
         self.open.update(call, |open| {
             open.outages = if is_outage { outages.saturating_add(1) } else { 0 };
             open.outage_due = is_outage.then_some(time + delay);
-            (open.activity, open.is_failing) = (Activity::Delayed(time + delay), true);
+            open.is_failing = true;
         });
+        self.open.apply(Rule::Delay, call, Activity::Delayed(time + delay));
         // A long delay must survive a suspension, and a pivot records all of its attempts.
         let is_needed = delay >= self.settings.suspension_min
             || self.target_of(call).is_some_and(|target| target.is_pivot);
@@ -216,7 +229,11 @@ impl Workflow {
         }
         // Missing code may still be loaded.
         let retry_at = (!is_bug).then_some(now + self.settings.code_retry_interval);
-        self.open.set(call, Activity::Held { message: report.0, is_for_store, retry_at });
+        self.open.apply(
+            Rule::Hold,
+            call,
+            Activity::Held { message: report.0, is_for_store, retry_at },
+        );
     }
 
     fn note_failure(
@@ -275,7 +292,7 @@ impl Workflow {
 
     /// Ends an open call, and passes its outcome to the function or to the compensations.
     pub(crate) fn complete(&mut self, at: Timestamp, call: CallNumber, completion: Completion) {
-        let Some(open) = self.open.remove(call) else { return };
+        let Some(open) = self.open.complete(call) else { return };
         self.release_step_slot(call);
         let Some(stored) = completion.map_value(|value| Some(self.store(value))) else { return };
         self.note(Entry::Completed { call, at, attempts: open.attempt, completion: stored });

@@ -16,6 +16,7 @@ use crate::model::workflow::history::{
 use crate::model::workflow::queue::{Holder, Stage};
 use crate::protocol::Effect;
 use crate::protocol::workflow::boundary::{Compensated, NewCall, Policy, Purpose, RunEffect, Task};
+use crate::protocol::workflow::rules::call::Rule;
 use crate::protocol::workflow::{Effects, Workflow};
 
 const ABANDONED: &str = "the workflow is no longer waiting for it";
@@ -42,7 +43,7 @@ impl Workflow {
                 is_abandoned: self.history.abort_reason.is_some() && !is_compensation,
                 ..OpenCall::default()
             };
-            self.open.insert(*number, open);
+            self.open.open(*number, open);
         }
     }
 
@@ -167,7 +168,7 @@ impl Workflow {
             self.note(Entry::Deferred { call });
         }
         self.policies.insert(call, policy);
-        self.open.insert(call, OpenCall { arguments: Some(arguments), ..OpenCall::default() });
+        self.open.open(call, OpenCall { arguments: Some(arguments), ..OpenCall::default() });
     }
 
     fn schedule_compensation(&mut self, now: Timestamp) {
@@ -195,9 +196,7 @@ impl Workflow {
                 draws: None,
             };
             self.note(Entry::Scheduled(scheduled));
-            return self
-                .open
-                .insert(call, OpenCall { is_compensation: true, ..OpenCall::default() });
+            return self.open.open(call, OpenCall { is_compensation: true, ..OpenCall::default() });
         }
     }
 
@@ -245,7 +244,11 @@ impl Workflow {
         if let Some(Activity::Working { purpose, is_interrupted: false }) =
             self.open.get(call).map(|open| &open.activity)
         {
-            self.open.set(call, Activity::Working { purpose: *purpose, is_interrupted: true });
+            self.open.apply(
+                Rule::Interrupt,
+                call,
+                Activity::Working { purpose: *purpose, is_interrupted: true },
+            );
             // The deliveries are recorded first, so that a replay abandons the same call.
             effects.late.push(Effect::Run(RunEffect::Interrupt(call)));
         }
@@ -279,9 +282,11 @@ impl Workflow {
                 attempts.reason_to_hold(&target.name, signature, policy.max_retries)
             {
                 self.release_step_slot(call);
-                return self
-                    .open
-                    .set(call, Activity::Held { message, is_for_store: false, retry_at: None });
+                return self.open.apply(
+                    Rule::Hold,
+                    call,
+                    Activity::Held { message, is_for_store: false, retry_at: None },
+                );
             }
             let is_suspect = attempts.crashes_of(&policy.code) >= ISOLATED_FROM;
             if is_suspect && open.activity != Activity::Isolated {
@@ -299,7 +304,7 @@ impl Workflow {
         } else if let Some(due) = open.outage_due.filter(|at| !self.reads.is_current_at(*at)) {
             // An outage is rarely recorded, so a read stops an owner that was replaced.
             if due > self.run_time(now) {
-                return self.open.set(call, Activity::Delayed(due));
+                return self.open.apply(Rule::Delay, call, Activity::Delayed(due));
             }
             self.reads.want_messages();
             return self.open.block(call);
@@ -312,11 +317,21 @@ impl Workflow {
 
     fn start_task(&mut self, call: CallNumber, purpose: Purpose, effects: &mut Effects) {
         if let Some(task) = self.task(call, purpose) {
-            self.open.set(call, Activity::Working { purpose, is_interrupted: false });
+            let rule = match purpose {
+                Purpose::Attempt => Rule::Attempt,
+                Purpose::Isolate => Rule::Isolate,
+                Purpose::Inspect => Rule::Inspect,
+                Purpose::Stop | Purpose::Abort => Rule::Stop,
+            };
+            self.open.apply(rule, call, Activity::Working { purpose, is_interrupted: false });
             effects.late.push(Effect::Run(RunEffect::Work(Box::new(task))));
         } else {
             let message = "the arguments of a call are missing from the history".to_owned();
-            self.open.set(call, Activity::Held { message, is_for_store: false, retry_at: None });
+            self.open.apply(
+                Rule::Hold,
+                call,
+                Activity::Held { message, is_for_store: false, retry_at: None },
+            );
         }
     }
 

@@ -1,7 +1,7 @@
 //! The open calls of a run, indexed so that a step of the machine does not visit all of them.
 //!
-//! Invariant: every change goes through [`OpenCalls::update`], which keeps the indexes exact and
-//! marks the call for the machine's attention.
+//! Invariant: every change keeps the indexes exact, and marks the call for the machine's attention.
+//! An activity changes only by a [`Rule`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use crate::model::value::Value;
 use crate::model::workflow::history::CallNumber;
 use crate::protocol::include;
 use crate::protocol::workflow::boundary::Purpose;
+use crate::protocol::workflow::rules::call::{Rule, State};
 
 /// What is happening to an open call in this machine.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -39,6 +40,22 @@ pub(crate) enum Activity {
         /// When it is tried again, in the machine's time.
         retry_at: Option<Timestamp>,
     },
+}
+
+impl Activity {
+    fn state(&self) -> State {
+        match self {
+            Self::Ready => State::Ready,
+            Self::Delayed(_) => State::Delayed,
+            Self::Paused(_) => State::Paused,
+            Self::Working { .. } => State::Working,
+            Self::Isolated => State::Isolated,
+            Self::Delegated => State::Delegated,
+            Self::Queued => State::Queued,
+            Self::Parked => State::Parked,
+            Self::Held { .. } => State::Held,
+        }
+    }
 }
 
 /// A call that has been scheduled and has not completed.
@@ -128,6 +145,8 @@ const GROUPS: [Group; 9] = [
 pub(crate) struct OpenCalls {
     /// See [`crate::protocol::workflow::Command::WithdrawPivots`].
     pub(crate) withdraws_pivots: bool,
+    /// The rules that have been applied so far, as bits.
+    pub(crate) applied: u64,
     calls: BTreeMap<CallNumber, OpenCall>,
     groups: [BTreeSet<CallNumber>; GROUPS.len()],
     /// The calls that have changed since the machine last looked at them.
@@ -170,12 +189,35 @@ impl OpenCalls {
             == self.calls.len()
     }
 
-    pub(crate) fn insert(&mut self, number: CallNumber, call: OpenCall) {
+    /// Opens a call that is new, or has the activity at which the history has left it.
+    pub(crate) fn open(&mut self, number: CallNumber, call: OpenCall) {
+        let rule = match call.activity {
+            Activity::Parked => Rule::Park,
+            Activity::Delegated => Rule::Delegate,
+            Activity::Delayed(_) => Rule::Delay,
+            _ => Rule::Open,
+        };
+        self.check(rule, State::Absent, call.activity.state());
+        self.insert(number, call);
+    }
+
+    pub(crate) fn complete(&mut self, number: CallNumber) -> Option<OpenCall> {
+        let call = self.remove(number)?;
+        self.check(Rule::Complete, call.activity.state(), State::Absent);
+        Some(call)
+    }
+
+    fn check(&mut self, rule: Rule, from: State, to: State) {
+        debug_assert_eq!(rule.after(from), to, "{rule:?}");
+        self.applied |= rule.bit();
+    }
+
+    fn insert(&mut self, number: CallNumber, call: OpenCall) {
         self.index(number, &call, true);
         self.calls.insert(number, call);
     }
 
-    pub(crate) fn remove(&mut self, number: CallNumber) -> Option<OpenCall> {
+    fn remove(&mut self, number: CallNumber) -> Option<OpenCall> {
         let call = self.calls.remove(&number)?;
         self.index(number, &call, false);
         self.blocked.remove(&number);
@@ -196,16 +238,23 @@ impl OpenCalls {
         include(&mut self.changed, number, is_added);
     }
 
-    /// Changes a call, if it is open.
+    /// Changes anything but the activity of a call, if it is open.
     pub(crate) fn update(&mut self, number: CallNumber, change: impl FnOnce(&mut OpenCall)) {
         if let Some(mut call) = self.remove(number) {
+            let state = call.activity.state();
             change(&mut call);
+            debug_assert_eq!(call.activity.state(), state, "only a rule changes the activity");
             self.insert(number, call);
         }
     }
 
-    pub(crate) fn set(&mut self, number: CallNumber, activity: Activity) {
-        self.update(number, |call| call.activity = activity);
+    /// Changes the activity of a call, if it is open.
+    pub(crate) fn apply(&mut self, rule: Rule, number: CallNumber, activity: Activity) {
+        if let Some(mut call) = self.remove(number) {
+            self.check(rule, call.activity.state(), activity.state());
+            call.activity = activity;
+            self.insert(number, call);
+        }
     }
 
     /// Makes the calls ready whose time has come.
@@ -214,7 +263,7 @@ impl OpenCalls {
             times.first().filter(|(at, _)| *at <= now).map(|(_, call)| *call)
         };
         while let Some(call) = due(&self.delays, run_time).or_else(|| due(&self.pauses, now)) {
-            self.set(call, Activity::Ready);
+            self.apply(Rule::Wake, call, Activity::Ready);
         }
     }
 
