@@ -132,6 +132,7 @@ fn summary(number: u32) -> StepSummary {
         parked_at: None,
         redrives: Vec::new(),
         tracebacks: Vec::new(),
+        intervention: None,
     }
 }
 

@@ -31,6 +31,7 @@ fn end(number: u64) -> Record {
         prepare_asked_at: at(0),
         voted_at: at(1),
         delivery_asked_at: at(2),
+        contradiction: None,
         acknowledged_at: at(3),
         attempts: 1,
     };

@@ -343,6 +343,7 @@ pub(crate) fn end(decision: Decision) -> Record {
         prepare_asked_at: Some(Timestamp(10)),
         voted_at: Some(Timestamp(20)),
         delivery_asked_at: Some(Timestamp(30)),
+        contradiction: None,
         acknowledged_at: Some(Timestamp(40)),
         attempts: 1,
     };

@@ -205,7 +205,9 @@ impl<'a> From<&'a Acknowledgement> for Ending<'a> {
     fn from(answer: &'a Acknowledgement) -> Self {
         match answer {
             Acknowledgement::Done | Acknowledgement::Dropped { .. } => Self::Done,
-            Acknowledgement::Failed { message } => Self::Refused { code: REFUSED, message },
+            Acknowledgement::Failed { message } | Acknowledgement::Held { message } => {
+                Self::Refused { code: REFUSED, message }
+            }
             Acknowledgement::Unknown { message } | Acknowledgement::StoreBug { message } => {
                 Self::Unknown { code: UNKNOWN, message }
             }

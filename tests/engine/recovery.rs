@@ -99,6 +99,7 @@ fn a_coordination_that_is_done_within_its_first_step_does_not_end_the_report_on_
         epoch: 1,
         at: Timestamp(2),
         record: Record::Heuristic {
+            cause: None,
             store: left(),
             expected: Decision::Commit,
             message: "no".to_owned(),

@@ -285,6 +285,7 @@ fn write_decided(path: &str, ids: &[&str]) {
             receipts: Vec::new(),
         };
         let heuristic = Record::Heuristic {
+            cause: None,
             store: StoreName::new("left").unwrap(),
             expected: Decision::Commit,
             message: "no".to_owned(),

@@ -104,6 +104,15 @@ class CommitResult:
         return self.status == "SUCCESS"
 
 
+class HeldMessage(str):
+    """The `error_message` of a failed commit whose change the store keeps, and can still apply.
+
+    The type of the message states that, so that it survives a wrapper that builds its own result.
+    """
+
+    __slots__ = ()
+
+
 @dataclass
 class PartialCommitResult(CommitResult):
     """A successful commit without some operations, which `error_message` describes."""

@@ -20,6 +20,7 @@ from . import (
     AbortResult,
     CommitResult,
     FencingToken,
+    HeldMessage,
     OperationRequest,
     OperationResult,
     PrepareRequest,
@@ -39,6 +40,8 @@ METHODS = {
 }
 """Maps each request path to the name of the store method."""
 _RESULTS: dict[str, Any] = {"prepare": PrepareResult, "commit": CommitResult, "abort": AbortResult}
+# Part of the protocol, in `error_message`, because earlier clients reject an unknown field.
+_HELD_MARK = "The change is held: "
 
 
 def to_wire(body: dict[str, Any]) -> bytes:
@@ -107,13 +110,18 @@ def answer_body(method: str, answer: Any) -> dict[str, Any]:
     if method in ("commit", "execute") and isinstance(answer, AbortResult):
         # The client sees only the fields, and would mistake this "SUCCESS" for a commit.
         raise TypeError(f"{METHODS[method]}() returned {answer!r}, which is the wrong result type")
-    return dict(vars(answer))
+    body = dict(vars(answer))
+    if isinstance(message := body.get("error_message"), HeldMessage):
+        body["error_message"] = str(message) if _HELD_MARK in message else _HELD_MARK + message
+    return body
 
 
 def read_answer(method: str, store_name: str, body: dict[str, Any]) -> Any:
     """Decode a response, using the name that the store has in this process."""
     if method == "list":
         return [str(name) for name in body["transactions"]]
+    if method == "commit" and _HELD_MARK in str(body.get("error_message")):
+        body = {**body, "error_message": HeldMessage(body["error_message"])}
     return _RESULTS.get(method, OperationResult)(**{**body, "store_name": store_name})
 
 

@@ -246,6 +246,7 @@ fn shorten_acknowledgement(answer: Acknowledgement) -> Acknowledgement {
         Acknowledgement::Failed { message } => {
             Acknowledgement::Failed { message: shortened(message) }
         }
+        Acknowledgement::Held { message } => Acknowledgement::Held { message: shortened(message) },
         Acknowledgement::Unknown { message } => {
             Acknowledgement::Unknown { message: shortened(message) }
         }

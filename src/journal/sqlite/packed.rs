@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::journal::StoredCoordination;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
+use crate::model::intervention::{Contradiction, Intervention};
 use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, StoreSummary, TransactionState};
 use crate::model::record::Reason;
@@ -154,6 +155,8 @@ unit_enums! {
         Initiated, Preparing, Prepared, Committing, Committed, Aborting, Aborted, Failed
     }
     Decision { Commit, Abort }
+    Contradiction { Final, NeverPrepared, Held, AnsweredByOperator }
+    Intervention { Retried, Done, Undone, NotDone, Abandoned, Answered, Resolved, Aborted }
     Work { Execute, Compensate }
     OutcomeKind { Committed, Aborted, Unknown, Heuristic, Refused }
     StepState { Pending, Executing, Completed, Failed, Compensating, Compensated, Parked }
@@ -166,11 +169,13 @@ fields! {
     Reason { code, message }
     Outcome { kind, state, code, message, operations_completed, operations_failed }
     StoreSummary {
-        store, vote, note, prepare_asked_at, voted_at, delivery_asked_at, acknowledged_at, attempts
+        store, vote, note, prepare_asked_at, voted_at, delivery_asked_at, acknowledged_at, attempts,
+        contradiction
     }
     StepSummary {
         operation_id, state, attempts, compensation_attempts, result, note, started_at,
-        completed_at, compensation_started_at, compensated_at, parked_at, redrives, tracebacks
+        completed_at, compensation_started_at, compensated_at, parked_at, redrives, tracebacks,
+        intervention
     }
     StepTraceback { work, attempt, text }
     Operation { id, store, kind, body }
@@ -360,6 +365,7 @@ mod tests {
             compensated_at: None,
             parked_at: Some(Timestamp(3)),
             redrives: vec!["again".to_owned(), String::new()],
+            intervention: Some(Intervention::Undone),
             tracebacks: vec![StepTraceback {
                 work: Work::Compensate,
                 attempt: 1,

@@ -23,6 +23,7 @@ from unanimity import (
     TransactionAborted,
     TransactionFailed,
 )
+from unanimity._stores import http_protocol
 from unanimity._stores.lazy_client import Client
 from unanimity._stores.refusals import denial_of, refusal_of
 from unanimity.cli import main
@@ -117,6 +118,38 @@ def test_the_command_line_decides_for_the_next_process(outcome: str, tmp_path: P
     code = main(["resolve", "t", outcome, "--reason", "why", "--journal", str(journal)])
     assert code == (1 if outcome == "commit" else 0)
     asyncio.run(asyncio.wait_for(work(is_decided=True), 60))
+
+
+class Reworded(Picky):
+    """Describes a held change in other words, and sends its responses through the HTTP format."""
+
+    is_remote = False
+
+    def _hold_back(self, *arguments: Any) -> str:
+        super()._hold_back(*arguments)
+        return "kept for later"
+
+    async def commit_transaction(self, transaction_id: str) -> Any:
+        result = await super().commit_transaction(transaction_id)
+        if not self.is_remote:
+            return result
+        body = http_protocol.to_wire(http_protocol.answer_body("commit", result))
+        return http_protocol.read_answer("commit", "folder", http_protocol.from_wire(body))
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_a_hold_does_not_depend_on_its_message(is_remote: bool, tmp_path: Path) -> None:
+    journal = str(tmp_path / "journal.db")
+    store = Reworded(str(tmp_path))
+    store.is_remote = is_remote
+    async with CoordinationService({"folder": store}, journal=journal) as service:
+        with pytest.raises(TransactionFailed, match="kept for later"):
+            await put(service, "t", a="bad")
+    command = ["resolve", "t", "commit", "--reason", "why", "--journal", journal]
+    assert await asyncio.to_thread(main, command) == 1
+    store.is_strict = False
+    async with CoordinationService({"folder": store}, journal=journal):
+        await until(lambda: store.read("a") == "bad")
 
 
 def test_an_outage_after_the_decision_is_no_refusal(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 
 pub mod event;
 pub mod ids;
+pub mod intervention;
 pub mod lock;
 pub mod notes;
 pub mod operation;

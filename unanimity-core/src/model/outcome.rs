@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ids::{CoordinationId, StoreName};
+use super::intervention::Contradiction;
 use super::named_enum;
 use super::time::Timestamp;
 
@@ -123,6 +124,11 @@ pub enum Acknowledgement {
     },
     /// The participant has irrevocably made the opposite decision.
     Failed {
+        /// The participant's message.
+        message: String,
+    },
+    /// Response to commit: the participant has rejected the change, but keeps it.
+    Held {
         /// The participant's message.
         message: String,
     },
@@ -249,4 +255,24 @@ pub struct StoreSummary {
     pub acknowledged_at: Option<Timestamp>,
     /// The number of commit or abort calls.
     pub attempts: u32,
+    /// Why the store has not followed the decision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contradiction: Option<Contradiction>,
+}
+
+impl StoreSummary {
+    /// What is known of a store in an open coordination, once it has contradicted the decision.
+    pub fn contradicting(store: &StoreName, cause: Contradiction) -> Self {
+        Self {
+            store: store.clone(),
+            vote: None,
+            note: None,
+            prepare_asked_at: None,
+            voted_at: None,
+            delivery_asked_at: None,
+            acknowledged_at: None,
+            attempts: 0,
+            contradiction: Some(cause),
+        }
+    }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ids::{InstanceId, StoreName};
+use super::intervention::{Contradiction, Intervention};
 use super::is_default;
 use super::outcome::{Decision, Outcome, Receipt, StoreSummary};
 use super::request::CoordinationRequest;
@@ -86,6 +87,9 @@ pub enum Record {
         expected: Decision,
         /// The store's message.
         message: String,
+        /// The cause. Earlier releases recorded only the message.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<Contradiction>,
     },
     /// The coordination has finished.
     End {
@@ -134,6 +138,9 @@ pub enum Record {
         /// The traceback, unless it is omitted because the step keeps failing.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         traceback: Option<Traceback>,
+        /// What an operator has done, if the message is the note of that.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        intervention: Option<Intervention>,
     },
     /// A step or its compensation has run out of attempts and needs an operator.
     Parked {

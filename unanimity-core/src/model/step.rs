@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::intervention::Intervention;
 use super::time::Timestamp;
 use super::value::Value;
 use super::workflow::traceback::{StepTraceback, Traceback};
@@ -219,6 +220,9 @@ pub struct StepSummary {
     /// The first and the latest traceback of the step, and those of its compensation.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tracebacks: Vec<StepTraceback>,
+    /// How an operator has settled the step, if `note` is the note of that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub intervention: Option<Intervention>,
 }
 
 impl StepSummary {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::stored::StoredCoordination;
 use crate::model::ids::InstanceId;
 use crate::model::operation::Operation;
-use crate::model::outcome::{Decision, TransactionState};
+use crate::model::outcome::{Decision, StoreSummary, TransactionState};
 use crate::model::record::{Reason, Record};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::{StepState, StepSummary, Work};
@@ -57,8 +57,10 @@ pub fn apply(stored: &mut StoredCoordination, at: Timestamp, record: &Record) {
             }
         }
         Record::Decision { decision, reason, .. } => decide(stored, *decision, reason.clone()),
-        Record::Heuristic { store, expected, message } => {
+        Record::Heuristic { store, expected, message, cause } => {
             if stored.completed_at.is_none() {
+                stored.stores.retain(|it| it.store != *store);
+                stored.stores.extend(cause.map(|it| StoreSummary::contradicting(store, it)));
                 // Only an operator can finish the coordination now, whatever the other stores do.
                 stored.state = TransactionState::Failed;
                 let decided = expected.as_str();
@@ -176,12 +178,22 @@ fn apply_to_step(stored: &mut StoredCoordination, at: Timestamp, record: &Record
                 }
             });
         }
-        Record::StepFailed { step, work, message, is_unknown, is_final, traceback, .. } => {
+        Record::StepFailed {
+            step,
+            work,
+            message,
+            is_unknown,
+            is_final,
+            traceback,
+            intervention,
+            ..
+        } => {
             update_step(stored, *step, |summary| {
                 if *work == Work::Execute {
                     count_first_attempt(summary, began_at);
                 }
                 summary.note = Some(message.clone());
+                summary.intervention = *intervention;
                 if let Some(text) = traceback {
                     let attempt = match work {
                         Work::Execute => summary.attempts,

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use crate::model::event::CoordinationEvent;
 use crate::model::ids::{InstanceId, StoreName};
+use crate::model::intervention::Intervention;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Durability, Reason, Record};
 use crate::model::request::CoordinationRequest;
@@ -366,15 +367,18 @@ pub(super) fn lock_lost_reason(message: &str) -> Reason {
     Reason::new("transaction.aborted.lock_lost", message)
 }
 
+/// The error code for an abort that a program or an operator has asked for.
+pub(super) const REQUESTED: &str = "transaction.aborted.requested";
+
 pub(super) fn requested_reason(stated_reason: &str) -> Reason {
-    Reason::new("transaction.aborted.requested", format!("aborted on request: {stated_reason}"))
+    Reason::new(REQUESTED, Intervention::Aborted.note(stated_reason))
 }
 
 /// The error code for an operator's decision.
 pub(super) const RESOLVED: &str = "transaction.resolved";
 
 pub(super) fn resolved_reason(stated_reason: &str) -> Reason {
-    Reason::new(RESOLVED, format!("resolved by an operator: {stated_reason}"))
+    Reason::new(RESOLVED, Intervention::Resolved.note(stated_reason))
 }
 
 /// The abort reason for when the consensus service did not accept a commit.

@@ -10,8 +10,9 @@ use super::lifecycle::{requested_reason, resolved_reason};
 use super::saga::{self, Undo};
 use super::steps::number;
 use super::stored::StoredCoordination;
-use super::two_phase::{contradicted_outcome, is_held};
+use super::two_phase::contradicted_outcome;
 use crate::model::ids::StoreName;
+use crate::model::intervention::{Contradiction, Intervention};
 use crate::model::notes::REVERSIBLE_PIVOT_KEY;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Reason, Record};
@@ -172,7 +173,7 @@ pub fn redrive(
 
 /// The reason that the journal stores for a redriven step.
 pub fn redrive_reason(reason: &str) -> String {
-    format!("redriven by an operator: {reason}")
+    Intervention::Retried.note(reason)
 }
 
 /// Either the decision, or an end record for which the operator takes responsibility.
@@ -193,7 +194,7 @@ fn for_commit(
     };
     let outcome = if standing == decision {
         let (kind, state) = match decision {
-            Decision::Commit if stored.reason.as_ref().is_some_and(|it| is_held(&it.message)) => {
+            Decision::Commit if is_held(stored) => {
                 return Err(Rejection::Held);
             }
             Decision::Commit => (OutcomeKind::Committed, TransactionState::Committed),
@@ -207,7 +208,16 @@ fn for_commit(
     } else {
         return Err(Rejection::Contradicts);
     };
-    Ok(Record::End { outcome, stores: stored.stores.clone(), steps: stored.steps.clone() })
+    Ok(Record::End { outcome, stores: Vec::new(), steps: stored.steps.clone() })
+}
+
+/// Whether a store still has a change that it has rejected.
+fn is_held(stored: &StoredCoordination) -> bool {
+    if stored.stores.is_empty() {
+        let older = stored.reason.as_ref().map(|it| Contradiction::older(&it.message));
+        return older == Some(Contradiction::Held);
+    }
+    stored.stores.iter().any(|it| it.contradiction == Some(Contradiction::Held))
 }
 
 fn for_saga(
@@ -288,15 +298,26 @@ pub(super) enum Settlement {
 }
 
 impl Settlement {
-    /// The note that the step gets.
-    pub(super) fn note(self, work: Work, reason: &str) -> String {
-        let action = match (self, work) {
-            (Self::Done, Work::Execute) => "did it by hand",
-            (Self::Done, Work::Compensate) => "undid it by hand",
-            (Self::NotDone, _) => "says that it was not done",
-            (Self::Abandoned, _) => "gave it up",
-        };
-        format!("an operator {action}: {reason}")
+    pub(super) fn record(self, step: u32, work: Work, reason: &str) -> Record {
+        Record::StepFailed {
+            step,
+            work,
+            message: self.of(work).note(reason),
+            is_unknown: false,
+            is_final: self != Self::Done,
+            is_passing: false,
+            traceback: None,
+            intervention: Some(self.of(work)),
+        }
+    }
+
+    pub(super) fn of(self, work: Work) -> Intervention {
+        match (self, work) {
+            (Self::Done, Work::Execute) => Intervention::Done,
+            (Self::Done, Work::Compensate) => Intervention::Undone,
+            (Self::NotDone, _) => Intervention::NotDone,
+            (Self::Abandoned, _) => Intervention::Abandoned,
+        }
     }
 }
 
@@ -313,15 +334,7 @@ fn settle(
         if summary.state == StepState::Parked {
             records.push(Record::Redriven { step, reason: None });
         }
-        records.push(Record::StepFailed {
-            step,
-            work,
-            message: settlement.note(work, reason),
-            is_unknown: false,
-            is_final: settlement != Settlement::Done,
-            is_passing: false,
-            traceback: None,
-        });
+        records.push(settlement.record(step, work, reason));
         if settlement == Settlement::Done {
             records.push(Record::StepDone { step, work, result: Arc::default() });
         }

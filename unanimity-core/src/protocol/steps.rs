@@ -15,6 +15,7 @@ use std::ops::{Deref, Index, IndexMut};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::operator::Settlement;
 use crate::model::ids::StoreName;
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationRequest;
@@ -283,6 +284,7 @@ impl StepProgress {
     pub(super) fn failed(&mut self, work: Work, failure: &Failure, counts_attempt: bool) -> bool {
         self.may_have_run |= failure.is_unknown() && work == Work::Execute;
         self.note = Some(failure.message.clone());
+        self.log.intervention = None;
         self.is_held &= failure.is_unsupported();
         if counts_attempt {
             self.failures += 1;
@@ -412,15 +414,17 @@ impl StepProgress {
     pub(super) fn record_operator_note(
         &mut self,
         step: usize,
-        (work, is_final): (Work, bool),
-        message: String,
+        work: Work,
+        settlement: Settlement,
+        reason: &str,
         effects: &mut Vec<Effect>,
     ) {
         if self.is_parked() {
             effects.push(redriven(step, None));
         }
-        effects.push(failed(step, work, &Failure::recorded(&message, false), true, is_final));
-        self.note = Some(message);
+        effects.push(lazy(settlement.record(number(step), work, reason)));
+        self.note = Some(settlement.of(work).note(reason));
+        self.log.intervention = Some(settlement.of(work));
     }
 
     fn state(&self) -> StepState {
@@ -496,9 +500,18 @@ impl Progress {
             Record::StepDone { work, result, .. } => {
                 progress.completed(at, *work, Arc::clone(result));
             }
-            Record::StepFailed { work, message, is_unknown, is_passing, traceback, .. } => {
+            Record::StepFailed {
+                work,
+                message,
+                is_unknown,
+                is_passing,
+                traceback,
+                intervention,
+                ..
+            } => {
                 progress.keep_traceback(*work, traceback.as_ref());
                 progress.failed(*work, &Failure::recorded(message, *is_unknown), !is_passing);
+                progress.log.intervention = *intervention;
                 progress.phase = StepPhase::RetryAt(*work, at);
             }
             Record::Parked { work, message, .. } => {
@@ -688,6 +701,7 @@ pub(super) fn failed(
         is_final,
         is_passing: !is_counted && !is_final,
         traceback: failure.traceback.clone(),
+        intervention: None,
     })
 }
 

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use super::lifecycle::{REQUESTED, RESOLVED};
 use super::workflow::Outline;
 use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::outcome::{Decision, Outcome, StoreSummary, TransactionState};
+use crate::model::intervention::{Contradiction, Intervention};
+use crate::model::outcome::{Decision, Outcome, OutcomeKind, StoreSummary, TransactionState};
 use crate::model::record::Reason;
-use crate::model::request::CoordinationRequest;
+use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
 use crate::model::workflow::census::RunFacts;
@@ -30,7 +32,7 @@ pub struct StoredCoordination {
     pub reason: Option<Reason>,
     /// The outcome, once finished.
     pub outcome: Option<Outcome>,
-    /// The result of each store, once finished.
+    /// The result of each store, once finished. Until then, those that contradict the decision.
     pub stores: Vec<StoreSummary>,
     /// The progress of each operation, if the coordination has steps.
     pub steps: Vec<StepSummary>,
@@ -47,7 +49,67 @@ pub struct StoredCoordination {
     pub run: Option<Box<RunSummary>>,
 }
 
+/// An operator's action, or a program's abort.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ManualAction<'a> {
+    /// What was done.
+    pub action: Intervention,
+    /// The operation or the store, unless it concerns the whole coordination.
+    pub target: Option<&'a str>,
+    /// The reason that was given.
+    pub reason: &'a str,
+}
+
+impl<'a> ManualAction<'a> {
+    fn new(action: Intervention, target: Option<&'a str>, note: &'a str) -> Self {
+        let mut reason = Intervention::reason_in(note);
+        if action == Intervention::NotDone {
+            // This note quotes that of the abort.
+            reason = Intervention::reason_in(reason);
+        }
+        Self { action, target, reason }
+    }
+}
+
 impl StoredCoordination {
+    /// The manual actions. One may be listed twice. Those on a run are in its inbox.
+    pub fn manual_actions(&self) -> Vec<ManualAction<'_>> {
+        let mut found = Vec::new();
+        for step in &self.steps {
+            let target = Some(step.operation_id.as_str());
+            for note in &step.redrives {
+                found.push(ManualAction::new(Intervention::Retried, target, note));
+            }
+            let note = step.note.as_deref().unwrap_or_default();
+            let action = step.intervention.or_else(|| Intervention::older(note));
+            found.extend(action.map(|it| ManualAction::new(it, target, note)));
+        }
+        for store in &self.stores {
+            let Some(note) = &store.note else { continue };
+            let cause = store.contradiction.unwrap_or_else(|| Contradiction::older(note));
+            if cause == Contradiction::AnsweredByOperator {
+                let target = Some(store.store.as_str());
+                found.push(ManualAction::new(Intervention::Answered, target, note));
+            }
+        }
+        let of_code = |code: &str, note| match code {
+            RESOLVED => Some(ManualAction::new(Intervention::Resolved, None, note)),
+            REQUESTED => Some(ManualAction::new(Intervention::Aborted, None, note)),
+            _ => None,
+        };
+        let of_decision =
+            self.reason.as_ref().and_then(|it| of_code(&it.code, it.message.as_str()));
+        // The outcomes of contradicted commits and of abandoned deliveries have other messages.
+        let outcome = self.outcome.as_ref().filter(|it| {
+            it.kind != OutcomeKind::Heuristic
+                && self.request.kind != CoordinationType::EventualConsistency
+        });
+        let of_end = outcome.and_then(|it| of_code(it.code.as_deref()?, it.message.as_deref()?));
+        found.extend(of_decision);
+        found.extend(of_end.filter(|end| of_decision.is_none_or(|it| it.action != end.action)));
+        found
+    }
+
     /// Whether this is a suspended run, which has no owner process.
     pub fn is_asleep(&self) -> bool {
         self.completed_at.is_none() && self.owner.is_asleep()
@@ -99,5 +161,62 @@ impl StoredCoordination {
     pub fn outline(&self) -> Option<Outline> {
         let summary = (**self.run.as_ref().filter(|_| self.completed_at.is_none())?).clone();
         Some(Outline { created_at: self.created_at, parent: self.request.parent(), summary })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::record::Record;
+    use crate::model::value::Value;
+    use crate::protocol::fold;
+    use crate::protocol::operator::{Command, Rejection, decide};
+
+    fn after(kind: CoordinationType, records: &[&str]) -> StoredCoordination {
+        let id = CoordinationId::new("c").unwrap();
+        let request = CoordinationRequest::of_run(id, ("a", Value::Null), Vec::new(), Timestamp(0));
+        let request = Arc::new(CoordinationRequest { kind, ..request.unwrap() });
+        let begin = Record::begin(request, InstanceId::nobody(), 1, Vec::new());
+        let mut stored = fold::from_begin(Timestamp(0), &begin).unwrap();
+        for record in records {
+            fold::apply(&mut stored, Timestamp(1), &serde_json::from_str(record).unwrap());
+        }
+        stored
+    }
+
+    #[test]
+    fn a_sentence_names_an_action_only_in_records_without_the_field() {
+        for (fields, action) in [
+            (r#""an operator gave it up: see: 7""#, Some(Intervention::Abandoned)),
+            (r#""an operator gave it up: see: 7","intervention":"done""#, Some(Intervention::Done)),
+            (r#""reworded: see: 7","intervention":"undone""#, Some(Intervention::Undone)),
+            (r#""the store said: an operator gave it up: see: 7""#, None),
+        ] {
+            let record = format!(
+                r#"{{"record":"step_failed","step":0,"work":"execute","is_unknown":false,
+                    "is_final":true,"message":{fields}}}"#
+            );
+            let stored = after(CoordinationType::SagaOrchestration, &[&record]);
+            let found = stored.manual_actions().first().map(|it| (it.action, it.reason));
+            assert_eq!(found, action.map(|it| (it, "see: 7")), "{fields}");
+        }
+    }
+
+    #[test]
+    fn a_sentence_holds_a_change_only_in_records_without_the_field() {
+        let decision = serde_json::to_string(&Record::decision(Decision::Commit, None)).unwrap();
+        for (fields, is_held) in [
+            (r#""no. The change is held: retry""#, true),
+            (r#""no. The change is held: retry","cause":"final""#, false),
+            (r#""reworded","cause":"held""#, true),
+            (r#""it is lost""#, false),
+        ] {
+            let record = format!(
+                r#"{{"record":"heuristic","store":"a","expected":"COMMIT","message":{fields}}}"#
+            );
+            let stored = after(CoordinationType::TwoPhaseCommit, &[&decision, &record]);
+            let rejection = decide(&stored, Command::Resolve(Decision::Commit), "why").err();
+            assert_eq!(rejection, is_held.then_some(Rejection::Held), "{fields}");
+        }
     }
 }

@@ -53,6 +53,8 @@ static COMMIT_RESULT: Class = Class::new("unanimity._stores", "CommitResult");
 static PARTIAL_COMMIT: Class = Class::new("unanimity._stores", "PartialCommitResult");
 static ABORT_RESULT: Class = Class::new("unanimity._stores", "AbortResult");
 
+static HELD: Class = Class::new("unanimity._stores", "HeldMessage");
+
 /// The result returned by a participant that has no function for an operation.
 static UNKNOWN_OPERATION: Class = Class::new("unanimity._stores", "UnknownOperationResult");
 
@@ -89,6 +91,9 @@ pub(crate) fn acknowledgement_of(
                 );
             }
             Acknowledgement::Done
+        }
+        Some("FAILED") if answer.getattr("error_message").is_ok_and(|it| is_a(&it, &HELD)) => {
+            Acknowledgement::Held { message: text_of(answer, "error_message").unwrap_or_default() }
         }
         Some("FAILED") => {
             let message = text_of(answer, "error_message");

@@ -335,7 +335,9 @@ impl NativeStore {
             let (status, message) = match answer {
                 Acknowledgement::Done => ("SUCCESS", None),
                 Acknowledgement::Dropped { message, .. } => ("SUCCESS", Some(message)),
-                Acknowledgement::Failed { message } => ("FAILED", Some(message)),
+                Acknowledgement::Failed { message } | Acknowledgement::Held { message } => {
+                    ("FAILED", Some(message))
+                }
                 Acknowledgement::Unknown { message } | Acknowledgement::StoreBug { message } => {
                     ("UNKNOWN", Some(message))
                 }

@@ -9,12 +9,14 @@ use unanimity::engine::operator::dead_letters::DeadLetter;
 use unanimity::engine::operator::open_outcome;
 use unanimity::journal::{HistoryFilter, JournalStatus, StoredCoordination, Texts};
 use unanimity::model::ids::{InstanceId, StoreName};
+use unanimity::model::intervention::Intervention;
 use unanimity::model::outcome::{
     CoordinationResult, Decision, Outcome, OutcomeKind, StoreSummary, TransactionState,
 };
 use unanimity::model::request::CoordinationType;
 use unanimity::model::step::StepSummary;
 use unanimity::model::time::Timestamp;
+use unanimity::protocol::stored::ManualAction;
 
 use crate::once::{OnceCell, intern};
 use crate::values::convert::{Class, from_value};
@@ -118,7 +120,12 @@ pub(crate) fn stored(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     let ended = stored.outcome.as_ref().map(|outcome| outcome.message.clone());
     let message = ended.unwrap_or_else(|| stored.reason.as_ref().map(|r| r.message.clone()));
     dict.set_item("error_message", message)?;
-    dict.set_item("stores", list_of(py, &stored.stores, summary)?)?;
+    let stores = if stored.completed_at.is_some() { stored.stores.as_slice() } else { &[] };
+    dict.set_item("stores", list_of(py, stores, summary)?)?;
+    let actions = stored.manual_actions();
+    if !actions.is_empty() {
+        dict.set_item("manual_actions", list_of(py, &actions, manual_action)?)?;
+    }
     dict.set_item("steps", list_of(py, &stored.steps, step)?)?;
     dict.set_item("created_at", stored.created_at.0)?;
     dict.set_item("updated_at", stored.updated_at.0)?;
@@ -150,6 +157,15 @@ pub(crate) fn outcome_name(kind: OutcomeKind) -> &'static str {
         OutcomeKind::Heuristic => "heuristic",
         OutcomeKind::Refused => "refused",
     }
+}
+
+fn manual_action(py: Python<'_>, manual: &ManualAction<'_>) -> PyResult<Py<PyAny>> {
+    let dict = PyDict::new(py);
+    dict.set_item("did", manual.action.label())?;
+    dict.set_item("is_abort", manual.action == Intervention::Aborted)?;
+    dict.set_item("target", manual.target)?;
+    dict.set_item("why", manual.reason)?;
+    Ok(dict.into_any().unbind())
 }
 
 fn summary(py: Python<'_>, store: &StoreSummary) -> PyResult<Py<PyAny>> {

@@ -259,16 +259,12 @@ impl RecordedCall {
 
     #[getter]
     fn state(&self) -> &'static str {
-        let call = self.call();
-        match &call.completed {
-            Some((_, Completion::Returned(_))) => "completed",
-            Some((_, Completion::Raised { .. })) => "failed",
-            Some((_, Completion::Stopped { .. })) => "aborted",
-            None if call.attempts.parked_at.is_some() => "parked",
-            None if self.0.is_queued(self.1) => "queued",
-            None if call.attempts.due.is_some() => "retrying",
-            None => "executing",
-        }
+        self.0.state_of(self.call())
+    }
+
+    #[getter]
+    fn needs_code(&self) -> bool {
+        self.call().completed.is_none() && self.call().attempts.needs_code
     }
 
     #[getter]

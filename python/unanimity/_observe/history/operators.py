@@ -8,7 +8,6 @@ gives it, is also shown.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -22,18 +21,6 @@ if TYPE_CHECKING:
 _NAME_CHARACTERS_MAX = 80
 _SIGNATURE = r" \((?P<who>[^()]+), (?P<at>\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ)\)"
 _SIGNED = re.compile(rf"{_SIGNATURE}$")
-# Maps the prefix that the engine stores before a reason to the action's display name.
-_ACTIONS = {
-    "redriven by an operator": "retried",
-    "an operator did it by hand": "done manually",
-    "an operator undid it by hand": "undone manually",
-    "an operator gave it up": "abandoned",
-    "an operator says that it was not done": "marked as not done",
-    "an operator answered for it": "resolved on behalf of a store",
-    "resolved by an operator": "resolved",
-    "aborted on request": "aborted",
-}
-_ACTION = re.compile(rf"({'|'.join(_ACTIONS)}): (?:resolved by an operator: )?(.*)", re.DOTALL)
 
 
 class Intervention(NamedTuple):
@@ -59,13 +46,11 @@ def unsigned(reason: str) -> str:
 def interventions_in(record: CoordinationRecord) -> list[Intervention]:
     """List the operator actions on a coordination, in order."""
     found: dict[Intervention, None] = {}
-    for target, text in _notes(record):
-        match = _ACTION.search(text or "")
-        if match is None:
-            continue
-        did, why = match.groups()
+    for action in record._manual_actions:
+        why = action["why"]
+        did = action["did"] if action["target"] is None else f"{action['did']}: {action['target']}"
         signature = _SIGNED.search(why)
-        if signature is None and did == "aborted on request":
+        if signature is None and action["is_abort"]:
             # An unsigned abort came from a program, not an operator.
             continue
         at = who = None
@@ -74,7 +59,7 @@ def interventions_in(record: CoordinationRecord) -> list[Intervention]:
             at = datetime.strptime(signature["at"], "%Y-%m-%d %H:%M:%SZ").replace(
                 tzinfo=timezone.utc
             )
-        found[Intervention(at, who or "", f"{_ACTIONS[did]}{target}", unsigned(why))] = None
+        found[Intervention(at, who or "", did, unsigned(why))] = None
     return sorted(found, key=lambda one: (one.at is not None, one.at or record.created_at))
 
 
@@ -92,14 +77,3 @@ def is_retry_note(step: StepRecord) -> bool:
         return step.note in (step.redrives[-1], unsigned(step.redrives[-1]))
     # Earlier releases kept only the note.
     return (step.note or "").startswith("redriven by an operator")
-
-
-def _notes(record: CoordinationRecord) -> Iterable[tuple[str, str | None]]:
-    for step in record.steps:
-        yield from ((f": {step.operation_id}", reason) for reason in step.redrives)
-        if not (step.redrives and is_retry_note(step)):
-            yield f": {step.operation_id}", step.note
-    if not record.steps:
-        yield from ((f": {store.store}", store.note) for store in record.stores)
-    yield "", record.reason
-    yield "", record.error_message

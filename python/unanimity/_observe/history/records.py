@@ -138,7 +138,13 @@ class CoordinationRecord(Drawn):
         )
         if "run" in row:
             record.__dict__["_run_row"] = row["run"]
+        if "manual_actions" in row:
+            record.__dict__["_action_rows"] = row["manual_actions"]
         return record
+
+    @property
+    def _manual_actions(self) -> list[dict[str, Any]]:
+        return list(self.__dict__.get("_action_rows", ()))
 
     @property
     def _run(self) -> dict[str, Any] | None:

@@ -28,6 +28,7 @@ from ..._runtime.threads import Threads
 from .. import (
     AbortResult,
     CommitResult,
+    HeldMessage,
     IStorageStore,
     OperationRequest,
     OperationResult,
@@ -274,7 +275,7 @@ class StagedDuties(IStorageStore):
                     return CommitResult(self.store_name, "FAILED", str(lost))
                 if refused:
                     message = self._hold_back(transaction_id, refused, len(changes), reason)
-                    return CommitResult(self.store_name, "FAILED", message)
+                    return CommitResult(self.store_name, "FAILED", HeldMessage(message))
                 markers = self._markers_of(changes)
                 self._staging.end_commit(transaction_id, markers=markers)
                 self._delete_markers_if_any(markers)

@@ -113,6 +113,9 @@ def _row_of(id: str, run: dict[str, Any], records: str | None) -> dict[str, Any]
     if call is None:
         return None
     state, step_state = _STATES.get(call.state, ("preparing", "executing"))
+    if call.needs_code:
+        # It resumes with the next deployment, without an operator.
+        state = "preparing"
     store, is_done = run["participating_stores"][0], state == "committed"
     operation = {
         **{"store": store, "type": call.name, "operation_id": f"{id}:0"},

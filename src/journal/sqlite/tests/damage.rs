@@ -219,6 +219,7 @@ fn what_a_late_record_adds_to_a_finished_coordination_is_kept() {
     client.whole("a", 1, Decision::Commit);
     assert_eq!(client.history(everything()).len(), 1);
     let late = Record::Heuristic {
+        cause: None,
         store: crate::model::ids::StoreName::new("left").unwrap(),
         expected: Decision::Commit,
         message: "it was thrown away".to_owned(),

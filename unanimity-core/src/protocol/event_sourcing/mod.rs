@@ -164,6 +164,7 @@ impl EventSourcing {
             prepare_asked_at: None,
             voted_at: None,
             delivery_asked_at: Some(self.lifecycle.began_at),
+            contradiction: None,
             acknowledged_at: *projected_at,
             attempts: 0,
         };

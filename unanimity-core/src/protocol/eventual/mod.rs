@@ -523,8 +523,7 @@ impl Eventual {
     ) {
         let (progress, work) = (&mut self.progress[step], Work::Execute);
         let settlement = if is_done { Settlement::Done } else { Settlement::Abandoned };
-        let message = settlement.note(work, reason);
-        progress.record_operator_note(step, (work, !is_done), message, effects);
+        progress.record_operator_note(step, work, settlement, reason, effects);
         if is_done {
             let result = Arc::new(Value::Null);
             progress.completed(now, work, Arc::clone(&result));

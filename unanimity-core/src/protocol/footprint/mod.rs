@@ -84,7 +84,7 @@ impl Record {
             }
             Self::End { outcome, stores, steps } => found.end(outcome, stores, steps),
             Self::StepDone { result, step: _, work: _ } => found.value(result),
-            Self::Heuristic { message, store: _, expected: _ }
+            Self::Heuristic { message, store: _, expected: _, cause: _ }
             | Self::Parked { message, step: _, work: _ } => found.texts.push(message),
             Self::StepFailed {
                 message,
@@ -94,6 +94,7 @@ impl Record {
                 is_unknown: _,
                 is_final: _,
                 is_passing: _,
+                intervention: _,
             } => {
                 found.texts.push(message);
                 found.tracebacks.extend(traceback.as_deref());
@@ -303,6 +304,7 @@ impl<'a> Footprint<'a> {
                 voted_at: _,
                 delivery_asked_at: _,
                 acknowledged_at: _,
+                contradiction: _,
                 attempts: _,
             } = store;
             self.texts.extend(note.as_deref());
@@ -326,6 +328,7 @@ impl<'a> Footprint<'a> {
                 compensation_started_at: _,
                 compensated_at: _,
                 parked_at: _,
+                intervention: _,
             } = step;
             self.values.extend(result.iter().map(|result| ("", Cow::Borrowed(result))));
             self.texts.extend(note.iter().chain(redrives).map(String::as_str));

@@ -457,13 +457,8 @@ impl Saga {
             if self.lifecycle.decision.is_none() && !self.steps.progress[step].is_parked() {
                 continue;
             }
-            let message = Settlement::Done.note(work, reason);
-            self.steps.progress[step].record_operator_note(
-                step,
-                (work, false),
-                message,
-                &mut effects,
-            );
+            let progress = &mut self.steps.progress[step];
+            progress.record_operator_note(step, work, Settlement::Done, reason, &mut effects);
             self.done(now, step, work, Arc::new(Value::Null), &mut effects);
         }
         self.unpark();
@@ -476,11 +471,11 @@ impl Saga {
         let mut effects = Vec::new();
         for (step, work) in self.failing_steps() {
             if self.steps.progress[step].is_parked() {
-                let message = Settlement::NotDone.note(work, &stated_reason.message);
                 self.steps.progress[step].record_operator_note(
                     step,
-                    (work, true),
-                    message,
+                    work,
+                    Settlement::NotDone,
+                    &stated_reason.message,
                     &mut effects,
                 );
                 self.steps.progress[step].give_up(now);

@@ -54,6 +54,7 @@ pub use outcome::timeout_for_store;
 use std::time::Duration;
 
 use crate::model::ids::StoreName;
+use crate::model::intervention::Contradiction;
 use crate::model::outcome::{Acknowledgement, Decision, Outcome, Receipt, Vote};
 use crate::model::record::{Durability, Reason, Record};
 use crate::model::request::ConsistencyLevel;
@@ -63,8 +64,7 @@ use super::lifecycle::{self, Assignment, Header, Lifecycle};
 use super::retry::Backoff;
 use super::{DecisionStatus, Effect, Input, Machine, ProtocolError, TwoPhaseCall, View};
 pub use outcome::contradicted_outcome;
-pub use participant::is_held;
-use participant::{Delivery, NEVER_PREPARED, ParticipantState, Prepare, VoteKind};
+use participant::{Delivery, ParticipantState, Prepare, VoteKind};
 
 /// The properties of a store that are known before the first call.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -698,14 +698,16 @@ impl TwoPhase {
                 self.retry_delivery(now, participant, message);
             }
             Acknowledgement::NeverPrepared => {
-                let message = format!(
-                    "{NEVER_PREPARED}; if its path or address is wrong, correct it and restart \
-                     the service, which retries the commit"
-                );
-                self.refuse(now, participant, message, &mut effects);
+                let message = "it says that it never prepared this coordination; if its path or \
+                     address is wrong, correct it and restart the service, which retries the commit";
+                let cause = Contradiction::NeverPrepared;
+                self.refuse(now, participant, cause, message.to_owned(), &mut effects);
+            }
+            Acknowledgement::Held { message } => {
+                self.refuse(now, participant, Contradiction::Held, message, &mut effects);
             }
             Acknowledgement::Failed { message } => {
-                self.refuse(now, participant, message, &mut effects);
+                self.refuse(now, participant, Contradiction::Final, message, &mut effects);
             }
         }
         // The caller waits only for stores that may still respond.
@@ -732,26 +734,28 @@ impl TwoPhase {
         &mut self,
         now: Timestamp,
         participant: usize,
+        cause: Contradiction,
         message: String,
         effects: &mut Vec<Effect>,
     ) {
         let expected = self.lifecycle.decision.expect("only a decided coordination is delivered");
         let state = &mut self.participants[participant];
         let is_known = state.has_contradicted;
-        let has_new_message = state.note.as_ref() != Some(&message);
-        state.refused(message.clone());
+        let has_changed =
+            state.note.as_ref() != Some(&message) || state.contradiction != Some(cause);
+        state.refused(cause, message.clone());
         let store = state.store.clone();
         if is_known {
             // An earlier process has already recorded this and raised the alert.
-            if has_new_message {
-                let record = Record::Heuristic { store, expected, message };
+            if has_changed {
+                let record = Record::Heuristic { store, expected, message, cause: Some(cause) };
                 effects.push(Effect::Record { record, durability: Durability::Lazy });
             }
             return self.settle(now, Rule::StoreRefused, effects);
         }
         let alert = self.alert(&store, expected, &message);
         effects.push(Effect::Record {
-            record: Record::Heuristic { store, expected, message },
+            record: Record::Heuristic { store, expected, message, cause: Some(cause) },
             durability: Durability::Forced,
         });
         effects.push(Effect::Alert { message: alert });
@@ -859,9 +863,10 @@ impl TwoPhase {
                     }
                 }
             }
-            Record::Heuristic { store, message, .. } => {
+            Record::Heuristic { store, message, cause, .. } => {
+                let cause = cause.unwrap_or_else(|| Contradiction::older(message));
                 for participant in self.participants.iter_mut().filter(|it| it.store == *store) {
-                    participant.refused(message.clone());
+                    participant.refused(cause, message.clone());
                 }
             }
             // Step records belong to other machines.

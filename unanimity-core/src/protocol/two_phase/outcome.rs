@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use crate::model::ids::StoreName;
+use crate::model::intervention::{Contradiction, Intervention};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Durability, Reason, Record};
 use crate::model::time::Timestamp;
@@ -292,12 +293,14 @@ impl TwoPhase {
         for participant in
             self.participants.iter_mut().filter(|participant| !participant.is_settled())
         {
-            let message = format!("an operator answered for it: {reason}");
+            let message = Intervention::Answered.note(reason);
+            participant.contradiction = Some(Contradiction::AnsweredByOperator);
             participant.note = Some(message.clone());
             effects.push(Effect::Record {
                 record: Record::Heuristic {
                     store: participant.store.clone(),
                     expected: standing,
+                    cause: participant.contradiction,
                     message,
                 },
                 durability: Durability::Lazy,

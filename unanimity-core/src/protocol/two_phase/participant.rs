@@ -4,23 +4,9 @@
 //! responded to prepare, because a late vote to commit must still be rolled back.
 
 use crate::model::ids::StoreName;
+use crate::model::intervention::Contradiction;
 use crate::model::outcome::{Decision, Receipt, StoreSummary, Vote};
 use crate::model::time::Timestamp;
-
-/// The prefix of the message for a store that was asked to commit but has nothing prepared. The
-/// record stores only the message, so recovery matches on this text.
-pub(super) const NEVER_PREPARED: &str = "it says that it never prepared this coordination";
-
-/// The marker in the message of a store that rejects a change after the decision but retains it.
-/// The record stores only the message, which is written by
-/// `python/unanimity/_stores/staged/duties.py`.
-const HELD: &str = "The change is held: ";
-
-/// Whether a store that sent this message still has the change, and will apply it if the commit is
-/// delivered again.
-pub fn is_held(message: &str) -> bool {
-    message.contains(HELD)
-}
 
 /// After this many attempts, an error in the store's code is considered permanent.
 const BROKEN_ATTEMPTS_MIN: u32 = 3;
@@ -99,6 +85,8 @@ pub(super) struct ParticipantState {
     pub(super) attempts: u32,
     /// Whether the store is known to have contradicted the decision.
     pub(super) has_contradicted: bool,
+    /// Why it has not followed the decision.
+    pub(super) contradiction: Option<Contradiction>,
     /// Whether the store's last response was an error in its own code.
     pub(super) has_store_bug: bool,
     /// The number of operations that the store has dropped at the commit. The note names them.
@@ -124,6 +112,7 @@ impl ParticipantState {
             delivery: Delivery::Undecided,
             attempts: 0,
             has_contradicted: false,
+            contradiction: None,
             has_store_bug: false,
             dropped: 0,
             abort_cause: AbortCause::Refused,
@@ -180,11 +169,13 @@ impl ParticipantState {
     pub(super) fn acknowledged(&mut self, now: Timestamp) {
         self.delivery = Delivery::Done;
         self.has_contradicted = false;
+        self.contradiction = None;
         self.acknowledged_at = Some(now);
     }
 
     /// Records that the store contradicted the decision.
-    pub(super) fn refused(&mut self, message: String) {
+    pub(super) fn refused(&mut self, cause: Contradiction, message: String) {
+        self.contradiction = Some(cause);
         self.delivery = Delivery::Refused;
         self.has_contradicted = true;
         self.note = Some(message);
@@ -194,8 +185,7 @@ impl ParticipantState {
     /// wrong path or address may have led to a different store, or the cause of the rejection may
     /// be gone.
     pub(super) fn should_retry_after_restart(&self) -> bool {
-        let may_have_changed = |note: &str| note.starts_with(NEVER_PREPARED) || is_held(note);
-        self.has_contradicted && self.note.as_deref().is_some_and(may_have_changed)
+        matches!(self.contradiction, Some(Contradiction::NeverPrepared | Contradiction::Held))
     }
 
     /// Whether waiting for the store is pointless because every attempt fails in its own code.
@@ -238,6 +228,7 @@ impl ParticipantState {
             delivery_asked_at: self.delivery_asked_at,
             acknowledged_at: self.acknowledged_at,
             attempts: self.attempts,
+            contradiction: self.contradiction,
         }
     }
 }

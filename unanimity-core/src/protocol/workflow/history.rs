@@ -148,6 +148,20 @@ impl History {
         Self::from_entries(entries().skip(first.unwrap_or(usize::MAX)), &log.messages)
     }
 
+    /// The state of a call, as every view shows it.
+    pub fn state_of(&self, call: &Call) -> &'static str {
+        match &call.completed {
+            Some((_, Completion::Returned(_))) => "completed",
+            Some((_, Completion::Raised { .. })) => "failed",
+            Some((_, Completion::Stopped { .. })) => "aborted",
+            None if call.attempts.parked_at.is_some() => "parked",
+            None if self.is_queued(call.scheduled.call) => "queued",
+            None if call.attempts.needs_code => "parked",
+            None if call.attempts.due.is_some() => "retrying",
+            None => "executing",
+        }
+    }
+
     /// Computes the state from a complete list of entries.
     pub fn from_entries<'a>(
         entries: impl Iterator<Item = &'a Entry>,

@@ -241,6 +241,7 @@ impl Workflow {
             parked_at: None,
             redrives: Vec::new(),
             tracebacks: Vec::new(),
+            intervention: None,
         }
     }
 }

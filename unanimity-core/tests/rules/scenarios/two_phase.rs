@@ -404,7 +404,7 @@ pub(super) fn shown_record(record: &Record) -> String {
             }
             line
         }
-        Record::Heuristic { store, expected, message } => {
+        Record::Heuristic { store, expected, message, .. } => {
             format!("heuristic outcome of {store} against {}: {message}", expected.as_str())
         }
         Record::End { outcome, .. } => format!("end as {}", outcome.state.as_str()),
@@ -462,6 +462,7 @@ fn answer_of(words: &[&str]) -> Acknowledgement {
         ["done"] => Acknowledgement::Done,
         ["never_prepared"] => Acknowledgement::NeverPrepared,
         ["failed", rest @ ..] => Acknowledgement::Failed { message: words_of(rest) },
+        ["held", rest @ ..] => Acknowledgement::Held { message: words_of(rest) },
         ["unknown", rest @ ..] => Acknowledgement::Unknown { message: words_of(rest) },
         _ => panic!("there is no acknowledgement {words:?}"),
     }

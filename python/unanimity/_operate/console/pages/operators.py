@@ -37,8 +37,6 @@ _ABOUT = (
     "of a draft has the reason for its decision. The service's log has the full record."
 )
 _NEVER = datetime.min.replace(tzinfo=timezone.utc)
-# The engine stores one of these before the reason for an abort.
-_ABORT_PREFIXES = ("aborted on request: ", "resolved by an operator: ")
 
 
 def operators(context: PageContext, frame: Frame) -> Response:
@@ -102,6 +100,5 @@ def _action_in(message: dict[str, Any], run_id: str) -> tuple[str, str | None] |
         return None
     if kind == "cancel":
         return "cancelled", reason
-    for prefix in _ABORT_PREFIXES:
-        reason = reason.removeprefix(prefix)
-    return "aborted", reason
+    # The engine stores a sentence without a colon before the reason.
+    return "aborted", reason.partition(": ")[2]

@@ -46,7 +46,7 @@ from ..html.markup import (
 )
 from ..html.tracebacks import failure_card
 from .operators import interventions_in_run
-from .run_steps import state_of, step_details, steps_section
+from .run_steps import step_details, steps_section
 
 if TYPE_CHECKING:
     from ..router import PageContext
@@ -83,7 +83,7 @@ def step(context: PageContext, frame: Frame) -> Response:
     if run is None or not found:
         words = "The journal has no such step. A run that continues as new drops its earlier steps."
         return page(frame, "/workflows", "Step not found", notice(words), status=404, is_live=False)
-    summary = tag("p", pill(state_of(run, found[-1])), " in the run ", link_to_run(run.id))
+    summary = tag("p", pill(found[-1].state), " in the run ", link_to_run(run.id))
     details = tag("section", step_details(found[-1], is_whole=True), class_="body")
     is_open = found[-1].duration is None
     return page(frame, "/workflows", found[-1].name, summary, details, is_live=is_open)
@@ -158,7 +158,7 @@ def _page(
         "summary": summary,
         "message": _notice(run),
         "buttons": actions(_buttons(record, run)),
-        "parked": _parked(run) if is_open else None,
+        "parked": _parked(run, records) if is_open else None,
         "cause": _earlier_failure(run),
         "timeline": tag("section", timeline),
         "steps": steps_section(run, context.query.get("from", ""), _ROWS),
@@ -226,8 +226,12 @@ def _buttons(record: CoordinationRecord, run: WorkflowDescription) -> list[Marku
     return buttons
 
 
-def _parked(run: WorkflowDescription) -> Markup | None:
+def _parked(run: WorkflowDescription, records: str | None) -> Markup | None:
     parked = [step for step in run.steps if step.state == "parked"]
+    if parked and records is not None:
+        # The run's own buttons retry a step that waits for other code.
+        held = {it.id_in(run.id) for it in RunHistory(records).calls() if it.needs_code}
+        parked = [step for step in parked if step.coordination_id not in held]
     cases = []
     for step in parked[:_PARKED_MAX]:
         id = step.coordination_id

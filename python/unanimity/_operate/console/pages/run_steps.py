@@ -38,13 +38,6 @@ def steps_section(run: WorkflowDescription, cursor: str, rows: int) -> Markup:
     return section("Steps", content, links, note=words and tag("span", words, class_="note"))
 
 
-def state_of(run: WorkflowDescription, step: WorkflowStep) -> str:
-    """Return the state of a step. One with a bug is not executed until the code has changed."""
-    is_quoted = step.error is not None and step.error in (run.message or "")
-    is_held = run.state == "parked" and step.state == "executing" and is_quoted
-    return "parked" if is_held else step.state
-
-
 def _step(run: WorkflowDescription, step: WorkflowStep, *, has_tracebacks: bool) -> Markup:
     is_special = step.kind in ("child", "transaction") and step.name != step.kind
     if step.error is not None:
@@ -55,7 +48,7 @@ def _step(run: WorkflowDescription, step: WorkflowStep, *, has_tracebacks: bool)
     summary = tag(
         "summary",
         tag("b", step.name, tag("span", f" {step.kind}", class_="note") if is_special else None),
-        tag("span", pill(state_of(run, step))),
+        tag("span", pill(step.state)),
         outcome,
         tag("span", "reused" if step.is_reused else attempts, class_="note"),
         tag("span", None if step.duration is None else shown(step.duration), class_="note took"),

@@ -40,6 +40,8 @@ pub struct Attempts {
     pub due: Option<Timestamp>,
     /// When the call was parked for an operator.
     pub parked_at: Option<Timestamp>,
+    /// Whether the latest attempt hit a bug or missing code, so that it waits for other code.
+    pub needs_code: bool,
     /// The reasons that operators gave for retries.
     pub redrives: Vec<String>,
     /// Whether a failed or interrupted attempt may have succeeded.
@@ -94,6 +96,7 @@ impl Attempts {
     pub(crate) fn apply(&mut self, entry: &Entry) {
         match entry {
             Entry::AttemptStarted { code, .. } => {
+                self.needs_code = false;
                 if let Some(crashed) = self.running.replace(code.clone()) {
                     self.is_in_doubt = true;
                     self.count_crash(if crashed.is_empty() { code } else { &crashed });
@@ -118,6 +121,8 @@ impl Attempts {
                 self.is_in_doubt |= is_in_doubt;
                 (self.count, self.due, self.running) = (self.count.max(*attempt), *due, None);
                 self.crashes.clear();
+                self.needs_code =
+                    due.is_none() && matches!(failure, Failure::Bug { .. } | Failure::Requested);
                 self.errors.push((*attempt, *at), message, traceback);
                 self.failures += u32::from(*failure == Failure::Error);
                 self.counted_outages += u32::from(*is_outage);
@@ -136,7 +141,10 @@ impl Attempts {
                 let is_in_doubt = self.is_in_doubt;
                 *self = Self { count, errors, redrives, is_in_doubt, ..Self::default() };
             }
-            Entry::ChildStarted { .. } => (self.running, self.due) = (None, None),
+            Entry::ChildStarted { .. } => {
+                (self.running, self.due) = (None, None);
+                self.needs_code = false;
+            }
             Entry::Completed { attempts, .. } => {
                 (self.count, self.due, self.parked_at) = (self.count.max(*attempts), None, None);
                 (self.running, self.crashes, self.bugs) = (None, Vec::new(), Vec::new());

@@ -1,0 +1,38 @@
+"""Every view has the same state for a step, and takes it from the history."""
+
+from __future__ import annotations
+
+import asyncio
+
+from unanimity import CoordinationService, durable
+from waiting import PATIENCE, until
+
+
+async def test_a_step_with_a_bug_is_parked_until_its_next_attempt():
+    is_broken = True
+    has_begun = asyncio.Event()
+    may_end = asyncio.Event()
+
+    @durable.step
+    async def greet():
+        if is_broken:
+            raise NameError("name 'nmae' is not defined")
+        has_begun.set()
+        await may_end.wait()
+
+    @durable.workflow
+    async def welcome():
+        await greet()
+
+    async def is_parked():
+        return (await run.describe()).state == "parked"
+
+    async with CoordinationService({}, journal="memory:", workflows=[welcome]) as service:
+        run = await service.start_workflow(welcome)
+        await until(is_parked)
+        assert [it.state for it in (await run.describe()).steps] == ["parked"]
+        is_broken = False
+        await run.retry()
+        await asyncio.wait_for(has_begun.wait(), PATIENCE)
+        assert [it.state for it in (await run.describe()).steps] == ["executing"]
+        may_end.set()
