@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ...staged import StagedStore
 from ..staged.area import Change
+from ..staged.store import StagedStore
 from ..vectors import as_array, each_vector, is_same_point
 
 

@@ -21,12 +21,12 @@ from ..._base.extras import needed
 from ..._base.formatting import count_of
 from ..._base.module_names import keep_module_name
 from ..._exceptions import ConfigError
-from ...staged import StagedStore, change_of, key_of
 from ..lazy_client import Client, checked_text
 from ..operations import AddOperation, ObjectOperations
 from ..refusals import status_of
 from ..staged.area import Change, Refused, StagedDataLost
 from ..staged.duties import note_nothing
+from ..staged.store import StagedStore, change_of, key_of
 from .s3_copies import Copy, is_copy, is_minio, part_size
 
 _MARK = "unanimity"

@@ -1,0 +1,296 @@
+"""The base class of staged stores. `unanimity.staged` exports it, and states its invariants."""
+
+from __future__ import annotations
+
+import os
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+from ..._base.arguments import brief
+from ..._engine import values_to_json
+from ..._exceptions import ConfigError
+from .. import is_async
+from ..listing import Keys, pages_of
+from ..operations import AddOperation, KeyValueOperations
+from .area import Change, CheckFailed, Refused
+from .async_methods import completed
+from .duties import StagedDuties, in_thread, staging_at
+from .sqlite_area import TextStaging
+
+
+class StagedStore(StagedDuties):
+    """A base class that adds transactions to a simple key-value store.
+
+    Implement `read`, `write` and `delete`. Synchronous methods run in threads, and async ones on
+    the service's event loop. They may be called concurrently for different keys.
+
+    All writes to the store must go through this class. Other writes are neither checked nor
+    isolated. Each key's change is visible as soon as `write` returns, so a reader can see a
+    partially applied commit.
+
+    `staging` is the location of the staging area. Each store needs its own. It is one of:
+
+    - A file path, on a disk that lasts as long as the store.
+    - A PostgreSQL URL (`postgresql://...`). Processes on several machines can then use the store
+      under the same `name`, and finish each other's transactions.
+    - None, if there is neither a disk nor a database. Implement `load_staging` and `save_staging`
+      in that case. The area is then a single string that is saved after every change, which is
+      suitable for one process at a time and a few thousand transactions a day.
+
+    Examples:
+        >>> from unanimity.staged import StagedStore
+        >>> class Vectors(StagedStore):
+        ...     index = {}                            # your vector database
+        ...     def read(self, key):
+        ...         return self.index.get(key)
+        ...     def write(self, key, value):
+        ...         self.index[key] = value
+        ...     def delete(self, key):
+        ...         self.index.pop(key, None)
+        >>> service = CoordinationService({"vectors": Vectors("staging.db")}, journal="memory:")
+        >>> async with service.transaction(coordination_id="text-1") as tx:
+        ...     tx.on("vectors").put("sea", [0.2, 0.7, 0.1])
+        'text-1:0'
+        >>> Vectors.index
+        {'sea': [0.2, 0.7, 0.1]}
+    """
+
+    _changes_are_separate = True
+
+    def __init__(self, staging: str | os.PathLike[str] | None, name: str = "staged") -> None:
+        """Open the staging area, creating it if necessary."""
+        # Set the name first, because `load_staging` and `save_staging` may use it.
+        self.store_name = name
+        area = (
+            TextStaging(self.load_staging, self.save_staging)
+            if staging is None
+            else staging_at(staging, self._area_name())
+        )
+        super().__init__(area, name)
+
+    def _area_name(self) -> str:
+        """Return the name of the store's staging area, which is unique within its database."""
+        return self.store_name
+
+    # ---- methods implemented by subclasses ----------------------------------------------------
+
+    @abstractmethod
+    def read(self, key: str) -> Any:
+        """Return the value of a key, or None if there is none."""
+
+    @abstractmethod
+    def write(self, key: str, value: Any) -> Any:
+        """Durably set the value of a key. Must be idempotent."""
+
+    @abstractmethod
+    def delete(self, key: str) -> Any:
+        """Durably delete a key. Must succeed even if the key does not exist."""
+
+    def write_many(self, values: dict[str, Any]) -> Any:
+        """Durably set the values of several keys. Must be idempotent.
+
+        By default, this calls `write` for each key. Override it if the store has a batch operation.
+        """
+        for key, value in values.items():
+            completed(self.write(key, value))
+
+    def read_keys(self, prefix: str) -> Keys:
+        """Yield the keys that have a value, in any order. Duplicates are allowed.
+
+        This is needed only for comparing the store with other stores. Implement it as a generator
+        that reads one page at a time. `prefix` is only a hint, so other keys may be yielded too.
+        """
+        raise ConfigError(
+            f"the store '{self.store_name}' cannot list its keys; implement read_keys(self, "
+            "prefix) to yield them"
+        )
+
+    def check_value(self, key: str, value: Any) -> Any:
+        """Raise ValueError if `write` would not accept this value.
+
+        This is called before the vote, so an invalid value aborts the transaction. If `write`
+        rejects a change after the decision by raising ValueError or `Permanent`, the change is held
+        for an operator.
+        """
+
+    def check_many(self, values: dict[str, Any]) -> Any:
+        """Raise ValueError if `write_many` would reject these values, individually or together.
+
+        This is called once per transaction. By default, it calls `check_value` for each key.
+        Override it if a single request can check them all.
+        """
+        for key, value in values.items():
+            try:
+                completed(self.check_value(key, value))
+            except ValueError as error:
+                raise ValueError(f"invalid value for {key}: {error}") from None
+
+    def load_staging(self) -> Any:
+        """Return the last saved text, or None if there is none. Used only if `staging` is None."""
+        raise ConfigError(
+            f"the store '{self.store_name}' has no staging area; pass a path as staging, or "
+            "implement load_staging() and save_staging()"
+        )
+
+    def save_staging(self, text: str) -> Any:
+        """Save the text durably and atomically, replacing the previous one."""
+        completed(self.load_staging())
+
+    def operations_for(self, add: AddOperation) -> KeyValueOperations:
+        """Return the store's operations as methods. Called by `Transaction.on`."""
+        return KeyValueOperations(add)
+
+    async def get(self, key: str) -> Any:
+        """Return the committed value of a key, or None if there is none."""
+        return await (self.read(key) if is_async(self.read) else in_thread(self.read, key))
+
+    def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
+        """Yield the keys from `read_keys` in pages."""
+        return pages_of(self.read_keys(prefix))
+
+    def _other_spellings(self, key: str) -> list[str]:
+        """Return the other keys that may mean the same value."""
+        return []
+
+    def _clean_traces(self, keys: list[str]) -> list[str]:
+        """Purge leftover data of deleted keys. Returns descriptions of whatever remains."""
+        return []
+
+    # ---- operation semantics ------------------------------------------------------------------
+
+    def _check_keys(self, keys: list[str]) -> None:
+        """Raise if these keys cannot be changed, for example without write permission."""
+
+    def _read_each(self, keys: list[str]) -> dict[str, Any]:
+        """Return the values of the keys that exist."""
+        values = {key: completed(self.read(key)) for key in keys}
+        return {key: value for key, value in values.items() if value is not None}
+
+    def _delete_each(self, keys: list[str]) -> None:
+        """Durably delete several keys, whether or not they exist."""
+        for key in keys:
+            completed(self.delete(key))
+
+    def _mistake_in(self, operation: dict[str, Any]) -> str | None:
+        """Return why the store would reject an operation regardless of its data, or None."""
+        try:
+            self._check_form(key_of(operation), operation)
+        except (Refused, ValueError) as error:
+            return f"operation '{operation['operation_id']}': {error}"
+        return None
+
+    def _check_form(self, key: str, operation: dict[str, Any]) -> None:
+        """Raise if an operation is malformed. Does not contact the server."""
+        if operation.get("type") == "put":
+            _checked_value(operation)
+
+    def _keys_to_hold(self, operations: list[dict[str, Any]]) -> set[str]:
+        return {key_of(operation) for operation in operations}
+
+    def _changes(
+        self, operations: list[dict[str, Any]], note: Callable[[list[Change]], None]
+    ) -> tuple[list[Change], Any]:
+        """Run the checks and return the changes. Each operation sees the earlier ones' effects."""
+        keys = list(dict.fromkeys(map(key_of, operations)))
+        puts = [operation for operation in operations if operation.get("type") == "put"]
+        if values := {operation["key"]: _checked_value(operation) for operation in puts}:
+            try:
+                completed(self.check_many(values))
+            except ValueError as error:
+                if self._refusal_of(error) is None:
+                    # The client uses this ValueError to report that the server did not respond.
+                    raise
+                raise Refused(str(error)) from None
+        if changed := [key_of(one) for one in operations if one.get("type") != "check"]:
+            self._check_keys(changed)
+        changes: dict[str, Change] = {}
+        # Read at least one key even without a check: an unavailable store must not vote COMMIT.
+        checked = [key_of(one) for one in operations if one.get("type") == "check"]
+        stored = self._read_each(list(dict.fromkeys([keys[0], *checked])))
+        for operation in operations:
+            key = key_of(operation)
+            current = changes[key].value if key in changes else stored.get(key)
+            change = change_of(operation, current, self._is_same)
+            if change is not None:
+                changes[key] = change
+        return list(changes.values()), {"existed": keys[0] in stored}
+
+    def _is_same(self, current: Any, expected: Any) -> bool:
+        """Whether a stored value is the one that a check expects."""
+        return is_same(current, expected)
+
+    def _apply(self, changes: list[Change]) -> None:
+        if deleted := [one.key for one in changes if one.value is None]:
+            self._delete_each(deleted)
+        if written := {one.key: one.value for one in changes if one.value is not None}:
+            completed(self.write_many(written))
+
+
+def key_of(operation: dict[str, Any]) -> str:
+    """Return the key of an operation. Raises Refused if it has none."""
+    key = operation.get("key")
+    if not isinstance(key, str) or not key:
+        raise Refused(f"the operation's key must be a non-empty str, got {key!r}")
+    return key
+
+
+def is_same(current: Any, expected: Any) -> bool:
+    """Compare two values, which may contain NumPy arrays."""
+    try:
+        is_same = current == expected
+        if isinstance(is_same, bool):
+            return is_same
+    except ValueError:
+        pass
+    # `==` on NumPy arrays is elementwise, so compare the encoded values instead.
+    return values_to_json(current, "the value") == values_to_json(expected, "the value")
+
+
+def change_of(
+    operation: dict[str, Any], current: Any, compare: Callable[[Any, Any], bool] = is_same
+) -> Change | None:
+    """Return an operation's change given the current value, or None for a successful check.
+
+    The value of a put must already have been validated.
+    """
+    kind, key = operation.get("type"), key_of(operation)
+    if kind == "delete":
+        return Change(key, None)
+    if kind == "put":
+        return Change(key, operation["value"])
+    if kind != "check":
+        raise Refused(f"unknown operation {kind!r}; this store supports put, delete and check")
+    if "exists" in operation and (current is not None) is not bool(operation["exists"]):
+        raise CheckFailed(
+            operation, f"{key} {'exists' if current is not None else 'does not exist'}"
+        )
+    if "value" in operation and not compare(current, operation["value"]):
+        raise CheckFailed(
+            operation, f"{key} is {brief(current, 200)}, expected {brief(operation['value'], 200)}"
+        )
+    if "exists" not in operation and "value" not in operation:
+        raise Refused(f"the check operation for {key} requires 'value' or 'exists'")
+    return None
+
+
+def _checked_value(operation: dict[str, Any]) -> Any:
+    value = operation.get("value")
+    if value is None:
+        raise Refused(
+            f"the put operation for {operation['key']} has no value; to remove a key, use delete"
+        )
+    try:
+        text = values_to_json(value, f"the value of {operation['key']}")
+    except ValueError as error:
+        raise Refused(str(error)) from None
+    # This can match only a key, because quotation marks inside strings are escaped.
+    if '"$result":' in text:
+        raise Refused(
+            "this store does not support $result; compute the value in a Python operation instead"
+        )
+    return value
+
+
+# Its public name, which pickles and records contain.
+StagedStore.__module__ = "unanimity.staged"
