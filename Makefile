@@ -131,14 +131,9 @@ test-rust:
 test-python:
 	$(BIN)/pytest $(GATE_OPTIONS)
 
-# Nightly: what the gate leaves out, and the modules that take a seed or a size from `support::seed`.
-VARYING := test(/seeds_test::/) - test(/the_engine_tells_clients|a_cancellation_that/) \
-	| test(/::(chaos|frame|handshake|duties|power_loss|store|memory|step_history|segments::model)_test::/) \
-	| test(/^journal::sqlite::tests::(kill|long_records|random)::|::files::fence::|::random_history::/) \
-	| test(/^(events_durable|fencing|journal_duties|outbox|mysql_restart|mysql_steps|postgres_steps)::/) \
-	| test(/^locks_postgres::|^locks_zookeeper|^locks::zookeeper::queue::/)
+# All of them, so that calling `support::seed` is enough for a test to get fresh seeds.
 long-rust:
-	$(NEXTEST) $(ENGINE) --profile long --ignore-default-filter $(if $(ALL),,-E '(not default()) | $(VARYING)')
+	$(NEXTEST) $(ENGINE) --profile long --ignore-default-filter
 
 # These tests of the PostgreSQL store run again through PgBouncer.
 POOLED := container_parameters differential expression_parameters generated_ids generated_statements \

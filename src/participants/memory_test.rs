@@ -68,18 +68,6 @@ fn a_commit_is_acknowledged_again_until_it_is_forgotten() {
 }
 
 #[test]
-fn the_memory_of_commits_is_bounded_and_drops_the_oldest() {
-    let store = store();
-    for number in 0..70_000 {
-        let id = format!("t{number}");
-        prepare(&store, &id, vec![put("a", number)]);
-        commit(&store, &id);
-    }
-    assert_eq!(commit(&store, "t0"), Acknowledgement::NeverPrepared);
-    assert_eq!(commit(&store, "t69999"), Acknowledgement::Done);
-}
-
-#[test]
 fn a_second_prepare_of_an_id_is_no_vote_and_keeps_the_first() {
     let store = store();
     prepare(&store, "t", vec![put("a", 1)]);
@@ -181,5 +169,21 @@ fn random_histories_leave_what_was_committed() {
     }
     for key in (0..12).map(|key| format!("k{key}")) {
         assert_eq!(get(&store, &key), model.get(&key).copied().map(Value::from), "{key}");
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn the_memory_of_commits_is_bounded_and_drops_the_oldest() {
+        let store = store();
+        for number in 0..70_000 {
+            let id = format!("t{number}");
+            prepare(&store, &id, vec![put("a", number)]);
+            commit(&store, &id);
+        }
+        assert_eq!(commit(&store, "t0"), Acknowledgement::NeverPrepared);
+        assert_eq!(commit(&store, "t69999"), Acknowledgement::Done);
     }
 }

@@ -137,27 +137,31 @@ fn the_cluster_keeps_its_promises_under_crashes_partitions_stalls_and_loss() {
     }
 }
 
-#[test]
-fn a_seed_always_gives_the_same_run() {
-    let (one, two) = (run(0, None, true).stdout, run(0, None, true).stdout);
-    let (one, two) = (String::from_utf8_lossy(&one), String::from_utf8_lossy(&two));
-    let changed = one.lines().zip(two.lines()).find(|(one, two)| one != two);
-    assert_eq!(changed, None);
-    assert_eq!(one.len(), two.len());
-}
+mod long {
+    use super::*;
 
-#[test]
-fn every_planted_bug_is_caught_by_the_expected_check() {
-    let mut missed = Vec::new();
-    let is_release = from_environment("UNANIMITY_TEST_ALL").is_some();
-    for bug in Bug::ALL.into_iter().filter(|bug| is_release || !RARE_BUGS.contains(bug)) {
-        let is_it = |ended: &str| bug.catches().iter().any(|words| ended.contains(words));
-        let seeds = std::iter::once(bug.caught_at()).chain(0..SEEDS_FOR_A_BUG);
-        let mut ends = seeds.map(|seed| (seed, summary(&run(seed, Some(bug), false)).ended));
-        match ends.find(|(_, ended)| is_it(ended)) {
-            Some((seed, ended)) => println!("{bug:?}: seed {seed}: {ended}"),
-            None => missed.push(bug),
-        }
+    #[test]
+    fn a_seed_always_gives_the_same_run() {
+        let (one, two) = (run(0, None, true).stdout, run(0, None, true).stdout);
+        let (one, two) = (String::from_utf8_lossy(&one), String::from_utf8_lossy(&two));
+        let changed = one.lines().zip(two.lines()).find(|(one, two)| one != two);
+        assert_eq!(changed, None);
+        assert_eq!(one.len(), two.len());
     }
-    assert!(missed.is_empty(), "not caught in {SEEDS_FOR_A_BUG} seeds: {missed:?}");
+
+    #[test]
+    fn every_planted_bug_is_caught_by_the_expected_check() {
+        let mut missed = Vec::new();
+        let is_release = from_environment("UNANIMITY_TEST_ALL").is_some();
+        for bug in Bug::ALL.into_iter().filter(|bug| is_release || !RARE_BUGS.contains(bug)) {
+            let is_it = |ended: &str| bug.catches().iter().any(|words| ended.contains(words));
+            let seeds = std::iter::once(bug.caught_at()).chain(0..SEEDS_FOR_A_BUG);
+            let mut ends = seeds.map(|seed| (seed, summary(&run(seed, Some(bug), false)).ended));
+            match ends.find(|(_, ended)| is_it(ended)) {
+                Some((seed, ended)) => println!("{bug:?}: seed {seed}: {ended}"),
+                None => missed.push(bug),
+            }
+        }
+        assert!(missed.is_empty(), "not caught in {SEEDS_FOR_A_BUG} seeds: {missed:?}");
+    }
 }

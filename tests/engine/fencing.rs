@@ -20,28 +20,6 @@ use crate::support::seed::sized;
 const LOCK: &str = "bank/it's 1";
 
 #[test]
-fn who_comes_late_is_refused_by_every_store_also_after_it_was_opened_again() {
-    for kind in Kind::ALL {
-        let location = StoreLocation::new(kind);
-        let mut store = location.open();
-        for round in 1..=100 {
-            let (late, later) = (2 * round, 2 * round + 1);
-            let id = format!("later {round}");
-            let shown = [fence(LOCK, Exclusive, later)];
-            assert_eq!(store.prepare(&id, store.put("b", later), &shown), Vote::Commit, "{kind:?}");
-            store.commit(&id);
-            store = location.open_again(store);
-            let shown = [fence(LOCK, Exclusive, late)];
-            let reason = store.refusal(&format!("late {round}"), store.put("a", late), &shown);
-            let said = format!("the lock on '{LOCK}' was lost: a later holder has the exclusive");
-            assert!(reason.contains(&said), "{kind:?}: {reason}");
-            assert!(reason.contains(&format!("has the exclusive token {late};")), "{reason}");
-            assert_eq!((store.get("a"), store.get("b")), (None, Some(later.to_string())));
-        }
-    }
-}
-
-#[test]
 fn who_was_accepted_first_is_no_late_comer_when_modes_go_together() {
     for kind in Kind::ALL {
         let location = StoreLocation::new(kind);
@@ -288,5 +266,36 @@ fn the_highest_possible_token_comes_back_from_every_store() {
         let shown = [fence(LOCK, Shared, u64::MAX - 1)];
         let reason = store.refusal("late", store.put("a", 5), &shown);
         assert!(reason.contains(&u64::MAX.to_string()), "{kind:?}: {reason}");
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn who_comes_late_is_refused_by_every_store_also_after_it_was_opened_again() {
+        for kind in Kind::ALL {
+            let location = StoreLocation::new(kind);
+            let mut store = location.open();
+            for round in 1..=100 {
+                let (late, later) = (2 * round, 2 * round + 1);
+                let id = format!("later {round}");
+                let shown = [fence(LOCK, Exclusive, later)];
+                assert_eq!(
+                    store.prepare(&id, store.put("b", later), &shown),
+                    Vote::Commit,
+                    "{kind:?}"
+                );
+                store.commit(&id);
+                store = location.open_again(store);
+                let shown = [fence(LOCK, Exclusive, late)];
+                let reason = store.refusal(&format!("late {round}"), store.put("a", late), &shown);
+                let said =
+                    format!("the lock on '{LOCK}' was lost: a later holder has the exclusive");
+                assert!(reason.contains(&said), "{kind:?}: {reason}");
+                assert!(reason.contains(&format!("has the exclusive token {late};")), "{reason}");
+                assert_eq!((store.get("a"), store.get("b")), (None, Some(later.to_string())));
+            }
+        }
     }
 }

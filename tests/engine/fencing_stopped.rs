@@ -111,79 +111,87 @@ impl Drop for Holder {
     }
 }
 
-#[test]
-fn a_holder_that_was_stopped_is_refused_when_it_wakes_100_of_100() {
-    for kind in Kind::DURABLE {
-        let location = StoreLocation::new(kind);
-        let mut holder = Holder::start(&location);
-        let mut refused = 0;
-        for round in 1..=ROUNDS {
-            let (late, later) = (2 * round, 2 * round + 1);
-            holder.stop();
-            let store = location.open();
-            let (id, shown) = (format!("later{round}"), [fence(LOCK, Exclusive, later)]);
-            assert_eq!(store.prepare(&id, store.put("b", later), &shown), Vote::Commit, "{kind:?}");
-            store.commit(&id);
-            store.participant().close();
-            holder.go_on();
-            holder.tell(&format!("prepare late{round} {late}"));
-            let said = holder.hear();
-            refused += u64::from(said.contains("Abort") && said.contains("was lost"));
-            // This is answered after the prepare, so the child is not stopped while finishing it.
-            holder.tell(&format!("abort late{round}"));
-            assert_eq!(holder.hear(), "Done");
-        }
-        assert_eq!(refused, ROUNDS, "{kind:?}");
-        assert_eq!(location.open().get("a"), None, "{kind:?}");
-    }
-}
-
 /// A delay of up to half a millisecond that varies by round, so that the stop hits every phase of a
 /// prepare.
 fn moment(round: u64) -> Duration {
     Duration::from_micros(round.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).div_f64(8_589_934.0)
 }
 
-#[test]
-fn a_holder_that_is_stopped_within_its_prepare_never_commits_after_a_later_one() {
-    for kind in Kind::DURABLE {
-        let location = StoreLocation::new(kind);
-        let store = location.open();
-        let mut holder = Holder::start(&location);
-        let (mut before, mut after) = (0, 0);
-        for round in 1..=ROUNDS {
-            let (early, later) = (format!("early{round}"), format!("later{round}"));
-            holder.tell(&format!("prepare {early} {}", 2 * round));
-            std::thread::sleep(moment(round));
-            holder.stop();
-            let shown = [fence(LOCK, Exclusive, 2 * round + 1)];
-            let patience = Duration::from_millis(100);
-            let vote = store.begin_prepare(patience, &later, store.put("b", round), &shown);
-            // The stopped process may hold a lock that the store waits for regardless of the
-            // timeout.
-            let in_time = vote.recv_timeout(3 * patience).ok();
-            if in_time == Some(Vote::Commit) {
-                store.commit(&later);
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_holder_that_was_stopped_is_refused_when_it_wakes_100_of_100() {
+        for kind in Kind::DURABLE {
+            let location = StoreLocation::new(kind);
+            let mut holder = Holder::start(&location);
+            let mut refused = 0;
+            for round in 1..=ROUNDS {
+                let (late, later) = (2 * round, 2 * round + 1);
+                holder.stop();
+                let store = location.open();
+                let (id, shown) = (format!("later{round}"), [fence(LOCK, Exclusive, later)]);
+                assert_eq!(
+                    store.prepare(&id, store.put("b", later), &shown),
+                    Vote::Commit,
+                    "{kind:?}"
+                );
+                store.commit(&id);
+                store.participant().close();
+                holder.go_on();
+                holder.tell(&format!("prepare late{round} {late}"));
+                let said = holder.hear();
+                refused += u64::from(said.contains("Abort") && said.contains("was lost"));
+                // This is answered after the prepare, so the child is not stopped while finishing it.
+                holder.tell(&format!("abort late{round}"));
+                assert_eq!(holder.hear(), "Done");
             }
-            holder.go_on();
-            let is_early_in = holder.hear() == "Commit";
-            let vote = in_time.unwrap_or_else(|| vote.recv_timeout(PATIENCE).expect("a vote"));
-            let is_later_in = vote == Vote::Commit;
-            let both = is_early_in && is_later_in;
-            assert!(
-                !both,
-                "{kind:?}, round {round}: the early one is prepared after the later one"
-            );
-            before += u64::from(is_early_in);
-            after += u64::from(is_later_in);
-            holder.tell(&format!("abort {early}"));
-            assert_eq!(holder.hear(), "Done");
-            // The store reports it if the transaction was committed. Otherwise, this ends it.
-            store.abort(&later);
+            assert_eq!(refused, ROUNDS, "{kind:?}");
+            assert_eq!(location.open().get("a"), None, "{kind:?}");
         }
-        println!(
-            "{kind:?}: the early one came through {before} times, the later one {after} times"
-        );
-        assert!(before + after >= ROUNDS / 2, "{kind:?}: {before} and {after}");
+    }
+
+    #[test]
+    fn a_holder_that_is_stopped_within_its_prepare_never_commits_after_a_later_one() {
+        for kind in Kind::DURABLE {
+            let location = StoreLocation::new(kind);
+            let store = location.open();
+            let mut holder = Holder::start(&location);
+            let (mut before, mut after) = (0, 0);
+            for round in 1..=ROUNDS {
+                let (early, later) = (format!("early{round}"), format!("later{round}"));
+                holder.tell(&format!("prepare {early} {}", 2 * round));
+                std::thread::sleep(moment(round));
+                holder.stop();
+                let shown = [fence(LOCK, Exclusive, 2 * round + 1)];
+                let patience = Duration::from_millis(100);
+                let vote = store.begin_prepare(patience, &later, store.put("b", round), &shown);
+                // The stopped process may hold a lock that the store waits for regardless of the
+                // timeout.
+                let in_time = vote.recv_timeout(3 * patience).ok();
+                if in_time == Some(Vote::Commit) {
+                    store.commit(&later);
+                }
+                holder.go_on();
+                let is_early_in = holder.hear() == "Commit";
+                let vote = in_time.unwrap_or_else(|| vote.recv_timeout(PATIENCE).expect("a vote"));
+                let is_later_in = vote == Vote::Commit;
+                let both = is_early_in && is_later_in;
+                assert!(
+                    !both,
+                    "{kind:?}, round {round}: the early one is prepared after the later one"
+                );
+                before += u64::from(is_early_in);
+                after += u64::from(is_later_in);
+                holder.tell(&format!("abort {early}"));
+                assert_eq!(holder.hear(), "Done");
+                // The store reports it if the transaction was committed. Otherwise, this ends it.
+                store.abort(&later);
+            }
+            println!(
+                "{kind:?}: the early one came through {before} times, the later one {after} times"
+            );
+            assert!(before + after >= ROUNDS / 2, "{kind:?}: {before} and {after}");
+        }
     }
 }

@@ -59,24 +59,6 @@ fn costs(server: &ZooKeeperServer, waiting: usize) -> (Count, Count) {
 }
 
 #[test]
-fn joining_and_granting_cost_as_much_in_a_long_queue_as_in_a_short_one() {
-    let server = ZooKeeperServer::start();
-    let ((few_joined, few_lists), (few_served, _)) = costs(&server, 20);
-    let ((joined, lists), (served, served_lists)) = costs(&server, 400);
-    // At most 64 requests are in flight at once, and each such group needs at most two reads.
-    assert!(
-        few_lists <= 8 && lists <= 400 / 10,
-        "{few_lists} and {lists} lists for all who join together"
-    );
-    assert!(few_joined <= 20 * 4 + 10 && joined <= 400 * 4 + 10, "{few_joined} and {joined}");
-    assert!(
-        served_lists <= 12 && served <= few_served + 5,
-        "{few_served} and {served} for ten grants"
-    );
-    assert!(served <= 60, "{served}");
-}
-
-#[test]
 fn a_holder_keeps_its_lock_while_hundreds_of_requests_come_and_go() {
     let server = ZooKeeperServer::start();
     let caller = Caller::at(&server.address());
@@ -92,4 +74,26 @@ fn a_holder_keeps_its_lock_while_hundreds_of_requests_come_and_go() {
     }
     assert!(caller.listener.lost.lock().unwrap().is_empty());
     assert_eq!(caller.release(&held.lock_id, "holder"), Ok(true));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn joining_and_granting_cost_as_much_in_a_long_queue_as_in_a_short_one() {
+        let server = ZooKeeperServer::start();
+        let ((few_joined, few_lists), (few_served, _)) = costs(&server, 20);
+        let ((joined, lists), (served, served_lists)) = costs(&server, 400);
+        // At most 64 requests are in flight at once, and each such group needs at most two reads.
+        assert!(
+            few_lists <= 8 && lists <= 400 / 10,
+            "{few_lists} and {lists} lists for all who join together"
+        );
+        assert!(few_joined <= 20 * 4 + 10 && joined <= 400 * 4 + 10, "{few_joined} and {joined}");
+        assert!(
+            served_lists <= 12 && served <= few_served + 5,
+            "{few_served} and {served} for ten grants"
+        );
+        assert!(served <= 60, "{served}");
+    }
 }

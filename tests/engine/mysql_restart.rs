@@ -40,11 +40,6 @@ fn survives(stop: impl Fn(&mut MariaDbServer)) {
 }
 
 #[test]
-fn what_was_prepared_survives_a_restart_of_the_server_and_ends_after_it() {
-    survives(MariaDbServer::stop);
-}
-
-#[test]
 fn what_was_prepared_survives_a_kill_of_the_server_and_ends_after_it() {
     survives(MariaDbServer::kill);
 }
@@ -203,4 +198,13 @@ fn a_read_right_after_the_server_was_started_again_succeeds_and_leaves_a_connect
     // The connection that was used for reading writes the fence.
     assert_eq!(abort(&store, "never"), Acknowledgement::Done);
     assert_eq!(commit(&store, "nobody"), Acknowledgement::NeverPrepared);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn what_was_prepared_survives_a_restart_of_the_server_and_ends_after_it() {
+        survives(MariaDbServer::stop);
+    }
 }

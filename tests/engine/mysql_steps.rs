@@ -174,11 +174,6 @@ fn histories(store: &MySqlStore, caller: usize, seed: u64, ended: &AtomicUsize) 
 }
 
 #[test]
-fn histories_while_the_server_dies_twice_leave_what_was_done_and_not_undone() {
-    survive(&mut MariaDbServer::start(&[]));
-}
-
-#[test]
 fn a_server_with_a_binary_log_that_dies_forgets_nothing_that_was_acknowledged() {
     let log = ["--log-bin=log", "--binlog-format=ROW", "--server-id=1", "--sync-binlog=1"];
     let mut server = MariaDbServer::start(&log);
@@ -316,4 +311,13 @@ fn a_row_commit_goes_when_it_is_forgotten_and_a_decide_that_waits_is_stopped_by_
     assert!(matches!(waiting.join().unwrap(), DecideAnswer::Refused { .. }));
     assert_eq!(commit(&bank.store, "held"), Acknowledgement::Done);
     assert_eq!(bank.balance(1), 98);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn histories_while_the_server_dies_twice_leave_what_was_done_and_not_undone() {
+        survive(&mut MariaDbServer::start(&[]));
+    }
 }

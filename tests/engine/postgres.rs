@@ -627,11 +627,6 @@ fn survives(stop: impl Fn(&mut PostgresCluster)) {
 }
 
 #[test]
-fn what_was_prepared_survives_a_restart_of_the_server_and_commits_after_it() {
-    survives(PostgresCluster::stop);
-}
-
-#[test]
 fn what_was_prepared_survives_a_crash_of_the_server_and_commits_after_it() {
     survives(PostgresCluster::crash);
 }
@@ -743,4 +738,13 @@ fn a_batch_without_rows_executes_nothing() {
     assert_eq!(prepare(&bank.store, "c1", batch), Vote::Commit);
     assert_eq!(commit(&bank.store, "c1"), Acknowledgement::Done);
     assert_eq!(bank.balance(1), "105");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn what_was_prepared_survives_a_restart_of_the_server_and_commits_after_it() {
+        survives(PostgresCluster::stop);
+    }
 }

@@ -450,34 +450,39 @@ fn histories(store: &PostgresStore, caller: usize, seed: u64, ended: &AtomicUsiz
     left
 }
 
-#[test]
-fn a_thousand_histories_while_the_server_dies_twice_leave_what_was_done_and_not_undone() {
-    let mut cluster = PostgresCluster::start(8);
-    let database = cluster.create_database();
-    let text = "CREATE TABLE account (id int8, balance int8); INSERT INTO account VALUES (1, 0)";
-    cluster.run(&database, text);
-    let store = attached(&cluster.dsn(&database), "journal");
-    let seed = seed();
-    let ended = AtomicUsize::new(0);
-    let left = std::thread::scope(|scope| {
-        let (store, ended) = (&store, &ended);
-        let callers: Vec<_> = (0..CALLERS)
-            .map(|caller| {
-                let seed = seed + u64::try_from(caller).unwrap();
-                scope.spawn(move || histories(store, caller, seed, ended))
-            })
-            .collect();
-        for part in 1..=2 {
-            let until = Instant::now() + PATIENCE;
-            while ended.load(Ordering::SeqCst) < HISTORIES * part / 3 {
-                assert!(Instant::now() < until, "the histories do not go on");
-                std::thread::sleep(Duration::from_millis(2));
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_thousand_histories_while_the_server_dies_twice_leave_what_was_done_and_not_undone() {
+        let mut cluster = PostgresCluster::start(8);
+        let database = cluster.create_database();
+        let text =
+            "CREATE TABLE account (id int8, balance int8); INSERT INTO account VALUES (1, 0)";
+        cluster.run(&database, text);
+        let store = attached(&cluster.dsn(&database), "journal");
+        let seed = seed();
+        let ended = AtomicUsize::new(0);
+        let left = std::thread::scope(|scope| {
+            let (store, ended) = (&store, &ended);
+            let callers: Vec<_> = (0..CALLERS)
+                .map(|caller| {
+                    let seed = seed + u64::try_from(caller).unwrap();
+                    scope.spawn(move || histories(store, caller, seed, ended))
+                })
+                .collect();
+            for part in 1..=2 {
+                let until = Instant::now() + PATIENCE;
+                while ended.load(Ordering::SeqCst) < HISTORIES * part / 3 {
+                    assert!(Instant::now() < until, "the histories do not go on");
+                    std::thread::sleep(Duration::from_millis(2));
+                }
+                cluster.crash();
+                cluster.resume();
             }
-            cluster.crash();
-            cluster.resume();
-        }
-        callers.into_iter().map(|caller| caller.join().unwrap()).sum::<i64>()
-    });
-    let rows = cluster.run(&database, "SELECT balance FROM account");
-    assert_eq!(rows[0][0], Some(left.to_string()));
+            callers.into_iter().map(|caller| caller.join().unwrap()).sum::<i64>()
+        });
+        let rows = cluster.run(&database, "SELECT balance FROM account");
+        assert_eq!(rows[0][0], Some(left.to_string()));
+    }
 }

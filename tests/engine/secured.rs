@@ -150,73 +150,6 @@ fn serve_certificate(authority: &Authority, name: &str) -> u16 {
 }
 
 #[test]
-fn zookeeper_is_reached_with_tls_by_those_whom_it_and_who_trust_it() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
-    for name in ["localhost", "app"] {
-        ours.certify(name);
-    }
-    theirs.certify("app");
-    let read = |name: &str| std::fs::read_to_string(ours.path(name)).unwrap();
-    let own = ours.write("server.pem", &(read("localhost.key") + &read("localhost.pem")));
-    let authority = ours.path("ca.pem");
-    let (server, port) = ZooKeeperServer::start_secure(&own, &authority);
-    ours.certify_until("localhost", 2020);
-    let expired = serve_certificate(&ours, "localhost");
-    let login = |by: &Authority| {
-        let [certificate, key] = ["app.pem", "app.key"].map(|name| by.path(name));
-        format!("&tls_cert={certificate}&tls_key={key}")
-    };
-    let (known, unknown, plain) = (login(&ours), login(&theirs), server.port);
-    let stranger = theirs.path("ca.pem");
-    let cases = [
-        (format!("tls://localhost:{port}/apps?tls_ca={authority}{known}"), ""),
-        (format!("localhost:{port},localhost:{port}?tls_ca={authority}"), "tls_cert and tls_key"),
-        (format!("localhost:{port}?tls_ca={authority}{unknown}"), "the certificate in tls_cert"),
-        (
-            format!("127.0.0.1:{port}?tls_ca={authority}{known}"),
-            "the host name that appears in the server's",
-        ),
-        (
-            format!("localhost:{port}?tls_ca={stranger}{known}"),
-            "set tls_ca to the certificate file",
-        ),
-        (format!("tls://localhost:{port}"), "set tls_ca to the certificate file"),
-        (format!("localhost:{expired}?tls_ca={authority}"), "expired"),
-        (format!("localhost:{plain}?tls_ca={authority}"), "secureClientPort"),
-        (format!("localhost:{port}?tls_ca=none.pem"), "tls_ca=none.pem cannot be used"),
-    ];
-    let runtime = runtime();
-    check(&cases, |address| {
-        let manager =
-            ZooKeeperLockManager::new(ZooKeeperOptions::new(address), runtime.handle().clone());
-        let manager = manager.map_err(|error| error.to_string())?;
-        let until = Instant::now() + ANSWER_MAX;
-        loop {
-            let reached = call(|reply| manager.reach(Duration::from_secs(1), reply));
-            match reached.map_err(|error| error.to_string()) {
-                // The machine may be busy.
-                Err(error) if error.contains("in time") && Instant::now() < until => {}
-                reached => return reached,
-            }
-        }
-    });
-    // A lock stays held across a reconnect.
-    let proxy = Proxy::before(port);
-    let tls = ZooKeeperTlsFiles {
-        authorities: Some(authority.into()),
-        certificate: Some(ours.path("app.pem").into()),
-        key: Some(ours.path("app.key").into()),
-    };
-    let address = format!("localhost:{}", proxy.port);
-    let caller = Caller::new(ZooKeeperOptions { tls, ..ZooKeeperOptions::new(&address) });
-    let held = caller.take(request("a", LockMode::Exclusive, "a")).unwrap();
-    assert_eq!(nodes(&server.address(), ROOT).len(), 1);
-    proxy.cut();
-    assert_eq!(caller.listener.suspensions(2)[1], (held.lock_id.clone(), None));
-    assert_eq!(caller.release(&held.lock_id, "a"), Ok(true));
-}
-
-#[test]
 fn nats_refuses_what_its_stream_has_no_room_for() {
     let server = NatsServer::start();
     let runtime = runtime();
@@ -242,4 +175,81 @@ fn nats_refuses_what_its_stream_has_no_room_for() {
     assert!(publish(2, 3_000).contains("exceeds its stream's limit"), "{}", publish(2, 3_000));
     assert_eq!(publish(2, 10), "Ok(())");
     assert!(publish(3, 10).contains("is full"), "{}", publish(3, 10));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn zookeeper_is_reached_with_tls_by_those_whom_it_and_who_trust_it() {
+        let (ours, theirs) = (Authority::new(), Authority::new());
+        for name in ["localhost", "app"] {
+            ours.certify(name);
+        }
+        theirs.certify("app");
+        let read = |name: &str| std::fs::read_to_string(ours.path(name)).unwrap();
+        let own = ours.write("server.pem", &(read("localhost.key") + &read("localhost.pem")));
+        let authority = ours.path("ca.pem");
+        let (server, port) = ZooKeeperServer::start_secure(&own, &authority);
+        ours.certify_until("localhost", 2020);
+        let expired = serve_certificate(&ours, "localhost");
+        let login = |by: &Authority| {
+            let [certificate, key] = ["app.pem", "app.key"].map(|name| by.path(name));
+            format!("&tls_cert={certificate}&tls_key={key}")
+        };
+        let (known, unknown, plain) = (login(&ours), login(&theirs), server.port);
+        let stranger = theirs.path("ca.pem");
+        let cases = [
+            (format!("tls://localhost:{port}/apps?tls_ca={authority}{known}"), ""),
+            (
+                format!("localhost:{port},localhost:{port}?tls_ca={authority}"),
+                "tls_cert and tls_key",
+            ),
+            (
+                format!("localhost:{port}?tls_ca={authority}{unknown}"),
+                "the certificate in tls_cert",
+            ),
+            (
+                format!("127.0.0.1:{port}?tls_ca={authority}{known}"),
+                "the host name that appears in the server's",
+            ),
+            (
+                format!("localhost:{port}?tls_ca={stranger}{known}"),
+                "set tls_ca to the certificate file",
+            ),
+            (format!("tls://localhost:{port}"), "set tls_ca to the certificate file"),
+            (format!("localhost:{expired}?tls_ca={authority}"), "expired"),
+            (format!("localhost:{plain}?tls_ca={authority}"), "secureClientPort"),
+            (format!("localhost:{port}?tls_ca=none.pem"), "tls_ca=none.pem cannot be used"),
+        ];
+        let runtime = runtime();
+        check(&cases, |address| {
+            let manager =
+                ZooKeeperLockManager::new(ZooKeeperOptions::new(address), runtime.handle().clone());
+            let manager = manager.map_err(|error| error.to_string())?;
+            let until = Instant::now() + ANSWER_MAX;
+            loop {
+                let reached = call(|reply| manager.reach(Duration::from_secs(1), reply));
+                match reached.map_err(|error| error.to_string()) {
+                    // The machine may be busy.
+                    Err(error) if error.contains("in time") && Instant::now() < until => {}
+                    reached => return reached,
+                }
+            }
+        });
+        // A lock stays held across a reconnect.
+        let proxy = Proxy::before(port);
+        let tls = ZooKeeperTlsFiles {
+            authorities: Some(authority.into()),
+            certificate: Some(ours.path("app.pem").into()),
+            key: Some(ours.path("app.key").into()),
+        };
+        let address = format!("localhost:{}", proxy.port);
+        let caller = Caller::new(ZooKeeperOptions { tls, ..ZooKeeperOptions::new(&address) });
+        let held = caller.take(request("a", LockMode::Exclusive, "a")).unwrap();
+        assert_eq!(nodes(&server.address(), ROOT).len(), 1);
+        proxy.cut();
+        assert_eq!(caller.listener.suspensions(2)[1], (held.lock_id.clone(), None));
+        assert_eq!(caller.release(&held.lock_id, "a"), Ok(true));
+    }
 }

@@ -68,16 +68,6 @@ impl StoreBuilder<Types, LogStore, StateMachine, ()> for InMemory {
     }
 }
 
-#[test]
-fn openrafts_suite_passes_on_disk() {
-    Suite::test_all(OnDisk).unwrap();
-}
-
-#[test]
-fn openrafts_suite_passes_in_memory() {
-    Suite::test_all(InMemory).unwrap();
-}
-
 #[tokio::test]
 async fn a_closed_log_is_read_back() {
     let folder = tempfile::tempdir().unwrap();
@@ -321,4 +311,18 @@ async fn issue_5_entries_of_another_leader_do_not_stay_behind_a_snapshot() {
     log.close();
     drop(log);
     assert_eq!(content(&mut open(folder.path()).unwrap()).await, before);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn openrafts_suite_passes_on_disk() {
+        Suite::test_all(OnDisk).unwrap();
+    }
+
+    #[test]
+    fn openrafts_suite_passes_in_memory() {
+        Suite::test_all(InMemory).unwrap();
+    }
 }

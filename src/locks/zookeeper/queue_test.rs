@@ -160,16 +160,6 @@ fn two_upgraders_wait_for_each_other() {
     assert_eq!((blockers(&queue, 2), blockers(&queue, 3)), (vec![1], vec![0, 1, 2]));
 }
 
-/// Explores all histories of up to six actions by three requesters on one server: request, move
-/// ahead where the server allows it, and leave. To cover stale reads, a process may act on any
-/// listing taken since its own child was created.
-#[test]
-fn conflicting_nodes_are_never_granted_together() {
-    let mut histories = 0;
-    explore(&World::default(), 6, &mut histories);
-    assert!(histories > 10_000, "{histories}");
-}
-
 #[derive(Clone, Default)]
 struct World {
     sequence: i32,
@@ -251,5 +241,19 @@ fn explore(world: &World, acts: usize, histories: &mut u64) {
                 explore(&next, acts - 1, histories);
             }
         }
+    }
+}
+
+mod long {
+    use super::*;
+
+    /// Explores all histories of up to six actions by three requesters on one server: request, move
+    /// ahead where the server allows it, and leave. To cover stale reads, a process may act on any
+    /// listing taken since its own child was created.
+    #[test]
+    fn conflicting_nodes_are_never_granted_together() {
+        let mut histories = 0;
+        explore(&World::default(), 6, &mut histories);
+        assert!(histories > 10_000, "{histories}");
     }
 }

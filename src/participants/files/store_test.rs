@@ -436,29 +436,6 @@ fn a_thread_that_cannot_be_started_refuses_what_waits_and_nothing_later() {
 }
 
 #[test]
-fn a_large_transaction_delays_no_small_one_by_much() {
-    let root = TestFolder::new();
-    let store = root.store();
-    let operations = (0..1_500).map(|number| put(&format!("large/{number}"), "1")).collect();
-    let began = std::time::Instant::now();
-    let large = send(|reply| store.prepare(prepare_call("large", operations), reply));
-    let mut longest = std::time::Duration::ZERO;
-    let vote = loop {
-        if let Ok(vote) = large.try_recv() {
-            break vote;
-        }
-        let (id, before) = (format!("t{}", began.elapsed().as_nanos()), std::time::Instant::now());
-        assert_eq!(prepare(&store, &id, vec![put(&id, "1")]), Vote::Commit);
-        assert_eq!(commit(&store, &id), Acknowledgement::Done);
-        longest = longest.max(before.elapsed());
-    };
-    assert_eq!(vote, Vote::Commit);
-    assert!(longest < began.elapsed() / 2, "{longest:?} of {:?}", began.elapsed());
-    assert_eq!(abort(&store, "large"), Acknowledgement::Done);
-    assert_eq!(fs::read_dir(root.staged()).unwrap().count(), 0);
-}
-
-#[test]
 fn what_cannot_be_staged_in_time_is_refused_and_leaves_nothing() {
     let root = TestFolder::new();
     let store = root.store();
@@ -468,4 +445,32 @@ fn what_cannot_be_staged_in_time_is_refused_and_leaves_nothing() {
     assert!(reason.contains("of 50 files") && reason.contains("prepare_phase"), "{reason}");
     assert_eq!(fs::read_dir(root.staged()).unwrap().count(), 0);
     assert_eq!(prepare(&store, "u", vec![put("k1", "2")]), Vote::Commit);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_large_transaction_delays_no_small_one_by_much() {
+        let root = TestFolder::new();
+        let store = root.store();
+        let operations = (0..1_500).map(|number| put(&format!("large/{number}"), "1")).collect();
+        let began = std::time::Instant::now();
+        let large = send(|reply| store.prepare(prepare_call("large", operations), reply));
+        let mut longest = std::time::Duration::ZERO;
+        let vote = loop {
+            if let Ok(vote) = large.try_recv() {
+                break vote;
+            }
+            let (id, before) =
+                (format!("t{}", began.elapsed().as_nanos()), std::time::Instant::now());
+            assert_eq!(prepare(&store, &id, vec![put(&id, "1")]), Vote::Commit);
+            assert_eq!(commit(&store, &id), Acknowledgement::Done);
+            longest = longest.max(before.elapsed());
+        };
+        assert_eq!(vote, Vote::Commit);
+        assert!(longest < began.elapsed() / 2, "{longest:?} of {:?}", began.elapsed());
+        assert_eq!(abort(&store, "large"), Acknowledgement::Done);
+        assert_eq!(fs::read_dir(root.staged()).unwrap().count(), 0);
+    }
 }

@@ -117,24 +117,6 @@ fn a_withdrawn_run_rejects_messages_and_is_recovered_without_its_store() {
     }
 }
 
-#[test]
-fn a_seed_always_gives_the_same_run() {
-    for seed in 0..crate::base::seed::sized(1, 3) {
-        let (one, two) = (run(seed, None, true).trace, run(seed, None, true).trace);
-        assert_eq!(one.iter().zip(&two).find(|(one, two)| one != two), None, "seed {seed}");
-        assert!(one.len() == two.len() && one.len() > 100, "seed {seed}");
-    }
-}
-
-#[test]
-fn every_planted_bug_is_caught_by_the_expected_check() {
-    let is_missed = |(bug, invariant, first): &&(Bug, &str, u64)| {
-        !is_caught(*bug, invariant, std::iter::once(*first).chain(0..SEEDS_FOR_A_BUG), run)
-    };
-    let missed: Vec<_> = BUGS.iter().filter(is_missed).collect();
-    assert!(missed.is_empty(), "not caught in {SEEDS_FOR_A_BUG} seeds: {missed:?}");
-}
-
 mod long {
     use super::*;
 
@@ -144,5 +126,23 @@ mod long {
         check(first..first + number("SEEDS").unwrap_or(SEEDS.1), &[], |seed, is_traced| {
             run(seed, None, is_traced)
         });
+    }
+
+    #[test]
+    fn a_seed_always_gives_the_same_run() {
+        for seed in 0..crate::base::seed::sized(1, 3) {
+            let (one, two) = (run(seed, None, true).trace, run(seed, None, true).trace);
+            assert_eq!(one.iter().zip(&two).find(|(one, two)| one != two), None, "seed {seed}");
+            assert!(one.len() == two.len() && one.len() > 100, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn every_planted_bug_is_caught_by_the_expected_check() {
+        let is_missed = |(bug, invariant, first): &&(Bug, &str, u64)| {
+            !is_caught(*bug, invariant, std::iter::once(*first).chain(0..SEEDS_FOR_A_BUG), run)
+        };
+        let missed: Vec<_> = BUGS.iter().filter(is_missed).collect();
+        assert!(missed.is_empty(), "not caught in {SEEDS_FOR_A_BUG} seeds: {missed:?}");
     }
 }

@@ -56,18 +56,8 @@ mod in_postgres {
     use super::*;
 
     #[test]
-    fn killed_consumers_lose_nothing_and_keep_the_order() {
-        consumers_are_killed(&BusStorage::postgres());
-    }
-
-    #[test]
     fn what_was_handled_and_not_acknowledged_is_handled_again() {
         a_handler_dies(&BusStorage::postgres());
-    }
-
-    #[test]
-    fn an_event_that_ends_its_processes_is_parked() {
-        an_event_is_deadly(&BusStorage::postgres());
     }
 
     #[test]
@@ -75,9 +65,23 @@ mod in_postgres {
         a_publisher_is_killed(&BusStorage::postgres(), None);
     }
 
-    #[test]
-    fn a_publisher_that_dies_between_its_commit_and_the_answer_loses_nothing() {
-        a_publisher_is_killed(&BusStorage::postgres(), Some("bus:committed#40"));
+    mod long {
+        use super::*;
+
+        #[test]
+        fn killed_consumers_lose_nothing_and_keep_the_order() {
+            consumers_are_killed(&BusStorage::postgres());
+        }
+
+        #[test]
+        fn an_event_that_ends_its_processes_is_parked() {
+            an_event_is_deadly(&BusStorage::postgres());
+        }
+
+        #[test]
+        fn a_publisher_that_dies_between_its_commit_and_the_answer_loses_nothing() {
+            a_publisher_is_killed(&BusStorage::postgres(), Some("bus:committed#40"));
+        }
     }
 }
 

@@ -14,10 +14,14 @@ mod memory {
     claims!(alone Backend::memory());
 }
 
-#[test]
-fn whatever_is_appended_by_whomever_streams_have_no_gap_and_requests_stand_whole() {
-    stream_load::whatever_is_appended_by_whomever_streams_have_no_gap_and_requests_stand_whole(
-        Backend::file,
-        4,
-    );
+mod long {
+    use super::{Backend, stream_load};
+
+    #[test]
+    fn whatever_is_appended_by_whomever_streams_have_no_gap_and_requests_stand_whole() {
+        stream_load::whatever_is_appended_by_whomever_streams_have_no_gap_and_requests_stand_whole(
+            Backend::file,
+            4,
+        );
+    }
 }

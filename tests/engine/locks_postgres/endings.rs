@@ -46,60 +46,6 @@ fn locks_postgres_a_cancelled_wait_is_answered_once_and_unblocks_later_requests(
     assert_eq!(database.count("lock_wait_queue"), 0);
 }
 
-/// Cancels, times out or shuts down at every point of a wait, 1,000 times, while a holder acquires
-/// and releases the lock.
-#[test]
-fn locks_postgres_a_thousand_cancelled_waits_leave_no_row() {
-    let database = TestDatabase::open();
-    let holder = database.manager();
-    let process = database.manager();
-    let (mut granted, mut refused) = (0, 0);
-    for round in 0..1_000_u32 {
-        let name = format!("r{}", round % 4);
-        let held =
-            (round % 3 != 0).then(|| holder.acquire(request(&name, Exclusive, "holder")).unwrap());
-        let micros = u64::from(round % 20) * 150;
-        let by = format!("w{round}");
-        let (number, wait) = match round % 5 {
-            0 | 1 => {
-                let timeout = Some(Duration::from_micros(micros));
-                process.begin(LockRequest { timeout, ..request(&name, Exclusive, &by) })
-            }
-            _ => process.begin(request(&name, Exclusive, &by)),
-        };
-        if let (3, Some(grant)) = (round % 4, &held) {
-            // The grant may race with the cancellation.
-            let reply = unanimity::base::reply::Reply::new(|_| {});
-            holder.manager.release(&grant.lock_id, &requester("holder"), reply);
-        }
-        if round % 5 > 1 {
-            let began = Instant::now();
-            while began.elapsed() < Duration::from_micros(micros) {
-                std::hint::spin_loop();
-            }
-            if round % 10 == 9 {
-                process.release_all(&by);
-            } else {
-                process.manager.cancel(number);
-            }
-        }
-        match answer(&wait) {
-            Ok(grant) => {
-                granted += 1;
-                process.release(&grant, &by);
-            }
-            Err(LockError::Timeout { .. } | LockError::Cancelled) => refused += 1,
-            Err(error) => panic!("round {round}: {error}"),
-        }
-        if let Some(grant) = held {
-            holder.release(&grant, "holder");
-        }
-    }
-    assert!(granted > 50 && refused > 50, "{granted} granted, {refused} refused");
-    database.wait_for("rows", "distributed_locks", 0);
-    database.wait_for("rows", "lock_wait_queue", 0);
-}
-
 #[test]
 fn locks_postgres_a_manager_that_is_dropped_answers_its_waits_and_leaves_nothing() {
     let database = TestDatabase::open();
@@ -157,24 +103,6 @@ fn locks_postgres_a_lease_of_a_waiter_is_counted_from_its_grant() {
 }
 
 #[test]
-fn locks_postgres_a_lease_of_a_waiter_begins_with_its_grant() {
-    let database = TestDatabase::open();
-    let (one, other) = (database.manager(), database.manager());
-    let first = one.acquire(request("r", Exclusive, "a")).unwrap();
-    let lease = Some(Duration::from_secs(1));
-    let (_, wait) = other.wait(&database, LockRequest { lease, ..request("r", Exclusive, "b") });
-    std::thread::sleep(Duration::from_millis(1_100));
-    one.release(&first, "a");
-    let grant = answer(&wait).unwrap();
-    assert!(one.acquire(at_once("r", Exclusive, "c")).is_err(), "it holds now");
-    other.wait_until_lost(PATIENCE);
-    let next = one.acquire(request("r", Exclusive, "c")).unwrap();
-    // By the holder's clock, the lease may end a little earlier. Had it begun with the request, it
-    // would have ended before the grant.
-    assert!(next.acquired_at.since(grant.acquired_at) >= Duration::from_millis(500));
-}
-
-#[test]
 fn locks_postgres_a_released_lease_is_not_reported_as_lost() {
     let database = TestDatabase::open();
     let one = database.manager();
@@ -185,4 +113,81 @@ fn locks_postgres_a_released_lease_is_not_reported_as_lost() {
     one.wait_until_lost(PATIENCE);
     assert_eq!(one.lost().len(), 1);
     assert_eq!(one.lost()[0].0, other.lock_id);
+}
+
+mod long {
+    use super::*;
+
+    /// Cancels, times out or shuts down at every point of a wait, 1,000 times, while a holder acquires
+    /// and releases the lock.
+    #[test]
+    fn locks_postgres_a_thousand_cancelled_waits_leave_no_row() {
+        let database = TestDatabase::open();
+        let holder = database.manager();
+        let process = database.manager();
+        let (mut granted, mut refused) = (0, 0);
+        for round in 0..1_000_u32 {
+            let name = format!("r{}", round % 4);
+            let held = (round % 3 != 0)
+                .then(|| holder.acquire(request(&name, Exclusive, "holder")).unwrap());
+            let micros = u64::from(round % 20) * 150;
+            let by = format!("w{round}");
+            let (number, wait) = match round % 5 {
+                0 | 1 => {
+                    let timeout = Some(Duration::from_micros(micros));
+                    process.begin(LockRequest { timeout, ..request(&name, Exclusive, &by) })
+                }
+                _ => process.begin(request(&name, Exclusive, &by)),
+            };
+            if let (3, Some(grant)) = (round % 4, &held) {
+                // The grant may race with the cancellation.
+                let reply = unanimity::base::reply::Reply::new(|_| {});
+                holder.manager.release(&grant.lock_id, &requester("holder"), reply);
+            }
+            if round % 5 > 1 {
+                let began = Instant::now();
+                while began.elapsed() < Duration::from_micros(micros) {
+                    std::hint::spin_loop();
+                }
+                if round % 10 == 9 {
+                    process.release_all(&by);
+                } else {
+                    process.manager.cancel(number);
+                }
+            }
+            match answer(&wait) {
+                Ok(grant) => {
+                    granted += 1;
+                    process.release(&grant, &by);
+                }
+                Err(LockError::Timeout { .. } | LockError::Cancelled) => refused += 1,
+                Err(error) => panic!("round {round}: {error}"),
+            }
+            if let Some(grant) = held {
+                holder.release(&grant, "holder");
+            }
+        }
+        assert!(granted > 50 && refused > 50, "{granted} granted, {refused} refused");
+        database.wait_for("rows", "distributed_locks", 0);
+        database.wait_for("rows", "lock_wait_queue", 0);
+    }
+
+    #[test]
+    fn locks_postgres_a_lease_of_a_waiter_begins_with_its_grant() {
+        let database = TestDatabase::open();
+        let (one, other) = (database.manager(), database.manager());
+        let first = one.acquire(request("r", Exclusive, "a")).unwrap();
+        let lease = Some(Duration::from_secs(1));
+        let (_, wait) =
+            other.wait(&database, LockRequest { lease, ..request("r", Exclusive, "b") });
+        std::thread::sleep(Duration::from_millis(1_100));
+        one.release(&first, "a");
+        let grant = answer(&wait).unwrap();
+        assert!(one.acquire(at_once("r", Exclusive, "c")).is_err(), "it holds now");
+        other.wait_until_lost(PATIENCE);
+        let next = one.acquire(request("r", Exclusive, "c")).unwrap();
+        // By the holder's clock, the lease may end a little earlier. Had it begun with the request, it
+        // would have ended before the grant.
+        assert!(next.acquired_at.since(grant.acquired_at) >= Duration::from_millis(500));
+    }
 }

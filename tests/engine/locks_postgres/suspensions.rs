@@ -66,30 +66,6 @@ fn behind_proxy(session_timeout: Duration) -> (TestDatabase, Process, Proxy) {
 }
 
 #[test]
-fn locks_postgres_a_stopped_server_suspends_locks_until_it_resumes_or_they_are_lost() {
-    let (database, process, proxy) = behind_proxy(Duration::from_secs(6));
-    let grant = process.acquire(request("r", Exclusive, "a")).unwrap();
-    let stopped = Stopped::of(&database);
-    let [(id, Some(until))] = &process.suspensions(1)[..] else { panic!("suspended once") };
-    assert!(*id == grant.lock_id && *until > Instant::now(), "reported in time");
-    drop(stopped);
-    assert_eq!(process.suspensions(2)[1], (grant.lock_id.clone(), None));
-    assert!(process.lost().is_empty());
-    // The second time, the server stays unavailable.
-    proxy.close();
-    let until = process.suspensions(3)[2].1.expect("suspended");
-    let begun = Instant::now();
-    while process.lost().is_empty() {
-        assert!(begun.elapsed() < PATIENCE, "lost at last");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    assert!(Instant::now() >= until && process.lost()[0].0 == grant.lock_id, "held until then");
-    proxy.open();
-    process.acquire(request("r", Exclusive, "a")).unwrap();
-    assert_eq!(process.suspensions(3).len(), 3, "what is lost is not resumed");
-}
-
-#[test]
 fn locks_postgres_a_lost_connection_suspends_at_once_and_a_new_one_resumes() {
     let (_house, process, proxy) = behind_proxy(Duration::from_secs(60));
     let grant = process.acquire(request("r", Exclusive, "a")).unwrap();
@@ -102,4 +78,32 @@ fn locks_postgres_a_lost_connection_suspends_at_once_and_a_new_one_resumes() {
     proxy.open();
     assert_eq!(process.suspensions(2)[1], (grant.lock_id.clone(), None));
     assert!(process.lost().is_empty() && process.release(&grant, "a"));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn locks_postgres_a_stopped_server_suspends_locks_until_it_resumes_or_they_are_lost() {
+        let (database, process, proxy) = behind_proxy(Duration::from_secs(6));
+        let grant = process.acquire(request("r", Exclusive, "a")).unwrap();
+        let stopped = Stopped::of(&database);
+        let [(id, Some(until))] = &process.suspensions(1)[..] else { panic!("suspended once") };
+        assert!(*id == grant.lock_id && *until > Instant::now(), "reported in time");
+        drop(stopped);
+        assert_eq!(process.suspensions(2)[1], (grant.lock_id.clone(), None));
+        assert!(process.lost().is_empty());
+        // The second time, the server stays unavailable.
+        proxy.close();
+        let until = process.suspensions(3)[2].1.expect("suspended");
+        let begun = Instant::now();
+        while process.lost().is_empty() {
+            assert!(begun.elapsed() < PATIENCE, "lost at last");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        assert!(Instant::now() >= until && process.lost()[0].0 == grant.lock_id, "held until then");
+        proxy.open();
+        process.acquire(request("r", Exclusive, "a")).unwrap();
+        assert_eq!(process.suspensions(3).len(), 3, "what is lost is not resumed");
+    }
 }

@@ -106,39 +106,6 @@ fn other_resources_do_not_matter() {
     assert_eq!(answer.keys().collect::<Vec<_>>(), [&resource()]);
 }
 
-#[test]
-fn every_small_history_gives_the_same_results_as_with_full_memory() {
-    /// Decides by scanning all accepted transactions.
-    fn oracle(accepted: &[Vec<Fence>], shown: &[Fence]) -> bool {
-        let all = accepted.iter().flatten();
-        let mut pairs = all.flat_map(|old| shown.iter().map(move |new| (old, new)));
-        pairs.all(|(old, new)| {
-            let is_late = old.token > new.token && !old.mode.is_compatible_with(new.mode);
-            !is_late || shown.contains(old)
-        })
-    }
-    let all = transactions(3);
-    let mut judged = 0;
-    for first in &all {
-        for second in &all {
-            let (mut store, mut accepted) = (Store::default(), Vec::new());
-            for shown in [first, second] {
-                if store.prepare(shown).is_ok() {
-                    accepted.push(shown.clone());
-                }
-            }
-            for third in &all {
-                let is_accepted = store.clone().prepare(third).is_ok();
-                if !is_impossible(&accepted, third) {
-                    assert_eq!(is_accepted, oracle(&accepted, third), "{accepted:?} {third:?}");
-                    judged += 1;
-                }
-            }
-        }
-    }
-    assert!(judged > 100_000, "{judged}");
-}
-
 /// Whether another holder was granted a conflicting lock between two locks that this holder has at
 /// the same time. No lock table allows that.
 fn is_impossible(accepted: &[Vec<Fence>], shown: &[Fence]) -> bool {
@@ -197,13 +164,6 @@ fn walk(store: &Store, holders: &[Holder], left: u32, seen: &mut (u64, u64)) {
 }
 
 #[test]
-fn in_every_small_history_owners_are_accepted_and_stale_owners_are_rejected() {
-    let mut seen = (0, 0);
-    walk(&Store::default(), &[], 8, &mut seen);
-    assert!(seen.0 > 500_000 && seen.1 > 10_000, "{seen:?}");
-}
-
-#[test]
 fn a_prepared_transaction_blocks_incompatible_locks_of_others() {
     let prepared = [fence(IntentExclusive, 5), fence(Shared, 6)];
     let way = |shown: &[Fence]| conflicting_fence(shown, &prepared).map(|one| one.token);
@@ -213,4 +173,48 @@ fn a_prepared_transaction_blocks_incompatible_locks_of_others() {
     assert_eq!(way(&prepared), None);
     let words = describe_conflict(&prepared[1], "t1");
     assert!(words.contains("'t1'") && words.contains("'bank/1'") && words.contains('6'), "{words}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn every_small_history_gives_the_same_results_as_with_full_memory() {
+        /// Decides by scanning all accepted transactions.
+        fn oracle(accepted: &[Vec<Fence>], shown: &[Fence]) -> bool {
+            let all = accepted.iter().flatten();
+            let mut pairs = all.flat_map(|old| shown.iter().map(move |new| (old, new)));
+            pairs.all(|(old, new)| {
+                let is_late = old.token > new.token && !old.mode.is_compatible_with(new.mode);
+                !is_late || shown.contains(old)
+            })
+        }
+        let all = transactions(3);
+        let mut judged = 0;
+        for first in &all {
+            for second in &all {
+                let (mut store, mut accepted) = (Store::default(), Vec::new());
+                for shown in [first, second] {
+                    if store.prepare(shown).is_ok() {
+                        accepted.push(shown.clone());
+                    }
+                }
+                for third in &all {
+                    let is_accepted = store.clone().prepare(third).is_ok();
+                    if !is_impossible(&accepted, third) {
+                        assert_eq!(is_accepted, oracle(&accepted, third), "{accepted:?} {third:?}");
+                        judged += 1;
+                    }
+                }
+            }
+        }
+        assert!(judged > 100_000, "{judged}");
+    }
+
+    #[test]
+    fn in_every_small_history_owners_are_accepted_and_stale_owners_are_rejected() {
+        let mut seen = (0, 0);
+        walk(&Store::default(), &[], 8, &mut seen);
+        assert!(seen.0 > 500_000 && seen.1 > 10_000, "{seen:?}");
+    }
 }

@@ -203,43 +203,6 @@ mod tests {
     }
 
     #[test]
-    fn in_random_snapshots_a_cycle_is_found_where_an_exhaustive_search_finds_one() {
-        let (mut with, mut without) = (0, 0);
-        for seed in 0..3_000_u64 {
-            let mut state = seed;
-            let (mut snapshot, mut whole) = (Snapshot::default(), WaitGraph::default());
-            for number in 0..2 + mix(&mut state) % 3 {
-                let mut claims: Vec<Claim> = Vec::new();
-                for _ in 0..2 + mix(&mut state) % 7 {
-                    let mode = LockMode::ALL[usize::try_from(mix(&mut state) % 4).unwrap()];
-                    let asker = claim(mix(&mut state) % 9, mode);
-                    // One claim for each requester and queue, because an upgrade does not go to the
-                    // end.
-                    if claims.iter().all(|other| other.requester != asker.requester) {
-                        claims.push(asker);
-                    }
-                }
-                let is_free = |at: usize| super::super::claim::is_granted(&claims, at);
-                let (granted, waiting): (Vec<_>, Vec<_>) =
-                    (0..claims.len()).partition(|at| is_free(*at));
-                for (at, waits) in
-                    granted.iter().map(|at| (at, false)).chain(waiting.iter().map(|at| (at, true)))
-                {
-                    snapshot.add(&resource(number), claims[*at].clone(), waits);
-                }
-                let ordered: Vec<Claim> =
-                    granted.iter().chain(&waiting).map(|at| claims[*at].clone()).collect();
-                whole.add_resource(&resource(number), &ordered);
-            }
-            assert_eq!(snapshot.edges(), whole.edges(), "seed {seed}");
-            let is_found = !snapshot.cycles().is_empty();
-            assert_eq!(is_found, !whole.resolve().is_empty(), "seed {seed}: {snapshot:?}");
-            *(if is_found { &mut with } else { &mut without }) += 1;
-        }
-        assert!(with > 300 && without > 300, "{with} {without}");
-    }
-
-    #[test]
     fn in_a_long_queue_only_requesters_that_block_others_are_searched() {
         let mut snapshot = Snapshot::default();
         let (hot, store, other) = (resource(0), resource(1), resource(2));
@@ -265,5 +228,49 @@ mod tests {
             .filter_map(|cycle| cycle.victim().map(ToString::to_string))
             .collect();
         assert_eq!(victims, ["q09999"], "nobody who only stands between the two");
+    }
+
+    mod long {
+        use super::*;
+
+        #[test]
+        fn in_random_snapshots_a_cycle_is_found_where_an_exhaustive_search_finds_one() {
+            let (mut with, mut without) = (0, 0);
+            for seed in 0..3_000_u64 {
+                let mut state = seed;
+                let (mut snapshot, mut whole) = (Snapshot::default(), WaitGraph::default());
+                for number in 0..2 + mix(&mut state) % 3 {
+                    let mut claims: Vec<Claim> = Vec::new();
+                    for _ in 0..2 + mix(&mut state) % 7 {
+                        let mode = LockMode::ALL[usize::try_from(mix(&mut state) % 4).unwrap()];
+                        let asker = claim(mix(&mut state) % 9, mode);
+                        // One claim for each requester and queue, because an upgrade does not go to the
+                        // end.
+                        if claims.iter().all(|other| other.requester != asker.requester) {
+                            claims.push(asker);
+                        }
+                    }
+                    let is_free =
+                        |at: usize| super::super::super::super::claim::is_granted(&claims, at);
+                    let (granted, waiting): (Vec<_>, Vec<_>) =
+                        (0..claims.len()).partition(|at| is_free(*at));
+                    for (at, waits) in granted
+                        .iter()
+                        .map(|at| (at, false))
+                        .chain(waiting.iter().map(|at| (at, true)))
+                    {
+                        snapshot.add(&resource(number), claims[*at].clone(), waits);
+                    }
+                    let ordered: Vec<Claim> =
+                        granted.iter().chain(&waiting).map(|at| claims[*at].clone()).collect();
+                    whole.add_resource(&resource(number), &ordered);
+                }
+                assert_eq!(snapshot.edges(), whole.edges(), "seed {seed}");
+                let is_found = !snapshot.cycles().is_empty();
+                assert_eq!(is_found, !whole.resolve().is_empty(), "seed {seed}: {snapshot:?}");
+                *(if is_found { &mut with } else { &mut without }) += 1;
+            }
+            assert!(with > 300 && without > 300, "{with} {without}");
+        }
     }
 }

@@ -228,11 +228,6 @@ fn restored(replica: &Replica, folder: &Path) -> Replica {
 }
 
 #[test]
-fn an_archive_makes_no_difference_to_random_histories_with_restarts_and_transfers() {
-    assert!((0..20).map(play).sum::<usize>() > 0);
-}
-
-#[test]
 fn an_archive_that_several_requests_create_at_once_is_opened_once() {
     for _ in 0..20 {
         let folder = tempfile::tempdir().unwrap();
@@ -293,4 +288,13 @@ async fn a_complete_snapshot_fails_if_the_archive_cannot_be_read() {
     let error = pack_complete(&meta, &archive).unwrap_err();
     assert!(error.contains("no such table"), "{error}");
     cluster.close().await;
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn an_archive_makes_no_difference_to_random_histories_with_restarts_and_transfers() {
+        assert!((0..20).map(play).sum::<usize>() > 0);
+    }
 }

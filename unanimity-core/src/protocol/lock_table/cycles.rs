@@ -258,18 +258,22 @@ mod tests {
         checks
     }
 
-    #[test]
-    fn a_chain_of_waits_costs_no_more_for_each_than_a_short_one() {
-        let odd_first = |count| (0..count).step_by(2).chain((1..count).step_by(2));
-        for length in [500, 5_000] {
-            let orders: [Box<dyn Iterator<Item = usize>>; 3] = [
-                Box::new(0..length - 1),
-                Box::new((0..length - 1).rev()),
-                Box::new(odd_first(length - 1)),
-            ];
-            for (number, order) in orders.into_iter().enumerate() {
-                let checks = checks_of_a_chain(length, order);
-                assert!(checks < 200 * length, "order {number}: {checks} checks for {length}");
+    mod long {
+        use super::*;
+
+        #[test]
+        fn a_chain_of_waits_costs_no_more_for_each_than_a_short_one() {
+            let odd_first = |count| (0..count).step_by(2).chain((1..count).step_by(2));
+            for length in [500, 5_000] {
+                let orders: [Box<dyn Iterator<Item = usize>>; 3] = [
+                    Box::new(0..length - 1),
+                    Box::new((0..length - 1).rev()),
+                    Box::new(odd_first(length - 1)),
+                ];
+                for (number, order) in orders.into_iter().enumerate() {
+                    let checks = checks_of_a_chain(length, order);
+                    assert!(checks < 200 * length, "order {number}: {checks} checks for {length}");
+                }
             }
         }
     }

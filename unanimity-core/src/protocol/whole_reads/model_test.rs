@@ -335,15 +335,6 @@ fn id(index: usize) -> CoordinationId {
 }
 
 #[test]
-fn no_order_of_steps_shows_a_half() {
-    for is_same_key in [false, true] {
-        for locks in [Locks::None, Locks::All, Locks::One] {
-            assert!(!Model::new(is_same_key, Fault::None).with_locks(locks).finds_half());
-        }
-    }
-}
-
-#[test]
 fn who_has_locked_the_stores_sees_no_half() {
     let shows_half =
         |fault| Model::new(false, fault).with_locks(Locks::All).shows_half_in_spite_of_locks();
@@ -352,17 +343,30 @@ fn who_has_locked_the_stores_sees_no_half() {
     assert!(shows_half(Fault::FreedWithItsProcess));
 }
 
-#[test]
-fn the_model_finds_every_planted_fault() {
-    for fault in [
-        Fault::ListedLate,
-        Fault::RemovedEarly,
-        Fault::LostWithItsProcess,
-        Fault::RemovalsForgotten,
-        Fault::LateMark,
-        Fault::ResumedIsUntold,
-    ] {
-        assert!(Model::new(false, fault).finds_half(), "{fault:?}");
+mod long {
+    use super::*;
+
+    #[test]
+    fn no_order_of_steps_shows_a_half() {
+        for is_same_key in [false, true] {
+            for locks in [Locks::None, Locks::All, Locks::One] {
+                assert!(!Model::new(is_same_key, Fault::None).with_locks(locks).finds_half());
+            }
+        }
     }
-    assert!(Model::new(false, Fault::LocksAreBelieved).with_locks(Locks::One).finds_half());
+
+    #[test]
+    fn the_model_finds_every_planted_fault() {
+        for fault in [
+            Fault::ListedLate,
+            Fault::RemovedEarly,
+            Fault::LostWithItsProcess,
+            Fault::RemovalsForgotten,
+            Fault::LateMark,
+            Fault::ResumedIsUntold,
+        ] {
+            assert!(Model::new(false, fault).finds_half(), "{fault:?}");
+        }
+        assert!(Model::new(false, Fault::LocksAreBelieved).with_locks(Locks::One).finds_half());
+    }
 }

@@ -43,49 +43,6 @@ fn shuffled(random: &mut Random, count: usize) -> Vec<usize> {
     order
 }
 
-#[test]
-fn in_200_random_graphs_every_cycle_has_exactly_one_victim() {
-    let mut cycles = 0;
-    for seed in 0..GRAPHS {
-        let mut random = Random::new(seed);
-        let requesters = 2 + random.below(15);
-        let targets = targets(&mut random, requesters);
-        let mut comparison: Comparison<RealTable> = Comparison::of_real_table(Vec::new());
-        let mode = LockMode::Exclusive;
-        let request = |number: usize, who, on| {
-            let (number, timeout, lease) = (number as u64, None, None);
-            Action::Acquire { number, who, on, mode, timeout, lease }
-        };
-        let mut notices = Vec::new();
-        for who in 0..requesters {
-            notices.extend(comparison.play(&request(who, who, who)).expect("nobody is there yet"));
-        }
-        for who in shuffled(&mut random, requesters) {
-            let action = request(requesters + who, who, targets[who]);
-            notices.extend(
-                comparison.play(&action).unwrap_or_else(|error| panic!("seed {seed}: {error}")),
-            );
-        }
-        let mut victims: Vec<usize> = notices
-            .iter()
-            .filter_map(|line| match line {
-                Notice::Cycle { members, .. } => members.first().copied(),
-                _ => None,
-            })
-            .collect();
-        victims.sort_unstable();
-        assert_eq!(victims, youngest_of_cycles(&targets), "seed {seed}: {targets:?}");
-        cycles += victims.len();
-        let rest = release_everything(&mut comparison, &victims, requesters);
-        notices.extend(rest.unwrap_or_else(|error| panic!("seed {seed}: {error}")));
-        let granted = notices.iter().filter(|line| matches!(line, Notice::Granted(_))).count();
-        assert_eq!(granted, 2 * requesters - victims.len(), "seed {seed}: all but the victims");
-        assert!(comparison.subject.is_empty(), "seed {seed}");
-    }
-    println!("{cycles} circles in {GRAPHS} graphs");
-    assert!(cycles >= 200);
-}
-
 /// Victims release everything; then every requester that has both locks does.
 fn release_everything(
     comparison: &mut Comparison<RealTable>,
@@ -104,4 +61,52 @@ fn release_everything(
         notices.extend(comparison.play(&Action::ReleaseAll { who })?);
     }
     Ok(notices)
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn in_200_random_graphs_every_cycle_has_exactly_one_victim() {
+        let mut cycles = 0;
+        for seed in 0..GRAPHS {
+            let mut random = Random::new(seed);
+            let requesters = 2 + random.below(15);
+            let targets = targets(&mut random, requesters);
+            let mut comparison: Comparison<RealTable> = Comparison::of_real_table(Vec::new());
+            let mode = LockMode::Exclusive;
+            let request = |number: usize, who, on| {
+                let (number, timeout, lease) = (number as u64, None, None);
+                Action::Acquire { number, who, on, mode, timeout, lease }
+            };
+            let mut notices = Vec::new();
+            for who in 0..requesters {
+                notices
+                    .extend(comparison.play(&request(who, who, who)).expect("nobody is there yet"));
+            }
+            for who in shuffled(&mut random, requesters) {
+                let action = request(requesters + who, who, targets[who]);
+                notices.extend(
+                    comparison.play(&action).unwrap_or_else(|error| panic!("seed {seed}: {error}")),
+                );
+            }
+            let mut victims: Vec<usize> = notices
+                .iter()
+                .filter_map(|line| match line {
+                    Notice::Cycle { members, .. } => members.first().copied(),
+                    _ => None,
+                })
+                .collect();
+            victims.sort_unstable();
+            assert_eq!(victims, youngest_of_cycles(&targets), "seed {seed}: {targets:?}");
+            cycles += victims.len();
+            let rest = release_everything(&mut comparison, &victims, requesters);
+            notices.extend(rest.unwrap_or_else(|error| panic!("seed {seed}: {error}")));
+            let granted = notices.iter().filter(|line| matches!(line, Notice::Granted(_))).count();
+            assert_eq!(granted, 2 * requesters - victims.len(), "seed {seed}: all but the victims");
+            assert!(comparison.subject.is_empty(), "seed {seed}");
+        }
+        println!("{cycles} circles in {GRAPHS} graphs");
+        assert!(cycles >= 200);
+    }
 }

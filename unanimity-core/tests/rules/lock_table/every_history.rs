@@ -267,31 +267,41 @@ fn assert_every_history(
     assert!(states > 500, "only {states}");
 }
 
-#[test]
-fn every_history_in_all_modes_on_one_resource() {
-    assert_every_history(1, &LockMode::ALL, 5, false);
-    assert_every_history(1, &LockMode::ALL, 4, true);
-}
+mod long {
+    use super::*;
 
-#[test]
-fn every_history_of_readers_and_writers_on_two_resources() {
-    assert_every_history(2, &[LockMode::Shared, LockMode::Exclusive], 4, false);
-}
+    #[test]
+    fn every_history_in_all_modes_on_one_resource() {
+        assert_every_history(1, &LockMode::ALL, 5, false);
+        assert_every_history(1, &LockMode::ALL, 4, true);
+    }
 
-#[test]
-fn every_history_in_all_modes_on_two_resources() {
-    assert_every_history(2, &LockMode::ALL, 4, true);
-}
+    #[test]
+    fn every_history_of_readers_and_writers_on_two_resources() {
+        assert_every_history(2, &[LockMode::Shared, LockMode::Exclusive], 4, false);
+    }
 
-#[test]
-fn merging_equivalent_states_hides_no_state() {
-    for (resources, claims) in [(1, 3), (2, 2)] {
-        let (modes, requesters, latest_ends_first) = (&LockMode::ALL, 3, false);
-        let bounds =
-            |is_whole| Bounds { requesters, resources, modes, claims, latest_ends_first, is_whole };
-        let (whole, alike) = (bounds(true), bounds(false));
-        let (whole, alike) = (walk(&whole), walk(&alike));
-        assert!(whole.reached.len() > 4 * alike.reached.len());
-        assert_eq!(whole.classes, alike.classes);
+    #[test]
+    fn every_history_in_all_modes_on_two_resources() {
+        assert_every_history(2, &LockMode::ALL, 4, true);
+    }
+
+    #[test]
+    fn merging_equivalent_states_hides_no_state() {
+        for (resources, claims) in [(1, 3), (2, 2)] {
+            let (modes, requesters, latest_ends_first) = (&LockMode::ALL, 3, false);
+            let bounds = |is_whole| Bounds {
+                requesters,
+                resources,
+                modes,
+                claims,
+                latest_ends_first,
+                is_whole,
+            };
+            let (whole, alike) = (bounds(true), bounds(false));
+            let (whole, alike) = (walk(&whole), walk(&alike));
+            assert!(whole.reached.len() > 4 * alike.reached.len());
+            assert_eq!(whole.classes, alike.classes);
+        }
     }
 }
