@@ -486,6 +486,11 @@ def noting_threads(note: _Note) -> Iterator[None]:
         _notes.set(tuple(it for it in _notes.get() if it is not note))
 
 
+def is_noted_by(note: _Note, context: Context) -> bool:
+    """Whether a context was copied within `noting_threads(note)`."""
+    return note in context.get(_notes, ())
+
+
 def is_loop_ending(error: BaseException) -> bool:
     """Whether a call has failed only because `asyncio.run` is shutting down its threads."""
     return any(

@@ -320,3 +320,51 @@ async def test_a_block_needs_a_file_journal_and_parts(postgres):
     for parts in ([], ["files"]):
         with pytest.raises(InvalidRequest, match="requires a name and parts"):
             opened().protect("notes", *parts)
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_a_restore_waits_for_the_tasks_of_a_failed_gather(hangs, monkeypatch):
+    monkeypatch.setattr("unanimity._coordination.protection.block._SILENT_SECONDS", 0.05)
+    never = asyncio.Event()
+    ended = []
+
+    async def fail():
+        raise ValueError("the model is down")
+
+    async def write():
+        try:
+            await (never.wait() if hangs else asyncio.to_thread(NOTE.read_text))
+        finally:
+            NOTE.write_text("late")
+            ended.append(True)
+
+    async def serve():
+        await asyncio.gather(never.wait(), never.wait())
+
+    async with opened() as service:
+        with pytest.raises(ValueError, match="the model is down"):
+            async with service.protect("notes", FILES):
+                background = asyncio.create_task(serve())
+                await asyncio.gather(fail(), asyncio.gather(write(), write()))
+        assert (ended, NOTE.read_text(), background.done()) == ([True, True], "old", False)
+        never.set()
+        await background
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        "/* no AUTOINCREMENT */ a",
+        "-- AUTOINCREMENT\na",
+        '"autoincrement"',
+        "a DEFAULT 'AUTOINCREMENT'",
+    ],
+)
+async def test_only_the_keyword_shows_that_keys_are_not_reused(column):
+    with closing(sqlite3.connect("rows.db")) as connection:
+        connection.execute(f"CREATE TABLE facts (id INTEGER PRIMARY KEY, who, {column})")
+    rows = SqliteStore("rows.db")
+    async with opened(rows=rows) as service:
+        with pytest.raises(InvalidRequest, match="AUTOINCREMENT"):
+            async with service.protect("ann", rows.part("facts", where={"who": "ann"})):
+                pass

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 
 from ...stores import SqliteStore, SqlStore
@@ -17,8 +18,8 @@ SELECT json_object(
       WHERE type = 'trigger' AND tbl_name = t.name COLLATE NOCASE) THEN 'has a trigger' END,
   'columns', json((SELECT json_group_object(name, type) FROM pragma_table_info(t.name))),
   'reuses_keys', EXISTS (SELECT 1 FROM pragma_table_info(t.name) WHERE pk)
-    AND NOT EXISTS (SELECT 1 FROM pragma_index_list(t.name) WHERE origin = 'pk')
-    AND upper(t.sql) NOT GLOB '*[^A-Z0-9_]AUTOINCREMENT[^A-Z0-9_]*',
+    AND NOT EXISTS (SELECT 1 FROM pragma_index_list(t.name) WHERE origin = 'pk'),
+  'definition', t.sql,
   'fixed', json_array(),
   'primary_key', json((SELECT json_group_array(name)
     FROM (SELECT name FROM pragma_table_info(t.name) WHERE pk ORDER BY pk))),
@@ -38,6 +39,9 @@ SELECT json_object(
 ) AS facts
 FROM sqlite_master t WHERE t.type IN ('table', 'view') AND t.name = ? COLLATE NOCASE
 """
+# SQLite's comments, strings, quoted names and words. No pragma reports AUTOINCREMENT, but the word
+# is reserved, so as a token it has no other meaning.
+_TOKENS = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*]|[\w$]+""", re.DOTALL)
 _NAMES = """ARRAY(SELECT attname FROM unnest({1}) WITH ORDINALITY AS k(number, place)
   LEFT JOIN pg_attribute ON attrelid = {0} AND attnum = number ORDER BY place)"""
 _INDEXED = _NAMES.format("t.oid", "(indkey::int2[])[0:indnkeyatts - 1]")
@@ -106,4 +110,6 @@ async def describe(store: SqlStore, table: str) -> TableFacts | None:
     if not rows:
         return None
     facts = json.loads(rows[0]["facts"])
+    if "AUTOINCREMENT" in _TOKENS.findall(facts.pop("definition", "").upper()):
+        facts["reuses_keys"] = False
     return TableFacts(**facts | {"references": [Reference(**it) for it in facts["references"]]})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
 from contextvars import Context
@@ -173,6 +174,9 @@ async def resolve(
                 latest = await internals.describe(record.transaction or id)
                 if latest is not None and latest.completed_at is None:
                     raise InvalidRequest(f"{id} is being restored; finish {record.transaction}")
+                if hasattr(os, "sync"):
+                    # The copy, which names the files, may be damaged, and the stores unknown here.
+                    await in_thread(os.sync)
             elif missing := sorted(set(record.stores) - service.stores.keys()):
                 raise InvalidRequest(
                     f"restoring {id} requires the stores {', '.join(missing)}; call resolve() on "
