@@ -43,7 +43,7 @@ NOTES ?= examples/notes
 NEXTEST := cargo nextest run --no-fail-fast
 # The whole engine, as the wheel has it; without, it has neither MySQL nor NATS nor ZooKeeper.
 ENGINE := -p unanimity -p unanimity-core --all-features
-PYTHON_SOURCES := python/unanimity tests/python examples benches website packaging
+PYTHON_SOURCES := python/unanimity tests/python tests/mutants examples benches website packaging
 DISTRIBUTION := loadfile
 PYTEST_OPTIONS = -q -n $(JOBS) --dist $(DISTRIBUTION) --no-loadscope-reorder --durations=15
 GATE_OPTIONS = -q --jobs=$(JOBS) --durations=15
@@ -59,7 +59,7 @@ BATCH = $(shell chrt --batch 0 echo chrt --batch 0 env 2>/dev/null)
 .PHONY: verify faults torture test-clients test-upgrade postgres-versions
 .PHONY: fix quick python wheel demo demo-build example released bench bench-peers bench-docs bench-growth bench-counts
 .PHONY: licences wheels try-wheel sdist check-systems workflows
-.PHONY: simulate simulate-cluster scenarios docs audit site site-serve
+.PHONY: mutants simulate simulate-cluster scenarios docs audit site site-serve
 
 help:
 	@grep -E '^# +make ' Makefile | sed 's/^# *//'
@@ -379,6 +379,19 @@ $(LIBRARIES_VENV)/ready: tests/python/protection/requirements.txt $(VENV)/ready
 simulate-cluster:
 	SEED=$(SEED) SEEDS=$(SEEDS) $(NEXTEST) $(ENGINE) --no-capture \
 		-E 'test(/^simulated_cluster::.*keeps_its_promises/)'
+
+# make mutants SEED=1   how many of COUNT=40 bugs in the protocols, and as many in Python, the last commit's gate detects
+MUTANTS := $(CURDIR)/target/mutants
+mutants: $(VENV)/ready
+	.ci/install gate
+	cargo install --quiet --locked --debug --root $(MUTANTS)-tools cargo-mutants@27.1.0
+	$(PYTHON) -m venv $(MUTANTS)-tools
+	$(MUTANTS)-tools/bin/pip install --quiet --disable-pip-version-check -r tests/mutants/requirements.txt
+	rm -rf $(MUTANTS)
+	git clone --quiet . $(MUTANTS)
+	cd $(MUTANTS) && PATH=$(MUTANTS)-tools/bin:$$PATH python tests/mutants/plant.py $(or $(SEED),1) $(or $(COUNT),40)
+	$(MAKE) -C $(MUTANTS) python
+	cd $(MUTANTS) && env -u SEED $(IN_MEMORY) $(PYTHON) tests/mutants/detect.py
 
 # make scenarios        rewrites the expected output of the scenarios; read the difference
 scenarios:
