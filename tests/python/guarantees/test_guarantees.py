@@ -92,7 +92,9 @@ class World:
 
     async def finish(self, process, is_undone=False):
         """Wait for the end of the work, check that no calls overlapped, and count them."""
-        await process("finish")
+        assert await process("finish") == ("aborted" if is_undone else self.kind.outcome)
+        if self.kind.has_next and not is_undone:
+            await until(lambda: "next" in self.log(), "the following step")
         await until(lambda: "undo" in self.log() or not is_undone, "the compensation")
         log = self.log()
         count = log.count("begin")
@@ -123,6 +125,7 @@ async def _(world, is_aborted=False):
     await until(is_listed, "that stuck lists the attempt")
     await world.release(first)
     assert (await world.finish(first) == 1) == (world.style == "sync")
+    assert (world.folder / "cancelled").exists() == (world.style == "async")
 
 
 @event("cancellation")
@@ -222,7 +225,7 @@ async def _(world):
         await second("start", "later")
     await world.release(second)
     await until(lambda: "later" in world.log() or not world.kind.is_ordered, "the later change")
-    assert await world.finish(second) == 1 or world.kind.is_ordered
+    assert await world.finish(second) == 1
 
 
 @dataclass

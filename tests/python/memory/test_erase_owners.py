@@ -312,3 +312,11 @@ async def test_a_role_that_cannot_create_tables_gets_true_receipts(postgres, his
         assert (await memory.erase("ann")).is_complete
         assert not history or [it.text for it in await memory.history("menu")] == ["Soup"]
         assert (await memory.get("b")).text == "secret of b"
+
+
+async def test_a_fact_that_is_derived_again_without_a_subject_keeps_its_earlier_one(tmp_path):
+    async with Memory(SqliteStore(tmp_path / "m.db"), journal="memory:", graph=True) as memory:
+        await memory.put("source", "Tea is served at five")
+        await memory.put("habit", "Drinks tea", subject="ann")
+        await memory.put("habit", "Drinks tea at five", derived_from=["source"])
+        assert (await memory.erase("ann")).locations == ["store/rows/habit"]

@@ -801,3 +801,20 @@ async def test_only_an_abort_ends_a_run_that_no_live_version_can_clean_up(tmp_pa
         await worker.wait_for("order")
         assert "no code" in (await run.describe()).message
     assert log == ["begun"]
+
+
+def test_a_handler_is_cleanup_code_if_any_of_its_classes_is_a_cancellation():
+    async def mixed():
+        try:
+            await asyncio.sleep(1)
+        except (TimeoutError, asyncio.CancelledError):
+            return "released"
+
+    async def ordinary():
+        try:
+            await asyncio.sleep(1)
+        except (TimeoutError, ValueError):
+            return "released"
+
+    assert has_cleanup(durable.workflow(mixed))
+    assert not has_cleanup(durable.workflow(ordinary))

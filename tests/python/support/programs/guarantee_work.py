@@ -51,6 +51,10 @@ class Work:
     """Whether later work on the same key must wait for it."""
     is_undone = True
     """Whether it is undone after a cancellation or a failure. If not, it is already decided."""
+    outcome = "committed"
+    """How it ends if nothing undoes it."""
+    has_next = True
+    """Whether a step follows the call under test."""
 
     styles = ("thread", "sync", "async")
 
@@ -120,6 +124,9 @@ class Work:
             if begin(item):
                 try:
                     await until(is_free)
+                except asyncio.CancelledError:
+                    Path("cancelled").touch()
+                    raise
                 finally:
                     # After a cancellation, this is a slow cleanup.
                     await until(is_free)
@@ -249,6 +256,7 @@ class TransactionFunction(Step, title="transaction function"):
 
 
 class Compensation(Step, title="workflow compensation"):
+    outcome = "aborted"
     is_undone = False
 
     def called(self):
@@ -270,6 +278,7 @@ class SagaStep(Work, title="saga step"):
 
 
 class SagaCompensation(Work, title="saga compensation"):
+    outcome = "aborted"
     is_undone = False
 
     def operations(self):
@@ -305,6 +314,7 @@ class OutboxRequest(EventualOperation, title="outbox request"):
 
 
 class Projection(Work, title="projection"):
+    has_next = False
     type = CoordinationType.EVENT_SOURCING
     is_ordered, is_undone = True, False
 
@@ -333,7 +343,8 @@ class EventHandler(Work, title="event handler"):
     async def finish(self, id="work"):
         if id != "work":
             return await super().finish(id)
-        return await until(lambda: "next" in Path("log").read_text())
+        await until(lambda: "next" in Path("log").read_text())
+        return self.outcome
 
     async def close(self, seconds):
         self.spawn(self.bus.close())
@@ -341,6 +352,7 @@ class EventHandler(Work, title="event handler"):
 
 
 class Commit(Work, title="commit of a Python store"):
+    has_next = False
     type = CoordinationType.TWO_PHASE_COMMIT
     is_ordered, is_undone = True, False
 
@@ -360,6 +372,7 @@ class Commit(Work, title="commit of a Python store"):
 
 
 class Prepare(Commit, title="prepare of a Python store"):
+    has_next = True
     is_undone = True
 
     def define(self):
