@@ -19,7 +19,7 @@ STEP_BY_STEP = [
     "how-to/debounce",
     "how-to/debugging",
     "how-to/drafts",
-    "how-to/event-handlers",
+    "how-to/events#Write handlers",
     "how-to/existing-code",
     "how-to/incidents",
     "how-to/last-resource",
@@ -40,7 +40,7 @@ FAILURES = {
     "how-to/existing-code": "has the replaced data",
     "how-to/debugging": "KeyError: 'address'",
     "how-to/incidents": "ValueError: no address",
-    "how-to/event-handlers": "Permanent: no template (at page.py:13 in mail)",
+    "how-to/events#Write handlers": "Permanent: no template (at page.py:13 in mail)",
 }
 # Allows `await` outside a function, as `python -m asyncio` does.
 RUNNER = """
@@ -65,7 +65,9 @@ def test_the_examples_of_vector_stores(tmp_path: Path) -> None:
 
 def check_examples(page: str, tmp_path: Path, **environment: str) -> None:
     """Output is shown in a comment after `print`, or in a text block."""
-    text = (DOCS / f"{page}.md").read_text("utf-8")
+    name, _, section = page.partition("#")
+    text = (DOCS / f"{name}.md").read_text("utf-8")
+    text = text[text.index(f"# {section}") :]
     source = "\n".join(re.findall(r"```python\n(.*?)```", text, re.S))
     (tmp_path / "page.py").write_text(source, "utf-8")
     shown = re.findall(r"print\(.*\)  # (.*\n)|```text\n([^`]*)```", text)

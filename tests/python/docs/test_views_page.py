@@ -1,12 +1,9 @@
-"""views.md is accurate: its program prints what it shows, and its table matches the classes."""
+"""views.md is accurate: its tables match the classes. `test_guides.py` runs its examples."""
 
 from __future__ import annotations
 
 import inspect
 import re
-import subprocess
-import sys
-from pathlib import Path
 
 import unanimity
 from suite import ROOT
@@ -15,23 +12,8 @@ from unanimity._coordination.inspection import ServiceInspection
 from unanimity._observe.history.records import _KINDS
 from unanimity._views.svg import _PHASES
 
-TEXT = (ROOT / "docs" / "reference" / "views.md").read_text(encoding="utf-8")
+TEXT = (ROOT / "docs" / "how-to" / "views.md").read_text(encoding="utf-8")
 FORMS = ("to_text", "to_json", "to_html", "to_svg", "to_pandas")
-
-
-def test_its_program_runs_and_prints_what_is_shown(tmp_path: Path) -> None:
-    ((program, shown),) = re.findall(r"```python\n(.*?)```\n\n```text\n(.*?)```", TEXT, re.S)
-    done = subprocess.run(
-        [sys.executable, "-X", "utf8", "-W", "error", "-c", program],
-        capture_output=True,
-        text=True,
-        encoding="utf-8",
-        cwd=tmp_path,
-        timeout=120,
-    )
-    assert (done.returncode, done.stderr, done.stdout) == (0, "", shown)
-    assert (tmp_path / "order-1.svg").read_text(encoding="utf-8").startswith("<svg ")
-    assert '<div class="unanimity ' in (tmp_path / "order-1.html").read_text(encoding="utf-8")
 
 
 def test_its_table_names_every_view_and_the_forms_that_it_has() -> None:
