@@ -301,8 +301,9 @@ def test_a_worker_that_starts_before_its_database_serves_the_outbox(
 def test_a_routed_task_reaches_a_queue_that_no_worker_has_declared():
     name = uuid4().hex
     queue = Queue(name, Exchange(name, "topic"), routing_key="mail.urgent")
-    request = task_request(mail.s(7).set(queue=queue))
-    with CoordinationService({"tasks": TaskStore(app)}, journal="memory:") as service:
+    routed = Celery(broker="memory://", set_as_current=False, task_queues=[queue])
+    request = task_request(routed.signature("mail", [7], queue=name))
+    with CoordinationService({"tasks": TaskStore(routed)}, journal="memory:") as service:
         service.coordinate_transaction(request)
         service.wait_for(request.coordination_id, 60).raise_for_state()
     with app.connection_for_read() as broker:

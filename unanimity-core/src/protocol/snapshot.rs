@@ -250,8 +250,7 @@ mod tests {
                             claims.push(asker);
                         }
                     }
-                    let is_free =
-                        |at: usize| super::super::super::super::claim::is_granted(&claims, at);
+                    let is_free = |at: usize| crate::protocol::claim::is_granted(&claims, at);
                     let (granted, waiting): (Vec<_>, Vec<_>) =
                         (0..claims.len()).partition(|at| is_free(*at));
                     for (at, waits) in granted

@@ -11,7 +11,7 @@ use unanimity::model::notes::OPTIONS_KEY;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
 use unanimity::model::workflow::history::{
-    CallNumber, Completion, Entry, Event, Failure, HISTORY_VERSION, Scheduled, Stored,
+    CallNumber, Entry, Event, Failure, HISTORY_VERSION, Scheduled, Stored,
 };
 use unanimity::model::workflow::queue::RunOptions;
 use unanimity::model::workflow::run::{Message, RunLog, call_id};

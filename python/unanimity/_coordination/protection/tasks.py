@@ -12,18 +12,19 @@ from contextvars import Context
 from inspect import getclosurevars, isfunction
 from typing import Any
 
+_CODE_IN_GATHER = asyncio.tasks.gather.__code__.co_consts
+
 
 def left_by_gather(is_of_block: Callable[[Context], bool]) -> list[asyncio.Task[Any]]:
     """Return the tasks whose `gather` was called in a context of the block, and has ended."""
-    return [
-        task
-        for task in asyncio.all_tasks()
-        for callback, context in getattr(task, "_callbacks", None) or ()
-        if is_of_block(context) and _is_of_ended_gather(callback)
-    ]
 
-
-def _is_of_ended_gather(callback: object) -> bool:
-    if not isfunction(callback) or callback.__code__ not in asyncio.gather.__code__.co_consts:
+    def is_left(future: asyncio.Future[Any]) -> bool:
+        for callback, context in getattr(future, "_callbacks", None) or ():
+            is_gather = isfunction(callback) and callback.__code__ in _CODE_IN_GATHER
+            if is_gather and is_of_block(context):
+                gathering = getclosurevars(callback).nonlocals["outer"]
+                if gathering.done() or is_left(gathering):
+                    return True
         return False
-    return bool(getclosurevars(callback).nonlocals["outer"].done())
+
+    return list(filter(is_left, asyncio.all_tasks()))

@@ -388,6 +388,7 @@ class StartAndMessage(Work, title="start and message in a transaction"):
 
     type = CoordinationType.TWO_PHASE_COMMIT
     is_undone = False
+    has_next = False
     styles = ("thread", "async")
     topic = "lost if the target rejects it"
 
