@@ -104,7 +104,11 @@ impl StoredCoordination {
             it.kind != OutcomeKind::Heuristic
                 && self.request.kind != CoordinationType::EventualConsistency
         });
-        let of_end = outcome.and_then(|it| of_code(it.code.as_deref()?, it.message.as_deref()?));
+        let of_end = outcome.and_then(|it| {
+            // A commit that the owner has resolved has a message without an error code.
+            let is_commit = it.kind == OutcomeKind::Committed;
+            of_code(it.code.as_deref().or(is_commit.then_some(RESOLVED))?, it.message.as_deref()?)
+        });
         found.extend(of_decision);
         found.extend(of_end.filter(|end| of_decision.is_none_or(|it| it.action != end.action)));
         found
