@@ -120,8 +120,6 @@ def read_answer(method: str, store_name: str, body: dict[str, Any]) -> Any:
     """Decode a response, using the name that the store has in this process."""
     if method == "list":
         return [str(name) for name in body["transactions"]]
-    if method == "commit" and _HELD_MARK in str(body.get("error_message")):
-        body = {**body, "error_message": HeldMessage(body["error_message"])}
     return _RESULTS.get(method, OperationResult)(**{**body, "store_name": store_name})
 
 

@@ -76,8 +76,8 @@ pub enum Rejection {
     LastResourceDecides(StoreName),
     #[error(
         "a store rejected its change but still holds it; to retry the change, fix the cause and \
-         start a service with that store, or to discard the change, resolve the coordination as \
-         abort"
+         start a service with that store (and if it stays open, resolve it while that runs), or to \
+         discard the change, resolve the coordination as abort"
     )]
     Held,
     #[error(

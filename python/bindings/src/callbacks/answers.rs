@@ -9,6 +9,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 use unanimity::consensus::DecisionStatus;
 use unanimity::model::ids::{CoordinationId, StoreName};
+use unanimity::model::intervention::Contradiction;
 use unanimity::model::outcome::{Acknowledgement, Decision, Vote};
 use unanimity::model::step::{StepAnswer, TransientCause, Work};
 use unanimity::model::value::Value;
@@ -62,6 +63,13 @@ fn is_a(answer: &Bound<'_, PyAny>, class: &'static Class) -> bool {
     class.get(answer.py()).and_then(|class| answer.is_instance(class)).unwrap_or(false)
 }
 
+/// A wrapper that edits the message loses its type. Such programs rely on the earlier phrase.
+fn is_held(answer: &Bound<'_, PyAny>) -> bool {
+    let older = text_of(answer, "error_message").map(|it| Contradiction::older(&it));
+    older == Some(Contradiction::Held)
+        || answer.getattr("error_message").is_ok_and(|it| is_a(&it, &HELD))
+}
+
 /// Converts a store's response to a decision. An `AbortResult` is not a valid response to a commit.
 pub(crate) fn acknowledgement_of(
     answer: &Bound<'_, PyAny>,
@@ -92,7 +100,7 @@ pub(crate) fn acknowledgement_of(
             }
             Acknowledgement::Done
         }
-        Some("FAILED") if answer.getattr("error_message").is_ok_and(|it| is_a(&it, &HELD)) => {
+        Some("FAILED") if is_held(answer) => {
             Acknowledgement::Held { message: text_of(answer, "error_message").unwrap_or_default() }
         }
         Some("FAILED") => {

@@ -303,6 +303,11 @@ impl RecordedCall {
         self.call().attempts.redrives.clone()
     }
 
+    /// The reason of the operator who has resolved it.
+    fn resolution(&self) -> Option<&str> {
+        self.0.resolution_of(self.1)
+    }
+
     /// The id of the call within this run.
     fn id_in(&self, py: Python<'_>, run_id: &str) -> PyResult<String> {
         let default = call_id(&checked_id(py, run_id)?, self.1);

@@ -135,10 +135,18 @@ def _row_of(id: str, run: dict[str, Any], records: str | None) -> dict[str, Any]
         "decision": ("COMMIT" if is_done else "ABORT") if is_over else None,
         "outcome": outcome if is_over else None,
         "steps": [_step_row(id, call, step_state)],
+        "manual_actions": _actions_on(id, call),
         "created_at": call.started_at,
         "updated_at": call.completed_at or call.started_at,
         "completed_at": call.completed_at,
     }
+
+
+def _actions_on(id: str, call: RecordedCall) -> list[dict[str, Any]]:
+    actions = [{"did": "retried", "why": it} for it in call.redrives()]
+    if (reason := call.resolution()) is not None:
+        actions.append({"did": "resolved", "why": reason})
+    return [{**it, "target": f"{id}:0", "is_abort": False} for it in actions]
 
 
 def _step_row(id: str, call: RecordedCall, state: str) -> dict[str, Any]:

@@ -148,6 +148,16 @@ impl History {
         Self::from_entries(entries().skip(first.unwrap_or(usize::MAX)), &log.messages)
     }
 
+    /// The reason that an operator has given for resolving a call.
+    pub fn resolution_of(&self, number: CallNumber) -> Option<&str> {
+        self.inbox.iter().find_map(|message| match &message.body {
+            MessageBody::Resolve { call, reason, is_deadlock: false, .. } if *call == number => {
+                Some(reason.as_str())
+            }
+            _ => None,
+        })
+    }
+
     /// The state of a call, as every view shows it.
     pub fn state_of(&self, call: &Call) -> &'static str {
         match &call.completed {

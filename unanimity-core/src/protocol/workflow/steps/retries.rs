@@ -133,7 +133,10 @@ impl Attempts {
                 }
             }
             Entry::Deferred { .. } => *self = Self::default(),
-            Entry::Parked { at, .. } => self.parked_at = Some(*at),
+            Entry::Parked { at, .. } => {
+                self.parked_at = Some(*at);
+                self.needs_code = false;
+            }
             Entry::Redriven { reason, .. } => {
                 let (count, errors) = (self.count, std::mem::take(&mut self.errors));
                 let mut redrives = std::mem::take(&mut self.redrives);
