@@ -135,8 +135,8 @@ impl Core {
     /// Returns whether another service must yield to this one.
     async fn compare_services(&self) -> Result<bool, JournalError> {
         let Some(own) = self.own_record() else { return Ok(false) };
-        let is_upgraded = lock(&self.services.0).level == Some(Level::CURRENT);
-        if !is_upgraded && let Some(runs) = self.ports.journal.runs() {
+        // A process of an earlier release may start at any time.
+        if let Some(runs) = self.ports.journal.runs() {
             let alive = answer_of(|reply| runs.instances(reply)).await?;
             self.services.found_alive(&alive);
         }

@@ -28,7 +28,7 @@ from unanimity import (
     UnanimityError,
 )
 from unanimity.stores import ChromaStore, LanceStore, QdrantStore, SqliteStore
-from waiting import eventually
+from waiting import eventually, until
 
 SIZE = 256
 CLIENTS = pytest.mark.long("clients")
@@ -255,3 +255,25 @@ async def test_nothing_is_packed_next_to_the_last_release(tmp_path: Path) -> Non
         ) as new:
             await put(new, "mixed", doubles())
         assert json.loads(old.communicate("mixed\n")[0]) == doubles()
+
+
+@pytest.mark.long("upgrade")
+async def test_packing_stops_if_the_last_release_starts_later(tmp_path: Path) -> None:
+    journal = tmp_path / "journal.db"
+    command = [released_python(LAST), "-c", OLD_READER, journal]
+    ids: list[str] = []
+
+    async def is_plain() -> bool:
+        ids.append(str(len(ids)))
+        await put(new, ids[-1], doubles())
+        await until(lambda: ids[-1] in stored_operations(journal))
+        return "$bytes" not in stored_operations(journal)[ids[-1]]
+
+    async with CoordinationService({"texts": make(QdrantStore, tmp_path)}, journal=journal) as new:
+        assert not await is_plain()
+        with subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        ) as old:
+            assert old.stdout.readline() == "started\n"
+            await until(is_plain)
+            assert json.loads(old.communicate(f"{ids[-1]}\n")[0]) == doubles()
