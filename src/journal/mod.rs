@@ -657,6 +657,11 @@ pub trait Journal: Send + Sync {
         self.streams().is_none().then_some("it does not store events")
     }
 
+    /// Why the default event bus cannot be stored next to this journal, and what to do.
+    fn lacks_bus(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Checks that a record can be written, unless a recent write has already succeeded. A journal
     /// that monitors its own health and reports it through [`AnswerSink::health_changed`] returns
     /// `Ok`.

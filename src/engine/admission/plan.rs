@@ -237,6 +237,10 @@ impl Core {
                 service, such as event_bus=JournalEventBus(\"unanimity.db\")";
             return Err(Refusal { code: "request.no_durable_bus", message: message.to_owned() });
         }
+        let is_default = self.ports.event_bus.as_ref().is_some_and(|bus| bus.is_on_demand());
+        if let Some(reason) = self.ports.journal.lacks_bus().filter(|_| is_default) {
+            return Err(Refusal { code: "request.no_durable_bus", message: reason.to_owned() });
+        }
         if request.id.as_str().len() > SAGA_ID_MAX {
             let message = format!(
                 "the coordination_id of a choreographed saga must be at most {SAGA_ID_MAX} \

@@ -92,7 +92,9 @@ impl EventHandler for EndHandler {
 /// Subscribes to slips. If the bus is opened on demand, this is deferred until there is a saga.
 pub(crate) fn subscribe_to_sagas(core: &Arc<Core>) {
     let Some(bus) = core.ports.event_bus.as_ref().filter(|bus| bus.is_durable()) else { return };
-    if bus.is_on_demand() {
+    if let Some(reason) = core.ports.journal.lacks_bus().filter(|_| bus.is_on_demand()) {
+        tracing::info!("{reason}");
+    } else if bus.is_on_demand() {
         core.ports.runtime.spawn_boxed(subscribe_on_demand(Arc::downgrade(core)));
     } else {
         subscribe_to_hops(core, bus);

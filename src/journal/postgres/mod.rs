@@ -363,6 +363,14 @@ impl Journal for PostgresJournal {
         )
     }
 
+    fn lacks_bus(&self) -> Option<&'static str> {
+        self.inner.polls.is_needed().then_some(
+            "choreographed sagas need an event bus with a dedicated session, but the journal's \
+             address is a pooler in transaction mode; pass event_bus=PostgresEventBus(...) with a \
+             direct address, or set event_bus.backend to postgres and event_bus.url",
+        )
+    }
+
     fn runs(&self) -> Option<&dyn Runs> {
         Some(self)
     }

@@ -153,7 +153,7 @@ def test_no_request_fails_with_twenty_connections(server, request, tmp_path):
 def test_queues_and_locks_hold_through_a_pool_of_five_with_faults(unprepared, tmp_path):
     chance = random.Random(suite.seed())
     database = RentedDatabase(unprepared)
-    with PgBouncer(unprepared.port, POOL_SIZE, current=True) as pooler:
+    with PgBouncer(unprepared.port, POOL_SIZE, current=True, user=database.name) as pooler:
         dsn = pooler.dsn(database.name)
         with watched_by_another_client(dsn), Fleet(database, dsn, tmp_path) as fleet:
             fleet.work(orders=150)

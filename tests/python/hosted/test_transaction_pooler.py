@@ -13,9 +13,12 @@ from servers.journal_databases import journal_database
 from servers.pgbouncer_server import PgBouncer
 from servers.postgres_cluster import PostgresCluster
 from unanimity import (
+    CoordinationRequest,
     CoordinationService,
+    CoordinationType,
     LockType,
     MemoryStore,
+    PostgresEventBus,
     PostgresLockManager,
     durable,
 )
@@ -66,6 +69,22 @@ async def test_large_values_are_compressed_with_lz4(postgres, mode):
                 tx.on("cache").put(f"key{number}", "text " * 40)
     methods = "SELECT pg_column_compression(operations) FROM coordination_transactions"
     assert postgres.query(database, methods) == [["lz4"]]
+
+
+async def test_a_choreographed_saga_is_rejected_until_the_bus_has_a_session(postgres):
+    database = journal_database(postgres)
+    step = {"store": "cache", "type": "put", "key": "a", "value": 1, "compensation": None}
+    saga = CoordinationRequest("saga", CoordinationType.SAGA_CHOREOGRAPHY, ["cache"], [step], 30)
+    with PgBouncer(postgres.port, 2) as pooler:
+        dsn = pooler.dsn(database)
+        async with CoordinationService({"cache": MemoryStore()}, journal=dsn) as service:
+            assert "PostgresEventBus" in (await service.coordinate_transaction(saga)).error_message
+            assert await service.list_active_coordinations() == []
+        async with (
+            PostgresEventBus(postgres.dsn(database)) as bus,
+            CoordinationService({"cache": MemoryStore()}, journal=dsn, event_bus=bus) as service,
+        ):
+            assert (await service.coordinate_transaction(saga)).success
 
 
 async def test_a_waiter_learns_of_a_grant_and_of_a_deadlock_through_a_pool_of_one(postgres):

@@ -22,7 +22,7 @@ from servers.server_places import free_port, server_folder
 
 _CURRENT = Path(__file__).parents[4] / "target" / "pgbouncer" / "run"
 _SETTINGS = """[databases]
-* = host=127.0.0.1 port={server} user=postgres
+* = host=127.0.0.1 port={server} user={user}
 [pgbouncer]
 listen_addr = 127.0.0.1
 listen_port = {port}
@@ -49,6 +49,7 @@ class PgBouncer:
         *,
         current: bool = False,
         settings: Sequence[str] = (),
+        user: str = "postgres",
     ) -> None:
         """Start the system's version, or with `current`, 1.24 or later.
 
@@ -61,7 +62,7 @@ class PgBouncer:
         self._folder = server_folder("pgbouncer")
         self.port = free_port()
         places = {"server": server_port, "port": self.port}
-        text = _SETTINGS.format(**places, connections=connections, mode=mode)
+        text = _SETTINGS.format(**places, connections=connections, mode=mode, user=user)
         file = self._folder / "pgbouncer.ini"
         file.write_text(text + "".join(f"{line}\n" for line in settings))
         self._command = [program, str(file)]
