@@ -316,8 +316,14 @@ _ENGINE = (
 
 def settings_of(config: CoordinationConfig, *, only_given: bool) -> dict[str, Any]:
     """Return the engine's settings without section names. `only_given` omits defaults."""
-    return {
+    settings = {
         setting.key.rpartition(".")[2]: setting.value
         for setting in config.settings()
         if setting.key.startswith(_ENGINE) and (setting.where != "default" or not only_given)
     }
+    pool = (it for it in config.settings() if it.key.startswith("database.connection_pool."))
+    if all(setting.where == "default" for setting in pool):
+        # Hosted servers have few connections, so only a configured pool keeps spare ones.
+        settings.pop("min_connections", None)
+        settings.pop("idle_timeout_seconds", None)
+    return settings

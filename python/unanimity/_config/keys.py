@@ -75,7 +75,7 @@ TABLE = (
         "database.connection_pool.min_connections",
         Kind("integer", 0, 10_000),
         "The number of journal connections that stay open while idle. At least two always stay "
-        "open.",
+        "open, and only those unless a `connection_pool` key is set.",
         5,
     ),
     Key(

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from .._base.formatting import count_of
-from .._config import CoordinationConfig
+from .._config import CoordinationConfig, settings_of
 from .._engine import postgres_pool_mode
 from .._exceptions import UnanimityError
 from .findings import Finding, note, ok, warning
@@ -55,14 +55,14 @@ def address_findings(dsn: str, config: CoordinationConfig | None) -> Iterator[Fi
             "no prepared transactions: a transaction can write to only one store on this server",
             "keep tables that change together in one PostgresStore",
         )
-    configured = 0 if config is None else config.database.connection_pool.min_connections
-    needed = max(configured, _JOURNAL_CONNECTIONS) + 1
+    settings = {} if config is None else settings_of(config, only_given=False)
+    needed = max(settings.get("min_connections", 0), _JOURNAL_CONNECTIONS) + 1
     yield _connections(mode, needed, limits["most"], limits["used"])
 
 
 def _connections(mode: str | None, needed: int, most: int, used: int) -> Finding:
     if mode == "transaction":
-        what = f"a process with one store needs {needed + 1} client connections to the pooler"
+        what = f"a process with one store needs {needed + 2} client connections to the pooler"
         return ok("connections", f"{what}, and occupies no server connection while it is idle")
     processes = count_of(most // needed, "process", "processes")
     what = (

@@ -40,8 +40,8 @@ struct Entry {
 pub enum Traffic {
     /// Short statements.
     Requests,
-    /// Heartbeats. Behind a pooler in transaction mode they have a separate connection, which costs
-    /// the server nothing, because each statement ahead of them would wait for the pooler again.
+    /// Heartbeats. Behind a pooler in transaction mode, each component has a connection for them,
+    /// because every statement ahead of them would wait for the pooler again.
     Heartbeats,
 }
 
@@ -106,14 +106,16 @@ impl Link {
         timeout: Duration,
         traffic: Traffic,
     ) -> Result<Arc<Self>, ServerError> {
-        let component = (timeout < SHARED_TIMEOUT_MIN).then(|| std::ptr::from_ref(server).addr());
+        let own = std::ptr::from_ref(server).addr();
+        let component = (timeout < SHARED_TIMEOUT_MIN).then_some(own);
         let users = Users { traffic: Traffic::Requests, component };
         let main = Self::shared_by(server, timeout, users).await?;
         if traffic == Traffic::Requests || !main.is_pooled() {
             return Ok(main);
         }
+        let users = Users { traffic, component: Some(own) };
         // The pooler may accept no more clients.
-        Ok(Self::shared_by(server, timeout, Users { traffic, component }).await.unwrap_or(main))
+        Ok(Self::shared_by(server, timeout, users).await.unwrap_or(main))
     }
 
     /// This process's shared link to the server, if it is open.

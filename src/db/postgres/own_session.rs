@@ -21,6 +21,10 @@ const ROUNDS: u32 = 5;
 /// How long the second client waits before the first one tries to overtake it.
 const HEAD_START: Duration = Duration::from_millis(200);
 const OVERTAKINGS: u32 = 10;
+/// An address may lead to several poolers, each with its own sessions. These further clients find
+/// up to three for certain, and up to six that a balancer takes in turn.
+const LATER_CLIENTS: usize = 5;
+const LATER_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What lies between a client and its server.
@@ -50,7 +54,7 @@ pub(super) async fn find_route(
     }
     let probe = async {
         let (other, mut driver) = server.connect().await?;
-        while_driving(&mut driver, keeps_backend(client, &facts.process, &other)).await
+        while_driving(&mut driver, keeps_backend(server, client, &facts.process, &other)).await
     };
     let probed = timeout(PROBE_TIMEOUT, Box::pin(probe)).await;
     let is_dedicated = probed.map_err(|_| ServerError::no_response())??;
@@ -58,7 +62,12 @@ pub(super) async fn find_route(
 }
 
 /// Whether the backend `own` serves `client` alone.
-async fn keeps_backend(client: &Client, own: &str, other: &Client) -> Result<bool, ServerError> {
+async fn keeps_backend(
+    server: &Server,
+    client: &Client,
+    own: &str,
+    other: &Client,
+) -> Result<bool, ServerError> {
     let mut waiting = pin!(backend(other));
     let mut overtakings = 0;
     let second = loop {
@@ -83,7 +92,31 @@ async fn keeps_backend(client: &Client, own: &str, other: &Client) -> Result<boo
             return Ok(false);
         }
     }
-    Ok(true)
+    Ok(!is_any_reused(server, vec![own.to_owned(), second]).await)
+}
+
+/// Whether a new client gets one of these backends, although their clients are still connected.
+async fn is_any_reused(server: &Server, mut taken: Vec<String>) -> bool {
+    let mut third = None;
+    for _ in 0..LATER_CLIENTS {
+        let ask = async {
+            let (client, mut driver) = server.connect().await?;
+            let found = while_driving(&mut driver, backend(&client)).await?;
+            Ok::<_, ServerError>((found, (client, driver)))
+        };
+        // A pooler in session mode may have no room for more.
+        let Ok(Ok((found, connection))) = timeout(LATER_CLIENT_TIMEOUT, Box::pin(ask)).await else {
+            break;
+        };
+        if taken.contains(&found) {
+            return true;
+        }
+        if third.is_none() {
+            third = Some(connection);
+            taken.push(found);
+        }
+    }
+    false
 }
 
 async fn backend(client: &Client) -> Result<String, ServerError> {

@@ -98,6 +98,7 @@ pub(crate) async fn run(inner: &Inner, joined: Session, additions: [PendingAddit
     let (mut connection, channel) = (Some(joined), inner.channel());
     let mut ended = inner.has_writer_exited.subscribe();
     let mut beat_at = Instant::now();
+    let mut renewed_at = beat_at;
     loop {
         let wait = if connection.is_some() { inner.options.heartbeat } else { RETRY_WAIT };
         let is_due = tokio::select! {
@@ -138,7 +139,14 @@ pub(crate) async fn run(inner: &Inner, joined: Session, additions: [PendingAddit
         };
         beat_at = Instant::now();
         match renewed {
-            Ok(()) => inner.report_health(HealthSource::Heartbeat, None),
+            Ok(()) => {
+                renewed_at = beat_at;
+                inner.report_health(HealthSource::Heartbeat, None);
+            }
+            // The table is locked, as by REINDEX. The shared connection waits only briefly.
+            Err(StorageError::Unavailable(why))
+                if why.contains("(SQLSTATE 55P03)")
+                    && renewed_at.elapsed() < inner.options.heartbeat_timeout => {}
             Err(error) => {
                 let error = error.at(inner.label());
                 tracing::debug!(%error, "heartbeat failed");

@@ -24,13 +24,16 @@ pub(super) async fn run(inner: Arc<Inner>) {
 
 async fn send_regularly(inner: &Arc<Inner>) {
     let interval = inner.options.session_timeout / 5;
-    let mut connection: Option<Connection> = None;
     // Starting a session counts as a heartbeat.
     inner.session_begins().await;
-    tokio::time::sleep(interval).await;
+    let first = tokio::time::sleep(interval);
+    // By then, a pooler may be saturated. After an error, the first heartbeat tries again.
+    let mut connection = connect_for_heartbeats(inner).await.ok();
+    first.await;
     while !inner.is_stopping() {
+        let began = tokio::time::Instant::now();
         match send_next(inner, &mut connection).await {
-            Ok(()) => tokio::time::sleep(interval).await,
+            Ok(()) => tokio::time::sleep_until(began + interval).await,
             // Continue without a delay, so that the next session is kept alive from the start.
             Err(QueryError::SessionEnded) => {}
             Err(_) => {

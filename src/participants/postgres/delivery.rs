@@ -53,6 +53,7 @@ impl DeliveryDialect<Self> for Postgres {
                     continue;
                 }
                 if Box::pin(end_without_lease(server, &gid, decision)).await {
+                    store.pool.end_reservation(&call.id);
                     store.dialect.places.leave(&call.id, store.dialect.number);
                     return Ok(Acknowledgement::Done);
                 }
@@ -65,6 +66,7 @@ impl DeliveryDialect<Self> for Postgres {
                 Err(message) => Err(message),
             };
             if answer.is_ok() {
+                store.pool.end_reservation(&call.id);
                 drop(lease);
                 store.dialect.places.leave(&call.id, store.dialect.number);
                 return answer;
@@ -126,7 +128,8 @@ fn command_for(decision: Decision) -> &'static str {
 }
 
 /// Ends the transaction on the connection that the journal or the locks have to the same address.
-/// On a full server, all of the store's connections may be waiting for this transaction's rows.
+/// The pool reserves none for an adopted or slow transaction, so on a full server, all of the
+/// store's connections may be waiting for its rows.
 /// After a failure, the usual path finds out what has happened.
 async fn end_without_lease(server: &Server, gid: &Gid, decision: Decision) -> bool {
     let options = ConnectionOptions {

@@ -208,6 +208,7 @@ impl<D: Dialect> Attempt<'_, D> {
     async fn run(&self, row: Option<&str>) -> Result<Lease<D>, AttemptError> {
         let (mut tries, mut is_sequential) = (1, false);
         let mut delays = FULL_BACKOFF;
+        let mut turn: Option<tokio::sync::MutexGuard<'_, ()>> = None;
         loop {
             let mut lease = self.lease().await.map_err(AttemptError::Disconnected)?;
             let key = Some(D::cancel_key(&mut lease));
@@ -223,15 +224,29 @@ impl<D: Dialect> Attempt<'_, D> {
             if is_cancelled {
                 lease.discard();
             }
+            drop(turn.take());
             match ended {
-                Ok(Ok(())) => return Ok(lease),
+                Ok(Ok(())) => {
+                    if row.is_none() && !D::KEEPS_CONNECTIONS {
+                        self.store.pool.reserve(self.call.id());
+                    }
+                    return Ok(lease);
+                }
                 // The server may have restarted, in which case all idle connections are broken.
                 Ok(Err(AttemptError::Disconnected(_))) if tries < ATTEMPTS_MAX => {
                     self.store.pool.drop_idle();
                     tries += 1;
                 }
                 Ok(Err(AttemptError::Outdated(_))) if !is_sequential => is_sequential = true,
-                Ok(Err(AttemptError::Blocked(_))) if !self.left().is_zero() => {}
+                Ok(Err(AttemptError::Blocked(_))) if !self.left().is_zero() => {
+                    drop(lease);
+                    turn = tokio::select! {
+                        biased;
+                        turn = self.store.pool.retry_turn.lock() => Some(turn),
+                        () = sleep(self.left() / 4) => None,
+                        () = self.guard.cancelled() => None,
+                    };
+                }
                 Ok(Err(AttemptError::Full(_))) if self.left() > delays.peek() => {
                     drop(lease);
                     tokio::select! {

@@ -9,6 +9,7 @@
 //! any process may be waiting. So connections above the minimum are closed when they are idle, and
 //! in turn under a constant load. A caller that is not admitted waits for an open connection.
 
+use std::collections::HashMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -21,12 +22,15 @@ use tokio::time::{sleep, timeout};
 
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed as _;
+use crate::model::ids::CoordinationId;
 
 /// How long a pool without any connection waits for a full server. Other pools close their surplus
 /// within this time.
 const FULL_WAIT: Duration = Duration::from_secs(8);
 /// The delay between attempts to connect to a full server.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
+/// How long a prepared transaction keeps other work from the last idle connection.
+const RESERVATION_MAX: Duration = Duration::from_secs(5);
 /// If connecting takes longer, a pooler is probably making the client wait.
 const OPEN_WAIT: Duration = Duration::from_secs(2);
 
@@ -103,6 +107,11 @@ pub(crate) struct Pool<S: Connector> {
     /// The number of leases that will return their connection.
     leased: AtomicUsize,
     became_idle: Notify,
+    /// The prepared transactions whose decisions will need a connection, and since when.
+    undecided: Mutex<HashMap<CoordinationId, Instant>>,
+    /// Held while a blocked transaction is repeated, so that such transactions cannot fill a
+    /// pooler, which the commit that they wait for needs too.
+    pub(crate) retry_turn: tokio::sync::Mutex<()>,
     /// When the server last had no room for a connection, and its error.
     rejection: Mutex<Option<(Instant, String)>>,
 }
@@ -123,6 +132,8 @@ impl<S: Connector> Pool<S> {
             returned_at: Mutex::new(Instant::now()),
             leased: AtomicUsize::new(0),
             became_idle: Notify::new(),
+            undecided: Mutex::default(),
+            retry_turn: tokio::sync::Mutex::default(),
             rejection: Mutex::new(None),
         }
     }
@@ -136,9 +147,11 @@ impl<S: Connector> Pool<S> {
             // The semaphores are never closed, so this cannot fail.
             permits.push(semaphore.clone().acquire_owned().await.map_err(|it| it.to_string())?);
         }
-        let (session, idle) = match self.pop().await {
+        let (session, idle) = match self.pop(purpose).await {
             Some(Idle { session, since }) => (Some(session), Some(since.elapsed())),
-            None => Box::pin(self.open_or_wait()).await.map(|(it, idle)| (Some(it), idle))?,
+            None => {
+                Box::pin(self.open_or_wait(purpose)).await.map(|(it, idle)| (Some(it), idle))?
+            }
         };
         self.leased.fetch_add(1, Ordering::Relaxed);
         let pool = self.clone();
@@ -146,14 +159,19 @@ impl<S: Connector> Pool<S> {
     }
 
     /// Opens a connection or, if the server is full, takes the next idle one with its idle time.
-    async fn open_or_wait(&self) -> Result<(S::Session, Option<Duration>), String> {
+    async fn open_or_wait(
+        &self,
+        purpose: Purpose,
+    ) -> Result<(S::Session, Option<Duration>), String> {
         let mut until = Instant::now() + FULL_WAIT;
         let returned = async {
             loop {
-                if let Some(Idle { session, since }) = self.pop().await {
+                let became_idle = self.became_idle.notified();
+                if let Some(Idle { session, since }) = self.pop(purpose).await {
                     return (session, Some(since.elapsed()));
                 }
-                self.became_idle.notified().await;
+                // A reservation expires without a notification.
+                let _ = timeout(FULL_PAUSE, became_idle).await;
             }
         };
         let mut returned = std::pin::pin!(returned);
@@ -176,7 +194,7 @@ impl<S: Connector> Pool<S> {
                     opened => return Ok((opened?, None)),
                 }
             }
-            if self.leased.load(Ordering::Relaxed) > 0 {
+            if self.leased.load(Ordering::Relaxed) > 0 || self.is_reserved() {
                 until = Instant::now() + FULL_WAIT;
             } else if let Some(error) = self.shortage().filter(|_| Instant::now() >= until) {
                 return Err(error);
@@ -224,7 +242,7 @@ impl<S: Connector> Pool<S> {
         self.is_closed.store(false, Ordering::Release);
         let missing = self.min.max(1).saturating_sub(lock(&self.idle).len());
         for _ in 0..missing {
-            let (session, _) = Box::pin(self.open_or_wait()).await?;
+            let (session, _) = Box::pin(self.open_or_wait(Purpose::Delivery)).await?;
             lock(&self.idle).push(Idle { session, since: Instant::now() });
         }
         Ok(())
@@ -246,9 +264,33 @@ impl<S: Connector> Pool<S> {
         self.is_closed.load(Ordering::Acquire)
     }
 
-    async fn pop(&self) -> Option<Idle<S::Session>> {
+    /// Keeps an open connection for the decision of a prepared transaction, because the server may
+    /// admit no other. Call this before the transaction's lease ends.
+    pub(crate) fn reserve(&self, id: &CoordinationId) {
+        lock(&self.undecided).insert(id.clone(), Instant::now());
+    }
+
+    /// Ends the effect of [`Self::reserve`].
+    pub(crate) fn end_reservation(&self, id: &CoordinationId) {
+        lock(&self.undecided).remove(id);
+    }
+
+    fn is_reserved(&self) -> bool {
+        let mut undecided = lock(&self.undecided);
+        undecided.retain(|_, since| since.elapsed() < RESERVATION_MAX);
+        !undecided.is_empty()
+    }
+
+    fn take_idle(&self, purpose: Purpose) -> Option<Idle<S::Session>> {
+        let mut idle = lock(&self.idle);
+        // If no permit is left, deliveries have their share, and the pool may not grow.
+        let is_last = idle.len() == 1 && self.all.available_permits() > 0;
+        if purpose == Purpose::Work && is_last && self.is_reserved() { None } else { idle.pop() }
+    }
+
+    async fn pop(&self, purpose: Purpose) -> Option<Idle<S::Session>> {
         loop {
-            let Idle { mut session, since } = lock(&self.idle).pop()?;
+            let Idle { mut session, since } = self.take_idle(purpose)?;
             if self.connector.is_alive(&mut session, since.elapsed()).await {
                 return Some(Idle { session, since });
             }
@@ -276,6 +318,7 @@ impl<S: Connector> Pool<S> {
             let mut idle = lock(&pool.idle);
             let surplus = pool.size(idle.len()).saturating_sub(pool.min.max(1)).min(idle.len());
             let old = idle.partition_point(|it| it.since.elapsed() >= idle_max);
+            let old = old.min(idle.len().saturating_sub(usize::from(pool.is_reserved())));
             idle.drain(..surplus.min(old));
             if surplus > old {
                 pool.schedule_trim(idle_max);
@@ -292,15 +335,18 @@ impl<S: Connector> Pool<S> {
             self.schedule_trim(idle_max);
             let mut returned_at = lock(&self.returned_at);
             // The size includes callers that are still waiting. The last connection must stay.
-            let has_another = self.leased.load(Ordering::Relaxed) + lock(&self.idle).len() > 0;
-            if has_another && returned_at.elapsed() >= idle_max {
+            let has_another = || {
+                let has_idle = !lock(&self.idle).is_empty();
+                has_idle || self.leased.load(Ordering::Relaxed) > 0 && !self.is_reserved()
+            };
+            if returned_at.elapsed() >= idle_max && has_another() {
                 *returned_at = Instant::now();
                 return;
             }
         }
         let mut idle = lock(&self.idle);
         idle.push(Idle { session, since: Instant::now() });
-        self.became_idle.notify_one();
+        self.became_idle.notify_waiters();
         debug_assert!(idle.len() <= self.max, "more connections than permits");
     }
 }

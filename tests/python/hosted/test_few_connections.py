@@ -8,7 +8,7 @@ import pytest
 
 from operating.cli_process import run as command
 from servers.hosted_postgres import RentedDatabase
-from unanimity import CoordinationService, MemoryStore, PostgresStore, durable
+from unanimity import CoordinationConfig, CoordinationService, MemoryStore, PostgresStore, durable
 from waiting import until
 
 
@@ -49,9 +49,10 @@ async def test_every_kind_of_work_continues_on_a_full_server(database):
         await until(lambda: database.query(heartbeat) != before, "a heartbeat")
 
 
-async def test_a_commit_does_not_wait_behind_a_transaction_that_needs_its_row(database):
+@pytest.mark.parametrize("suffix", ["", "?application_name=shop"])
+async def test_a_commit_does_not_wait_behind_a_transaction_that_needs_its_row(database, suffix):
     database.limit(3)
-    async with service_on(database) as service:
+    async with service_on(database, rows=PostgresStore(database.dsn + suffix)) as service:
         await asyncio.gather(*(increment(service, number) for number in range(4)))
     assert database.query("SELECT value FROM counter") == [["4"]]
 
@@ -101,6 +102,13 @@ async def test_a_closed_service_leaves_nothing_on_the_connection_that_it_shared(
             await until(lambda: database.query(locks) == [["4"]])
         await until(lambda: database.query(locks) == [["2"]])
     await until(lambda: not database.backends())
+
+
+async def test_a_configuration_without_a_pool_keeps_no_spare_connection(database):
+    config = CoordinationConfig.from_dict({"database": {"connection_string": database.dsn}})
+    async with CoordinationService({}, config=config) as service:
+        await service.history()
+        await until(lambda: len(database.backends()) == 2)
 
 
 def test_doctor_judges_an_address_that_has_no_journal_yet(unprepared):

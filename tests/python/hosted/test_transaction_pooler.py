@@ -1,12 +1,15 @@
 """The journal and the locks behind a pooler in transaction mode."""
 
 import asyncio
+import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import psycopg
 import pytest
 
+from faulty.postgres_proxy import PostgresProxy
 from operating.cli_process import run as command
 from servers.hosted_postgres import left_in_pool
 from servers.journal_databases import journal_database
@@ -20,6 +23,7 @@ from unanimity import (
     MemoryStore,
     PostgresEventBus,
     PostgresLockManager,
+    PostgresStore,
     durable,
 )
 from unanimity._engine import postgres_pool_mode
@@ -143,6 +147,44 @@ def test_a_busy_pooler_is_never_taken_for_a_dedicated_session(postgres, size, se
         finally:
             stop.set()
         assert modes == {"transaction"} and not any(it.result() for it in clients)
+
+
+class Balancer(PostgresProxy):
+    """Sends each client to the next port."""
+
+    def __init__(self, ports):
+        super().__init__(ports[0])
+        self.ports = itertools.cycle(ports)
+
+    async def _serve(self, reader, writer):
+        self._server_port = next(self.ports)
+        await super()._serve(reader, writer)
+
+
+@pytest.mark.parametrize("count", [2, 5])
+def test_several_poolers_behind_one_address_are_recognized(postgres, count):
+    with ExitStack() as stack:
+        ports = [stack.enter_context(PgBouncer(postgres.port, 2)).port for _ in range(count)]
+        port = stack.enter_context(Balancer(ports)).port
+        dsn = f"postgresql://postgres@127.0.0.1:{port}/postgres"
+        assert postgres_pool_mode(dsn) == "transaction"
+
+
+@pytest.mark.long
+async def test_the_waiters_for_one_row_leave_room_for_its_commits(postgres):
+    database = journal_database(postgres)
+    postgres.query(database, "CREATE TABLE counter AS SELECT 0 AS value")
+
+    async def increment(number):
+        async with service.transaction() as tx:
+            tx.on("rows").execute("UPDATE counter SET value = value + 1")
+            tx.on("cache").put(f"key{number}", number)
+
+    with PgBouncer(postgres.port, 5, current=True) as pooler:
+        stores = {"rows": PostgresStore(pooler.dsn(database)), "cache": MemoryStore()}
+        async with CoordinationService(stores, journal=pooler.dsn(database)) as service:
+            await asyncio.gather(*map(increment, range(30)))
+    assert postgres.query(database, "SELECT value FROM counter") == [["30"]]
 
 
 @pytest.mark.parametrize("size", [2, pytest.param(1, marks=pytest.mark.long)])
