@@ -1,6 +1,6 @@
 //! Packs the vectors that a request puts into vector stores (see `value/floats.rs`).
 //!
-//! Invariant: only a request with [`VECTORS_KEY`] changes, so a hand-built one keeps its plain JSON.
+//! Invariant: only a request with [`VECTORS_KEY`] changes, so a hand-built one stays plain JSON.
 
 use super::privacy::PRIVATE_KEY;
 use super::request::CoordinationType;
