@@ -142,7 +142,8 @@ mod long {
                 holder.tell(&format!("prepare late{round} {late}"));
                 let said = holder.hear();
                 refused += u64::from(said.contains("Abort") && said.contains("was lost"));
-                // This is answered after the prepare, so the child is not stopped while finishing it.
+                // This is answered after the prepare, so the child is not stopped while finishing
+                // it.
                 holder.tell(&format!("abort late{round}"));
                 assert_eq!(holder.hear(), "Done");
             }

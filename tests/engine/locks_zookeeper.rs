@@ -264,7 +264,8 @@ mod long {
                         assert_eq!(caller.release(&grant.lock_id, name), Ok(true));
                     }
                     Err(LockError::Timeout { .. } | LockError::Cancelled) => {}
-                    // The wait expired before the server's first response, and must leave no node too.
+                    // The wait expired before the server's first response, and must leave no node
+                    // too.
                     Err(LockError::Unavailable { message, .. }) if message.ends_with("in time") => {
                     }
                     Err(other) => panic!("{other}"),

@@ -118,8 +118,8 @@ fn locks_postgres_a_released_lease_is_not_reported_as_lost() {
 mod long {
     use super::*;
 
-    /// Cancels, times out or shuts down at every point of a wait, 1,000 times, while a holder acquires
-    /// and releases the lock.
+    /// Cancels, times out or shuts down at every point of a wait, 1,000 times, while a holder
+    /// acquires and releases the lock.
     #[test]
     fn locks_postgres_a_thousand_cancelled_waits_leave_no_row() {
         let database = TestDatabase::open();
@@ -186,8 +186,8 @@ mod long {
         assert!(one.acquire(at_once("r", Exclusive, "c")).is_err(), "it holds now");
         other.wait_until_lost(PATIENCE);
         let next = one.acquire(request("r", Exclusive, "c")).unwrap();
-        // By the holder's clock, the lease may end a little earlier. Had it begun with the request, it
-        // would have ended before the grant.
+        // By the holder's clock, the lease may end a little earlier. Had it begun with the request,
+        // it would have ended before the grant.
         assert!(next.acquired_at.since(grant.acquired_at) >= Duration::from_millis(500));
     }
 }

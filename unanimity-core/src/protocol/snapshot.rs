@@ -244,8 +244,8 @@ mod tests {
                     for _ in 0..2 + mix(&mut state) % 7 {
                         let mode = LockMode::ALL[usize::try_from(mix(&mut state) % 4).unwrap()];
                         let asker = claim(mix(&mut state) % 9, mode);
-                        // One claim for each requester and queue, because an upgrade does not go to the
-                        // end.
+                        // One claim for each requester and queue, because an upgrade does not go to
+                        // the end.
                         if claims.iter().all(|other| other.requester != asker.requester) {
                             claims.push(asker);
                         }

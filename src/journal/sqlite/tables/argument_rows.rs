@@ -1,5 +1,5 @@
-//! Keeps the large arguments of an open run in a row of their own, because SQLite rewrites an entire
-//! row to change one column.
+//! Keeps the large arguments of an open run in a row of their own, because SQLite rewrites an
+//! entire row to change one column.
 //!
 //! That row is in `workflow_records`, after all batches, so every release removes it with its run.
 //! Invariants: it exists exactly while the run's row has a placeholder. The arguments return to the

@@ -699,7 +699,8 @@ impl TwoPhase {
             }
             Acknowledgement::NeverPrepared => {
                 let message = "it says that it never prepared this coordination; if its path or \
-                     address is wrong, correct it and restart the service, which retries the commit";
+                     address is wrong, correct it and restart the service, which retries the \
+                     commit";
                 let cause = Contradiction::NeverPrepared;
                 self.refuse(now, participant, cause, message.to_owned(), &mut effects);
             }
