@@ -105,7 +105,7 @@ async def test_a_closed_service_leaves_nothing_on_the_connection_that_it_shared(
 
 
 async def test_a_configuration_without_a_pool_keeps_no_spare_connection(database):
-    config = CoordinationConfig.from_dict({"database": {"connection_string": database.dsn}})
+    config = CoordinationConfig.from_mapping({"database": {"connection_string": database.dsn}})
     async with CoordinationService({}, config=config) as service:
         await service.history()
         await until(lambda: len(database.backends()) == 2)
