@@ -7,8 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
+use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
 
 use super::error::{Connection, Result, StorageError};
 use crate::base::sync::lock;
@@ -20,6 +22,9 @@ pub(crate) const CHANNEL: &str = "unanimity_runs";
 /// The prefix of the notification that a run has published a value.
 const PUBLISHED: &str = "published:";
 const SEND: &str = "SELECT count(pg_notify($1, it)) FROM unnest($2::text[]) AS it";
+/// Once the notifications of several runs have accumulated, those for readers wait this long for
+/// others. A message never waits, because a run depends on it.
+const READERS_WAIT: Duration = Duration::from_millis(10);
 /// The number of woken runs that are remembered individually.
 const WOKEN_IDS_MAX: usize = 256;
 
@@ -28,6 +33,7 @@ const WOKEN_IDS_MAX: usize = 256;
 pub(crate) struct Outbox {
     payloads: Mutex<BTreeMap<(CoordinationId, bool), String>>,
     added: Notify,
+    readers_wait_until: Mutex<Option<Instant>>,
 }
 
 impl Outbox {
@@ -44,7 +50,15 @@ impl Outbox {
 
     /// Waits until there may be something to send.
     pub(crate) async fn wait(&self) {
-        self.added.notified().await;
+        while lock(&self.payloads).is_empty() {
+            self.added.notified().await;
+        }
+        let Some(until) = *lock(&self.readers_wait_until) else { return };
+        let has_message = || lock(&self.payloads).keys().any(|(_, is_for_readers)| !is_for_readers);
+        while !has_message() && Instant::now() < until {
+            // The timeout is the usual case.
+            let _ = timeout_at(until, self.added.notified()).await;
+        }
     }
 
     /// Sends the notifications. If the connection is lost, they are kept for the next one.
@@ -53,6 +67,8 @@ impl Outbox {
         if taken.is_empty() {
             return Ok(());
         }
+        let for_readers = taken.keys().filter(|(_, is_for_readers)| *is_for_readers).count();
+        *lock(&self.readers_wait_until) = (for_readers > 1).then(|| Instant::now() + READERS_WAIT);
         let payloads: Vec<&str> = taken.values().map(String::as_str).collect();
         let sent = connection.query_prepared(SEND, &[&channel, &payloads]).await;
         if matches!(sent, Err(StorageError::NoResponse(_))) {
