@@ -79,3 +79,12 @@ def test_after_a_downgrade_compact_runs_wait_for_the_newer_release(journal: str)
             assert new("start finished") == "finished"
     with process(NEW, journal, "worker") as new:
         assert new("result open") == new("result unbegun") == "True"
+
+
+@needs(VERSION_0_2)
+def test_an_older_erasure_finds_a_run_whose_arguments_have_their_own_row(tmp_path: Path) -> None:
+    journal = str(tmp_path / "journal.db")
+    with process(NEW, journal, "worker") as new:
+        start(new, "open")
+    with process(released_python(VERSION_0_2), journal, "eraser") as old:
+        assert "still open" in old("erase annabelle")

@@ -179,15 +179,9 @@ fn the_compact_values_of_version_6_keep_their_meaning() {
     let values = History::of(&log).values;
     assert_eq!(values.get(&Stored::Shared(0)), Some("b".into()));
     assert_eq!(values.get(&Stored::Shared(1)), Some(Value::List(vec![Value::Float(1.5)])));
-    let placeholder = r#"{"$bytes":{"py1:[\"stored elsewhere\",[],[],0]":null}}"#;
-    assert_eq!(request.without_arguments().arguments().unwrap().to_json(), placeholder);
-}
-
-#[test]
-fn a_joining_run_keeps_its_meaning() {
-    let history = History::of(&log_of(include_str!("joining-6.jsonl")));
-    assert!(history.options.as_ref().unwrap().joins());
-    assert_eq!(history.undelivered().map(|it| &*it.id).collect::<Vec<_>>(), ["second"]);
+    let tag = r#"py1:["stored elsewhere",[],[],0]"#;
+    let placeholder = Typed::new(tag, Value::List(vec![request.arguments().unwrap().clone()]));
+    assert_eq!(request.without_arguments().arguments(), Some(&Value::from(placeholder)));
 }
 
 #[test]

@@ -1,8 +1,7 @@
 //! Identifies values by their BLAKE3 digests, which are never stored.
 //!
-//! A digest covers a large part by the part's digest, so each byte is hashed once, however deeply
-//! it is nested. Small items are collected in a buffer, because the hash is fast only for long
-//! inputs.
+//! A digest covers a large part by the part's digest, so each byte is hashed once at any depth.
+//! Small items are collected in a buffer, because the hash is fast only for long inputs.
 
 use blake3::Hasher;
 
