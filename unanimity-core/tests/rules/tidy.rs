@@ -278,8 +278,9 @@ fn tasks_are_spawned_only_by_the_engine_and_by_adapters() {
         // A port's own file is `src/<port>/mod.rs`; deeper ones belong to an adapter.
         let depth = source.path.matches('/').count();
         let is_port = source.path.ends_with("/mod.rs") && module != "engine" && depth == 2;
-        // A connection's driver task, which exits when the connection closes.
-        let owners = ["src/db/postgres/connection.rs", "src/db/postgres/consensus_log.rs"];
+        // The driver, requests and notifications of a connection, which end when it closes.
+        let owners =
+            ["src/db/postgres/link.rs", "src/db/postgres/client.rs", "src/db/postgres/session.rs"];
         let is_connection = owners.contains(&source.path.as_str());
         let is_adapter = adapters.contains(&module.as_str()) && !is_port;
         let is_wrapper = source.path == "src/base/tasks.rs";
