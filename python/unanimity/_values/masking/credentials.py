@@ -238,7 +238,7 @@ def _fields_of(value: Any) -> Iterable[tuple[object, object]]:
     if not names:
         return ()
     # A property could run any code.
-    stored = (name for name in names if not isinstance(getattr(kind, name, None), property))
+    stored = [name for name in names if not isinstance(getattr(kind, name, None), property)]
     return ((name, _field(value, name)) for name in stored)
 
 
