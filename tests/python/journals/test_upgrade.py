@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from released import FIRST, LAST, TESTED, WITH_QUEUES, WITH_SAGA_RUNS, needs, released_python
+from released import FIRST, TESTED, WITH_SAGA_RUNS, needs, released_python
 from servers.postgres_cluster import PostgresCluster
 from suite import EXHAUSTIVE, SUPPORT, rotated
 from unanimity import CoordinationRequest, CoordinationService, CoordinationType
@@ -329,7 +329,9 @@ def test_workflows_are_upgraded_under_load_and_kills(shop: Shop) -> None:
     assert shop.lines("refused") == []
 
 
-@pytest.mark.parametrize("old", [it for it in TESTED if it in (WITH_QUEUES, LAST)], indirect=True)
+@pytest.mark.parametrize(
+    "old", [it for it in TESTED if it not in (FIRST, WITH_SAGA_RUNS)], indirect=True
+)
 def test_a_queue_keeps_its_limit_while_a_release_comes_and_goes(old: Path, shop: Shop) -> None:
     program = SUPPORT / "upgrade/upgrade_queue.py"
 

@@ -20,7 +20,7 @@ import psycopg
 import pytest
 
 from oracles.fleet_effects import RESULT, delivered, violations
-from released import LAST, released_python
+from released import LAST, WITH_RERUNS, needs, released_python
 from servers.postgres_cluster import PostgresCluster, find_postgres
 from suite import SUPPORT, python_path, seed
 from upgrade.upgrade_shop import NEW, PATIENCE_SECONDS, Shop, make_shop, three_nodes
@@ -30,6 +30,7 @@ pytestmark = pytest.mark.long("upgrade")
 
 NODES = "xyz"
 LOAD = ("transaction", "saga", "order", "job", "outbox")
+PACKED = b"floats:f8"
 
 
 class Fleet:
@@ -112,7 +113,7 @@ class Fleet:
             raise RuntimeError(response["error"])
         return response
 
-    def ask(self, node: str, *call: str) -> Any:
+    def ask(self, node: str, *call: object) -> Any:
         print(json.dumps(call), file=self.processes[node].stdin, flush=True)
         return self._response(node)
 
@@ -183,17 +184,40 @@ def steps_of(shop: Shop, id: str) -> list[str]:
     return [line.split()[1] for line in shop.lines("effects") if line.startswith(f"{id} ")]
 
 
-def people_on_disk(shop: Shop) -> set[str]:
-    """The people whose secret is in the bytes of any file, or in the journal's database."""
+def stored_bytes(shop: Shop, *, with_node_logs: bool = True) -> bytes:
+    """The bytes of all files, and a dump of the journal's database."""
     contents = [subprocess.check_output([find_postgres("pg_dump"), shop.server.dsn()])]
     for folder, _, names in os.walk(shop.folder):
-        if any(Path(folder).is_relative_to(shop.folder / node) for node in NODES):
-            # A node's log and snapshot keep erased data until they are replaced.
+        is_node = any(Path(folder).is_relative_to(shop.folder / node) for node in NODES)
+        if is_node and not with_node_logs:
             names[:] = [it for it in names if it.startswith("archive")]
         for file in (Path(folder, name) for name in names):
             with contextlib.suppress(FileNotFoundError):
                 contents.append(file.read_bytes() if file.is_file() else b"")
-    return {it.decode() for it in re.findall(rb"secret-of-(ann|bob|eve)", b"".join(contents))}
+    return b"".join(contents)
+
+
+def people_on_disk(shop: Shop) -> set[str]:
+    # A node's log and snapshot keep erased data until they are replaced.
+    stored = stored_bytes(shop, with_node_logs=False)
+    return {it.decode() for it in re.findall(rb"secret-of-(ann|bob|eve)", stored)}
+
+
+def open_chats(shop: Shop) -> list[str]:
+    return sorted(set(shop.lines("questions")) - {it.split()[0] for it in shop.lines("chats")})
+
+
+def talk(fleet: Fleet, node: str) -> None:
+    """Start a chat with large values, and continue the open ones, without awaiting the answers."""
+    asked = fleet.shop.lines("questions")
+    for id in (*open_chats(fleet.shop), f"chat-{len(set(asked))}"):
+        fleet.ask(node, "question", id, asked.count(id))
+
+
+def end_chat(fleet: Fleet, id: str) -> None:
+    fleet.ask("x", "end_chat", id)
+    for node in NODES:
+        fleet.ask(node, "read_chat", id)
 
 
 def leave_incidents(fleet: Fleet) -> None:
@@ -229,14 +253,45 @@ def prepare(fleet: Fleet, old: Path) -> None:
 
 
 def upgrade(fleet: Fleet, old: Path) -> None:
+    for node in "zyx":
+        talk(fleet, node)
+    end_chat(fleet, "chat-0")
     fleet.replace("x", NEW)
     fleet.ask("x", "finish", "ends-mixed")
+    talk(fleet, "x")
     # A cluster must notice that x is old again, although every node has been new at some time.
     fleet.replace("x", old)
-    fleet.replace("y", NEW)
-    fleet.replace("z", NEW)
+    for node in "yz":
+        talk(fleet, node)
+        fleet.replace(node, NEW)
     assert fleet.ask("y", "erase", "bob") == []
+    talk(fleet, "z")
+    end_chat(fleet, "chat-6")
+    assert PACKED not in stored_bytes(fleet.shop), "an old process is alive"
     fleet.replace("x", NEW)
+
+
+def finish_chats(fleet: Fleet) -> None:
+    """Continue the chats with compact values, and finish them, as a downgrade requires."""
+
+    def is_packed() -> bool:
+        fleet.wait_for_progress()
+        id = f"probe-{next(fleet.numbers)}"
+        fleet.ask("x", "question", id, 0)
+        end_chat(fleet, id)
+        return PACKED in stored_bytes(fleet.shop)
+
+    fleet.shop.until(is_packed, "values are packed")
+    for node in "yx":
+        talk(fleet, node)
+    fleet.replace("x", NEW)
+    talk(fleet, "z")
+    for id in open_chats(fleet.shop):
+        end_chat(fleet, id)
+    # The old release has recorded all of the first chat, and the beginning of the second.
+    for id in ("chat-0", "chat-1"):
+        fleet.ask("x", "rerun", id, "archive")
+        fleet.ask("y", "read_chat", id, "-again")
 
 
 def resolve_incidents(fleet: Fleet) -> None:
@@ -316,6 +371,7 @@ def test_a_busy_fleet_is_upgraded_and_downgraded_without_losing_or_repeating_wor
         upgrade(fleet, old)
         with checking_the_order(shop):
             resolve_incidents(fleet)
+        finish_chats(fleet)
         fleet.ask("z", "fail", "failed-new")
         if fleet.is_cluster:
             shop.until(lambda: people_on_disk(shop) == {"eve"}, "each node has taken a snapshot")
@@ -334,6 +390,7 @@ def test_a_busy_fleet_is_upgraded_and_downgraded_without_losing_or_repeating_wor
         restore_the_cluster(fleet, old)
 
 
+@needs(WITH_RERUNS)
 @pytest.mark.parametrize("fleet", ["file"], indirect=True)
 def test_a_new_rerun_waits_out_a_downgrade(fleet: Fleet) -> None:
     shop = fleet.shop
@@ -342,7 +399,7 @@ def test_a_new_rerun_waits_out_a_downgrade(fleet: Fleet) -> None:
     fleet.ask("x", "rerun", "late")
     shop.until(lambda: "late" in shop.rows(shop.b), "the rerun has passed the failed step")
     fleet.stop("x")
-    fleet.start(released_python(LAST), "x")
+    fleet.start(released_python(WITH_RERUNS), "x")
     fleet.ask("x", "send", "late-again", "signed")
     shop.until(lambda: fleet.ask("x", "state", "late-again") == "parked", "the rerun is parked")
     fleet.stop("x")

@@ -16,7 +16,7 @@ import pytest
 
 import suite
 from clusters.cluster_service import ClusterService
-from released import LAST, released_python
+from released import VERSION_0_2, needs, released_python
 from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import (
@@ -244,10 +244,11 @@ with CoordinationService({"other": MemoryStore()}, journal=sys.argv[1]) as servi
 """
 
 
+@needs(VERSION_0_2)
 @pytest.mark.long("upgrade")
-async def test_nothing_is_packed_next_to_the_last_release(tmp_path: Path) -> None:
+async def test_nothing_is_packed_next_to_version_0_2(tmp_path: Path) -> None:
     journal = tmp_path / "journal.db"
-    command = [released_python(LAST), "-c", OLD_READER, journal]
+    command = [released_python(VERSION_0_2), "-c", OLD_READER, journal]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as old:
         assert old.stdout.readline() == "started\n"
         async with CoordinationService(
@@ -257,10 +258,11 @@ async def test_nothing_is_packed_next_to_the_last_release(tmp_path: Path) -> Non
         assert json.loads(old.communicate("mixed\n")[0]) == doubles()
 
 
+@needs(VERSION_0_2)
 @pytest.mark.long("upgrade")
-async def test_packing_stops_if_the_last_release_starts_later(tmp_path: Path) -> None:
+async def test_packing_stops_if_version_0_2_starts_later(tmp_path: Path) -> None:
     journal = tmp_path / "journal.db"
-    command = [released_python(LAST), "-c", OLD_READER, journal]
+    command = [released_python(VERSION_0_2), "-c", OLD_READER, journal]
     ids: list[str] = []
 
     async def is_plain() -> bool:

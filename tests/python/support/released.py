@@ -9,9 +9,10 @@ from typing import Any
 from suite import ROOT, rotated
 
 # By commit. The first one is version 0.1.0.
-FIRST, WITH_SAGA_RUNS, WITH_QUEUES, LAST = "1187f09f", "3d7cb57c", "216b51ef", "f47f5a84"
+FIRST, WITH_SAGA_RUNS, WITH_QUEUES, WITH_RERUNS = "1187f09f", "3d7cb57c", "216b51ef", "f47f5a84"
 VERSION_0_2 = "9ac3025b"
-_OLDER = (FIRST, WITH_SAGA_RUNS, WITH_QUEUES, VERSION_0_2)
+LAST = VERSION_0_2
+_OLDER = (FIRST, WITH_SAGA_RUNS, WITH_QUEUES, WITH_RERUNS)
 TESTED = (*rotated(_OLDER, every=len(_OLDER)), LAST)
 
 

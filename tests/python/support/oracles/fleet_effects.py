@@ -6,6 +6,7 @@ import itertools
 from collections import Counter
 from collections.abc import Iterator
 
+from upgrade import upgrade_chats
 from upgrade.upgrade_shop import Shop
 
 STEPS = ["charge", "wrap", "check", "ship"]
@@ -19,7 +20,7 @@ def delivered(shop: Shop) -> list[str]:
 
 def violations(shop: Shop) -> list[str]:
     """List the broken guarantees of a fleet that has finished its work."""
-    return sorted([*_of_runs(shop), *_of_changes(shop), *_of_outboxes(shop)])
+    return sorted([*_of_runs(shop), *_of_chats(shop), *_of_changes(shop), *_of_outboxes(shop)])
 
 
 def _of_runs(shop: Shop) -> Iterator[str]:
@@ -34,6 +35,16 @@ def _of_runs(shop: Shop) -> Iterator[str]:
     expected |= {f"{id} {id}" for id in shop.lines("jobs")}
     yield from (f"{it}: missing or wrong result" for it in expected ^ set(shop.lines("results")))
     yield from (f"{id}: exceeded the queue's limit" for id in shop.lines("overlaps"))
+
+
+def _of_chats(shop: Shop) -> Iterator[str]:
+    for id, turns in Counter(shop.lines("questions")).items():
+        answers = [it for it in shop.lines("answers") if it.startswith(f"{id} ")]
+        if len(list(itertools.groupby(answers))) != turns:
+            yield f"{id}: lost or repeated answers"
+        results = {it.split()[1] for it in shop.lines("chats") if it.startswith(f"{id} ")}
+        if results != {upgrade_chats.digest(upgrade_chats.expected(id, turns))}:
+            yield f"{id}: missing or changed values"
 
 
 def _of_changes(shop: Shop) -> Iterator[str]:

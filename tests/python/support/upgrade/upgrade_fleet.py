@@ -21,6 +21,7 @@ from typing import Any
 
 from unanimity import CoordinationRequest, CoordinationService, UnanimityError, durable
 from unanimity.stores import FileStore, PostgresStore, SqliteStore
+from upgrade.upgrade_chats import chat, digest, document_of, embeddings_of, question_of
 from upgrade.upgrade_queue import job
 from upgrade.upgrade_worker import KINDS, operation
 from upgrade.upgrade_workflows import note
@@ -99,7 +100,7 @@ STORES = {
 
 
 def make_service() -> CoordinationService:
-    workflows = [order, bulk_order, parcel, welcome, job]
+    workflows = [order, bulk_order, parcel, welcome, job, chat]
     return CoordinationService.from_config(SETTINGS["config"], STORES, workflows=workflows)
 
 
@@ -189,6 +190,19 @@ class Operator:
 
     async def state(self, id: str) -> str:
         return (await self.service.get_workflow(id).describe()).state
+
+    async def question(self, id: str, turn: int) -> None:
+        """Start a chat or repeat its start, repeat its last question, and ask the next one."""
+        run = await self.service.start_workflow(chat, id, document_of(id), embeddings_of(id), id=id)
+        for number in range(max(turn - 1, 0), turn + 1):
+            await run.send("question", question_of(id, number), id=str(number))
+        note("questions", id)
+
+    async def end_chat(self, id: str) -> None:
+        await self.service.send(id, "question", None)
+
+    async def read_chat(self, id: str, suffix: str = "") -> None:
+        note("chats", f"{id} {digest(await self.result(id + suffix))}")
 
     async def pause(self) -> None:
         await self.service.get_queue("bulk").pause("an incident")
