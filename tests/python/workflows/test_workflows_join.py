@@ -78,7 +78,7 @@ async def test_handles_and_messages_go_to_the_open_run_of_their_key(on_journal: 
 
         await say(service, "last", "bye")
         assert await (await say(service, "next", "e", "bye")).result(PATIENCE) == ["e"]
-        assert await (await service.start_workflow(chat, "bob")).cancel()
+        assert await (await service.start_workflow(REMOTE, "bob")).cancel()
         with pytest.raises(durable.WorkflowCancelled):
             await other.result(PATIENCE)
         assert not await dropped(service)
@@ -151,18 +151,69 @@ async def test_a_run_cannot_finish_between_the_start_and_the_message_of_a_transa
         assert not await dropped(service)
 
 
-@pytest.mark.parametrize(("topic", "generation"), [("says", 1), ("other", 0)])
+@pytest.mark.parametrize(("topic", "generation"), [("says", 3), ("other", 1)])
 async def test_a_function_that_never_reads_its_message_ends(topic: str, generation: int) -> None:
     @durable.workflow(join=True)
-    async def deaf(user: str) -> None:
-        with suppress(TimeoutError):
-            await durable.receive(topic, timeout_seconds=0)
+    async def deaf(user: str, is_last: bool = False) -> None:
+        if not is_last:
+            task = asyncio.ensure_future(durable.receive(topic))
+            await asyncio.sleep(0)
+            task.cancel()
+            await durable.continue_as_new(deaf, user, True)
 
     async with memory_service(workflows=[deaf]) as service:
         run = await say(service, "first", "a", workflow=deaf)
         await run.result(PATIENCE)
         assert (await run.describe()).generation == generation
         assert await dropped(service) == ["first//unread"]
+
+
+async def test_a_restart_has_the_arguments_of_the_start_and_the_topics_of_all_generations() -> None:
+    @durable.workflow(join=True)
+    async def pairs(user: str, *items: int) -> None:
+        if len(items) < 2:
+            await durable.continue_as_new(pairs, user, *items, await durable.receive("says"))
+        await durable.publish("pairs", items)
+
+    async with memory_service(workflows=[pairs]) as service:
+        run = await say(service, "first", *range(6), workflow=pairs)
+        assert [it.value async for it in run.follow("pairs")] == [(0, 1), (2, 3), (4, 5)]
+
+
+async def test_a_timeout_of_zero_reads_the_messages_that_are_waiting() -> None:
+    @durable.workflow(join=True)
+    async def drain(user: str) -> list[int]:
+        items = []
+        with suppress(TimeoutError):
+            while True:
+                items.append(await durable.receive("says", timeout_seconds=0))
+        return items
+
+    async with memory_service(workflows=[drain]) as service:
+        assert await (await say(service, "first", 1, 2, workflow=drain)).result(PATIENCE) == [1, 2]
+
+
+@on_one_journal
+async def test_a_remote_handle_cancels_the_open_run_and_no_start_joins_its_cleanup(
+    on_journal: NewService,
+) -> None:
+    @durable.workflow(name="chat", key="user", join=True)
+    async def tidy(user: str) -> Any:
+        try:
+            return await durable.receive("says")
+        except asyncio.CancelledError:
+            await durable.receive("cleaned")
+            raise
+
+    async with on_journal(workflows=[tidy]), on_journal(workflows=[]) as web:
+        first = await say(web, "first", workflow=REMOTE)
+        await shows(first, "says")
+        assert await (await web.start_workflow(REMOTE, "ann")).cancel()
+        await shows(first, "cleaned")
+        run = await say(web, "next", "a", workflow=REMOTE)
+        await shows(run, "previous run of its key")
+        await first.send("cleaned")
+        assert await run.result(PATIENCE) == "a"
 
 
 async def test_a_failed_run_reports_its_messages_and_its_rerun_waits_for_the_key() -> None:

@@ -169,13 +169,6 @@ class RunOptions:
 NO_OPTIONS = RunOptions()
 
 
-def has_join(options: str | None) -> bool:
-    """Whether a run with these recorded options joins the open run of its key."""
-    if options is None or '"joins"' not in options:
-        return False
-    return "joins" in (json.loads(options).get("succession") or ())
-
-
 def check_step_queue(name: str, queue: Queue, key: str | None, of_run: str | None) -> None:
     """Reject a step that its queue could never admit. `of_run` has the run's recorded options."""
     run = {} if of_run is None else json.loads(of_run)

@@ -34,7 +34,7 @@ from .asyncio_patches import IS_CLOSING, OWN_PIN, PINNED, close_abandoned
 from .context_variables import Variables, current_variables, keep_from_steps
 from .event_loop import RunLoop, RunTask, Timers, unwind
 from .inline_step_fingerprints import LongValues
-from .mailbox import Mailbox, Message
+from .mailbox import Mailbox, Message, has_join
 from .recorded_values import error_from_record, record_of_error, unchecked_message
 from .run_identity import Draws, RunRandom, generator_of, id_generator_of, id_of_rerun
 from .sync_thread import BLOCKS, TURNS, run_in_turns
@@ -53,6 +53,8 @@ SHARED_PRIMITIVE = (
 # Finished tasks are pruned when the list reaches this length.
 _TASKS_KEPT = 64
 _SETTLING_ROUNDS = 3
+_BACKLOG_PATCH = "unanimity.backlog"
+_BACKLOG_SECONDS = 0.001
 # With how many calls in other positions a rerun compares a call by its types.
 _COMPARED_MAX = 32
 _REFUSED_WITHOUT_YIELD = 10_000
@@ -652,6 +654,8 @@ class Run:
         """Return the next message of a topic that can be converted to this type."""
         until = None if timeout_seconds is None else self.now + timeout_seconds
         kind = Any if kind is None else kind
+        if timeout_seconds == 0 and self._waits_for_backlog():
+            until = self.now + _BACKLOG_SECONDS
         self._pin_if_raced(topic)
         self._record_receive(topic)
         while True:
@@ -674,6 +678,11 @@ class Run:
                 # This is the sender's error, so it must neither fail the run nor park it.
                 if not self.is_replaying and self.on_skip is not None:
                     self.on_skip(self.id, topic, str(problem))
+
+    def _waits_for_backlog(self) -> bool:
+        """Whether a timeout of zero lets the function become idle, which delivers its messages."""
+        applies = _BACKLOG_PATCH in self.patches or has_join(self.options)
+        return applies and self.patched(_BACKLOG_PATCH)
 
     def _record_receive(self, topic: str) -> None:
         """Record the position of a call among the calls of its task, for a replay to compare."""

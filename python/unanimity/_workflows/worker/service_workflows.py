@@ -55,7 +55,7 @@ from ..replay.error_policy import is_interruption
 from ..replay.legacy_messages import is_older_release_running, send_to_older_release
 from ..replay.recorded_values import is_same, plain
 from .run_driver import Driver, Scheduler
-from .start_order import keep_place, will_join
+from .start_order import keep_place, wait_until_joined, will_join
 from .task_dispatcher import WorkflowStore
 
 if TYPE_CHECKING:
@@ -558,6 +558,8 @@ class Workflows:
         record = await self.internals.describe(checked_text(run_id, "run_id"))
         if record is not None and record._run is not None and record._run["is_stuck"]:
             return False
+        if record is not None and is_remote(record.metadata.get(OPTIONS_KEY)):
+            await wait_until_joined(self, run_id)
         return await self.send(run_id, CANCEL_TOPIC, reason, CANCEL_TOPIC)
 
     operation_to_send = staticmethod(operation_to_send)
@@ -594,7 +596,9 @@ class Workflows:
         """Reject the starts of a request without a vote, if their runs are erased or finished."""
         own = [it for it in operations if it["store"] == Inbox.store_name]
         for start in (it for it in own if it["type"] == "start"):
-            if await self._use_of(self._request(*_start_in(start))) is IdUse.ERASED:
+            request = self._request(*_start_in(start))
+            await self.require_support(start["workflow"], request.metadata)
+            if await self._use_of(request) is IdUse.ERASED:
                 raise InvalidRequest(_obstacle(IdUse.ERASED, start["run"]), code="request.erased")
         if problem := await cast("Inbox", self.stores[Inbox.store_name]).late_message_in(own):
             raise InvalidRequest(problem, code="request.conflict")

@@ -5,19 +5,25 @@ Such a process finds the queue and the key parameter in the registry of workers.
 
 from __future__ import annotations
 
+import asyncio
 import json
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from ..._engine import KEYS_PREFIX, OPTIONS_KEY, REMOTE_ARGUMENTS
 from ..declarations.queues import digest_of_key, is_plain_key
 from ..declarations.remote_workflows import is_remote
-from ..declarations.run_options import has_join
 from ..replay.legacy_messages import is_older_release_running
+from ..replay.mailbox import has_join
 from ..replay.recorded_values import REMOTE_TIME
 
 if TYPE_CHECKING:
     from ..._types import CoordinationRequest
     from .service_workflows import Workflows
+
+# As long as a start with the definition waits for its queue.
+_JOIN_SECONDS = 5
+_POLL_SECONDS = 0.02
 
 
 async def _signature_of(workflows: Workflows, name: str) -> dict[str, Any] | None:
@@ -56,6 +62,22 @@ async def keep_place(workflows: Workflows, request: CoordinationRequest) -> None
         if signature is not None and (queue := signature["keyed_queue"]):
             key = _key_in(call["arguments"], signature.get("key"))
             await workflows.call(workflows.runs.keep_place, request, queue, key)
+
+
+async def wait_until_joined(workflows: Workflows, run_id: str) -> None:
+    """Give a run that was just started the time to join the open run of its key."""
+    until = monotonic() + _JOIN_SECONDS
+    while monotonic() < until and (record := await workflows.internals.describe(run_id)):
+        run = record._run
+        if (
+            run is None
+            or run["state"] != "queued"
+            or run["queue"] not in (None, KEYS_PREFIX + run["workflow"])
+            or workflows.runs.time() > run["incarnation"] + _JOIN_SECONDS * 1e6
+            or not await will_join(workflows, run["workflow"], record.metadata.get(OPTIONS_KEY))
+        ):
+            return
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 def _key_in(arguments: dict[str, Any], parameter: dict[str, Any] | None) -> str:

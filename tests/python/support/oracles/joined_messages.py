@@ -94,7 +94,8 @@ async def _check(folder: Path, service: CoordinationService) -> Counter[str]:
         description = await service.get_workflow(run.id).describe()
         unread = {it.id for it in description.messages if it.topic == "says"} - set(read)
         # A cancellation may have come between one `receive` and its step.
-        assert len(unread) <= 1 or f"{run.id}//unread" in listed, f"not listed: {unread}"
+        is_cancelled = any(it.topic != "says" for it in description.messages)
+        assert len(unread) <= is_cancelled or f"{run.id}//unread" in listed, f"not listed: {unread}"
         reported |= unread
     sent = logged(folder / "sent.log")
     accepted = {it["message"] for it in sent if it["is_accepted"]}

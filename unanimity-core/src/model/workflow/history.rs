@@ -376,6 +376,12 @@ pub struct Generation {
     pub next_ticket: TicketNumber,
     /// The ids of the latest messages that earlier generations have received, oldest first.
     pub received: Vec<Text>,
+    /// With `joins`: the latest topics that earlier generations have waited for.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub awaited: Vec<Text>,
+    /// Whether the function was restarted for an unread message, and none was read or sent since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_restart: bool,
 }
 
 /// The version of the workflow function that executes a run.
@@ -588,7 +594,11 @@ impl Entry {
             Self::Imported(message) => message.json_size_bound(),
             Self::Published(it) | Self::Carried(it) => it.value.json_size_bound(),
             Self::Continued(generation) => {
-                let ids = generation.received.iter().map(|id| 6 * id.len() + 3);
+                let ids = generation
+                    .received
+                    .iter()
+                    .chain(&generation.awaited)
+                    .map(|id| 6 * id.len() + 3);
                 generation.arguments.json_size_bound() + ids.sum::<usize>()
             }
             Self::Queue(entry) => match &**entry {

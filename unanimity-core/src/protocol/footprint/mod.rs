@@ -437,9 +437,17 @@ impl<'a> Footprint<'a> {
                 self.value(value);
             }
             Entry::Continued(generation) => {
-                let Generation { arguments, received, number: _, at: _, next_ticket: _ } =
-                    &**generation;
+                let Generation {
+                    arguments,
+                    received,
+                    awaited,
+                    number: _,
+                    at: _,
+                    next_ticket: _,
+                    is_restart: _,
+                } = &**generation;
                 self.value(arguments);
+                self.texts.extend(awaited.iter().map(|topic| &**topic));
                 self.ids.extend(received.iter().map(|id| &**id));
             }
             Entry::Queue(entry) => match &**entry {

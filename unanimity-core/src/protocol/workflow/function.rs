@@ -132,6 +132,8 @@ pub(crate) struct Execution {
     pub(crate) to_undo: VecDeque<CallNumber>,
     /// Whether all remaining compensations have been queued.
     pub(crate) is_undoing_all: bool,
+    /// Whether the function has returned, and continues as new because of an unread message.
+    pub(crate) is_restarting: bool,
     /// In a rerun: how far it has come, and the time for the next activation.
     pub(crate) rerun: Progress,
     pub(crate) cue_time: Option<Timestamp>,

@@ -20,6 +20,8 @@ use crate::model::workflow::run::{CANCEL_ID, Kept, Message, MessageBody, RunStat
 
 /// The number of message ids that later generations recognize as repeats.
 const IDS_KEPT: usize = 1_000;
+/// The number of awaited topics that later generations remember.
+const TOPICS_KEPT: usize = 100;
 
 impl Workflow {
     /// Begins the next generation, once the calls that the function has abandoned are settled.
@@ -71,6 +73,8 @@ impl Workflow {
             arguments,
             next_ticket: old.tickets.next,
             received,
+            awaited: self.awaited_topics().take(TOPICS_KEPT).map(Text::from).collect(),
+            is_restart: self.execution.is_restarting || self.is_restart_fruitless(),
         })));
         self.history = Arc::new(History::from_entries(entries.iter(), &[]));
         (self.writes.entries, self.writes.index) = (entries, ValueIndex::default());

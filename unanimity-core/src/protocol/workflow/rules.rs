@@ -98,7 +98,7 @@ pub mod function {
         Continue: [Replaying, Running] "Replied", "it continues as new" => Continuing,
             "settle the abandoned calls";
         Restart: [Finished] "any", "with join, it has returned and left an awaited topic unread"
-            => Continuing, "keep its arguments";
+            => Continuing, "take the arguments of its start";
         Renew: [Continuing] "any", "no call is open" => Absent, "replace the history (forced)";
         Finish: [Replaying, Running] "Replied", "it has finished" => Finished,
             "after an error, compensate the calls in reverse order";

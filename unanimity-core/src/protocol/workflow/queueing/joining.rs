@@ -8,6 +8,7 @@
 //! owner settles a message that is in doubt before it sees a grant. A transaction's messages are in
 //! the request of the run that it starts, so the run can neither join nor finish without them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::model::ids::CoordinationId;
@@ -72,11 +73,12 @@ impl Workflow {
         self.slots.joining.take_if(|it| it.is_rejected).is_some()
     }
 
-    /// Forwards the next message. A run that is being compensated accepts no further runs.
+    /// Forwards the next message. A run that has failed or was cancelled accepts no further runs.
     pub(crate) fn advance_joining(&mut self, now: Timestamp, effects: &mut Effects) {
         if self.options.joins()
             && self.history.tickets.stage_of(Holder::Key) == Some(Stage::Started)
-            && self.completion().is_some_and(|it| it.error_message().is_some())
+            && (self.history.message(CANCEL_ID).is_some()
+                || self.completion().is_some_and(|it| it.error_message().is_some()))
         {
             self.advance_ticket(Holder::Key, Stage::Paused);
         }
@@ -110,24 +112,33 @@ impl Workflow {
         if !has_returned || !self.options.joins() || !self.has_message_to_read() {
             return;
         }
-        let arguments = (self.history.generation.as_ref().map(|it| &it.arguments))
-            .or_else(|| self.heir()?.arguments.as_ref())
-            .or_else(|| self.assignment.request.arguments());
-        let next = Function::Continuing(arguments.cloned().unwrap_or_default());
-        self.evict(Rule::Restart, next, effects);
+        // Those of a later generation have the state of work that has now finished.
+        let arguments = self.assignment.request.arguments().cloned().unwrap_or_default();
+        self.execution.is_restarting = true;
+        self.evict(Rule::Restart, Function::Continuing(arguments), effects);
     }
 
-    /// A restart needs a message that was read or is new, so the number of restarts is bounded.
     fn has_message_to_read(&self) -> bool {
-        let history = &self.history;
-        let (_, unread) = self.sort_messages();
-        let is_stalled = history.generation.is_some()
-            && history.imported.len() == unread.len()
-            && history.messages().count() == unread.len();
         let unread = self.unread();
-        let mut awaited = history.patches.iter().filter_map(|it| topic_received_in(it));
-        !is_stalled
-            && history.message(CANCEL_ID).is_none()
-            && awaited.any(|topic| unread.iter().any(|it| it.0 == topic))
+        self.history.message(CANCEL_ID).is_none()
+            && self.awaited_topics().any(|topic| unread.iter().any(|it| it.0 == topic))
+            && !self.is_restart_fruitless()
+    }
+
+    /// Whether no message was read or sent since a restart. That bounds the number of restarts.
+    pub(crate) fn is_restart_fruitless(&self) -> bool {
+        let history = &self.history;
+        history.generation.as_ref().is_some_and(|it| it.is_restart)
+            && history.messages().count() == history.imported.len()
+            && self.sort_messages().1.len() == history.imported.len()
+    }
+
+    /// The topics that can restart the function, beginning with those of this generation.
+    pub(crate) fn awaited_topics(&self) -> impl Iterator<Item = &str> {
+        let joins = self.options.joins();
+        let own = self.history.patches.iter().filter_map(|it| topic_received_in(it));
+        let earlier = self.history.generation.iter().flat_map(|it| &it.awaited).map(Text::as_str);
+        let mut seen = BTreeSet::new();
+        own.chain(earlier).filter(move |topic| joins && seen.insert(*topic))
     }
 }

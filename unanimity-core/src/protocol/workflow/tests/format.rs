@@ -185,6 +185,14 @@ fn the_compact_values_of_version_6_keep_their_meaning() {
 }
 
 #[test]
+fn a_joining_run_keeps_its_meaning() {
+    let history = History::of(&log_of(include_str!("joining-6.jsonl")));
+    assert!(history.options.as_ref().unwrap().joins());
+    assert!(history.generation.as_ref().is_some_and(|it| it.is_restart && it.awaited.len() == 1));
+    assert_eq!(history.undelivered().map(|it| &*it.id).collect::<Vec<_>>(), ["second"]);
+}
+
+#[test]
 fn buffered_topics_keep_their_meaning() {
     let entry =
         Entry::Handled { messages: 2, buffered: vec![("reply".into(), 1)], forwarded: None };
