@@ -52,6 +52,7 @@ _MAY_END = {
     "_stores/sql/outbox_block.py": {"self._write(self._request)"},
     "_coordination/transactions/block.py": {
         "self._check_before_end()",
+        "self._check_starts()",
         "self._service.coordinate_transaction(request)",
     },
     "_governance/drafts/recording.py": {"self._check_before_end()"},

@@ -216,6 +216,17 @@ async def test_a_remote_handle_cancels_the_open_run_and_no_start_joins_its_clean
         assert await run.result(PATIENCE) == "a"
 
 
+@on_one_journal
+async def test_no_run_joins_a_start_whose_arguments_do_not_fit(on_journal: NewService) -> None:
+    async with on_journal(workflows=[chat]) as service:
+        malformed = await service.start_workflow(REMOTE, "ann", unknown=1)
+        await shows(malformed, "parked")
+        run = await say(service, "next", "a", "bye", workflow=REMOTE)
+        await shows(run, "previous run of its key")
+        await malformed.cancel()
+        assert await run.result(PATIENCE) == ["a"]
+
+
 async def test_a_failed_run_reports_its_messages_and_its_rerun_waits_for_the_key() -> None:
     async with memory_service(workflows=[chat]) as service:
         failed = await say(service, "failed", "rude", "unread")

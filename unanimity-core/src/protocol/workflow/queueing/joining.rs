@@ -73,14 +73,22 @@ impl Workflow {
         self.slots.joining.take_if(|it| it.is_rejected).is_some()
     }
 
-    /// Forwards the next message. A run that has failed or was cancelled accepts no further runs.
-    pub(crate) fn advance_joining(&mut self, now: Timestamp, effects: &mut Effects) {
-        if self.options.joins()
-            && self.history.tickets.stage_of(Holder::Key) == Some(Stage::Started)
-            && (self.history.message(CANCEL_ID).is_some()
-                || self.completion().is_some_and(|it| it.error_message().is_some()))
-        {
+    /// Tells the queue whether others may join this run, which has the key.
+    fn offer_key(&mut self) {
+        let has_failed = self.completion().is_some_and(|it| it.error_message().is_some());
+        let was_called = self.function.matches_history() || self.history.generation.is_some();
+        if has_failed || self.history.message(CANCEL_ID).is_some() {
             self.advance_ticket(Holder::Key, Stage::Paused);
+        } else if was_called || self.is_queued() {
+            // A start whose arguments do not fit is parked first, and takes no messages of others.
+            self.advance_ticket(Holder::Key, Stage::Started);
+        }
+    }
+
+    /// Lets others join this run, or forwards its next message.
+    pub(crate) fn advance_joining(&mut self, now: Timestamp, effects: &mut Effects) {
+        if self.options.joins() && !self.history.tickets.is_waiting(Holder::Key) {
+            self.offer_key();
         }
         if let Some(joining) = self.slots.joining.as_mut().filter(|it| it.outstanding.is_none())
             && self.slots.retry_at.is_none_or(|at| at <= now)

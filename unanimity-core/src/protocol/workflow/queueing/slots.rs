@@ -279,10 +279,9 @@ impl Workflow {
         let is_obsolete = number == PLACEHOLDER && !self.options.is_remote && !self.may_join();
         match (notice, known) {
             (Notice::Granted { is_rated }, Some((Stage::Requested, holder))) => {
-                let stage = if *is_rated { Stage::Granted } else { Stage::Started };
-                // Others may join this run only once it can no longer join another itself.
-                let is_reported = holder != Holder::Key || !self.options.joins();
-                self.note(Entry::TicketMoved { ticket: number, stage, is_reported });
+                let reports_start = *is_rated || (holder == Holder::Key && self.options.joins());
+                let stage = if reports_start { Stage::Granted } else { Stage::Started };
+                self.note(Entry::TicketMoved { ticket: number, stage, is_reported: true });
                 if let Holder::Call(call) = holder {
                     self.leave_queue(call, true);
                 }
