@@ -120,7 +120,9 @@ pub(crate) fn stored(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     let ended = stored.outcome.as_ref().map(|outcome| outcome.message.clone());
     let message = ended.unwrap_or_else(|| stored.reason.as_ref().map(|r| r.message.clone()));
     dict.set_item("error_message", message)?;
-    let stores = if stored.completed_at.is_some() { stored.stores.as_slice() } else { &[] };
+    // The journal's entry for a contradiction has neither votes nor times to show.
+    let is_partial = stored.stores.iter().any(|it| it.contradiction.is_some() && it.note.is_none());
+    let stores = if is_partial { &[] } else { stored.stores.as_slice() };
     dict.set_item("stores", list_of(py, stores, summary)?)?;
     let actions = stored.manual_actions();
     if !actions.is_empty() {
