@@ -465,3 +465,18 @@ def test_an_invalid_request_is_rejected(database: OutboxDatabase) -> None:
             InvalidRequest, match="timeout_seconds must be a finite number greater than 0, got 0"
         ):
             asyncio.run(database.store().outbox(connection, request))
+
+
+async def test_a_cancelled_write_on_a_default_sqlite3_connection_logs_no_warning(
+    make_service: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The first call fails on purpose, to find out whether other threads may use the connection."""
+    store = SqliteStore(tmp_path / "rows.db", serves_outbox=True)
+    async with make_service({"rows": store}):
+        with contextlib.closing(sqlite3.connect(tmp_path / "rows.db")) as connection:
+            writing = asyncio.create_task(store.outbox(connection, intent("ann")))
+            await asyncio.sleep(0)
+            writing.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await writing
+    assert "cleanup" not in caplog.text

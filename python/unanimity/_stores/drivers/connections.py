@@ -385,16 +385,18 @@ class _Sqlite3(OpenConnection):
         )
 
     async def _is_thread_bound(self) -> bool:
-        wrong_thread = sys.modules["sqlite3"].ProgrammingError
-        try:
-            await super()._do(self._close_cursor)
-        except wrong_thread:
-            self._close_cursor()
-            return True
-        return False
-
-    def _close_cursor(self) -> None:
+        if await super()._do(self._is_usable_here):
+            return False
+        # Raises if the connection is closed, or belongs to a third thread.
         self._connection.cursor().close()
+        return True
+
+    def _is_usable_here(self) -> bool:
+        try:
+            self._connection.cursor().close()
+        except sys.modules["sqlite3"].ProgrammingError:
+            return False
+        return True
 
 
 class _Aiosqlite(_Sqlite3):
