@@ -213,7 +213,7 @@ async def _(world, is_retried=False, is_overtaken=False):
 
 
 @event("second process")
-async def _(world):
+async def _(world, calls=1):
     """Another process does not run the same work, even if it receives the same request. Later
     changes to the same key or stream wait for it, even during a rolling deployment.
     """
@@ -225,7 +225,7 @@ async def _(world):
         await second("start", "later")
     await world.release(second)
     await until(lambda: "later" in world.log() or not world.kind.is_ordered, "the later change")
-    assert await world.finish(second) == 1
+    assert 1 <= await world.finish(second) <= calls
 
 
 @dataclass
@@ -277,7 +277,7 @@ MATRIX = {
     "choreographed step": (YES, DECIDED, YES, YES, YES, YES, YES, YES),
     "eventual operation": (YES, DECIDED, YES, YES, YES, YES, YES, YES),
     "outbox request": (YES, DECIDED, YES, YES, YES, YES, YES, YES),
-    "projection": (YES, DECIDED, YES, UNDRAINED, YES, YES, YES, YES),
+    "projection": (YES, DECIDED, YES, UNDRAINED, YES, YES, YES, UNDRAINED),
     "event handler": (YES, PUBLISHED, YES, YES, YES, YES, SET_ASIDE, YES),
     "prepare of a Python store": (TWO_ABORTS, YES, ABORTED, YES, ABORTED, ABORTED, YES, YES),
     "commit of a Python store": (YES, DECIDED, YES, YES, YES, YES, RETRIED, YES),

@@ -15,7 +15,8 @@ from unanimity.stores import QdrantStore
 
 PAGES = sorted((Path(__file__).parents[4] / "docs/reference").glob("*.md"))
 DIMENSIONS = 1536
-CHUNKS = 12
+# At four bytes per dimension, these exceed the first segment of the journal.
+CHUNKS = 48
 SLOTS = 2
 
 
