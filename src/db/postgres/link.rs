@@ -153,7 +153,7 @@ impl Link {
         is_shared: bool,
     ) -> Result<Self, ServerError> {
         let limit = Some(options.answer_timeout);
-        let connected = within(limit, server.connect_to_cancel()).await;
+        let connected = Box::pin(within(limit, server.connect_to_cancel())).await;
         let (raw, driver, canceller) = connected.map_err(ServerError::while_connecting)?;
         let subscribers = Arc::new(Mutex::new(Some(Vec::new())));
         let driver = Driver(spawn_boxed(drive_and_notify(driver, Arc::clone(&subscribers))));

@@ -9,7 +9,7 @@ use unanimity::protocol::workflow::{Command, Delivery, NewCall};
 
 use super::activation::{policy_of, texts};
 use super::streams::VALUE_BYTES_MAX;
-use super::values::recordable;
+use super::values::{recordable, text_of};
 
 /// Each method adds one [`Command`]. A response of an activation takes them all.
 #[pyclass]
@@ -17,20 +17,6 @@ pub(crate) struct Commands {
     issued: Vec<Command>,
     /// The limit for the arguments of a call.
     bytes_max: usize,
-}
-
-/// Where a rerun makes a call.
-#[derive(FromPyObject)]
-struct PlaceInRerun {
-    same_as: String,
-    is_in_handler: bool,
-    is_in_loop: bool,
-}
-
-#[derive(FromPyObject)]
-struct DrawnValues {
-    ids: Vec<[u32; 2]>,
-    has_others: bool,
 }
 
 impl Commands {
@@ -77,8 +63,8 @@ impl Commands {
         policy: &Bound<'_, PyAny>,
         arguments: &Bound<'_, PyAny>,
         undoing: Option<&Bound<'_, PyAny>>,
-        draws: Option<DrawnValues>,
-        place_in_rerun: Option<PlaceInRerun>,
+        draws: Option<&Bound<'_, PyAny>>,
+        place_in_rerun: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<()> {
         let policy = policy_of(policy)?;
         let what = format!("input of {}()", policy.target.name);
@@ -86,11 +72,15 @@ impl Commands {
         let mut call = NewCall::new(path.into(), policy, arguments);
         call.undoing =
             undoing.map(|it| recordable(it, "compensation", self.bytes_max)).transpose()?;
-        call.draws = draws.map(|it| Box::new(Draws { ids: it.ids, has_others: it.has_others }));
+        if let Some(draws) = draws {
+            let ids = draws.getattr("ids")?.extract()?;
+            let has_others = draws.getattr("has_others")?.extract()?;
+            call.draws = Some(Box::new(Draws { ids, has_others }));
+        }
         if let Some(place) = place_in_rerun {
-            call.same_as = (!place.same_as.is_empty()).then(|| place.same_as.as_str().into());
-            call.is_in_handler = place.is_in_handler;
-            call.is_in_loop = place.is_in_loop;
+            call.same_as = Some(text_of(&place.getattr("same_as")?)?).filter(|it| !it.is_empty());
+            call.is_in_handler = place.getattr("is_in_handler")?.extract()?;
+            call.is_in_loop = place.getattr("is_in_loop")?.extract()?;
         }
         self.issued.push(Command::Schedule(call));
         Ok(())

@@ -312,6 +312,21 @@ impl<'a> Footprint<'a> {
         self.steps(steps);
     }
 
+    fn generation(&mut self, generation: &'a Generation) {
+        let Generation {
+            arguments,
+            received,
+            awaited,
+            number: _,
+            at: _,
+            next_ticket: _,
+            is_restart: _,
+        } = generation;
+        self.value(arguments);
+        self.texts.extend(awaited.iter().map(|topic| &**topic));
+        self.ids.extend(received.iter().map(|id| &**id));
+    }
+
     fn steps(&mut self, steps: &'a [StepSummary]) {
         for step in steps {
             let StepSummary {
@@ -436,20 +451,7 @@ impl<'a> Footprint<'a> {
                 self.texts.push(stream);
                 self.value(value);
             }
-            Entry::Continued(generation) => {
-                let Generation {
-                    arguments,
-                    received,
-                    awaited,
-                    number: _,
-                    at: _,
-                    next_ticket: _,
-                    is_restart: _,
-                } = &**generation;
-                self.value(arguments);
-                self.texts.extend(awaited.iter().map(|topic| &**topic));
-                self.ids.extend(received.iter().map(|id| &**id));
-            }
+            Entry::Continued(generation) => self.generation(generation),
             Entry::Queue(entry) => match &**entry {
                 QueueEntry::Member(ticket, member) => {
                     let successor = member.as_ref().and_then(|member| member.successor.as_ref());
