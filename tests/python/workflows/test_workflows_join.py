@@ -345,3 +345,27 @@ async def test_the_check_detects_a_function_that_is_not_called_again(tmp_path: P
         await play(
             tmp_path, str(tmp_path / "j.db"), seed=suite.seed(), worker="faulty-worker", **size
         )
+
+
+async def test_a_run_that_is_cancelled_after_its_return_does_not_complete_with_unread_messages(
+    tmp_path: Path,
+) -> None:
+    journal = tmp_path / "journal.db"
+
+    @durable.workflow(key="user", join=True)
+    async def idle(user: str) -> None:
+        with suppress(TimeoutError):
+            while True:
+                await durable.receive("says", timeout_seconds=3600)
+
+    async with CoordinationService({}, journal=journal, workflows=[idle]) as worker:
+        await shows(await worker.start_workflow(idle, "ann", id="r"), "says")
+    async with CoordinationService({}, journal=journal, workflows=[chat]) as web:
+        await skip_time(web, 7200)
+        assert await web.send("r", "says", "late")
+        assert await web.get_workflow("r").cancel()
+    # The next worker finds the timeout, the message and the cancellation together.
+    async with CoordinationService({}, journal=journal, workflows=[idle]) as worker:
+        with pytest.raises(durable.WorkflowCancelled):
+            await worker.get_workflow("r").result(PATIENCE)
+        assert await dropped(worker) == []

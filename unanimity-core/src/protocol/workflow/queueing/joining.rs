@@ -128,7 +128,8 @@ impl Workflow {
 
     fn has_message_to_read(&self) -> bool {
         let unread = self.unread();
-        self.history.message(CANCEL_ID).is_none()
+        // A cancellation that has come after the return is for the next generation.
+        !self.history.delivered_messages.contains(CANCEL_ID)
             && self.awaited_topics().any(|topic| unread.iter().any(|it| it.0 == topic))
             && !self.is_restart_fruitless()
     }
