@@ -292,5 +292,6 @@ def _checked_value(operation: dict[str, Any]) -> Any:
     return value
 
 
-# Its public name, which pickles and records contain.
-StagedStore.__module__ = "unanimity.staged"
+# Their public module, whose name pickles and records contain.
+for _exported in (StagedStore, change_of, is_same, key_of):
+    _exported.__module__ = "unanimity.staged"
