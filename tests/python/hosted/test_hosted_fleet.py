@@ -14,7 +14,7 @@ import pytest
 
 import forked
 import suite
-from programs.hosted_process import RUNNING_MAX
+from crash.hosted_process import RUNNING_MAX
 from servers.hosted_postgres import LEFT_IN_SESSION, RentedDatabase
 from servers.pgbouncer_server import PgBouncer
 from unanimity import CoordinationService
@@ -40,7 +40,7 @@ class Fleet(ExitStack):
             self.callback(self.kill, slot)
 
     def start(self, slot):
-        program = [sys.executable, suite.SUPPORT / "programs/hosted_process.py"]
+        program = [sys.executable, suite.SUPPORT / "crash/hosted_process.py"]
         self.lives += 1
         words = [f"{slot}.{self.lives}", self.dsn, self.folder / "files"]
         with (self.folder / "events").open("a") as out, (self.folder / "log").open("a") as log:

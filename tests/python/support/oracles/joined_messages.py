@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import forked
-from programs import joined_chats
-from programs.joined_chats import SENDERS_PER_PROCESS, logged
+from crash import joined_chats
+from crash.joined_chats import SENDERS_PER_PROCESS, logged
 from unanimity import CoordinationService
 from unanimity._coordination.dropped_work import read_dropped
 from unanimity._coordination.internals import Internals
