@@ -8,6 +8,8 @@ use crate::journal::JournalError;
 pub(crate) enum StorageError {
     /// The connection or the server failed. A retry may succeed.
     Unavailable(String),
+    /// The wait for a lock timed out. A retry may succeed, even on the same connection.
+    Locked(String),
     /// The statement was sent, but no response arrived. It may have been executed.
     NoResponse(String),
     /// The server rejected the user, or the tables are missing. An operator must intervene.
@@ -48,10 +50,12 @@ impl StorageError {
                     format!("{found}; stop the service and restore the journal from a backup");
                 return JournalError::Damaged { path, reason };
             }
-            Self::Unavailable(message) | Self::NoResponse(message) => format!(
-                "{message}; check that the server is running and reachable; the journal \
+            Self::Unavailable(message) | Self::Locked(message) | Self::NoResponse(message) => {
+                format!(
+                    "{message}; check that the server is running and reachable; the journal \
                  reconnects automatically"
-            ),
+                )
+            }
             Self::Refused(message) => {
                 format!(
                     "{message}; fix this on the server, and the journal will recover automatically"
@@ -89,6 +93,7 @@ impl From<ServerError> for StorageError {
             }
             "UJ001" | "23505" => Self::Conflict,
             "40001" | "40P01" => Self::Aborted,
+            "55P03" => Self::Locked(message),
             "25006" => Self::Unavailable(format!(
                 "{message}: the server is a standby; point the dsn at the primary"
             )),

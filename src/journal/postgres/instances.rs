@@ -144,9 +144,8 @@ pub(crate) async fn run(inner: &Inner, joined: Session, additions: [PendingAddit
                 inner.report_health(HealthSource::Heartbeat, None);
             }
             // The table is locked, as by REINDEX. The shared connection waits only briefly.
-            Err(StorageError::Unavailable(why))
-                if why.contains("(SQLSTATE 55P03)")
-                    && renewed_at.elapsed() < inner.options.heartbeat_timeout => {}
+            Err(StorageError::Locked(_))
+                if renewed_at.elapsed() < inner.options.heartbeat_timeout => {}
             Err(error) => {
                 let error = error.at(inner.label());
                 tracing::debug!(%error, "heartbeat failed");

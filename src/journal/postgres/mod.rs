@@ -181,6 +181,7 @@ fn run(runtime: &Runtime, inner: &Inner, opened: Opened) {
 fn cannot_open(label: &str, error: StorageError) -> JournalError {
     match error {
         StorageError::Unavailable(message)
+        | StorageError::Locked(message)
         | StorageError::NoResponse(message)
         | StorageError::Refused(message)
         | StorageError::InvalidData(message) => {

@@ -183,7 +183,10 @@ async fn with_retries<T>(
         };
         let is_temporary = matches!(
             error,
-            StorageError::Unavailable(_) | StorageError::NoResponse(_) | StorageError::Aborted
+            StorageError::Unavailable(_)
+                | StorageError::Locked(_)
+                | StorageError::NoResponse(_)
+                | StorageError::Aborted
         );
         if !is_temporary || Instant::now() >= until || inner.queue.is_shut() {
             return Err(error.at(inner.label()));
