@@ -31,6 +31,8 @@ const BATCH_SIZE: usize = 250;
 /// up to a limit. Their callers then share the queries, and the commits of their next work.
 const POLL_DELAY_EACH: Duration = Duration::from_micros(300);
 const POLL_DELAY_MAX: Duration = Duration::from_millis(20);
+/// The announcements of one commit arrive one by one, within about this time.
+const POLL_DELAY_MIN: Duration = Duration::from_millis(1);
 /// With fewer, there is too little to share.
 const DELAYED_FROM: u32 = 16;
 
@@ -107,8 +109,10 @@ pub(crate) struct Followers {
     ticks: u32,
     /// The announced coordinations, which share the next query.
     notified: Vec<CoordinationId>,
-    /// The earliest time of that query.
-    poll_at: Timestamp,
+    /// The earliest time of that query, while coordinations end concurrently.
+    poll_at: Option<Timestamp>,
+    /// One of the coordinations in the previous such query.
+    last_notified: Option<CoordinationId>,
 }
 
 impl Followers {
@@ -152,9 +156,9 @@ impl Followers {
         if self.notified.len() == 1 {
             let poll =
                 |core: &Core| core.post_work(|state, core| state.followers.poll_notified(core));
-            match self.poll_at.since(core.clock.now()) {
-                delay if delay.is_zero() => poll(core),
-                delay => core.after(delay, poll),
+            match self.poll_at {
+                Some(at) => core.after(at.since(core.clock.now()).max(POLL_DELAY_MIN), poll),
+                None => poll(core),
             }
         }
     }
@@ -162,9 +166,11 @@ impl Followers {
     fn poll_notified(&mut self, core: &Core) {
         let ids = std::mem::take(&mut self.notified);
         let followed = u32::try_from(self.by_id.len()).unwrap_or(u32::MAX);
-        if followed >= DELAYED_FROM && ids.iter().any(|id| *id != ids[0]) {
-            self.poll_at = core.clock.now() + POLL_DELAY_MAX.min(POLL_DELAY_EACH * followed);
-        }
+        let previous = std::mem::replace(&mut self.last_notified, ids.first().cloned());
+        let in_flight = previous.filter(|id| self.by_id.get(id).is_some_and(|it| it.is_queried));
+        let is_concurrent = ids.iter().chain(&in_flight).any(|id| Some(id) != ids.first());
+        self.poll_at = (is_concurrent && followed >= DELAYED_FROM)
+            .then(|| core.clock.now() + POLL_DELAY_MAX.min(POLL_DELAY_EACH * followed));
         self.poll(core, ids);
     }
 
