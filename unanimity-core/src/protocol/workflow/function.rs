@@ -496,7 +496,10 @@ impl Workflow {
                 let calls = paths.iter().filter_map(|path| self.history.call_at(path)).collect();
                 self.queue_compensations(calls);
             }
-            Command::Publish(stream, value) => self.note(self.publication((stream, value), None)),
+            Command::Publish(stream, value) => {
+                let entry = self.publication((stream, value), None);
+                self.note(entry);
+            }
             Command::Patch(name) => {
                 if !self.history.patches.contains(&name) {
                     self.note(Entry::Patched { name });

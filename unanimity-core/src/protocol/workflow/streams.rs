@@ -87,7 +87,7 @@ impl Streams {
         commands.retain(|command| {
             let Command::Publish(stream, value) = command else { return true };
             let Some((left, last)) = recorded.get_mut(stream) else { return true };
-            if *left == 1 && last.value == *value {
+            if *left == 1 && *last.value.unpacked() == *value {
                 recorded.remove(stream);
             } else {
                 *left = left.saturating_sub(1);
@@ -122,10 +122,13 @@ pub(crate) struct ValueWrites {
 
 impl Workflow {
     pub(crate) fn publication(
-        &self,
-        (stream, value): (Text, Value),
+        &mut self,
+        (stream, mut value): (Text, Value),
         source: Option<(CallNumber, Text, u32)>,
     ) -> Entry {
+        if self.pack(&mut value) {
+            self.raise_version();
+        }
         let streams = &self.history.streams;
         let position = if stream == CHECKPOINTS {
             streams.checkpoints + 1
@@ -147,7 +150,8 @@ impl Workflow {
             self.target_of(call).filter(|_| is_running && self.phase == Phase::Active)
         {
             let is_checkpoint = item.0 == CHECKPOINTS;
-            let entry = self.publication(item, Some((call, target.name.clone(), attempt)));
+            let source = Some((call, target.name.clone(), attempt));
+            let entry = self.publication(item, source);
             if is_checkpoint {
                 // It must be on disk before the next attempt, or a handover.
                 return self.note(entry);

@@ -55,7 +55,10 @@ pub fn facts(
     }
     let inherited = original.request.inheritance().map_err(|error| error.to_string())?;
     let mut all = inherited.filter(|_| history.generation.is_none()).unwrap_or_else(|| {
-        let carried = history.streams.carried().map(|it| (it.stream.clone(), it.value.clone()));
+        let carried = history
+            .streams
+            .carried()
+            .map(|it| (it.stream.clone(), it.value.unpacked().into_owned()));
         let arguments = history.generation.as_ref().map(|it| it.arguments.clone());
         Inheritance { arguments, published: carried.collect(), ..Inheritance::empty(id.clone()) }
     });
@@ -150,7 +153,7 @@ fn calls_of(
             }
             Entry::Published(it) if it.stream != CHECKPOINTS => {
                 if let Some(call) = it.source.as_ref().and_then(|it| calls.get_mut(&it.0)) {
-                    call.published.push((it.stream.clone(), it.value.clone()));
+                    call.published.push((it.stream.clone(), it.value.unpacked().into_owned()));
                 }
             }
             _ => {}

@@ -258,7 +258,8 @@ impl Workflow {
         if let Some((earlier, outcome)) = earlier.zip(outcome) {
             for item in &earlier.published {
                 let source = Some((number, earlier.target.name.clone(), 1));
-                self.note(self.publication(item.clone(), source));
+                let entry = self.publication(item.clone(), source);
+                self.note(entry);
             }
             self.complete(self.run_time(now), number, outcome);
         }
