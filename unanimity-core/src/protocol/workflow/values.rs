@@ -8,6 +8,7 @@
 mod compact;
 mod digests;
 mod index;
+mod known_texts;
 mod prefixes;
 
 use std::sync::Arc;
@@ -154,7 +155,8 @@ fn item_mut(value: &mut Value, index: usize) -> Option<&mut Value> {
 }
 
 fn is_large(value: &Value) -> bool {
-    value.weighs_over(SHARED_BYTES_MIN)
+    // This saves a call for each number of an embedding.
+    !matches!(value, Value::Float(_)) && value.weighs_over(SHARED_BYTES_MIN)
 }
 
 pub(super) fn scalar_bytes(value: &Value) -> Option<[u8; 9]> {

@@ -16,7 +16,7 @@ struct Store {
 impl Store {
     fn put(&mut self, value: &Value) -> Stored {
         let mut entries = Vec::new();
-        let stored = self.index.store(value, &mut entries);
+        let stored = self.index.store(value, &self.values, &mut entries);
         for entry in entries {
             let json = serde_json::to_string(&entry).unwrap();
             assert!(json.len() <= entry.json_size_bound());
@@ -104,7 +104,8 @@ fn prompts_with_the_same_instructions_form_no_chain() {
     let mut index = ValueIndex::default();
     let mut entries = Vec::new();
     for number in 0..50 {
-        index.store(&format!("{}{number}", "x".repeat(2_000)).as_str().into(), &mut entries);
+        let prompt = format!("{}{number}", "x".repeat(2_000));
+        index.store(&prompt.as_str().into(), &Values::default(), &mut entries);
     }
     let has_first = |it: &Entry| matches!(it, Entry::Value(Definition::Text { base: 0, .. }));
     assert!(entries[1..].iter().all(has_first));
@@ -137,6 +138,38 @@ fn similar_values_are_not_confused() {
     let stored = values.each_ref().map(|value| store.put(value));
     store.reopen();
     assert_eq!(values.each_ref().map(|value| store.put(value)), stored);
+}
+
+#[test]
+fn strings_that_differ_in_one_byte_are_not_confused() {
+    let mut store = Store::default();
+    let original = "x".repeat(520);
+    let first = store.put(&original.as_str().into());
+    for at in 0..original.len() {
+        let mut changed = original.clone();
+        changed.replace_range(at..=at, "y");
+        assert_ne!(store.put(&changed.as_str().into()), first);
+    }
+}
+
+#[test]
+fn a_list_extends_its_longest_stored_prefix_among_other_lists() {
+    let list = |numbers: std::ops::Range<i32>| {
+        Value::List(numbers.map(f64::from).map(Value::Float).collect())
+    };
+    // The longer lists exceed the buffer of the hash.
+    for length in [200, 7_000] {
+        let mut store = Store::default();
+        for numbers in [0..100, 0..length, 1..length + 2] {
+            store.put(&list(numbers));
+        }
+        for added in [2, 3] {
+            let before = store.bytes;
+            store.put(&list(0..length + added));
+            assert!(store.bytes - before < 150, "{}", store.bytes - before);
+            store.reopen();
+        }
+    }
 }
 
 /// The parts, and all lists of one or two of them.

@@ -66,7 +66,7 @@ impl Workflow {
             self.raise_version();
         }
         let mut entries = Vec::new();
-        let stored = self.writes.index.store(value, &mut entries);
+        let stored = self.writes.index.store(value, &self.history.values, &mut entries);
         for mut entry in entries {
             if let Entry::Value(Definition::Collection { rest, .. }) = &mut entry
                 && self.pack(rest)

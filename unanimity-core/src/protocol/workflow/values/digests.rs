@@ -24,6 +24,11 @@ pub(super) struct Tree<'a> {
 
 impl<'a> Tree<'a> {
     pub(super) fn of(value: &'a Value) -> Self {
+        Self::with_known(value, &|_| None)
+    }
+
+    /// Hashes only the strings for which `known` has no digest.
+    pub(super) fn with_known(value: &'a Value, known: &dyn Fn(&str) -> Option<Digest>) -> Self {
         let inner = match value {
             Value::Typed(typed) if typed.name() != "ndarray" => Some(&typed.value),
             _ => None,
@@ -31,10 +36,10 @@ impl<'a> Tree<'a> {
         let mut tree = Self { value, digest: Digest::default(), position: 0, parts: Vec::new() };
         for (position, part) in items(value).map(|(_, item)| item).chain(inner).enumerate() {
             if is_large(part) {
-                tree.parts.push(Self { position, ..Self::of(part) });
+                tree.parts.push(Self { position, ..Self::with_known(part, known) });
             }
         }
-        tree.digest = tree.own_digest();
+        tree.digest = value.as_text().and_then(known).unwrap_or_else(|| tree.own_digest());
         tree
     }
 
@@ -42,7 +47,9 @@ impl<'a> Tree<'a> {
     #[inline(never)]
     fn own_digest(&self) -> Digest {
         match (self.value, self.parts.as_slice()) {
-            (Value::List(_) | Value::Map(_), _) => self.hash_items(|_| ()).digest(),
+            (Value::List(_) | Value::Map(_), _) => {
+                self.hash_items(usize::MAX, |_| ()).into_digest()
+            }
             (Value::Typed(typed), [inner]) => typed_digest(&typed.tag, &inner.digest),
             (Value::Text(text), _) => hash(b's', text.as_bytes()),
             (Value::Bytes(bytes), _) => hash(b'b', bytes),
@@ -54,10 +61,11 @@ impl<'a> Tree<'a> {
         }
     }
 
-    /// Hashes the items of a collection, and calls `visit` before each.
-    pub(super) fn hash_items(&self, visit: impl FnMut(&mut Items)) -> Items {
+    /// Hashes the first `most` items of a collection, and calls `visit` before each.
+    pub(super) fn hash_items(&self, most: usize, visit: impl FnMut(&mut Items)) -> Items {
         let mut all = Items::new(self.value);
-        all.extend(self.value, self.parts.iter().map(|it| (it.position, it.digest)), visit);
+        let large = self.parts.iter().map(|it| (it.position, it.digest));
+        all.extend(items(self.value).take(most), large, visit);
         all
     }
 }
@@ -65,7 +73,9 @@ impl<'a> Tree<'a> {
 /// The state of a hash after the first items of a collection.
 #[derive(Clone)]
 pub(super) struct Items {
-    hasher: Hasher,
+    kind: u8,
+    /// Most collections fit into the buffer, and need none.
+    hasher: Option<Box<Hasher>>,
     buffer: Vec<u8>,
     pub(super) count: usize,
 }
@@ -73,24 +83,28 @@ pub(super) struct Items {
 impl Items {
     pub(super) fn new(collection: &Value) -> Self {
         let kind = if matches!(collection, Value::Map(_)) { b'M' } else { b'L' };
-        Self { hasher: Hasher::new_keyed(&[kind; 32]), buffer: Vec::with_capacity(1024), count: 0 }
+        Self { kind, hasher: None, buffer: Vec::with_capacity(1024), count: 0 }
     }
 
     /// Appends items, and calls `visit` before each. `large` has the digests of the large ones.
-    pub(super) fn extend(
+    pub(super) fn extend<'v>(
         &mut self,
-        collection: &Value,
+        added: impl Iterator<Item = (&'v str, &'v Value)>,
         large: impl Iterator<Item = (usize, Digest)>,
         mut visit: impl FnMut(&mut Self),
     ) {
         let mut large = large.peekable();
-        for (position, (key, item)) in items(collection).enumerate() {
+        for (position, (key, item)) in added.enumerate() {
             visit(self);
             self.count += 1;
             encode_text(&mut self.buffer, key);
             if let Some((_, digest)) = large.next_if(|(at, _)| *at == position) {
                 self.buffer.push(b'#');
                 self.buffer.extend_from_slice(&digest);
+            } else if let Value::Float(number) = item {
+                // This is what `encode` appends, without a call for each number of an embedding.
+                self.buffer.push(b'd');
+                self.buffer.extend_from_slice(&number.to_le_bytes());
             } else {
                 encode(&mut self.buffer, item);
             }
@@ -100,15 +114,22 @@ impl Items {
         }
     }
 
-    fn flush(&mut self) {
-        self.hasher.update(&self.buffer);
+    fn flush(&mut self) -> &Hasher {
+        let key = [self.kind; 32];
+        let hasher = self.hasher.get_or_insert_with(|| Box::new(Hasher::new_keyed(&key)));
+        hasher.update(&self.buffer);
         self.buffer.clear();
+        hasher
     }
 
     /// The digest of the collection that has exactly the items so far.
     pub(super) fn digest(&mut self) -> Digest {
-        self.flush();
-        self.hasher.finalize().into()
+        self.flush().finalize().into()
+    }
+
+    /// Like [`Self::digest`], when no item follows.
+    pub(super) fn into_digest(mut self) -> Digest {
+        if self.hasher.is_some() { self.digest() } else { hash(self.kind, &self.buffer) }
     }
 }
 
@@ -151,6 +172,8 @@ fn encode(buffer: &mut Vec<u8>, value: &Value) {
 }
 
 fn encode_text(buffer: &mut Vec<u8>, text: &str) {
-    buffer.extend_from_slice(text.as_bytes());
+    if !text.is_empty() {
+        buffer.extend_from_slice(text.as_bytes());
+    }
     buffer.push(END_OF_TEXT);
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::digests::{Items, Tree, typed_digest};
+use super::known_texts::KnownTexts;
 use super::prefixes::{Prefix, RECENT_TEXTS, RecentTexts};
 use super::{Digest, Values, is_large, items};
 use crate::model::value::Value;
@@ -16,6 +17,7 @@ pub(crate) struct ValueIndex {
     /// The path to each large part of the arguments.
     in_arguments: BTreeMap<Digest, Vec<Value>>,
     recent: RecentTexts,
+    known: KnownTexts,
     /// What each string has taken from an earlier one.
     text_bases: BTreeMap<ValueNumber, Prefix<ValueNumber>>,
     /// The lengths of all collections.
@@ -46,11 +48,13 @@ impl Scan {
                 };
                 let large = shared.iter().map(|it| Some((it.0, *self.digests.get(it.1 as usize)?)));
                 let large = large.collect::<Option<Vec<_>>>()?;
-                all.extend(&rest.unpacked(), large.into_iter(), |_| ());
+                all.extend(items(&rest.unpacked()), large.into_iter(), |_| ());
                 all
             }
             Definition::Whole(value) => match &*value.unpacked() {
-                whole @ (Value::List(_) | Value::Map(_)) => Tree::of(whole).hash_items(|_| ()),
+                whole @ (Value::List(_) | Value::Map(_)) => {
+                    Tree::of(whole).hash_items(usize::MAX, |_| ())
+                }
                 whole => return Some(Tree::of(whole).digest),
             },
             Definition::Typed { tag, value } => {
@@ -96,10 +100,13 @@ impl ValueIndex {
                 _ => {}
             }
         }
-        for _ in &values.definitions {
+        for definition in &values.definitions {
             let digest = scan.digest(values, index.next).unwrap_or_default();
             scan.digests.push(digest);
-            index.add(digest);
+            let number = index.add(digest);
+            if let Some(Definition::Whole(value)) = definition.as_deref() {
+                index.known.add(value, number, digest);
+            }
         }
         for number in texts.into_iter().rev().take(RECENT_TEXTS) {
             if let Some(Value::Text(text)) = values.shared(number) {
@@ -142,9 +149,16 @@ impl ValueIndex {
     }
 
     /// Returns the stored form of a value, and adds the definitions that it needs to `entries`.
-    pub(crate) fn store(&mut self, value: &Value, entries: &mut Vec<Entry>) -> Stored {
+    pub(crate) fn store(
+        &mut self,
+        value: &Value,
+        values: &Values,
+        entries: &mut Vec<Entry>,
+    ) -> Stored {
         if is_large(value) {
-            Stored::Shared(self.share(&Tree::of(&value.unpacked()), entries))
+            let value = value.unpacked();
+            let tree = Tree::with_known(&value, &|text| self.known.digest_of(text, values));
+            Stored::Shared(self.share(&tree, entries))
         } else {
             Stored::Inline(value.clone())
         }
@@ -162,9 +176,12 @@ impl ValueIndex {
     }
 
     fn share(&mut self, tree: &Tree<'_>, entries: &mut Vec<Entry>) -> ValueNumber {
-        if let Some(number) = self.find(tree.digest, entries) {
-            return number;
-        }
+        let number = self.find(tree.digest, entries).unwrap_or_else(|| self.define(tree, entries));
+        self.known.add(tree.value, number, tree.digest);
+        number
+    }
+
+    fn define(&mut self, tree: &Tree<'_>, entries: &mut Vec<Entry>) -> ValueNumber {
         let definition = match (tree.value, tree.parts.as_slice()) {
             (Value::List(_) | Value::Map(_), _) => Some(self.define_collection(tree, entries)),
             (Value::Typed(typed), [inner]) => Some(Definition::Typed {
@@ -208,9 +225,14 @@ impl ValueIndex {
         let own = |item: &Value| if is_large(item) { Value::Null } else { item.clone() };
         let rest = match tree.value {
             Value::Map(_) => Value::Map(rest.map(|(key, it)| (key.into(), own(it))).collect()),
+            Value::List(all) if shared.is_empty() => Value::List(all[skipped..].to_vec()),
             _ => Value::List(rest.map(|(_, item)| own(item)).collect()),
         };
         Definition::Collection { base: base.map(|it| it.of), rest, shared }
+    }
+
+    fn item_count_below(&self, limit: usize) -> Option<usize> {
+        self.item_counts.range(..limit).next_back().copied().filter(|count| *count > 0)
     }
 
     /// The longest stored collection that this one starts with.
@@ -220,10 +242,14 @@ impl ValueIndex {
         tree: &Tree<'_>,
         entries: &mut Vec<Entry>,
     ) -> Option<Prefix<ValueNumber>> {
+        // A growing collection has the longest candidate as its base.
+        let length = self.item_count_below(items(tree.value).count())?;
+        if let Some(of) = self.find(tree.hash_items(length, |_| ()).into_digest(), entries) {
+            return Some(Prefix { of, length });
+        }
         let mut prefixes = Vec::new();
         let mut counts = self.item_counts.range(1..).copied().peekable();
-        counts.peek().filter(|shortest| **shortest < items(tree.value).count())?;
-        tree.hash_items(|first| {
+        tree.hash_items(self.item_count_below(length)? + 1, |first| {
             if let Some(length) = counts.next_if_eq(&first.count) {
                 prefixes.push(Prefix { of: first.digest(), length });
             }
