@@ -1,15 +1,26 @@
 //! The commands that a workflow function has issued since its last response, in order.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use pyo3::prelude::*;
 use unanimity::model::time::Timestamp;
+use unanimity::model::value::Value;
 use unanimity::model::workflow::history::Draws;
 use unanimity::protocol::workflow::{Command, Delivery, NewCall};
 
 use super::activation::{policy_of, texts};
 use super::streams::VALUE_BYTES_MAX;
+use super::task::Task;
 use super::values::{recordable, text_of};
+
+/// Smaller arguments cost little to convert back.
+const KEPT_BYTES_MIN: usize = 4 << 10;
+
+/// The arguments of a call, and the Python object from which they were converted.
+struct Kept {
+    arguments: Weak<Value>,
+    record: Py<PyAny>,
+}
 
 /// Each method adds one [`Command`]. A response of an activation takes them all.
 #[pyclass]
@@ -17,6 +28,7 @@ pub(crate) struct Commands {
     issued: Vec<Command>,
     /// The limit for the arguments of a call.
     bytes_max: usize,
+    kept: Option<Kept>,
 }
 
 impl Commands {
@@ -33,11 +45,12 @@ impl Commands {
 impl Commands {
     #[new]
     fn new(bytes_max: usize) -> Self {
-        Self { issued: Vec::new(), bytes_max }
+        Self { issued: Vec::new(), bytes_max, kept: None }
     }
 
     fn clear(&mut self) {
         self.issued.clear();
+        self.kept = None;
     }
 
     fn delivered_result(&mut self, path: &str, at: i64) {
@@ -84,6 +97,25 @@ impl Commands {
         }
         self.issued.push(Command::Schedule(call));
         Ok(())
+    }
+
+    /// Keeps the record of the call that was just scheduled, if it is large. Nothing else may refer
+    /// to its mutable parts.
+    fn keep_arguments(&mut self, record: Py<PyAny>) {
+        if let Some(Command::Schedule(call)) = self.issued.last()
+            && call.arguments.weighs_over(KEPT_BYTES_MIN)
+        {
+            self.kept = Some(Kept { arguments: Arc::downgrade(&call.arguments), record });
+        }
+    }
+
+    /// Like `Task.arguments`, but takes the kept record if the task has that very value.
+    fn arguments_of(&mut self, task: &Bound<'_, Task>) -> PyResult<Py<PyAny>> {
+        let wanted = Arc::as_ptr(&task.get().task.arguments);
+        match self.kept.take_if(|it| std::ptr::eq(it.arguments.as_ptr(), wanted)) {
+            Some(kept) => Ok(kept.record),
+            None => task.get().arguments(task.py()),
+        }
     }
 
     fn resume(&mut self, path: &str, policy: &Bound<'_, PyAny>) -> PyResult<()> {

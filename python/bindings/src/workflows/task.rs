@@ -152,7 +152,7 @@ impl Task {
         self.task.checkpoint.as_ref().map(|value| from_value(py, value)).transpose()
     }
 
-    fn arguments(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+    pub(super) fn arguments(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         from_value(py, &self.task.arguments)
     }
 
