@@ -41,6 +41,8 @@ fn detach_bytes(json: &str, bytes: &mut Vec<u8>) -> Option<String> {
         if encoded.len() < DETACHED_CHARACTERS_MIN {
             continue;
         }
+        // Growing step by step would leave as much again in freed blocks.
+        bytes.reserve(base64::decoded_len_estimate(json.len() - at));
         if STANDARD.decode_vec(encoded, bytes).is_err() {
             bytes.truncate(offset);
             continue;

@@ -154,8 +154,7 @@ impl Form {
     const PLAIN: Self = Self { is_journal: false, ..Self::JOURNAL };
 
     fn read(self, text: &str) -> Result<Value, serde_json::Error> {
-        let mut runs = text.as_bytes().split(|byte| !byte.is_ascii_digit());
-        let has_big_ints = runs.any(|digits| digits.len() >= BIG_INT_DIGITS);
+        let has_big_ints = has_long_digit_run(text.as_bytes());
         let mut deserializer = serde_json::Deserializer::from_str(text);
         let form = Self { has_big_ints, is_text: true, ..self };
         let value = form.deserialize(&mut deserializer)?;
@@ -180,6 +179,18 @@ impl Form {
         }
         serde_json::Deserializer::from_str(text).deserialize_any(self)
     }
+}
+
+/// Whether the text has [`BIG_INT_DIGITS`] digits in a row. It skips most bytes, because no such
+/// run begins before the last other character in a window of that size.
+fn has_long_digit_run(mut text: &[u8]) -> bool {
+    while let Some(window) = text.get(..BIG_INT_DIGITS) {
+        let Some(last) = window.iter().rposition(|byte| !byte.is_ascii_digit()) else {
+            return true;
+        };
+        text = &text[last + 1..];
+    }
+    false
 }
 
 impl<'de> DeserializeSeed<'de> for Form {
@@ -314,6 +325,19 @@ mod tests {
     fn what_is_nested_as_before_is_written_as_before() {
         let json = nested(45).to_json();
         assert!(!json.contains(JSON_TAG), "{json}");
+    }
+
+    #[test]
+    fn a_long_run_of_digits_is_found_at_every_position() {
+        for start in 0..45 {
+            for count in 0..45 {
+                for end in ["", ",1"] {
+                    let text = [&"123,".repeat(11)[start..], &"7".repeat(count), end].concat();
+                    let is_long = count >= BIG_INT_DIGITS;
+                    assert_eq!(has_long_digit_run(text.as_bytes()), is_long, "{text}");
+                }
+            }
+        }
     }
 
     fn check_round_trip(value: &Value) {
