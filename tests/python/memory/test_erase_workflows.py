@@ -16,9 +16,16 @@ import pytest
 from clusters.cluster_service import ClusterService
 from servers.server_places import free_ports
 from suite import seed
-from unanimity import CoordinationService, FileStore, SqliteStore, durable
+from unanimity import (
+    CoordinationRequest,
+    CoordinationService,
+    CoordinationType,
+    FileStore,
+    SqliteStore,
+    durable,
+)
 from unanimity._coordination.internals import Internals
-from unanimity._engine import schedule_id
+from unanimity._engine import Coordinator, schedule_id
 from unanimity._governance.erasure.person import Person
 from unanimity._workflows.worker.service_workflows import SETTINGS
 from unanimity.testing import skip_time
@@ -270,6 +277,76 @@ async def test_runs_that_forwarded_a_message_to_an_erased_run_are_listed(new_ser
             receipt = await erase()
             assert sorted(receipt.locations) == ["journal/first", "journal/second"]
         assert (await erase(confirmed=receipt.locations)).is_complete
+        assert files_with_person(tmp_path, "a secret") == ""
+
+
+async def send_secret(service, id: str, *runs: str, kind="two_phase_commit", **options) -> None:
+    message = {"store": "workflows", "type": "send", "topic": "news", "value": "a secret"}
+    message |= {"message_id": id, **({"compensation": None} if "saga" in kind else {})}
+    operations = [{**message, "run": it} for it in runs]
+    request = CoordinationRequest(id, CoordinationType(kind), ["workflows"], operations, **options)
+    (await service.coordinate_transaction(request)).raise_for_state()
+    await service.wait_for(id, PATIENCE)
+
+
+async def test_requests_that_only_sent_messages_to_a_run_are_erased_with_it(new_service, tmp_path):
+    kinds = "two_phase_commit", "saga_orchestration", "eventual_consistency"
+    async with new_service() as service:
+        await service.start_workflow(mention, "nowhere", PERSON, id="own")
+        await service.start_workflow(mention, "nowhere", "bob", id="other")
+        async with service.transaction("unrelated") as tx:
+            tx.send("other", "news", "own")
+        for kind in kinds:
+            await send_secret(service, kind, "own", kind=kind)
+        await complete(service, "own")
+        await send_secret(service, "dropped", "own")
+        await assert_erased(service, tmp_path)
+        assert files_with_person(tmp_path, "a secret") == ""
+        assert await service.describe("unrelated")
+
+
+@durable.workflow
+async def notify(id: str) -> None:
+    async with durable.transaction() as tx:
+        tx.send(id, "news", "a secret")
+
+
+async def test_senders_that_may_be_about_others_are_listed_until_reviewed(new_service):
+    async with new_service([mention, notify]) as service:
+        await service.start_workflow(mention, "nowhere", "bob", id="own")
+        await send_secret(service, "earlier", "own")
+        await complete(service, "own")
+        await Internals(service).call_engine(Coordinator.remove, ["own"])
+        async with service.transaction("start") as tx:
+            tx.start_workflow(mention, "published", "a secret", id="own")
+        await service.start_workflow(mention, "nowhere", "bob", id="other")
+        await send_secret(service, "both", "own", "other")
+        await send_secret(service, "of-bob", "own", metadata={"subject": "bob"})
+        async with service.transaction("write") as tx:
+            tx.on("files").put("stock", "7")
+            tx.send("own", "news", "a secret")
+        await (await service.start_workflow(notify, "own", id="run")).result(PATIENCE)
+        await complete(service, "own")
+        erase = partial(service.erase, PERSON, {"rows": "facts.id"}, patience=PATIENCE)
+        ids = {"earlier", "start", "both", "of-bob", "write", "run"}
+        for _ in range(2):
+            assert {it.split("/")[1] for it in (await erase()).locations} == ids
+        assert (await erase(confirmed=["journal/start"], checked=["journal"])).is_complete
+        assert ids - {it.coordination_id for it in await service.history()} == {"start"}
+
+
+async def test_a_message_through_a_joined_run_is_listed(new_service, tmp_path):
+    async with new_service([settle]) as service:
+        first = await service.start_workflow(settle, "key", "nobody", id="first")
+        await service.start_workflow(settle, "key", PERSON, id="last")
+        await skip_time(service, 60)
+        await service.wait_for("first", PATIENCE)
+        await send_secret(service, "sender", "first")
+        await first.result(PATIENCE)
+        erase = partial(service.erase, PERSON, {"rows": "facts.id"}, patience=PATIENCE)
+        locations = sorted((await erase()).locations)
+        assert locations == ["journal/first", "journal/sender"]
+        assert (await erase(confirmed=locations)).is_complete
         assert files_with_person(tmp_path, "a secret") == ""
 
 

@@ -23,7 +23,6 @@ from ..._base.workflow_names import INBOX_STORE, WORKFLOW_KEY, is_dispatcher, wo
 from ..._coordination.internals import Internals
 from ..._engine import (
     ERASURE_NOTE_KEY,
-    OPTIONS_KEY,
     Coordinator,
     RunHistory,
     erase_snapshots,
@@ -40,6 +39,7 @@ from .conversations import CHECKPOINT_NOTE
 from .generations import EarlierGenerations, linked_to, linked_to_parents
 from .leftovers import REVIEW, Leftovers, Location, listed
 from .person import CERTAIN, POSSIBLE, Scope, TracedEvent
+from .senders import senders_to
 from .uncovered import is_of_known_people
 
 if TYPE_CHECKING:
@@ -65,6 +65,7 @@ class JournalErasure:
         """Start without findings."""
         self._service, self._person, self._leftovers = scope.service, scope.person, leftovers
         self._stores, self._patience, self._ids = scope.stores, scope.patience, ids
+        self._scope = scope
         self._streams = StreamErasure(scope, leftovers)
         self._generations = EarlierGenerations(scope.person)
         self.found: list[Trace] = []
@@ -163,6 +164,13 @@ class JournalErasure:
         if self._linked:
             ids |= self._linked
             self.traces = await person.read(ids)
+        senders = await senders_to(self._scope, self.traces)
+        for id in senders.uncertain:
+            leftovers.add(Location("run", "", id))
+        if senders.own:
+            self._linked |= senders.own
+            ids |= senders.own
+            self.traces = await person.read(ids)
         # The caller of a run gets its result just before the journal has its end.
         while any(it.is_sealed and not it.is_finished for it in self.traces):
             if monotonic() >= deadline:
@@ -226,10 +234,6 @@ class JournalErasure:
                 if own_method(store, "apply_event") is not None:
                     leftovers.add(Location("projection", name, "projection"))
         own = {it.id for it in self.traces}
-        # Debounced runs cannot have joined a run without options.
-        joinable = {it.id for it in self.traces if it.is_run and OPTIONS_KEY in it.metadata}
-        for id in await self._senders_to(joinable):
-            leftovers.add(Location("run", "", id))
         runs = leftovers.of_kind("run") | await linked_to_parents(person, self.traces)
         # A message to a debounced run ends up in the last run of the chain that it has joined.
         unchecked = (it for it in self._uncertain if not person.is_checked("journal", it.id))
@@ -246,17 +250,8 @@ class JournalErasure:
         # An open run that the caller has confirmed must be confirmed again once it has finished.
         open_ids = {it.id for it in self.traces if not it.is_finished}
         runs &= {*open_ids, *(it.id for it in self._uncertain)}
-        # Nothing else leads to a rerun once the run that names the person is gone.
+        # Nothing else leads to a rerun or a sender once the run that names the person is gone.
         leftovers.keep_only("run", runs | self._linked)
-
-    async def _senders_to(self, runs: set[str]) -> set[str]:
-        """Return the debounced runs that have joined these, and keep copies of their messages."""
-        senders, level = set[str](), runs
-        while level:
-            found = await self._person.find(level)
-            level = {it.id for it in found if it.joined in level and it.messages} - senders - runs
-            senders |= level
-        return senders
 
     @property
     def has_work(self) -> bool:
