@@ -217,6 +217,23 @@ def test_tables_that_cannot_be_restored_are_rejected(sql):
     rejects(service, "trigger", rows.part("chunks"))
 
 
+def test_new_undeclared_rows_park_the_block_until_they_are_deleted(sql):
+    service, rows, run = sql
+    run("CREATE TABLE docs (id INT PRIMARY KEY)")
+    run("CREATE TABLE chunks (id INT PRIMARY KEY, doc INT REFERENCES docs ON DELETE CASCADE)")
+    run("INSERT INTO docs VALUES (1)")
+    run("INSERT INTO chunks VALUES (1, 1)")
+    parts = rows.part("docs"), rows.part("chunks", where={"doc": 1})
+    with pytest.raises(StoreError, match="delete those rows"), service.protect("a", *parts):
+        run("DELETE FROM docs")
+        run("INSERT INTO docs VALUES (2)")
+        run("INSERT INTO chunks VALUES (2, 2)")
+        raise Failure
+    run("DELETE FROM chunks WHERE doc = 2")
+    with service.protect("a", *parts):
+        assert run("SELECT * FROM chunks").fetchall() == [(1, 1)]
+
+
 def test_a_failed_restore_parks_the_block_until_its_cause_is_fixed(sql):
     service, rows, run = sql
     run("CREATE TABLE docs (id INT PRIMARY KEY, size INT)")

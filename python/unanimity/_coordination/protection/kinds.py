@@ -53,6 +53,8 @@ class Kind(ABC):
     """What a restore needs besides the values, as JSON."""
     rank = 0
     """Parts are written in ascending order, after deletions in descending order."""
+    is_saved = False
+    """Whether it is opened for a restore, when its declaration can no longer change."""
 
     def __init__(self, name: str, store: Any, selection: dict[str, Any]) -> None:
         """Wrap a part of the store that the service knows by this name."""

@@ -29,6 +29,7 @@ async def open_parts(
         kind = _kind_of(name, store)
         selection = one.selection if kind is CustomPart else store.part(**one.selection).selection
         parts.append(kind(name, store, selection))
+        parts[-1].is_saved = isinstance(one, SavedPart)
         await parts[-1].open(journal)
     for part in parts:
         await part.relate(parts)

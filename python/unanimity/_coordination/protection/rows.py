@@ -111,9 +111,12 @@ class RowsPart(Kind):
             return
         self._is_covered = False
         if reference.cascades:
+            advice = "declare those as a part too"
+            if self.is_saved:
+                advice = "delete those rows" if children else "drop that foreign key"
             raise self.rejection(
                 f"changes of {self._table.name} cascade into undeclared rows of "
-                f"{reference.table}; declare those as a part too"
+                f"{reference.table}; {advice}"
             )
 
     def _filter(self, parameters: list[Any]) -> str:
