@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from .._base.batches import batches
+from .._base.log import logger
+from .._coordination.protection.catalog import describe
 from .._exceptions import InvalidRequest
 from .._governance.keys.store_keys import keys_of
 from .._views.model import Facts, Table, View
@@ -92,11 +94,30 @@ async def adopt(
     `others` gives the locations of the ids in further stores of the memory's service.
     """
     found = await _Adopter(core, source).run(others)
+    await _warn_without_unique_index(core)
     if is_applied and not found.report.problems:
         done = await found.apply()
         found = await _Adopter(core, source).run(others)
         found.report.done = done
     return found.report
+
+
+async def _warn_without_unique_index(core: MemoryCore) -> None:
+    """Only warn, because such a table works as long as the application never repeats an id."""
+    table = core.stores.rows.table
+    facts = await describe(table.store, table.name if table.is_postgres else table.bare_name)
+    if facts is None:
+        return
+    keys = [facts.primary_key or [], *facts.unique]
+    columns = (it[0] for it in keys if len(it) == 1 and it[0])
+    if table.bare_id.lower() not in map(str.lower, columns):
+        logger("unanimity.memory").warning(
+            "the ids of the facts have no unique index, so remember() would duplicate an existing "
+            "id; run CREATE UNIQUE INDEX %s ON %s (%s)",
+            table.quoted(f"{table.bare_name}_fact_id"),
+            table.name,
+            table.id,
+        )
 
 
 async def unowned_embeddings(core: MemoryCore) -> int:

@@ -19,7 +19,7 @@ import forked
 
 pytest.importorskip("numpy")
 
-from unanimity import CoordinationService, InvalidRequest, MemoryStore, SqliteStore
+from unanimity import CoordinationService, InvalidRequest, MemoryStore, PostgresStore, SqliteStore
 from unanimity._memory import adoption
 from unanimity.memory import Memory
 
@@ -155,6 +155,26 @@ def test_unusable_data_is_reported_before_any_change(tmp_path: Path) -> None:
     )
     (tmp_path / "app.py").write_text(text.replace("embed=embed,", ""))
     assert "require an embedding function" in adopt(tmp_path).stdout
+
+
+@pytest.mark.parametrize("constraint", ["", "UNIQUE", "PRIMARY KEY"])
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("postgres", marks=pytest.mark.long)])
+async def test_ids_without_a_unique_index_cause_a_warning(
+    request, tmp_path, caplog, kind, constraint
+):
+    if kind == "postgres":
+        server = request.getfixturevalue("postgres")
+        rows = PostgresStore(server.dsn(server.create_database()))
+    else:
+        rows = SqliteStore(tmp_path / "rows.db")
+    async with CoordinationService({"rows": rows}, journal=tmp_path / "journal.db") as service:
+        async with service.transaction() as tx:
+            tx.on(rows).execute(f"CREATE TABLE notes (name TEXT {constraint}, body TEXT)")
+        memory = Memory(
+            rows, service=service, keys={"rows": "notes.name"}, columns={"text": "body"}
+        )
+        assert (await adoption.adopt(memory._core, None, {}, is_applied=True)).is_complete
+    assert caplog.text.count("CREATE UNIQUE INDEX") == (not constraint)
 
 
 def test_other_stores_of_the_service_are_compared(tmp_path: Path) -> None:
