@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -81,6 +82,22 @@ async def test_an_erased_run_is_rejected_with_its_transaction_and_a_new_id_works
         await service.start_workflow(workflow, "ann", id="order-1")
     assert not await service.stores["users"].fetch("SELECT * FROM users")
     await sign_up(service, "order-2", workflow=workflow)
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    strict=True,
+    raises=pytest.fail.Exception,
+    reason="a tombstone has the digest of the recorded arguments, which a remote start cannot bind",
+)
+@pytest.mark.parametrize("workflows", list(permutations([order, durable.remote("order")])))
+async def test_an_erased_run_is_rejected_if_only_one_start_is_remote(
+    service: CoordinationService, workflows: tuple[Any, Any]
+) -> None:
+    await sign_up(service, "order-1", workflow=workflows[0])
+    assert (await service.erase("ann", {"users": "users.id"})).is_complete
+    with pytest.raises(TransactionAborted, match="was erased"):
+        await sign_up(service, "order-1", workflow=workflows[1])
 
 
 @on_one_journal
