@@ -1,7 +1,8 @@
-"""Runs the gate's tests against each mutant of `plant.py`, or against the given numbers.
+"""Runs the gate's tests against the mutants of `plant.py`, or against the given numbers.
 
-A first run without a mutant finds the tests that pass and come to each switch. Only those are
-repeated, until one fails or `MUTANT_SECONDS` have passed, so the score is a lower bound.
+A first run without a mutant finds the tests that pass and reach each switch. Each mutant then gets
+a few likely tests. The remaining mutants share one run of all tests that reach them, and a failure
+is bisected. One mutant can hide another, so the score is a lower bound.
 """
 
 from __future__ import annotations
@@ -9,97 +10,136 @@ from __future__ import annotations
 import json
 import os
 import re
-import signal
 import subprocess
 import sys
-from collections import Counter, defaultdict
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryFile
 
 REACHED = Path("reached.txt").resolve()
 FAILED = Path("failed.txt")
-SECONDS = int(os.environ.get("MUTANT_SECONDS", "300"))
-TESTS_MAX = 1_000
+LIKELY_TESTS = 8
+TESTS_PER_RUN = 60
 NEXTEST = ["cargo", "nextest", "run", "-p", "unanimity", "-p", "unanimity-core", "--all-features"]
-PYTEST = ["target/venv/bin/pytest", "-q", "-rfE", "--tb=line", "--timeout=60"]
+NEXTEST += ["--profile=mutants"]
+PYTEST = ["target/venv/bin/pytest", "-q", "-rfE", "--tb=no", "--timeout=60"]
+# A mutant can hang a test's teardown. Both runners stop their servers after an interrupt.
+LIMITED = ["timeout", "--signal=INT", "--kill-after=20"]
+UNTIL_FAILURE = {
+    "rust": [*NEXTEST, "--test-threads=1", "--fail-fast", "--", "--exact"],
+    "python": [*PYTEST, "-x"],
+}
 FAILURE = re.compile(
     r"^(?:FAILED|ERROR) (tests/.*?::.*?)(?: - .*)?$"
-    r"|^ *(?:FAIL|SIGABRT|SIGSEGV|TIMEOUT) \[.* (\S+)$",
+    r"|^ *(?:FAIL|SIGABRT|SIGSEGV|SIGKILL|TIMEOUT) \[.* (\S+)$",
     re.MULTILINE,
 )
 
 
-def failures(command, seconds=None, **variables):
-    """Return the tests that have failed, or None if the time ran out before any did."""
+def failures(command, **variables):
+    """Return the tests that have failed, or None if the runner has failed without naming one."""
+    # Unlike a pipe, a file does not wait for the processes that a test leaves behind.
     with TemporaryFile("w+", errors="replace") as output:
-        process = subprocess.Popen(
-            command, stdout=output, stderr=output, env=os.environ | variables
-        )
-        is_complete = True
-        while process.returncode is None:
-            try:
-                process.wait(seconds)
-            except subprocess.TimeoutExpired:
-                # Both runners stop their servers after an interrupt.
-                process.send_signal(signal.SIGINT if is_complete else signal.SIGKILL)
-                is_complete = False
-                before_interrupt = os.fstat(output.fileno()).st_size
+        code = subprocess.call(command, stdout=output, stderr=output, env=os.environ | variables)
         output.seek(0)
-        text = output.read(None if is_complete else before_interrupt)
-    found = ["".join(it) for it in FAILURE.findall(text)]
-    if is_complete and process.returncode and not found:
-        print(f"the runner has failed:\n{text[-500:]}", file=sys.stderr)
-        return None
-    return found if found or is_complete else None
+        found = ["".join(it) for it in FAILURE.findall(output.read())]
+    return None if code and not found else found
 
 
-def reaching_tests():
-    """Return the tests for each mutant and language. The result of an earlier call is reused."""
+def run(language, tests, mutants):
+    command = [*LIMITED, str(90 + 5 * len(tests)), *UNTIL_FAILURE[language], *tests]
+    return failures(command, MUTANT=",".join(map(str, mutants)))
+
+
+def reached_mutants():
+    """Return the mutants by language and test. The result of an earlier call is reused."""
     if not FAILED.exists():
         REACHED.write_text("")
-        failed = failures([*NEXTEST, "--no-fail-fast"], MUTANTS_REACHED=str(REACHED))
-        failed += failures([*PYTEST, "--jobs=4"], MUTANTS_REACHED=str(REACHED))
+        failed = []
+        for command in ([*NEXTEST, "--no-fail-fast"], [*PYTEST, "--jobs=4"]):
+            if (found := failures(command, MUTANTS_REACHED=str(REACHED))) is None:
+                sys.exit(f"this command cannot run the tests: {' '.join(command)}")
+            failed += found
         FAILED.write_text("\n".join(failed))
     failed = {"", *FAILED.read_text().splitlines()}
-    tests = defaultdict(set)
+    reached = {it: defaultdict(set) for it in UNTIL_FAILURE}
     for line in REACHED.read_text().splitlines():
         number, language, test = re.sub(r" \((setup|call|teardown)\)$", "", line).split(" ", 2)
         if test not in failed and (language == "rust" or test.startswith("tests/")):
-            tests[int(number), language].add(test)
-    return tests
+            reached[language][test].add(int(number))
+    return reached
 
 
-def verdict(number, name, tests):
-    # Tests that share words with the mutant come first, because they are likely to fail.
-    words = {it[:5] for it in re.findall("[a-z]{4,}", name.lower())}
-    result = "not reached"
-    for language in ("rust", "python"):
-        chosen = sorted(tests[number, language], key=lambda it: (-sum(w in it for w in words), it))
-        if not chosen:
-            continue
-        command = [*NEXTEST, "--max-fail=1:immediate", "--", "--exact"]
-        if language == "python":
-            command = [*PYTEST, "-x"]
-        found = failures([*command, *chosen[:TESTS_MAX]], SECONDS, MUTANT=str(number))
-        if found and failures([*command, found[0]], SECONDS) == []:
-            return f"detected: {found[0]}"
-        is_complete = found == [] and len(chosen) <= TESTS_MAX
-        result = "survived" if is_complete and result != "undecided" else "undecided"
-    return result
+class Search:
+    """Runs the tests of one language, and removes the mutants that they detect from `alive`."""
+
+    def __init__(self, language, reached, alive):
+        self.language = language
+        self.reached = reached
+        self.alive = alive
+
+    def try_likely(self, number):
+        """Try the tests whose names share the most words with a mutant's."""
+        words = {it[:5] for it in re.findall("[a-z]{4,}", self.alive[number].lower())}
+        tests = {it.split("[")[0]: it for it, mutants in self.reached.items() if number in mutants}
+        ranked = sorted(tests.values(), key=lambda it: (-sum(w in it for w in words), it))
+        self.try_tests(sorted(ranked[:LIKELY_TESTS]), {number})
+
+    def try_tests(self, tests, mutants):
+        mutants = mutants & set(self.alive)
+        tests = [it for it in tests if self.reached[it] & mutants]
+        if not tests or (found := run(self.language, tests, mutants)) == []:
+            return
+        failed = found[0] if found else None
+        if failed not in tests and len(tests) > 1:
+            self.try_tests(tests[: len(tests) // 2], mutants)
+            self.try_tests(tests[len(tests) // 2 :], mutants)
+            return
+        failed = failed if failed in tests else tests[0]
+        # Another thread may have detected the cause in the meantime.
+        if self.reached[failed] & mutants <= set(self.alive) and not self.bisect(failed, mutants):
+            tests.remove(failed)
+        self.try_tests(tests, mutants)
+
+    def bisect(self, test, mutants):
+        """Find a mutant that is enough for a test to fail. Returns whether there is one."""
+        suspects = sorted(self.reached[test] & mutants)
+        has_failed = len(mutants) == 1
+        while len(suspects) > 1:
+            half = len(suspects) // 2
+            has_failed = self.fails(test, suspects[:half])
+            suspects = suspects[:half] if has_failed else suspects[half:]
+        if not (has_failed or self.fails(test, suspects)) or self.fails(test, []):
+            print(f"no single mutant explains the failure of {test}", file=sys.stderr)
+            return False
+        if name := self.alive.pop(suspects[0], None):
+            print(f"{suspects[0]} {name}\n    detected: {test}", flush=True)
+        return True
+
+    def fails(self, test, mutants):
+        return run(self.language, [test], mutants) != []
+
+    def try_all(self, pool):
+        list(pool.map(self.try_likely, list(self.alive)))
+        alive = set(self.alive)
+        tests = sorted(it for it, mutants in self.reached.items() if mutants & alive)
+        runs = [tests[at : at + TESTS_PER_RUN] for at in range(0, len(tests), TESTS_PER_RUN)]
+        for count, _ in enumerate(pool.map(lambda it: self.try_tests(it, alive), runs), 1):
+            print(f"{self.language}: {count} of {len(runs)}", file=sys.stderr)
 
 
 def main(*numbers):
     names = json.loads(Path("mutants.json").read_text())
-    tests = reaching_tests()
-
-    def report(number):
-        result = verdict(number, names[number], tests)
-        print(f"{number} {names[number]}\n    {result}", flush=True)
-        return result.partition(":")[0]
-
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
-        print(dict(Counter(pool.map(report, numbers or range(len(names))))))
+    alive = {it: names[it] for it in numbers or range(len(names))}
+    count = len(alive)
+    # A detected mutant often makes its test wait for a timeout.
+    with ThreadPoolExecutor(2 * os.cpu_count()) as pool:
+        for language, reached in reached_mutants().items():
+            Search(language, reached, alive).try_all(pool)
+    for number, name in alive.items():
+        print(f"{number} {name}\n    survived")
+    print(f"{count - len(alive)} of {count} mutants were detected")
 
 
 if __name__ == "__main__":

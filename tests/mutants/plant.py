@@ -1,7 +1,7 @@
 """Plants a seeded sample of mutants in this checkout, and lists them in `mutants.json`.
 
 cargo-mutants and Cosmic Ray generate them. Each is placed behind a switch, so that one build has
-them all: `MUTANT=7` enables one, and `MUTANTS_REACHED=FILE` logs the tests that come to a switch.
+them all: `MUTANT=7,9` enables two, and `MUTANTS_REACHED=FILE` logs the tests that reach a switch.
 """
 
 from __future__ import annotations

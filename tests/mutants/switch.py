@@ -2,15 +2,17 @@
 
 import os
 
+_ENABLED = {int(it) for it in os.environ.get("MUTANT", "").split(",") if it}
+_LOG = os.environ.get("MUTANTS_REACHED")
 _logged = set()
 
 
 def is_mutant(number):
-    if log := os.environ.get("MUTANTS_REACHED"):
+    if _LOG:
         line = f"{number} python {os.environ.get('PYTEST_CURRENT_TEST', '')}\n"
         if line not in _logged:
             _logged.add(line)
-            file = os.open(log, os.O_WRONLY | os.O_APPEND)
+            file = os.open(_LOG, os.O_WRONLY | os.O_APPEND)
             os.write(file, line.encode())
             os.close(file)
-    return os.environ.get("MUTANT") == str(number)
+    return number in _ENABLED
