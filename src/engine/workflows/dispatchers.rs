@@ -31,7 +31,18 @@ impl Core {
         self.declared_queues().find(|it| it.name == recorded.name).cloned()
     }
 
-    /// Registers this process's workflows, and sends their limits to their queues, once.
+    /// The message with the limits of each queue. They must precede the registration, which lets
+    /// a queue grant slots.
+    pub(super) fn limits_to_declare(&self) -> Vec<(CoordinationId, MessageBody)> {
+        let instance = self.ports.journal.instance();
+        let queues: BTreeSet<_> = self.declared_queues().map(|it| (&it.name, it.limits)).collect();
+        let messages = queues.into_iter().map(|(name, limits)| {
+            (queue_id(name), MessageBody::Declare(instance.clone(), limits.into()))
+        });
+        messages.collect()
+    }
+
+    /// Sends the limits of this process's workflows to their queues, and registers them, once.
     pub(crate) fn declare_queues(&self) {
         if !self.are_runs_enabled()
             || !self.is_backlog_placed()
@@ -39,16 +50,14 @@ impl Core {
         {
             return;
         }
-        self.register();
-        let queues: BTreeSet<_> = self.declared_queues().map(|it| (&it.name, it.limits)).collect();
-        for (name, limits) in queues {
-            let body = MessageBody::Declare(self.ports.journal.instance().clone(), limits.into());
+        for (queue, body) in self.limits_to_declare() {
             let reply = self.reply(|core, sent: Result<bool, EngineError>| {
                 // After an error, the next recovery pass tries again.
                 core.runs.has_declared.fetch_and(sent.is_ok(), Ordering::SeqCst);
             });
-            self.send(queue_id(name), Text::default(), body, reply);
+            self.send(queue, Text::default(), body, reply);
         }
+        self.register();
     }
 
     fn capacity_changed(&self, capacity: &Capacity) {

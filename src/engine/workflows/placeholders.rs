@@ -85,6 +85,9 @@ impl Core {
         // A worker that finds the registration skips all this, so the bulk must precede it.
         let mut placed = BTreeSet::new();
         self.place_runs(&new, &mut placed).await?;
+        for (queue, body) in self.limits_to_declare() {
+            answer_of(|reply| self.send(queue, Text::default(), body, reply)).await?;
+        }
         for (instance, declaration) in &self.own_roster().workers {
             let body = MessageBody::Declare(instance.clone(), declaration.clone());
             answer_of(|reply| self.send(queue_id(REGISTRY), Text::default(), body, reply)).await?;

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import random
-from contextlib import AsyncExitStack
+import sqlite3
+from contextlib import AsyncExitStack, closing
 from typing import Any
 
 import pytest
 
 import suite
-from unanimity import durable
+from unanimity import CoordinationService, durable
 from unanimity._workflows.worker.task_dispatcher import WorkflowStore
 from waiting import PATIENCE
 from workflow_journals import NewService, on_one_journal
@@ -113,3 +114,24 @@ async def test_a_run_without_a_worker_or_with_a_new_definition_delays_no_other(
         await (await service.start_workflow(debit, "a", 1)).result(PATIENCE)
         async with on_journal(workflows=[without_queue, debit]):
             await (await service.start_workflow(debit, "a", 2)).result(PATIENCE)
+
+
+@durable.workflow(queue=durable.Queue("accounts", max_running=1))
+async def audit() -> None:
+    pass
+
+
+@pytest.mark.parametrize("workflow", [credit, audit], ids=["keyed", "plain"])
+async def test_a_queue_learns_its_limits_before_it_can_see_the_worker(tmp_path, workflow):
+    journal = tmp_path / "j.db"
+    async with CoordinationService({}, journal=journal, workflows=[]) as web:
+        await web.start_workflow(durable.remote("other", queue="accounts"))
+        async with CoordinationService({}, journal=journal, workflows=[workflow]):
+            pass
+    declarations = """SELECT run_id FROM workflow_records
+        WHERE json_extract(body, '$.message.body.declare[0]') != 'nobody'
+        ORDER BY json_extract(body, '$.message.sent_at'), run_id"""
+    with closing(sqlite3.connect(journal)) as tables:
+        recipients = [it for (it,) in tables.execute(declarations)]
+    assert recipients[0] == "unanimity.queue/accounts"
+    assert "unanimity.queue/unanimity.workers" in recipients

@@ -9,7 +9,8 @@
 //! Invariants: a decision is sent only after the journal has accepted its record from this owner,
 //! and is sent until it has arrived. It needs no sync, because nothing leaves the journal before a
 //! later record of the receiving run is on disk. A decision that is due at some time follows all
-//! messages that were sent before that time.
+//! messages that were sent before that time, and a grant follows those that its workflow's worker
+//! has sent before registering.
 
 mod controls;
 mod dropped;
@@ -35,6 +36,7 @@ pub use schedule::{Schedule, run_of_schedule};
 pub use timetable::Timetable;
 pub use watchdog::{Progress, Remedy, Watchdog};
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,6 +50,7 @@ use super::{Lifecycle, PAUSE, Phase, RunMachine, Settings, Suspension, batches, 
 use crate::model::ids::InstanceId;
 use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
+use crate::model::value::Text;
 use crate::model::workflow::dispatcher::{DROPPED, QUEUE, REGISTRY};
 use crate::model::workflow::history::{Entry, HISTORY_VERSION};
 use crate::model::workflow::run::{Kept, Message, MessageBody, RunLog, RunStatus};
@@ -136,6 +139,10 @@ struct Workers {
     /// The instances to check, while a request is outstanding.
     checking: Option<Vec<InstanceId>>,
     ask_at: Option<Timestamp>,
+    /// The workflows that have been on a roster.
+    seen: BTreeSet<Text>,
+    /// How many reads must finish before the inbox is as recent as the roster.
+    reads_behind: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -290,6 +297,7 @@ impl Dispatcher {
 
     fn read(&mut self, now: Timestamp, log: Option<Box<RunLog>>) {
         let Some((log, with_history)) = self.reads.finish(now, log) else { return };
+        self.workers.reads_behind = self.workers.reads_behind.saturating_sub(1);
         let (handled, time) = (handled_in(&log), self.run_time(now));
         if with_history {
             self.rules().load(&mut entries_of(&log));
@@ -315,7 +323,9 @@ impl Dispatcher {
         if self.workers.expires_at.take_if(|at| *at <= now).is_some() {
             self.workers.roster = Arc::clone(&self.workers.own);
         }
-        if let Some(current_at) = self.reads.current_at().filter(|_| !self.is_closing) {
+        if self.workers.reads_behind > 0 {
+            self.reads.want_messages();
+        } else if let Some(current_at) = self.reads.current_at().filter(|_| !self.is_closing) {
             let roster = Arc::clone(&self.workers.roster);
             self.rules().decide(current_at, &roster);
         }
@@ -410,6 +420,13 @@ impl Dispatcher {
         let (Some(mut dead), Some(roster)) = (self.workers.checking.take(), roster) else { return };
         dead.retain(|instance| !roster.alive.contains(instance));
         self.rules().found_workers(&dead, &roster);
+        // A workflow's first worker sends the placeholders of its backlog before it registers.
+        for workflow in roster.workers.values().flat_map(|it| &it.workflows) {
+            let is_new = self.workers.seen.insert(workflow.name.clone());
+            if is_new && matches!(self.kind, Kind::Queue(_)) {
+                self.workers.reads_behind = 1 + u8::from(self.reads.is_active());
+            }
+        }
         let time = self.run_time(now);
         if let Kind::Schedule(schedule) = &mut self.kind {
             schedule.decide_from(time);

@@ -123,6 +123,22 @@ fn the_runs_of_a_key_keep_their_order_whenever_their_keys_become_known() {
 }
 
 #[test]
+fn a_first_worker_gets_no_grant_before_its_placeholders_are_read() {
+    let mut queue = accounts();
+    let with_credit = std::mem::replace(&mut queue.roster, roster(&[("one", "debit")]));
+    let earlier = Claim { key: "a".into(), workflow: "credit".into(), ..Claim::default() };
+    queue.request(2, Claim { at: Timestamp(2), ..earlier.clone() });
+    // Behind a pooler, there is no notification until the next poll.
+    let message = Message { id: "".into(), sent_at: queue.now, body: placeholder(1, &earlier) };
+    queue.log.messages.push(Arc::new(message));
+    queue.log.summary.messages += 1;
+    queue.roster = with_credit;
+    queue.wait_until(queue.now + 3 * SECOND);
+    queue.request(1, earlier);
+    assert_eq!(queue.grants(), [1]);
+}
+
+#[test]
 fn a_placeholder_with_a_key_holds_back_only_that_key() {
     let mut queue = accounts();
     let claim =
