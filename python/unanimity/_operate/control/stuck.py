@@ -226,7 +226,10 @@ def _dropped(reader: Reader, most: int) -> Iterator[Stuck]:
 
     def step(id: str) -> str:
         dismiss = command("resolve", id, "commit", reason="why")
-        return f"do the work in another way if it is still needed, then dismiss this: `{dismiss}`"
+        return (
+            "do the work in another way if it is still needed (a rerun receives the unread "
+            f"messages of its original), then dismiss this: `{dismiss}`"
+        )
 
     try:
         items = items_in(reader.read_run(DROPPED_ID))
