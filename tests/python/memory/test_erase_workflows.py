@@ -350,6 +350,22 @@ async def test_a_message_through_a_joined_run_is_listed(new_service, tmp_path):
         assert files_with_person(tmp_path, "a secret") == ""
 
 
+async def test_a_draft_with_a_message_to_an_erased_run_is_listed(new_service, tmp_path):
+    async def tell(tx, id: str, text: str) -> None:
+        tx.send(id, "news", text)
+
+    async with new_service() as service:
+        await service.start_workflow(mention, "nowhere", PERSON, id="own")
+        await service.draft("news").add(tell, "own", "a secret")
+        await service.draft("news").add(tell, "other", "own")
+        await complete(service, "own")
+        erase = partial(service.erase, PERSON, {"rows": "facts.id"}, patience=PATIENCE)
+        for _ in range(2):
+            [location] = (await erase()).locations
+        assert (await erase(confirmed=[location])).is_complete
+        assert files_with_person(tmp_path, "a secret") == ""
+
+
 async def test_confirming_the_journal_keeps_the_parts_of_continued_runs(new_service) -> None:
     async with new_service() as service:
         await serve_person(service, "child", {})

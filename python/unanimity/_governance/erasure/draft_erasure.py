@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from ..._base.workflow_names import INBOX_STORE
 from ..._coordination.internals import Internals
 from ..._engine import Change, Trace, values_from_json
 from ..._exceptions import InvalidRequest, UnanimityError
@@ -29,6 +30,7 @@ class DraftErasure:
         self._candidates = sorted(draft_tables_of(service.stores), key=lambda it: it.store != first)
         self._tables: list[DraftTables] = []
         self._stored: set[str] = set()
+        self._by_recipient: dict[str, set[str]] = {}
         self.stores = [tables.store for tables in self._candidates]
         self.ids: set[str] = set()
         """The erased drafts, whose titles and reasons the journal may still contain."""
@@ -73,7 +75,12 @@ class DraftErasure:
         owners = {(OWNER, it) for it in person.owners}
         mentions, own = dict[str, int](), set[str]()
         async for id, names, content in tables.all_parts():
-            claim = CERTAIN if names & owners else await self._claim(content, names, ids, shared)
+            addition = values_from_json(content)
+            sent = (Change(it, {}) for it in addition["operations"] if it["store"] == INBOX_STORE)
+            for change in sent:
+                if change.run is not None and change.has_payload:
+                    self._by_recipient.setdefault(change.run, set()).add(id)
+            claim = CERTAIN if names & owners else await self._claim(addition, names, ids, shared)
             if claim:
                 # The next erasure may no longer know that the person has had these names.
                 (own if claim == CERTAIN else self.of_runs).add(id)
@@ -103,10 +110,10 @@ class DraftErasure:
         return operations
 
     async def _claim(
-        self, content: str, names: set[Name], ids: set[Name], shared: set[Name]
+        self, addition: dict[str, Any], names: set[Name], ids: set[Name], shared: set[Name]
     ) -> int:
         """Return how surely an addition changes the person's rows, keys or facts."""
-        addition, syntaxes = values_from_json(content), syntaxes_of(self._service.stores)
+        syntaxes = syntaxes_of(self._service.stores)
         keys = {(store, key) for store, key, _ in addition["keys"]}
         claims = [CERTAIN * bool(keys & ids), POSSIBLE * bool(keys & shared)]
         for change in (Change(operation, syntaxes) for operation in addition["operations"]):
@@ -142,6 +149,10 @@ class DraftErasure:
         for tables in self._tables if origins else ():
             rows += await tables.select("erasure_marks IS NOT NULL")
         return {it["id"] for it in rows if origins & json.loads(it["erasure_marks"])}
+
+    def sent_to(self, traces: Iterable[Trace]) -> set[str]:
+        """Return the drafts that have messages or arguments for these runs."""
+        return {id for it in traces if it.is_run for id in self._by_recipient.get(it.id, ())}
 
     def add_unreviewed(self, of_runs: set[str]) -> None:
         """Add the drafts of runs that were found to be the person's only after the deletion."""

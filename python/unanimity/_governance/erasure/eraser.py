@@ -331,7 +331,7 @@ class Eraser:
         with _reading(self._table.name, "everything was deleted, but the journal was not cleaned"):
             await uncovered.add_to(leftovers, finished)
             await journal.review_leftovers()
-        of_runs = await self._drafts.made_by(journal.traces)
+        of_runs = await self._drafts.made_by(journal.traces) | self._drafts.sent_to(journal.traces)
         self._drafts.add_unreviewed(of_runs | await journal.drafts_of(journal.traces))
         leftovers.keep_only("draft", self._drafts.of_runs & self._drafts.uncertain)
         self._report_facts_and_drafts(receipt)
