@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import enum
 import json
@@ -25,7 +26,7 @@ import pytest
 from ledger import request
 from oracles.generated_values import Generator, fingerprint
 from suite import budgeted, seed, sized
-from unanimity import CoordinationService, InvalidRequest, MemoryStore, register_type
+from unanimity import CoordinationService, InvalidRequest, MemoryStore, durable, register_type
 from unanimity._engine import run_plan, values_from_json, values_to_json
 from unanimity._values import decode, encode, names, reader, recording, tags
 from unanimity._values.limits import check_limits, stored_parts
@@ -164,6 +165,41 @@ def test_a_plan_changes_no_result(codec, monkeypatch):
             patch.setattr(recording, "run_plan", lambda *_: NotImplemented)
             general = outcome(codec, *case)
         assert outcome(codec, *case) == general
+
+
+async def test_the_first_attempt_shares_large_strings_and_gets_what_a_retry_gets():
+    document = "x" * 5_000
+    rng = random.Random(seed())
+    values = [*LEAVES, *(generated(rng, 3) for _ in range(sized(gate=30, long=500)))]
+    for kind in CLASSES:
+        WORKFLOWS.record(kind(price=[]), ANY, "it", "value")
+    values = [it for it in values if run_plan(it, plan_of(ANY, "write")) is not NotImplemented]
+    seen = []
+    is_shared = []
+
+    @durable.step
+    async def look(items):
+        seen.append(repr(items))
+        is_shared.append(items[0] is document)
+        items.clear()
+        if len(seen) == 1:
+            raise durable.RetryAfter(0)
+
+    @durable.workflow
+    async def show():
+        items = [document, values]
+        first = look(items)
+        items.append("later")
+        await first
+        await asyncio.gather(look(items), look([document]))
+
+    async with CoordinationService({}, journal="memory:", workflows=[show]) as service:
+        await (await service.start_workflow(show)).result()
+    stored = values_to_json(WORKFLOWS.record(values, ANY, "it", "value"), "value")
+    read = WORKFLOWS.read(values_from_json(stored), ANY, "value")
+    expected = [[document, read]] * 2 + [[document, read, "later"], [document]]
+    assert seen == list(map(repr, expected))
+    assert is_shared[:2] == [True, False]
 
 
 @pytest.mark.parametrize("mode", ["write", "write public"])

@@ -364,7 +364,9 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
             return call  # type: ignore[no-any-return]
         if self.class_name and is_called_on_object(self, args) and run.patched(BINDING_PATCH):
             return bind_step(self, args[0])(*args[1:], **kwargs)  # type: ignore[no-any-return]
-        arguments = self.shape.bind(args, kwargs, self.name)
+        unplanned: list[str] = []
+        arguments = self.shape.bind(args, kwargs, self.name, None, unplanned)
+        run.planned = None if unplanned else arguments
         is_registered = _STEPS[self.name][self.module] is self
         if is_registered and self.declared.queue is None and not self.shape.has_forms:
             # Nothing depends on the call, so it needs no copy of the step.

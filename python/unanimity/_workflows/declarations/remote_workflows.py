@@ -30,7 +30,12 @@ class _RemoteShape(Shape):
     """Records arguments without knowing the parameters."""
 
     def bind(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str, shared: object = None
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        name: str,
+        shared: object = None,
+        unplanned: object = None,
     ) -> dict[str, Any]:
         """Record the positional and the keyword arguments."""
         listed = [plain(it, f"the argument {n + 1} of {name}()") for n, it in enumerate(args)]

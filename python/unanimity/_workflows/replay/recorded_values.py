@@ -175,10 +175,12 @@ class Shape:
         kwargs: dict[str, Any],
         name: str,
         shared: dict[int, dict[str, Any]] | None = None,
+        unplanned: list[str] | None = None,
     ) -> dict[str, Any]:
         """Record the arguments of a call of `name`, including the defaults that can be recorded.
 
         `shared` has the ids of objects that several calls pass, and keeps their records.
+        `unplanned` receives the names of the arguments that need more than their plan.
         """
         named = self._named(args, kwargs)
         record, hints = WORKFLOWS.record, self._hints
@@ -188,6 +190,8 @@ class Shape:
                 named[key] = run_plan(value, self._writing[key], BYTES_MAX)
                 if named[key] is not NotImplemented:
                     continue
+            if unplanned is not None:
+                unplanned.append(key)
             what = f"the argument {key} of {name}()"
             kind = None if self._simple else self._signature.parameters[key].kind
             if kind is Parameter.VAR_POSITIONAL or kind is Parameter.VAR_KEYWORD:

@@ -135,7 +135,7 @@ class Run:
         *("id", "is_replaying", "is_in_turn", "is_leaving", "is_past_pivot", "last_hash", "left"),
         *("loop", "new", "now", "on_thread", "open_calls", "patches", "roots", "stores", "task"),
         *("new_patches", "threads_working", "to_undo", "traced", "trouble", "workflow"),
-        *("published", "used_mailbox", "used_timers", "handlers"),
+        *("published", "used_mailbox", "used_timers", "handlers", "planned"),
     )
     _has_warned = False
     _has_random = False
@@ -220,6 +220,8 @@ class Run:
         self.patches: dict[str, bool] = {}
         self.new_patches: list[str] = []
         """The patches that apply, and are not recorded yet."""
+        self.planned: dict[str, Any] | None = None
+        """The arguments of the latest step, if plans have copied all of their mutable parts."""
         self.published: list[tuple[str, Any]] = []
         """The streams and the values that the function has published."""
         self._finished: list[Call] = []

@@ -121,6 +121,11 @@ class CallExecutor:
         target = self.target_of(task)
         return isinstance(target, StepFunction) and not (target.is_async or task.is_compensation)
 
+    def arguments_of(self, task: Task) -> Any:
+        """Return the recorded arguments of a call, which its driver may still have."""
+        driver = self._drivers.get(task.token)
+        return task.arguments() if driver is None else driver.arguments_of(task)
+
     def target_of(self, task: Task) -> Any:
         """Return the code of a call, as the function has called it or else by its name."""
         driver = self._drivers.get(task.token)

@@ -34,7 +34,7 @@ from ..replay.time_parameter import check_not_an_option
 from .failure_recording import record_of_failed_run, report_parked_run
 
 if TYPE_CHECKING:
-    from ..._engine import Activation
+    from ..._engine import Activation, Task
     from ..declarations.decorators import WorkflowFunction
     from ..replay.context_variables import Variables
     from .service_workflows import Workflows
@@ -135,6 +135,10 @@ class Driver:
         self._activation, self._now = activation, activation.now
         self._jobs.extend(jobs)
         self.workflows.scheduler.add(self)
+
+    def arguments_of(self, task: Task) -> Any:
+        """Return the recorded arguments of one of the run's tasks."""
+        return self._commands.arguments_of(task)
 
     def evict(self) -> None:
         """Drop the function. No step runs as a result, and a later activation replays it."""
@@ -403,6 +407,9 @@ class Driver:
                 commands.schedule(
                     call.call_path, work.policy, call.arguments, work.undoing, call.draws, place
                 )
+                if call.arguments is run.planned:
+                    commands.keep_arguments(call.arguments)
+                    run.planned = None
                 # The history has them now, and stores what calls share only once.
                 call.arguments = None
         if run.has_deferred_cancel and run.awaits_pivot:

@@ -46,7 +46,9 @@ async def attempt_step(executor: CallExecutor, task: Task) -> None:
             task, f"{step.name}() no longer has a compensation in the current code"
         )
     try:
-        args, kwargs = ([], {}) if is_compensation else step.shape.arguments(task.arguments())
+        args, kwargs = (
+            ([], {}) if is_compensation else step.shape.arguments(executor.arguments_of(task))
+        )
     except InvalidRequest as problem:
         message = f"the arguments of {step.name}() cannot be read: {problem}"
         return executor.hold(task, message, problem)
