@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections import Counter
+from time import monotonic
 
 import psycopg
 import pytest
@@ -102,6 +103,35 @@ async def test_a_queued_run_reads_at_most_twice_the_pages_behind_an_old_snapshot
                 report.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
                 await asyncio.gather(*(repeat(service, queued, 150) for _ in range(4)))
                 assert await pages_per_run() <= 2 * usual
+
+
+@pytest.mark.long
+async def test_the_announcements_of_one_commit_share_their_polls():
+    with (
+        PostgresCluster(shared_preload_libraries="pg_stat_statements") as server,
+        psycopg.connect(server.dsn(), autocommit=True) as admin,
+    ):
+        admin.execute("CREATE EXTENSION pg_stat_statements")
+        dsn = server.dsn("postgres")
+
+        def polled(column):
+            sql = f"SELECT sum({column})::int FROM pg_stat_statements WHERE query ~ 'THEN epoch'"
+            return admin.execute(sql).fetchone()[0] or 0
+
+        async with CoordinationService({}, journal=dsn, workflows=[]) as client:
+            runs = await asyncio.gather(*(client.start_workflow(plain, "a") for _ in range(100)))
+            results = asyncio.gather(*(run.result() for run in runs))
+            await until(lambda: polled("rows") >= 300, "the runs are followed")
+            began = monotonic()
+            admin.execute("SELECT pg_stat_statements_reset()")
+            admin.execute(
+                "SELECT pg_notify('unanimity_runs', 'published:' || run_id) FROM workflow_runs"
+            )
+            await until(lambda: polled("rows") >= 300, "the runs are polled")
+            # Ten polls per second are periodic.
+            assert polled("calls") - 10 * (monotonic() - began) < 30
+            async with service_on(server, "postgres"):
+                assert await results == ["a"] * 100
 
 
 @pytest.mark.parametrize("workflow", [plain, queued], ids=["plain", "queued"])

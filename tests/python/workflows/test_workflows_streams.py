@@ -5,8 +5,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
 
+import psycopg
 import pytest
 
+from servers.journal_databases import journal_dsn
 from unanimity import CoordinationService, InvalidRequest, InvalidUse, durable
 from unanimity.testing import memory_service
 from user_code.workflow_log import empty_log as empty_log
@@ -24,7 +26,8 @@ class Progress:
     at: datetime
 
 
-VALUES = [None, "\0", b"\xff", (1, {2}), Progress(Decimal("0.5"), datetime(2030, 1, 1))]
+EMBEDDING = [1 / number for number in range(3, 1539)]
+VALUES = [None, EMBEDDING, "\0", b"\xff", (1, {2}), Progress(Decimal("0.5"), datetime(2030, 1, 1))]
 
 
 @durable.workflow
@@ -50,10 +53,34 @@ async def test_the_values_of_a_workflow_appear_once_across_replays(on_journal, q
         assert [it.value async for it in run.follow("values", after=2)] == VALUES[2:]
         assert [it.value async for it in run.follow("first")] == [await run.latest("first")]
         assert await run.latest("values", Progress) == VALUES[-1]
-        with pytest.raises(InvalidRequest, match="the value 5 of the stream 'values'"):
+        with pytest.raises(InvalidRequest, match="the value 6 of the stream 'values'"):
             await run.latest("values", int)
         with pytest.raises(InvalidRequest, match="there is no run 'other'"):
             await service.get_workflow("other").latest("values")
+
+
+async def test_published_floats_are_packed_and_survive_generations_and_reruns(postgres):
+    @durable.step
+    async def embed():
+        await durable.publish("vectors", EMBEDDING)
+
+    @durable.workflow
+    async def index(is_first):
+        if is_first:
+            await durable.publish("vectors", EMBEDDING)
+            await durable.continue_as_new(index, False)
+        await embed()
+
+    dsn = journal_dsn(postgres)
+    async with CoordinationService({}, journal=dsn, workflows=[index]) as service:
+        original = await service.start_workflow(index, True)
+        await original.result()
+        for run in original, await original.rerun():
+            assert [it.value async for it in run.follow("vectors")] == [EMBEDDING] * 2
+    with psycopg.connect(dsn) as connection:
+        records = str(connection.execute("SELECT body FROM workflow_records").fetchall())
+    assert "vectors" in records
+    assert records.count(str(EMBEDDING[0])) == 0
 
 
 async def test_a_step_marks_its_attempts_and_is_read_while_it_runs(on_journal):
