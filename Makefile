@@ -40,7 +40,9 @@ SEED ?=
 SEEDS ?=
 FOLDER ?= docs
 NOTES ?= examples/notes
-NEXTEST := cargo nextest run --no-fail-fast
+TEST_BUILD := OUTER_RUSTC_WRAPPER="$(RUSTC_WRAPPER)" RUSTC_WRAPPER=$(CURDIR)/.ci/rustc \
+	cargo nextest run --cargo-profile dev
+NEXTEST := $(TEST_BUILD) --no-fail-fast
 # The whole engine, as the wheel has it; without, it has neither MySQL nor NATS nor ZooKeeper.
 ENGINE := -p unanimity -p unanimity-core --all-features
 PYTHON_SOURCES := python/unanimity tests/python tests/mutants examples benches website packaging
@@ -96,7 +98,7 @@ build-tests: python
 	$(MAKE) --jobs=2 --no-print-directory build-rust-tests build-python-tests
 
 build-rust-tests:
-	cargo nextest run $(ENGINE) --no-run
+	$(TEST_BUILD) $(ENGINE) --no-run
 	$(AS_MATURIN) cargo clippy --workspace --all-targets -- -D warnings
 
 # Collecting the tests once writes the bytecode that each test process would otherwise compile.
