@@ -139,8 +139,8 @@ struct Workers {
     /// The instances to check, while a request is outstanding.
     checking: Option<Vec<InstanceId>>,
     ask_at: Option<Timestamp>,
-    /// The workflows that have been on a roster.
-    seen: BTreeSet<Text>,
+    /// The workflows that have been on a roster, each with its keyed queue.
+    seen: BTreeSet<(Text, Option<Text>)>,
     /// How many reads must finish before the inbox is as recent as the roster.
     reads_behind: u8,
 }
@@ -422,7 +422,8 @@ impl Dispatcher {
         self.rules().found_workers(&dead, &roster);
         // A workflow's first worker sends the placeholders of its backlog before it registers.
         for workflow in roster.workers.values().flat_map(|it| &it.workflows) {
-            let is_new = self.workers.seen.insert(workflow.name.clone());
+            let is_new =
+                self.workers.seen.insert((workflow.name.clone(), workflow.keyed_queue.clone()));
             if is_new && matches!(self.kind, Kind::Queue(_)) {
                 self.workers.reads_behind = 1 + u8::from(self.reads.is_active());
             }
