@@ -305,6 +305,17 @@ async def test_requests_that_only_sent_messages_to_a_run_are_erased_with_it(new_
         assert await service.describe("unrelated")
 
 
+async def test_a_sender_can_be_repeated_while_its_run_is_open(new_service, tmp_path):
+    async with new_service() as service:
+        await service.start_workflow(mention, "nowhere", PERSON, id="own")
+        await send_secret(service, "sender", "own")
+        assert not (await service.erase(PERSON, {"rows": "facts.id"}, patience=0.2)).is_complete
+        await send_secret(service, "sender", "own")
+        await complete(service, "own")
+        await assert_erased(service, tmp_path)
+        assert files_with_person(tmp_path, "a secret") == ""
+
+
 @durable.workflow
 async def notify(id: str) -> None:
     async with durable.transaction() as tx:

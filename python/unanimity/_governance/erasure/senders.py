@@ -30,6 +30,8 @@ async def senders_to(scope: Scope, traces: Collection[Trace]) -> Senders:
     """Find the senders to the runs among the person's coordinations, also through joined runs."""
     known = {it.id for it in traces}
     runs = {it.id for it in traces if it.is_run}
+    # An open run stays, so its senders must remain repeatable.
+    ended = {it.id for it in traces if it.is_run and (it.is_sealed or it.is_finished)}
     senders = Senders(set(), set())
     seen = set(runs)
     level = runs
@@ -41,7 +43,7 @@ async def senders_to(scope: Scope, traces: Collection[Trace]) -> Senders:
                 it.has_payload and _target(it) in (runs if it.kind == "start" else level)
                 for it in trace.changes
             )
-            if has_sent and await _has_only_messages(scope, trace, runs):
+            if has_sent and await _has_only_messages(scope, trace, ended):
                 senders.own.add(trace.id)
             elif has_sent or (trace.joined in level and trace.messages):
                 senders.uncertain.add(trace.id)
