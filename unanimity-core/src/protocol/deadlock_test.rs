@@ -188,6 +188,8 @@ fn assert_search_is_linear(length: usize) {
     for is_closed in [false, true] {
         let reads = reads_of_a_chain(length, is_closed);
         assert!(reads <= 5 * length, "{reads} waits are read for {length}, {is_closed}");
+        // Pruning and searching each read the whole cycle. Uncounted reads would evade the limit.
+        assert!(!is_closed || reads >= 2 * length, "only {reads} reads are counted for {length}");
     }
 }
 
