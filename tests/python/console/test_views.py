@@ -105,6 +105,11 @@ def test_html_truncates_long_content_with_a_notice() -> None:
     assert waits.to_svg().count('class="node"') == 201
 
 
+def test_a_lock_table_counts_holders_and_waiters() -> None:
+    held, waiting = shown_of("x")["locks"]
+    assert "1 held, 2 waiting, on 1 resource" in repr(LockTable([held, waiting, waiting]))
+
+
 def test_an_old_programs_list_or_dict_is_still_one() -> None:
     infos = list(shown_of("x")["locks"])
     assert LockTable(infos) == infos

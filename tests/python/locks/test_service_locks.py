@@ -6,6 +6,7 @@ import asyncio
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +21,13 @@ from unanimity import (
     CoordinationService,
     InvalidUse,
     LocalLockManager,
+    LockError,
     LockTimeout,
     LockType,
     PrepareResult,
     TransactionAborted,
 )
+from unanimity._coordination.service_locks import ServiceLock
 from unanimity.stores import MemoryStore, SqliteStore
 
 Make = Callable[..., CoordinationService]
@@ -245,3 +248,25 @@ def test_what_was_read_under_a_lock_stays_true_when_the_process_is_killed(
             assert await rows.fetch("SELECT n FROM stock") == [{"n": 8}]
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("error", [LockError("the host has died"), RuntimeError("a bug")])
+async def test_retry_asks_for_the_lock_of_its_id_again_only_after_a_lock_error(monkeypatch, error):
+    errors = [error]
+    enter = ServiceLock.__aenter__
+
+    async def fail_once(lock):
+        if errors:
+            raise errors.pop()
+        return await enter(lock)
+
+    async def work(tx):
+        tx.on("stock").put("lamp", 1)
+
+    stock = MemoryStore("stock")
+    monkeypatch.setattr(ServiceLock, "__aenter__", fail_once)
+    is_repeated = isinstance(error, LockError)
+    async with CoordinationService({"stock": stock}, journal="memory:") as service:
+        with nullcontext() if is_repeated else pytest.raises(RuntimeError, match="a bug"):
+            await service.retry("order", work)
+        assert not errors and await stock.get("lamp") == (1 if is_repeated else None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
@@ -184,3 +185,21 @@ def test_a_file_of_version_1_stays_readable() -> None:
 
     sample = ROOT / "tests/python/support/samples/histories-1.jsonl"
     assert replay_histories(sample, [packs]) == ["done//1"]
+
+
+def test_the_code_after_an_undelivered_result_is_checked(tmp_path: Path) -> None:
+    @durable.workflow(name="pack")
+    async def packs(item: str) -> None:
+        await reserve(item)
+        await charge(item.price)
+
+    sample = ROOT / "tests/python/support/samples/histories-1.jsonl"
+    header, line = sample.read_text().splitlines()
+    run = json.loads(line)
+    batches, messages = json.loads(run["records"])
+    assert "delivered" in batches[-1].pop()
+    run.update(state="running", records=json.dumps([batches, messages]))
+    file = tmp_path / "runs.jsonl"
+    file.write_text(f"{header}\n{json.dumps(run)}\n")
+    with pytest.raises(HistoryMismatch, match="AttributeError"):
+        replay_histories(file, [packs])

@@ -66,6 +66,7 @@ async def test_retry_makes_one_attempt(database):
             await service.retry("order", work)
     assert count(connection) == 1
     assert not raised.value.retryable and "try again" not in str(raised.value)
+    assert "may have committed" not in str(raised.value)
 
 
 def test_the_blocking_retry_makes_one_attempt(database):

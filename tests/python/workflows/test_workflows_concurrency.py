@@ -421,3 +421,21 @@ async def test_a_mismatch_names_a_sleep_that_is_longer_on_replay(service_of):
         run = service.get_workflow("job")
         await until(lambda: has_stopped(run))
         assert "sleep" in (await run.describe()).message
+
+
+async def test_waking_a_function_that_was_just_evicted_logs_no_warning(service_of, caplog):
+    events = []
+
+    @durable.workflow
+    async def wait_once() -> None:
+        if not events:
+            events.append(asyncio.Event())
+            await asyncio.gather(events[0].wait(), durable.receive("go"))
+        await durable.receive("go")
+
+    async with service_of(wait_once) as service:
+        await shows(await service.start_workflow(wait_once), "go")
+        (driver,) = service._workflows.drivers.values()
+        driver.evict()
+        events[0].set()
+    assert "may not survive a restart" not in caplog.text

@@ -171,6 +171,27 @@ async def test_an_id_that_other_work_takes_after_the_vote_gets_neither_run_nor_m
     assert await service.get_workflow("order-1").result(PATIENCE) == (1 if count else 90)
 
 
+async def test_a_run_that_is_removed_right_after_its_start_is_not_listed(
+    service: CoordinationService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start = service._workflows.start
+
+    async def is_removed() -> bool:
+        await Internals(service).remove_finished(0)
+        return await service.describe("order-1") is None
+
+    async def start_and_finish(*arguments: Any) -> CoordinationResult:
+        result = await start(*arguments)
+        await service.send("order-1", "payment", 90)
+        await until(is_removed)
+        return result
+
+    monkeypatch.setattr(service._workflows, "start", start_and_finish)
+    async with service.transaction() as tx:
+        tx.start_workflow(order, "ann", id="order-1")
+    assert (tx.result.operations_failed, await dropped(service)) == (0, {})
+
+
 async def test_a_late_eventual_message_is_listed(service: CoordinationService) -> None:
     await sign_up(service, "order-1")
     await pay(service, "pay-1", coordination_type=CoordinationType.EVENTUAL_CONSISTENCY)

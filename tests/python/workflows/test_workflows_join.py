@@ -21,9 +21,10 @@ from unanimity import (
     durable,
     sync,
 )
+from unanimity._coordination.internals import Internals
 from unanimity.sync import durable as sync_durable
 from unanimity.testing import memory_service, skip_time
-from waiting import PATIENCE
+from waiting import PATIENCE, until
 from workflow_journals import NewService, on_one_journal, shows
 from workflow_journals import on_journal as on_journal
 
@@ -369,3 +370,23 @@ async def test_a_run_that_is_cancelled_after_its_return_does_not_complete_with_u
         with pytest.raises(durable.WorkflowCancelled):
             await worker.get_workflow("r").result(PATIENCE)
         assert await dropped(worker) == []
+
+
+async def test_a_start_succeeds_if_its_run_is_removed_before_it_returns(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with memory_service(workflows=[chat]) as service:
+        keep_place = service._workflows._keep_place
+
+        async def is_removed() -> bool:
+            await Internals(service).remove_finished(0)
+            return await service.describe("first") is None
+
+        async def finish_first(request: Any) -> None:
+            await service.send("first", "says", "bye")
+            await until(is_removed)
+            await keep_place(request)
+
+        monkeypatch.setattr(service._workflows, "_keep_place", finish_first)
+        await service.start_workflow(chat, "ann", id="first")
+        assert await service.describe("first") is None

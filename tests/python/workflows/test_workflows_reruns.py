@@ -2503,3 +2503,67 @@ async def test_a_step_that_waits_for_a_held_call_stops_the_rerun(is_retry):
             await run.result(30)
         await (await run.rerun(allow=allow)).result(30)
     assert [it for it in world.since_fix if it != "wait"] == ["load", "ship"]
+
+
+async def test_the_closures_of_one_task_are_matched_by_position_after_an_added_sleep():
+    world = World("ship")
+    ship = world.step("ship")
+
+    @durable.workflow
+    async def batch() -> None:
+        for invoice in ({"number": it} for it in "abc"):
+            await durable.call("pay", lambda it=invoice: world.calls.append(it["number"]))
+            if not world.broken:
+                await durable.sleep(0.01)
+        await ship()
+
+    async with memory_service(workflows=[batch]) as service:
+        run = await failed(service, batch)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert world.calls == [*"abc", "ship", "fix", "ship"]
+
+
+async def test_a_child_is_not_repeated_if_only_an_earlier_generation_had_an_effect():
+    world = World("ship")
+    pay = world.step("pay")
+    ship = world.step("ship")
+
+    @durable.workflow
+    async def settle(amount: int) -> None:
+        if amount:
+            await pay(amount)
+            await durable.continue_as_new(settle, 0)
+
+    @durable.workflow
+    async def order() -> None:
+        await settle(5 if world.broken else 6)
+        await ship()
+
+    async with memory_service(workflows=[order, settle]) as service:
+        run = await failed(service, order)
+        world.fix()
+        with pytest.raises(durable.StepFailed, match="settle"):
+            await (await run.rerun()).result(30)
+    assert world.since_fix == []
+
+
+async def test_choosing_a_skipped_step_repeats_no_step_that_ran_without_it():
+    world = World("fax", "close")
+    steps = [world.step(name) for name in ("fax", "ship", "bill", "close")]
+
+    @durable.workflow
+    async def order() -> None:
+        for step in steps:
+            await step()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        fax = steps.pop(0)
+        run = await run.rerun(allow=["fax"])
+        with pytest.raises(ValueError, match="close"):
+            await run.result(30)
+        world.fix()
+        steps.insert(0, fax)
+        await (await run.rerun(from_step="fax")).result(30)
+    assert world.since_fix == ["fax", "close"]
