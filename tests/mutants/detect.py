@@ -2,7 +2,7 @@
 
 A first run without a mutant finds the tests that pass and reach each switch. Each mutant then gets
 a few likely tests. The remaining mutants share one run of all tests that reach them, and a failure
-is bisected. One mutant can hide another, so the score is a lower bound.
+is bisected. A test must fail twice with a mutant, and pass without it. One mutant can hide another.
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ def reached_mutants():
             failed += found
         FAILED.write_text("\n".join(failed))
     failed = {"", *FAILED.read_text().splitlines()}
+    print("left out, because they fail without a mutant:", *sorted(failed), file=sys.stderr)
     reached = {it: defaultdict(set) for it in UNTIL_FAILURE}
     for line in REACHED.read_text().splitlines():
         number, language, test = re.sub(r" \((setup|call|teardown)\)$", "", line).split(" ", 2)
@@ -105,12 +106,10 @@ class Search:
     def bisect(self, test, mutants):
         """Find a mutant that is enough for a test to fail. Returns whether there is one."""
         suspects = sorted(self.reached[test] & mutants)
-        has_failed = len(mutants) == 1
         while len(suspects) > 1:
             half = len(suspects) // 2
-            has_failed = self.fails(test, suspects[:half])
-            suspects = suspects[:half] if has_failed else suspects[half:]
-        if not (has_failed or self.fails(test, suspects)) or self.fails(test, []):
+            suspects = suspects[:half] if self.fails(test, suspects[:half]) else suspects[half:]
+        if not self.fails(test, suspects) or self.fails(test, []):
             print(f"no single mutant explains the failure of {test}", file=sys.stderr)
             return False
         if name := self.alive.pop(suspects[0], None):
