@@ -2524,6 +2524,35 @@ async def test_the_closures_of_one_task_are_matched_by_position_after_an_added_s
     assert world.calls == [*"abc", "ship", "fix", "ship"]
 
 
+@pytest.mark.parametrize("sleep", ["added", "removed", "unchanged"])
+async def test_tasks_that_share_a_list_never_get_each_others_results(sleep):
+    world = World("ship")
+    ship = world.step("ship")
+
+    async def work(invoices, results, sleeps):
+        for invoice in invoices:
+            results[invoice["number"]] = await durable.call("pay", lambda it=invoice: it["number"])
+            if sleeps:
+                await durable.sleep(0.05)
+
+    @durable.workflow
+    async def batch() -> dict[str, str]:
+        invoices = ({"number": it} for it in "abcdef")
+        results = {}
+        sleeps = sleep != ("added" if world.broken else "removed")
+        await asyncio.gather(work(invoices, results, sleeps), work(invoices, results, False))
+        await ship()
+        return results
+
+    async with memory_service(workflows=[batch]) as service:
+        run = await failed(service, batch)
+        world.fix()
+        rerun = await run.rerun()
+        (outcome,) = await asyncio.gather(rerun.result(30), return_exceptions=True)
+    has_stopped = sleep != "unchanged" and "the rerun has stopped" in str(outcome)
+    assert has_stopped or outcome == {it: it for it in "abcdef"}
+
+
 async def test_a_child_is_not_repeated_if_only_an_earlier_generation_had_an_effect():
     world = World("ship")
     pay = world.step("pay")

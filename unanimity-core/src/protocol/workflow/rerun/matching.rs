@@ -179,7 +179,10 @@ impl Workflow {
             // Earlier releases recorded no fingerprints of closures.
             let old = progress.find(&new, &empty, task).filter(|it| heir.calls[*it].is_closure());
             let index = find(&digest).or_else(|| find(new.same_as.as_ref()?)).or(old);
-            let index = index.filter(|it| is_exact || !heir.calls[*it].needs_script);
+            // A task that has overtaken another may have taken that one's item.
+            let is_next = |it: usize| progress.find(&new, &heir.calls[it].digest, "") == Some(it);
+            let index =
+                index.filter(|it| !heir.calls[*it].needs_script || is_exact && is_next(*it));
             let digest = index.map_or(digest, |it| heir.calls[it].digest.clone());
             self.admit(now, heir, Held { new, digest, index })?;
         }
