@@ -115,3 +115,30 @@ impl Ids {
         pairs.any(|pair| self.fields.contains(&normalized(pair[0])))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_statement_has_an_id_only_inside_a_longer_value() {
+        let ids = Ids::new(vec!["order-17".into(), "7".into()], &["order_id".into()]);
+        for (statement, parameters, expected) in [
+            ("VALUES ($1)", r#"["refund of order-17"]"#, true),
+            ("VALUES ($1)", r#"["{\"order_id\": 7}"]"#, true),
+            ("VALUES ($1)", r#"[{"order_id": 7}]"#, true),
+            ("VALUES ('refund of order-17')", "[]", true),
+            ("VALUES ($1)", r#"["refund of order-170"]"#, false),
+            ("VALUES ($1, $2)", r#"["order-17", 7]"#, false),
+            ("VALUES ('order-17')", "[]", false),
+        ] {
+            let operation = Value::Map(vec![
+                ("store".into(), "rows".into()),
+                ("type".into(), "execute".into()),
+                ("statement".into(), statement.into()),
+                ("parameters".into(), Value::from_json(parameters).unwrap()),
+            ]);
+            assert_eq!(ids.occur_in("", &operation), expected, "{statement} {parameters}");
+        }
+    }
+}

@@ -336,6 +336,9 @@ mod tests {
         assert_eq!(find("ann", "planning"), None);
         assert_eq!(find("12", "tidy@2030-12-01T00:00:00Z//12"), None);
         assert_eq!(find("12", "12"), Possible);
+        assert_eq!(find("ann", "ann//3"), Certain);
+        assert_eq!(find("1234567890", "1234567890"), Certain);
+        assert_eq!(find(UUID, UUID), Certain);
     }
 
     #[test]

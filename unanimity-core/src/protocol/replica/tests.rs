@@ -205,6 +205,18 @@ fn a_retired_process_gives_up_its_journals_work_and_keeps_its_other_locks() {
 }
 
 #[test]
+fn a_retired_process_cannot_record_even_before_an_adoption() {
+    let mut feed = Feed::of(&["a", "b"]);
+    feed.put("a", Command::Upgrade { rules: Rules::RETIREMENT });
+    feed.put("a", append("x", 1, 1, begin("a", "x")));
+    feed.put("b", append("y", 1, 1, begin("b", "y")));
+    feed.put("a", Command::Retire { journal: ClusterId::new("j").unwrap() });
+    let late = |owner| Record::Adopted { owner: name(owner), epoch: 2 };
+    assert_eq!(feed.put("a", append("x", 1, 2, late("a"))), Answer::Deposed);
+    assert_eq!(feed.put("b", append("y", 1, 2, late("b"))), Answer::Recorded);
+}
+
+#[test]
 fn a_left_lock_can_be_released_by_any_process() {
     let mut feed = Feed::of(&["dead", "one"]);
     feed.put("dead", acquire_lasting(1, "c1"));

@@ -65,10 +65,9 @@ fn error(is_outage: bool) -> TaskAnswer {
 }
 
 impl Run {
-    /// Starts the run, up to the first attempt of its call.
-    fn start(policy: Policy) -> Self {
+    fn new(policy: Policy) -> Self {
         let now = Timestamp(1_000_000);
-        let mut run = Self {
+        Self {
             machine: Workflow::new(assignment(1), Settings::default(), 7, now),
             now,
             log: RunLog::default(),
@@ -78,7 +77,12 @@ impl Run {
             task: None,
             alerts: Vec::new(),
             after_isolation: None,
-        };
+        }
+    }
+
+    /// Starts the run, up to the first attempt of its call.
+    fn start(policy: Policy) -> Self {
+        let mut run = Self::new(policy);
         run.step(Input::Started);
         let (path, policy) = ("0".into(), Arc::clone(&run.policy));
         let call = NewCall::new(path, policy, Arc::default());
@@ -418,4 +422,28 @@ fn an_overdue_start_time_sets_no_timer_while_a_run_without_a_history_is_loading(
     assert_eq!(run.machine.deadline(), None);
     run.reply(ActivationReply::Converted(Vec::new(), 0));
     assert_eq!(run.machine.history.began_at, Some(run.now));
+}
+
+#[test]
+fn a_run_that_is_aborted_while_its_id_is_checked_never_calls_its_function() {
+    for is_aborted in [false, true] {
+        let mut run = Run::new(policy(None));
+        run.machine.settings.has_chains = true;
+        run.step(Input::Started);
+        if is_aborted {
+            let reason = "a mistake".to_owned();
+            run.send(MessageBody::Cancel { reason, is_abort: true, is_timeout: false });
+        }
+        assert!(run.activation.is_none());
+        run.step(Input::Run(RunInput::IdChecked(true)));
+        assert_eq!(run.activation.is_none(), is_aborted);
+    }
+}
+
+#[test]
+fn each_call_delays_the_suspension_of_a_run() {
+    let mut run = Run::start(policy(None));
+    run.answer(TaskAnswer::RetryAfter(3_000 * SECOND));
+    let idle_time = run.machine.deadline().unwrap().since(run.now);
+    assert_eq!(idle_time, Settings::default().idle_before_suspension + SECOND / 100);
 }
