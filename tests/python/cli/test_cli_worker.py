@@ -176,6 +176,7 @@ def test_check_workflows_checks_schedules_and_queued_runs(site, web, tmp_path: P
 
     web.schedule(sync.durable.remote("tidy"), "ann", id="fits", cron="@daily")
     web.schedule(sync.durable.remote("clean"), id="renamed", cron="@daily")
+    web.schedule(tidy, id="deleted", cron="@daily").delete()
     web.schedule(tidy, id="narrow", cron="@daily")
     assert failed_check()["misfits"] == {}, "the schedules alone fail the check"
     web.start_workflow(tidy, datetime.now(), id="queued")

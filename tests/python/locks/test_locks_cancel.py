@@ -259,6 +259,20 @@ def test_a_manager_of_one_thread_is_refused_in_another() -> None:
     asyncio.run(scenario())
 
 
+async def test_a_lock_block_is_rejected_in_another_thread() -> None:
+    async def hold() -> None:
+        async with manager.lock("r", X, "ann"):
+            entered.append(threading.get_ident())
+
+    entered: list[int] = []
+    async with LocalLockManager() as manager:
+        await hold()
+        with pytest.raises(ServiceElsewhere):
+            await asyncio.to_thread(asyncio.run, hold())
+        assert await manager.check_lock_status("r") == []
+    assert entered == [threading.get_ident()]
+
+
 def test_a_forked_child_is_told_and_makes_a_manager_of_its_own(tmp_path: Path) -> None:
     code, output, complaints = run_forked(
         """

@@ -217,6 +217,25 @@ async def test_an_id_is_not_mistaken_for_the_attempt_of_another(first, second):
         assert (await service.get_coordination_status("x")).success == (first == "x")
 
 
+@pytest.mark.parametrize("ids", [("x", "x~2"), ("x~2", "x")])
+async def test_an_attempt_of_an_earlier_release_is_recognized_by_its_time(ids):
+    async def work(tx):
+        pytest.fail("no further attempt may be made")
+
+    is_attempt = ids[0] == "x"
+    async with memory_service(["stock"]) as service:
+        # Like those attempts, plain transactions are not marked.
+        for id in ids:
+            with pytest.raises(TransactionAborted) if id == "x" else nullcontext():
+                async with service.transaction(id) as tx:
+                    tx.on("stock").check("lamp", exists=id == "x")
+                    tx.on("stock").put(id, 1)
+        assert (await service.wait_for("x")).success == is_attempt
+        assert (await service.get_coordination_status("x")).success == is_attempt
+        with nullcontext() if is_attempt else pytest.raises(InvalidRequest, match="another"):
+            await service.retry("x", work)
+
+
 @pytest.fixture(scope="session")
 def shop_url(postgres):
     return postgres.dsn(postgres.create_database())

@@ -25,11 +25,13 @@ from unanimity import (
     LocalLockManager,
     LockAcquisitionResult,
     LockInfo,
+    LockTimeout,
     LockType,
     Outcome,
     PrepareRequest,
     PrepareResult,
 )
+from unanimity._backends.locks.held import acquire_locks
 from waiting import until
 
 Make = Callable[..., CoordinationService]
@@ -233,3 +235,19 @@ def test_without_strong_no_lock_is_taken(
             assert (await service.coordinate_transaction(wanted)).success
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(("reason", "shown"), [("over quota", "over quota"), ("", "lock on 'b'")])
+async def test_a_custom_managers_rejection_gives_its_reason_and_leaves_no_lock(
+    reason: str, shown: str
+) -> None:
+    class Limited(Doorman):
+        async def acquire_lock(self, *arguments: Any) -> LockAcquisitionResult:
+            if self.granted:
+                return LockAcquisitionResult.failed(reason)
+            return await super().acquire_lock(*arguments)
+
+    manager = Limited()
+    with pytest.raises(LockTimeout, match=shown):
+        await acquire_locks(manager, [("b", LockType.SHARED), ("a", LockType.SHARED)], 1)
+    await until(lambda: not manager.held["a"])

@@ -15,6 +15,7 @@ from unanimity import CoordinationService, durable
 from unanimity._coordination.internals import Internals
 from unanimity._engine import position_in_queue, queue_id
 from unanimity._workflows.replay import inline_step_fingerprints
+from unanimity._workflows.worker.run_driver import Driver
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import on_journal, on_one_journal, shows  # noqa: F401
@@ -275,3 +276,22 @@ async def test_reads_from_postgres_do_not_repeat_arguments_or_queues(postgres):
             received.clear()
             assert (await web.get_workflow("queued-4").describe()).queue_position == 5
         assert b'"queued-0"' not in received
+
+
+async def test_a_waiting_function_responds_once_to_each_activation(monkeypatch):
+    report, activations = Driver._report_waiting, []
+
+    def counted(driver, activation, run):
+        activations.append(activation)
+        report(driver, activation, run)
+
+    @durable.workflow
+    async def ingest():
+        for _ in range(3):
+            await durable.call("embed", lambda: None)
+            await durable.sleep(0.001)
+
+    monkeypatch.setattr(Driver, "_report_waiting", counted)
+    async with memory_service(workflows=[ingest]) as service:
+        await (await service.start_workflow(ingest)).result(30)
+    assert set(Counter(map(id, activations)).values()) == {1}

@@ -67,7 +67,7 @@ class EnlistedTransaction:
         """Identify the driver and the database, without sending anything."""
         self.store = ""
         self.commit_requested = False
-        self.had_written = False
+        self.had_written: bool
         """Whether the transaction had already written something when it was enlisted."""
         self.pending: Counter[object] = Counter()
         """The changes that a session had not flushed when it was enlisted."""
