@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import ast
+import gc
 import json
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -14,6 +17,7 @@ import pydantic
 import pytest
 
 from unanimity import CoordinationService, InvalidRequest, Participant, Permanent, Saga, durable
+from unanimity._values.type_hints.declarations import definition_of
 from unanimity._workflows.replay.run_state import Run
 from unanimity.testing import memory_service
 from waiting import until
@@ -483,3 +487,25 @@ async def test_a_run_of_an_earlier_release_replays_with_what_it_has_seen(
         await run.send("end")
         await run.result(30)
     assert set(seen) == {(False, set)}
+
+
+def test_a_definition_is_read_although_a_collection_parses_other_code():
+    def total(price, count=1):
+        return price * count
+
+    def finalize(phase, info):
+        """Interrupt the first parse, as asyncio does when it logs the traceback of a lost task."""
+        if (frame := sys._getframe(1)).f_code is ast.parse.__code__:
+            frames.append(frame)
+            if frame is frames[0]:
+                ast.literal_eval("1")
+
+    frames = []
+    thresholds = gc.get_threshold()
+    gc.callbacks.append(finalize)
+    gc.set_threshold(1, 10**6)
+    try:
+        assert definition_of(total).name == "total"
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(finalize)

@@ -19,6 +19,15 @@ from types import CodeType
 from typing import Any
 
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef
+_PARSE_RETRIES = 4
+
+
+def _parse(source: str) -> ast.Module:
+    for _ in range(_PARSE_RETRIES):
+        # CPython 3.11 raises this if a finalizer parses too, as formatting a traceback does.
+        with suppress(SystemError):
+            return ast.parse(source)
+    return ast.parse(source)
 
 
 @lru_cache(maxsize=1024)
@@ -30,7 +39,7 @@ def parsed(code: CodeType, filename: str) -> _Definition | None:
         is_found = lines and lines[0].lstrip().startswith(("@", "def ", "async def "))
         # `getsource` also reads archives, but first resolves the path of every imported module.
         source = "".join(inspect.getblock(lines)) if is_found else inspect.getsource(code)
-        tree = ast.parse(f"if True:\n{source}" if source[:1].isspace() else source)
+        tree = _parse(f"if True:\n{source}" if source[:1].isspace() else source)
     except (OSError, SyntaxError, ValueError):
         return None
     found = next((it for it in ast.walk(tree) if isinstance(it, _Definition)), None)
