@@ -337,10 +337,10 @@ $(PEERS_VENV)/ready: benches/requirements-peers.txt
 		@restatedev/restate-server@1.8.1
 	touch $@
 
-# make bench-peers      installs DBOS, absurd and Restate, then runs W1 beside them
-bench-peers: $(BENCH_VENV)/ready $(PEERS_VENV)/ready
+# make bench-peers      installs the peers, then measures the benchmark page in one batch
+bench-peers: $(BENCH_VENV)/ready $(PEERS_VENV)/ready $(CLIENTS_VENV)/ready
 	$(MAKE) python RELEASE=1
-	$(BENCH_VENV)/bin/python benches/run.py $(or $(BENCH),w1)
+	$(BENCH_VENV)/bin/python benches/run.py $(or $(BENCH),--page)
 
 # make bench-growth     how rate and memory go with size, as docs/internals/growth.md (a quarter of an hour)
 bench-growth: $(BENCH_VENV)/ready
@@ -352,7 +352,7 @@ bench-counts:
 	$(MAKE) python RELEASE=1
 	$(BIN)/python benches/counts.py $(if $(ACCEPT),--accept) $(BENCH)
 
-# make bench-docs       docs/reference/benchmarks.md, written from what `make bench` measured last
+# make bench-docs       docs/reference/benchmarks.md, written from what `make bench-peers` measured last
 bench-docs: $(VENV)/ready
 	$(BIN)/python benches/report.py
 

@@ -19,18 +19,21 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parent.parent / "tests/python/support"))
 
+from plan import CLIENTS, PEERS
 from restate_server import find_restate
 
 from servers.postgres_cluster import find_postgres
 from servers.zookeeper_server import find_zookeeper
 
 _TARGET = Path(__file__).resolve().parent.parent / "target"
+_DESCRIBE = ("describe", "--always", "--dirty", "--exclude=*")
 
 
 def machine_facts(journals: Path) -> dict[str, Any]:
     """What the page says about where it was measured; `journals` is the folder of their files."""
     return {
         "date": datetime.now(timezone.utc).strftime("%Y-%m-%d %H:%M UTC"),
+        "commit": _output("git", "-C", str(_TARGET.parent), *_DESCRIBE),
         "cores": len(os.sched_getaffinity(0)),
         "processor": _processor(),
         "memory GiB": round(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30, 1),
@@ -46,6 +49,7 @@ def machine_facts(journals: Path) -> dict[str, Any]:
         "zookeeper": _zookeeper_version(),
         **{name: _version(name) for name in ("asyncpg", "sqlalchemy", "kazoo")},
         **{name: _peer_version(name) for name in ("dbos", "absurd-sdk", "restate-sdk")},
+        "chromadb": _peer_version("chromadb", CLIENTS),
         "restate": _restate_version(),
         "rustc": _output("rustc", "--version"),
     }
@@ -73,9 +77,9 @@ def _version(name: str) -> str:
         return "missing"
 
 
-def _peer_version(name: str) -> str:
-    """The version of what is installed in the peers' own environment."""
-    folders = _TARGET.glob("bench-peers-venv/lib/python*/site-packages")
+def _peer_version(name: str, environment: str = PEERS) -> str:
+    """The version of what is installed in another environment."""
+    folders = _TARGET.glob(f"{environment}/lib/python*/site-packages")
     found = importlib.metadata.distributions(name=name, path=[str(folder) for folder in folders])
     return next((each.version for each in found), "missing")
 

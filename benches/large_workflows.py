@@ -13,7 +13,6 @@ Decorator = Callable[[Any], Any]
 # English prose, so that compression behaves as usual.
 _PROSE = " ".join(" ".join(topics.values()).split())
 _MESSAGE_CHARACTERS = 2_000
-_CHUNKS = 100
 _CHUNK_CHARACTERS = 1_000
 _DIMENSIONS = 1_536
 
@@ -82,10 +81,10 @@ def _typed_agent(step: Decorator, workflow: Decorator) -> Job:
     return _loop(step(model), workflow, 30)
 
 
-def _ingestion(step: Decorator, workflow: Decorator) -> Job:
+def _ingestion(step: Decorator, workflow: Decorator, count: int = 100) -> Job:
     gauss = random.Random(1).gauss
     singles = (
-        array.array("f", [gauss(0, 0.025) for _ in range(_DIMENSIONS)]) for _ in range(_CHUNKS)
+        array.array("f", [gauss(0, 0.025) for _ in range(_DIMENSIONS)]) for _ in range(count)
     )
     embeddings = [it.tolist() for it in singles]
 
@@ -103,7 +102,7 @@ def _ingestion(step: Decorator, workflow: Decorator) -> Job:
         chunks = [document[at : at + _CHUNK_CHARACTERS] for at in starts]
         return await save_step(chunks, await embed_step(chunks))
 
-    return Job(workflow(ingest), _PROSE[: _CHUNKS * _CHUNK_CHARACTERS], _CHUNKS)
+    return Job(workflow(ingest), _PROSE[: count * _CHUNK_CHARACTERS], count)
 
 
 def _upload(step: Decorator, workflow: Decorator) -> Job:
@@ -123,6 +122,7 @@ JOBS: dict[str, Callable[[Decorator, Decorator], Job]] = {
     "agent": _agent,
     "agent, extra field": _typed_agent,
     "agent, 300 steps": lambda step, workflow: _agent(step, workflow, 300),
+    "embedding": lambda step, workflow: _ingestion(step, workflow, 1),
     "ingestion": _ingestion,
     "upload": _upload,
 }

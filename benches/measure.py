@@ -84,8 +84,9 @@ async def run_callers(case: Case, operation: Operation, helper: int | None = Non
     """
     numbers = itertools.count()
     await _callers(case.callers, case.warm_up, operation, numbers)
-    cpu = time.process_time() + server_cpu_seconds(helper)
+    # Our own time is read last, because reading that of others takes milliseconds.
     server_cpu = server_cpu_seconds(case.postmaster)
+    cpu = server_cpu_seconds(helper) + time.process_time()
     started = time.perf_counter()
     latencies = await _callers(case.callers, case.seconds, operation, numbers)
     elapsed = time.perf_counter() - started

@@ -10,6 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 CALLERS = (1, 16, 64)
+PEERS = "bench-peers-venv"
+CLIENTS = "clients-venv"
 
 
 @dataclass(frozen=True)
@@ -26,8 +28,8 @@ class Subject:
     """Whether it is run in every round, or once, because it takes its own median."""
     server: str = ""
     """The server that it needs, if the subjects of its workload need different ones."""
-    is_apart: bool = False
-    """Whether it runs in the environment of the peers that `make bench-peers` installs."""
+    environment: str = ""
+    """Its virtual environment in `target`, if it needs one that `make bench-peers` installs."""
 
 
 @dataclass(frozen=True)
@@ -53,6 +55,8 @@ class Workload:
     """The upper limits, by subject and figure."""
     rates: dict[tuple[str, int], float] = field(default_factory=dict)
     """The minimum rate per second on any machine, by subject and number of callers."""
+    warm_up: float = 0.5
+    """The minimum, in seconds. Pools must have opened their connections by then."""
     note: str = ""
     """The setup that all subjects share, and anything else needed to interpret the figures."""
 
@@ -97,14 +101,17 @@ _LARGE_VALUES = {
     "agent": "each of 30 steps receives the conversation, and adds a message of 2 kB",
     "agent, extra field": "the messages are nested pydantic models with an undeclared field",
     "agent, 300 steps": "",
-    "ingestion": "a step returns 100 embeddings of 1,536 floats, and another receives them",
+    "embedding": "a step returns 1,536 floats, and another receives them",
+    "ingestion": "the same with 100 embeddings, for a document of 100 kB",
     "upload": "the argument is 1 MB of random bytes, which two steps receive",
 }
 
 
 def _beside_dbos(name: str, how: str) -> list[Subject]:
-    peers = (f"{peer}, {name}" for peer in (_DBOS, "DBOS with lz4"))
-    apart = (Subject(it, "cases.large_values_dbos", "", is_apart=True) for it in peers)
+    # One agent is enough to show that DBOS gains nothing from lz4 with short messages.
+    systems = (_DBOS,) if name.startswith("agent, ") else (_DBOS, "DBOS with lz4")
+    peers = (f"{system}, {name}" for system in systems)
+    apart = (Subject(it, "cases.large_values_dbos", "", environment=PEERS) for it in peers)
     return [Subject(name, "cases.large_values", how), *apart]
 
 
@@ -121,7 +128,12 @@ WORKLOADS = (
         (
             *_WITH_VALUES,
             Subject(
-                "Restate, order", "cases.w1_restate", "as in `w1`", server="restate", is_apart=True
+                "Restate, order",
+                "cases.w1_restate",
+                "one node with default settings and fsync. Hypercorn serves the handler, and "
+                "callers use aiohttp",
+                server="restate",
+                environment=PEERS,
             ),
         ),
         callers=(1, 64),
@@ -134,13 +146,18 @@ WORKLOADS = (
         "Workflows with typical values, on a journal in PostgreSQL",
         (
             *_WITH_VALUES,
-            Subject("DBOS, order", "cases.w1_dbos", "as in `w1-postgres`", is_apart=True),
+            Subject(
+                "DBOS, order",
+                "cases.w1_dbos",
+                "async steps, with the default pool of 20 connections",
+                environment=PEERS,
+            ),
             Subject(
                 "absurd, order",
                 "cases.w1_absurd",
                 "four connections spawn tasks, and four work on them, in one process. A caller is "
                 "woken without polling, and does not read the result",
-                is_apart=True,
+                environment=PEERS,
             ),
         ),
         callers=(1, 64),
@@ -155,11 +172,27 @@ WORKLOADS = (
         callers=(1,),
         server="database",
         journal="postgres",
-        note="Both systems have three connections. The journal compresses with lz4 by itself.",
+        note="Both systems have a pool of three connections. The journal uses lz4 automatically; "
+        "DBOS does if you set `default_toast_compression` on the server.",
+    ),
+    Workload(
+        "vectors",
+        "400 vectors in one transaction",
+        tuple(
+            Subject(name, "cases.vector_batch", how, environment=CLIENTS)
+            for name, how in {
+                _OURS: "a transaction puts them into a `ChromaStore`",
+                "Chroma alone": "one `upsert`",
+            }.items()
+        ),
+        callers=(1,),
+        count=400,
+        limits={(_OURS, "added_mb"): 60},
+        note="Each run writes one batch to an embedded Chroma. A vector is a list of 1,536 floats.",
     ),
     Workload(
         "w1",
-        "Sagas, workflows and transactions on a journal in a file",
+        "A journal in a file",
         (
             Subject(
                 _SAGA,
@@ -188,7 +221,7 @@ WORKLOADS = (
                 "an async workflow runs three async steps, and DBOS records each step after it "
                 "has run. SQLite runs with synchronous=FULL in WAL mode, which is faster than its "
                 "default mode. The pool has 20 connections, which is the DBOS default",
-                is_apart=True,
+                environment=PEERS,
             ),
             Subject(
                 _RESTATE,
@@ -198,7 +231,7 @@ WORKLOADS = (
                 "ingress with aiohttp. The server is a single node with default settings and "
                 "fsync",
                 server="restate",
-                is_apart=True,
+                environment=PEERS,
             ),
         ),
         callers=(1, 64),
@@ -208,10 +241,11 @@ WORKLOADS = (
             _RESTATE: {1: 6.2, 64: 20},
             (_WORKFLOW, _RESTATE): {64: 10},
         },
+        note="The journal updates its tables in the background, so sustained rates are lower.",
     ),
     Workload(
         "w1-postgres",
-        "The same on a journal in PostgreSQL",
+        "A journal in PostgreSQL",
         (
             *_ON_EVERY_JOURNAL,
             Subject(
@@ -226,7 +260,7 @@ WORKLOADS = (
                 "cases.floors",
                 "the caller of a transaction waits for its locks, its begin and its decision",
             ),
-            Subject(_DBOS, "cases.w1_dbos", "as in `w1`, but over psycopg", is_apart=True),
+            Subject(_DBOS, "cases.w1_dbos", "as in `w1`, but over psycopg", environment=PEERS),
             Subject(
                 "absurd",
                 "cases.w1_absurd",
@@ -234,7 +268,7 @@ WORKLOADS = (
                 "to 4 connections, with up to 4 tasks on each, and up to 4 more connections are "
                 "used to spawn tasks. Callers and workers share a process, and wake each other "
                 "without polling",
-                is_apart=True,
+                environment=PEERS,
             ),
         ),
         callers=(1, 64),
@@ -248,12 +282,12 @@ WORKLOADS = (
     ),
     Workload(
         "w1-cluster",
-        "The same on a cluster of three nodes",
+        "A journal in a cluster of three nodes",
         (
             *_ON_EVERY_JOURNAL,
             Subject("5 proposals", "cases.floors", "bare Raft proposals, one after the other"),
             Subject("3 proposals", "cases.floors", ""),
-            Subject(_RESTATE, "cases.w1_restate", "one node", server="restate", is_apart=True),
+            Subject(_RESTATE, "cases.w1_restate", "one node", server="restate", environment=PEERS),
         ),
         callers=(1, 64),
         journal="cluster",
@@ -417,7 +451,7 @@ WORKLOADS = (
                 "cases.w1_dbos",
                 "the queue has a global concurrency limit and a rate limit. The queue and the "
                 "callers poll every 50 ms, instead of the default of one second",
-                is_apart=True,
+                environment=PEERS,
             ),
         ),
         callers=(1, 64),
@@ -553,6 +587,7 @@ WORKLOADS = (
             ),
         ),
         server="accounts",
+        warm_up=1.5,
         relative_goals={
             # Regression limits: the peer keeps no log, so matching it would cost a guarantee.
             _ASYNCPG: {1: 0.7, 16: 0.7, 64: 0.7},
@@ -622,6 +657,7 @@ WORKLOADS = (
             ),
         ),
         server="account",
+        warm_up=1.5,
         relative_goals={_PLAIN_WRITES: {16: 0.6}},
     ),
     Workload(

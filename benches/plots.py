@@ -1,9 +1,9 @@
-"""Plots rates on a logarithmic scale, with one bar per subject for each number of callers.
+"""Plots rates on a logarithmic scale, for the page on growth.
 
 The output is plain SVG without scripts. It inherits the page's fonts and colours where possible, so
 that it is readable on light and dark pages.
 
-Invariant: the same cells produce a byte-identical plot.
+Invariant: the same points produce a byte-identical plot.
 """
 
 from __future__ import annotations
@@ -11,42 +11,21 @@ from __future__ import annotations
 import math
 from xml.sax.saxutils import escape
 
-from summary import Cell, Figure
+from summary import Figure
 
-_BAR, _GAP, _LEFT, _WIDTH, _TOP = 15, 10, 270, 860, 30
-_COLOURS = ("#2f6fb0", "#a8a29a", "#c2a25a", "#8f7aa8", "#7a9a7e", "#b07f78")
+_WIDTH = 860
+_COLOUR = "#2f6fb0"
 _STYLE = (
     "<style>text{font:12px system-ui,sans-serif;fill:#333}.title{font-size:14px;font-weight:600}"
     ".rule{stroke:#9996}@media(prefers-color-scheme:dark){text{fill:#ddd}}</style>"
 )
 
 
-def plot(title: str, cells: list[Cell]) -> str:
-    """Draw cells that have a rate.
-
-    Args:
-        title: the heading.
-        cells: in the order of callers.
-
-    Returns:
-        an SVG document.
-    """
-    subjects = list(dict.fromkeys(cell.subject for cell in cells))
-    low, high = _decades([cell.figures["rate"].median for cell in cells])
-    drawn, y, last = [], _TOP, cells[0].callers
-    for cell in cells:
-        y += _GAP if cell.callers != last else 0
-        drawn.append(_bar(cell, y, low, high, _COLOURS[subjects.index(cell.subject) % 6]))
-        y, last = y + _BAR + 3, cell.callers
-    body = _rules(low, high, y) + "".join(drawn)
-    return _document(title, f"{title}, per second", y + 24, body)
-
-
-def _document(title: str, head: str, height: float, body: str) -> str:
+def _document(title: str, height: float, body: str) -> str:
     label = escape(title, {'"': "&quot;"})
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {height}" role="img" '
-        f'aria-label="{label}">{_STYLE}<text class="title" x="4" y="18">{escape(head)}</text>'
+        f'aria-label="{label}">{_STYLE}<text class="title" x="4" y="18">{escape(title)}</text>'
         f"{body}</svg>\n"
     )
 
@@ -60,35 +39,6 @@ def _decades(rates: list[float]) -> tuple[float, float]:
 def _part(rate: float, low: float, high: float) -> float:
     """Return the position on a logarithmic scale, from 0 at the low end to 1 at the high end."""
     return (math.log10(rate) - math.log10(low)) / (math.log10(high) - math.log10(low))
-
-
-def _x(rate: float, low: float, high: float) -> float:
-    return _LEFT + _part(rate, low, high) * (_WIDTH - _LEFT - 70)
-
-
-def _bar(cell: Cell, y: float, low: float, high: float, colour: str) -> str:
-    rate = cell.figures["rate"]
-    end, middle = _x(rate.median, low, high), y + _BAR / 2
-    name = escape(f"{cell.subject}, {cell.callers}")
-    least, greatest = _x(max(rate.least, low), low, high), _x(min(rate.greatest, high), low, high)
-    return (
-        f'<text x="{_LEFT - 6}" y="{y + 12}" text-anchor="end">{name}</text>'
-        f'<rect x="{_LEFT}" y="{y}" width="{end - _LEFT:.1f}" height="{_BAR}" fill="{colour}"/>'
-        f'<line x1="{least:.1f}" x2="{greatest:.1f}" y1="{middle}" y2="{middle}" stroke="#0008"/>'
-        f'<text x="{max(end, greatest) + 5:.1f}" y="{y + 12}">{rate.median:,.0f}</text>'
-    )
-
-
-def _rules(low: float, high: float, bottom: float) -> str:
-    lines, at = [], low
-    while at <= high:
-        x = _x(at, low, high)
-        lines.append(
-            f'<line class="rule" x1="{x:.1f}" x2="{x:.1f}" y1="{_TOP - 4}" y2="{bottom}"/>'
-        )
-        lines.append(f'<text x="{x:.1f}" y="{bottom + 14}" text-anchor="middle">{at:,.0f}</text>')
-        at *= 10
-    return "".join(lines)
 
 
 def curve(title: str, points: dict[int, Figure]) -> str:
@@ -119,14 +69,14 @@ def curve(title: str, points: dict[int, Figure]) -> str:
         )
         at *= 10
     path = " ".join(f"{x(point):.1f},{y(rate.median):.1f}" for point, rate in points.items())
-    parts.append(f'<polyline points="{path}" fill="none" stroke="{_COLOURS[0]}" stroke-width="2"/>')
+    parts.append(f'<polyline points="{path}" fill="none" stroke="{_COLOUR}" stroke-width="2"/>')
     for point, rate in points.items():
         across, up, most = f"{x(point):.1f}", y(rate.median), y(rate.greatest)
         parts.append(
             f'<line x1="{across}" x2="{across}" y1="{y(rate.least):.1f}" y2="{most:.1f}" '
-            f'stroke="{_COLOURS[0]}"/>'
-            f'<circle cx="{across}" cy="{up:.1f}" r="3.5" fill="{_COLOURS[0]}"/>'
+            f'stroke="{_COLOUR}"/>'
+            f'<circle cx="{across}" cy="{up:.1f}" r="3.5" fill="{_COLOUR}"/>'
             f'<text x="{across}" y="{most - 9:.1f}" text-anchor="middle">{rate.median:,.0f}</text>'
             f'<text x="{across}" y="{bottom + 18}" text-anchor="middle">{point:,}</text>'
         )
-    return _document(title, title, 290, "".join(parts))
+    return _document(title, 290, "".join(parts))

@@ -1,9 +1,9 @@
 """Runs the benchmarks: every case in a fresh process, ours and the peers in turn.
 
-    python benches/run.py [WORKLOAD ...] [--rounds 5] [--seconds 2] [--quick]
+    python benches/run.py [WORKLOAD ... | --page] [--rounds 5] [--seconds 2] [--quick]
 
 Writes `target/bench/results.jsonl` (a description of the machine, then one row per run) and prints
-a table. The selected workloads replace their own rows in that file; other rows are kept.
+a table. That file holds only the latest batch. `--page` measures what `report.py` publishes.
 Invariants: within a round, all subjects of a workload run back to back, and each round starts with
 a different one, so that machine load affects all equally; anything that cannot run is reported with
 its reason, and the exit code is 1.
@@ -16,6 +16,7 @@ import contextlib
 import json
 import os
 import re
+import secrets
 import shutil
 import subprocess
 import sys
@@ -28,14 +29,13 @@ from etcd_servers import EtcdCluster
 from facts import machine_facts
 from lock_servers import LockDatabase, LockEnsemble
 from plan import WORKLOADS, Subject, Workload
+from published import PUBLISHED
 from report import screen_table
 from restate_server import RestateServer
 from server import DistantServer, NoServer, Server
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "target" / "bench" / "results.jsonl"
-PUBLISHED = ROOT / "docs" / "reference" / "benchmarks.jsonl"
-PEERS_PYTHON = ROOT / "target" / "bench-peers-venv" / "bin" / "python"
 _CASE_SECONDS_MAX = 1_200
 _ERROR = re.compile(r"[\w.]+(Error|Exception|Closed): ")
 Row = dict[str, Any]
@@ -54,24 +54,23 @@ _SERVERS: dict[str, Callable[[], contextlib.AbstractContextManager[AnyServer]]] 
 def main() -> None:
     """Run what was chosen."""
     given = _arguments()
-    chosen = [each for each in WORKLOADS if not given.workloads or each.name in given.workloads]
+    plan = PUBLISHED if given.page else WORKLOADS
+    chosen = [each for each in plan if not given.workloads or each.name in given.workloads]
     RESULTS.parent.mkdir(parents=True, exist_ok=True)
     given.folder.mkdir(parents=True, exist_ok=True)
     failed = 0
-    kept = _rows_of_others({each.name for each in chosen})
+    batch = secrets.token_hex(4)
     with RESULTS.open("w") as results:
         facts = {**machine_facts(given.folder), "rounds": given.rounds, "seconds": given.seconds}
-        _write(results, {"facts": {**facts, "quick": given.quick}})
-        for row in kept:
-            _write(results, row)
+        _write(results, {"facts": {**facts, "quick": given.quick, "batch": batch}})
         for workload in chosen:
             rows = []
             for row in _rounds(workload, given):
-                _write(results, row)
+                _write(results, {"batch": batch, **row})
                 rows.append(row)
                 failed += "failed" in row
             print(screen_table(workload, rows), flush=True)
-    print(f"written to {RESULTS.relative_to(ROOT)}; `make bench-docs` makes the page of it")
+    print(f"written to {RESULTS.relative_to(ROOT)}")
     raise SystemExit(1 if failed else 0)
 
 
@@ -79,26 +78,19 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Benchmarks beside their peers.")
     names = [each.name for each in WORKLOADS]
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=", ".join(names))
-    parser.add_argument("--rounds", type=int, help="runs of each case (5; quick: 1)")
-    parser.add_argument("--seconds", type=float, help="length of a run (2; quick: 0.2)")
+    parser.add_argument("--page", action="store_true", help="measure the published tables")
+    parser.add_argument("--rounds", type=int, help="runs of each case (5; page: 3; quick: 1)")
+    parser.add_argument("--seconds", type=float, help="length of a run (2; page: 1; quick: 0.2)")
     parser.add_argument("--count", type=int, help="how many, where a workload has a number")
     parser.add_argument("--quick", action="store_true", help="only see that everything runs")
     parser.add_argument("--folder", type=Path, help="where journals are written (target/bench)")
     given = parser.parse_args()
     if unknown := set(given.workloads) - set(names):
         parser.error(f"{', '.join(sorted(unknown))}: not a workload; there are {', '.join(names)}")
-    given.rounds = given.rounds or (1 if given.quick else 5)
-    given.seconds = given.seconds or (0.2 if given.quick else 2.0)
+    given.rounds = given.rounds or (1 if given.quick else 3 if given.page else 5)
+    given.seconds = given.seconds or (0.2 if given.quick else 1.0 if given.page else 2.0)
     given.folder = given.folder or RESULTS.parent
     return given
-
-
-def _rows_of_others(chosen: set[str]) -> list[Row]:
-    """Return an earlier run's rows, with its date, for the workloads that are not being run now."""
-    source = RESULTS if RESULTS.exists() else PUBLISHED
-    first, *rows = [json.loads(line) for line in source.read_text().splitlines()]
-    batch = {"date": first["facts"]["date"], "length": first["facts"]["seconds"]}
-    return [{**batch, **row} for row in rows if row["workload"] not in chosen]
 
 
 def _write(results: Any, row: Row) -> None:
@@ -155,9 +147,15 @@ def _servers(
 
 def _reason_against(subject: Subject, server: AnyServer | NoServer | None) -> str | None:
     """Why a subject cannot run; None when it can."""
-    if subject.is_apart and not PEERS_PYTHON.exists():
+    if not _python(subject).exists():
         return "it is not installed; `make bench-peers` installs it"
     return str(server) if isinstance(server, NoServer) else None
+
+
+def _python(subject: Subject) -> Path:
+    if subject.environment:
+        return ROOT / "target" / subject.environment / "bin" / "python"
+    return Path(sys.executable)
 
 
 def _in_turn(subjects: list[Subject], number: int) -> list[Subject]:
@@ -178,10 +176,10 @@ def _run(
 ) -> list[Row]:
     """Run one case in its own process and its own folder."""
     folder = Path(tempfile.mkdtemp(prefix="case-", dir=given.folder))
-    python = str(PEERS_PYTHON) if subject.is_apart else sys.executable
-    command = [python, "-m", subject.module, "--subject", subject.name]
+    warm_up = max(given.seconds / 4, 0 if given.quick else workload.warm_up)
+    command = [str(_python(subject)), "-m", subject.module, "--subject", subject.name]
     command += ["--callers", str(callers), "--seconds", str(given.seconds)]
-    command += ["--warm-up", str(given.seconds / 4), "--folder", str(folder)]
+    command += ["--warm-up", str(warm_up), "--folder", str(folder)]
     command += ["--count", str(_count(workload, given)), "--journal", workload.journal]
     try:
         if server is not None:

@@ -14,7 +14,7 @@ from typing import Any
 from plan import Workload
 
 Row = dict[str, Any]
-_ABOUT = ("date", "length", "workload", "round", "subject", "callers", "failed")
+_ABOUT = ("batch", "workload", "round", "subject", "callers", "failed")
 
 
 @dataclass(frozen=True)

@@ -52,14 +52,15 @@ def main() -> None:
     for _ in range(given.rounds):
         for subject, rows in results.items():
             with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-                rows.append(process.submit(_run, subject, given).result())
+                rows.append(process.submit(measure, subject, given).result())
     print(f"{given.count} {given.form} in {given.store}, journal: {given.journal}")
     for subject, rows in results.items():
         figures = (f"{name} {statistics.median(it[name] for it in rows):.2f}" for name in rows[0])
         print(f"  {subject}: {', '.join(figures)}")
 
 
-def _run(subject: str, given: argparse.Namespace) -> Row:
+def measure(subject: str, given: argparse.Namespace) -> Row:
+    """Write one batch in this process, as "client" or as "unanimity"."""
     numpy: Any = importlib.import_module("numpy")
     random = numpy.random.default_rng(0)
     points = {}

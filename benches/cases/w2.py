@@ -23,10 +23,8 @@ from unanimity import CoordinationService
 from unanimity.stores import PostgresStore
 
 ROWS = 10_000
-# Connections per database. Peers get as many as we do, because more connections
-# increase the server's CPU use. The environment variables allow retuning them.
-OUR_CONNECTIONS = int(os.environ.get("BENCH_CONNECTIONS", "16"))
-PEER_CONNECTIONS = int(os.environ.get("BENCH_PEER_CONNECTIONS", OUR_CONNECTIONS))
+# Connections per database. The environment variable allows retuning them.
+_CONNECTIONS = int(os.environ.get("BENCH_CONNECTIONS", "16"))
 NAMES = ("left", "right")
 UPDATE = "UPDATE account SET balance = balance + 1 WHERE id = $1"
 
@@ -41,16 +39,17 @@ async def ours_shared(case: Case) -> Row:
     return await with_journal(case, f"{case.databases[0]}?options=-csearch_path%3Djournal")
 
 
-def _connections(case: Case) -> int:
+def pool_size(case: Case) -> int:
+    """The same for us and the peers, because more connections cost the server more."""
     # A PostgresStore needs at least two, because a prepare may wait for another transaction's
     # commit.
-    return max(2, min(OUR_CONNECTIONS, case.callers))
+    return max(2, min(_CONNECTIONS, case.callers))
 
 
 def stores_of(case: Case) -> dict[str, PostgresStore]:
     """A store for each of the two databases."""
     return {
-        name: PostgresStore(dsn, name, max_connections=_connections(case))
+        name: PostgresStore(dsn, name, max_connections=pool_size(case))
         for name, dsn in zip(NAMES, case.databases, strict=True)
     }
 
@@ -66,13 +65,13 @@ async def with_journal(case: Case, journal: str) -> Row:
 
     async with CoordinationService(stores_of(case), journal=journal) as service:
         row = await run_callers(case, transfer)
-    return {**row, "connections": _connections(case)}
+    return {**row, "connections": pool_size(case)}
 
 
 async def asyncpg_one_message(case: Case) -> Row:
     """The baseline: bare asyncpg, with two connections per transaction in progress."""
     asyncpg: Any = importlib.import_module("asyncpg")
-    connections = min(PEER_CONNECTIONS, case.callers)
+    connections = pool_size(case)
     pairs = [[await asyncpg.connect(dsn) for dsn in case.databases] for _ in range(connections)]
     # A semaphore is fair, unlike a queue: a caller must not retake the pair that it just released.
     gate = asyncio.Semaphore(connections)
@@ -113,7 +112,7 @@ async def sqlalchemy_twophase(case: Case) -> Row:
     """An AsyncSession with `twophase=True` over two async engines of asyncpg."""
     sqlalchemy: Any = importlib.import_module("sqlalchemy")
     extension: Any = importlib.import_module("sqlalchemy.ext.asyncio")
-    connections = min(PEER_CONNECTIONS, case.callers)
+    connections = pool_size(case)
     engines = [
         extension.create_async_engine(
             dsn.replace("postgresql://", "postgresql+asyncpg://"),

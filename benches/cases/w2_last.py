@@ -18,7 +18,7 @@ from typing import Any
 
 from measure import Case, Row, main, run_callers
 
-from cases.w2 import OUR_CONNECTIONS, PEER_CONNECTIONS, ROWS
+from cases.w2 import ROWS, pool_size
 from unanimity import CoordinationService
 from unanimity.stores import FileStore, PostgresStore
 
@@ -38,7 +38,7 @@ async def prepared(case: Case) -> Row:
 
 async def ours(case: Case, is_last: bool) -> Row:
     """A PostgresStore, a FileStore, and a SQLite journal."""
-    connections = max(2, min(OUR_CONNECTIONS, case.callers))
+    connections = pool_size(case)
     rows = PostgresStore(
         case.databases[0], "rows", max_connections=connections, last_resource=is_last
     )
@@ -71,7 +71,7 @@ def replace_durably(folder: Path, key: str, content: str = _CONTENT) -> None:
 async def two_plain_writes(case: Case) -> Row:
     """An UPDATE with asyncpg, and then a file, without coordination."""
     asyncpg: Any = importlib.import_module("asyncpg")
-    connections = min(PEER_CONNECTIONS, case.callers)
+    connections = pool_size(case)
     folder = case.folder / "plain"
     folder.mkdir()
     threads = ThreadPoolExecutor(connections)

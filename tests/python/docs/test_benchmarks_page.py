@@ -1,12 +1,13 @@
-"""The benchmarks page, its plots and the README's table match the recorded results."""
+"""The benchmarks page and the README's tables match the recorded results."""
 
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
-from xml.etree import ElementTree
+from typing import Any
 
 import pytest
 
@@ -14,58 +15,63 @@ from suite import ROOT
 
 pytestmark = pytest.mark.long
 
-PAGE = next((ROOT / "docs").rglob("benchmarks.md"))
-KEPT = PAGE.with_suffix(".jsonl")
-PRINT = """
-import json, sys
-from pathlib import Path
-import report
-facts, rows = report.read_results(Path(sys.argv[1]))
-readme = Path(sys.argv[2]).read_text()
-print(json.dumps([
-    report.page(facts, rows),
-    report.readme_with(readme, report.readme_table(rows)),
-    report.plots_of(rows),
-]))
-"""
+PAGE = "docs/reference/benchmarks.md"
+KEPT = "docs/reference/benchmarks.jsonl"
+GENERATED = (PAGE, "README.md")
 
 
-def made_of(kept: Path) -> tuple[str, str, dict[str, str]]:
-    """Render the page, the README and the plots from these results."""
-    done = subprocess.run(
-        [sys.executable, "-c", PRINT, str(kept), str(ROOT / "README.md")],
-        capture_output=True,
-        text=True,
-        cwd=ROOT / "benches",
-        timeout=120,
-    )
-    assert (done.returncode, done.stderr) == (0, "")
-    page, readme, plots = json.loads(done.stdout)
-    return page, readme, plots
+def kept_lines() -> list[dict[str, Any]]:
+    return [json.loads(line) for line in (ROOT / KEPT).read_text().splitlines()]
 
 
-def test_the_page_the_readme_and_the_plots_are_those_of_the_results() -> None:
-    page, readme, plots = made_of(KEPT)
-    assert PAGE.read_text() == page
-    assert (ROOT / "README.md").read_text() == readme
-    kept = {path.name: path.read_text() for path in (PAGE.parent / "plots").glob("*.svg")}
-    assert kept == plots
+def report(folder: Path, lines: list[dict[str, Any]]) -> str:
+    """Publish these results in a copy of the repository. Returns the error message, if any."""
+    shutil.copytree(ROOT / "benches", folder / "benches")
+    (folder / PAGE).parent.mkdir(parents=True)
+    for name in GENERATED:
+        shutil.copy(ROOT / name, folder / name)
+    (folder / KEPT).write_text("".join(json.dumps(line) + "\n" for line in lines))
+    command = [sys.executable, "benches/report.py", "--kept"]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=folder, timeout=120)
+    assert bool(done.returncode) == bool(done.stderr)
+    return done.stderr
 
 
-def test_other_results_give_another_table(tmp_path: Path) -> None:
-    lines = KEPT.read_text().splitlines()
-    first = next(at for at, line in enumerate(lines) if '"workload": "w1"' in line)
-    fewer = tmp_path / "fewer.jsonl"
-    fewer.write_text("\n".join([*lines[:first], *lines[first + 2 :]]) + "\n")
-    page, readme, _ = made_of(fewer)
-    assert (page, readme) != (PAGE.read_text(), (ROOT / "README.md").read_text())
+def changed(folder: Path) -> list[str]:
+    return [it for it in GENERATED if (folder / it).read_text() != (ROOT / it).read_text()]
+
+
+def test_the_page_and_the_readme_are_those_of_the_results(tmp_path: Path) -> None:
+    lines = kept_lines()
+    assert report(tmp_path, lines) == ""
+    assert changed(tmp_path) == []
+    assert lines[0]["facts"]["commit"] in (ROOT / PAGE).read_text()
+
+
+@pytest.mark.parametrize("figure", ["rate", "cpu_us"])
+def test_other_results_give_other_tables(tmp_path: Path, figure: str) -> None:
+    lines = [it | {figure: 2 * it[figure]} if figure in it else it for it in kept_lines()]
+    assert report(tmp_path, lines) == ""
+    assert changed(tmp_path) == list(GENERATED)
 
 
 @pytest.mark.parametrize(
-    "path", sorted((PAGE.parent / "plots").glob("*.svg")), ids=lambda path: path.name
+    ("change", "message"),
+    [
+        ({"batch": "earlier"}, "not from one batch"),
+        ({"failed": "no server", "subject": "another"}, "no server"),
+        ({"subject": "another"}, "runs, expected"),
+    ],
 )
-def test_every_plot_is_an_image_that_runs_nothing(path: Path) -> None:
-    root = ElementTree.parse(path).getroot()
-    tags = {element.tag.rpartition("}")[2] for element in root.iter()}
-    assert tags <= {"svg", "style", "text", "rect", "line"}
-    assert f"plots/{path.name}" in PAGE.read_text()
+def test_only_one_complete_batch_is_published(
+    tmp_path: Path, change: dict[str, str], message: str
+) -> None:
+    *lines, last = kept_lines()
+    assert message in report(tmp_path, [*lines, last | change])
+    assert changed(tmp_path) == []
+
+
+@pytest.mark.parametrize("workload", ["w2", "w2-last"])
+def test_transactions_are_compared_with_equal_pools(workload: str) -> None:
+    rows = [it for it in kept_lines()[1:] if it["workload"] == workload and "rate" in it]
+    assert {(it["callers"], it["connections"]) for it in rows} == {(1, 2), (64, 16)}
