@@ -19,6 +19,7 @@ from servers.journal_databases import journal_dsn
 from servers.postgres_cluster import PostgresCluster
 from suite import python_path
 from unanimity import CoordinationService, OperationRequest, Outcome, Participant, Saga
+from waiting import eventually
 
 shop = Participant("shop")
 
@@ -64,6 +65,13 @@ def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     command = [sys.executable, "-c", script, journal, "dies"]
     ended = forked.run(command, env=os.environ | {"PYTHONPATH": python_path(Path(__file__).parent)})
     assert ended.returncode == -signal.SIGKILL
+    if request.param == "postgres":
+        # Startup leaves a row to a later pass while the dead process's last statement locks it.
+        sessions = (
+            "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' "
+            f"AND datname = '{journal.rpartition('/')[2]}'"
+        )
+        eventually(lambda: not postgres.query("postgres", sessions), "the end of its sessions")
     return journal
 
 
