@@ -15,7 +15,12 @@ pub(crate) struct Clock {
 
 impl Clock {
     pub(crate) fn start() -> Self {
-        Self { wall: clock::now(), started: clock::monotonic() }
+        // A preemption between the two reads would make the clock lag for the engine's lifetime.
+        let read = || Self { wall: clock::now(), started: clock::monotonic() };
+        let first = read();
+        let second = read();
+        let elapsed = second.started.saturating_duration_since(first.started);
+        if first.wall + elapsed >= second.wall { first } else { second }
     }
 
     pub(crate) fn now(&self) -> Timestamp {
