@@ -36,6 +36,7 @@ const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(50), Duration::f
 /// How long a server has to respond before the driver tries another one, or retries the same one (a
 /// server that has just started may forget new clients). Shorter sessions use a lower limit.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+const NO_RESPONSE: &str = "the server did not respond in time";
 const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 /// After an audit, the next one is delayed by this multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
@@ -134,11 +135,7 @@ impl SessionManager {
             };
             self.connect_if(|state| matches!(state, ConnectionState::Idle));
             if timeout_at(until.into(), states.changed()).await.is_err() {
-                let reason = if last_error.is_empty() {
-                    "the server did not respond in time"
-                } else {
-                    &last_error
-                };
+                let reason = if last_error.is_empty() { NO_RESPONSE } else { &last_error };
                 let failure = self.tunnel.get().and_then(Tunnel::last_failure);
                 return Err(self.server.unavailable(failure.as_deref().unwrap_or(reason)));
             }
@@ -192,7 +189,11 @@ impl SessionManager {
         tunnel.clear_failure();
         tokio::select! {
             opened = self.open_session(Some(tunnel), connect_timeout) => opened.map_err(|error| {
-                let last_error = tunnel.last_failure().unwrap_or_else(|| describe(&error));
+                let last_error = tunnel.last_failure().unwrap_or_else(|| match error {
+                    // The tunnel reports an unreachable server, so this one was only slow.
+                    Error::NoHosts => NO_RESPONSE.to_owned(),
+                    other => describe(&other),
+                });
                 ConnectionState::Connecting { last_error }
             }),
             reason = tunnel.refused() => Err(ConnectionState::Refused(reason)),
