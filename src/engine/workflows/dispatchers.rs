@@ -57,6 +57,7 @@ impl Core {
             });
             self.send(queue, Text::default(), body, reply);
         }
+        self.runs.has_sent_limits.store(true, Ordering::SeqCst);
         self.register();
     }
 

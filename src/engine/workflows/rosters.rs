@@ -189,7 +189,8 @@ impl Core {
         let is_registering = self.rosters.is_registering.load(Ordering::SeqCst);
         let registered = roster.workers.remove(instance).map(|it| it.workflows);
         let is_lost = registered.as_ref() != own.workers.get(instance).map(|it| &it.workflows);
-        let has_declared = self.runs.has_declared.load(Ordering::SeqCst);
+        let has_declared = self.runs.has_declared.load(Ordering::SeqCst)
+            && self.runs.has_sent_limits.load(Ordering::SeqCst);
         // The registry drops a process that seems dead, and an older release drops what it does
         // not know.
         if is_lost && has_declared && !is_registering && !roster.has_unlisted {

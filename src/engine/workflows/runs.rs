@@ -65,6 +65,8 @@ pub(crate) struct RunShared {
     adoptions: AtomicUsize,
     /// Whether the queues of this process's workflows have received their limits.
     pub(crate) has_declared: AtomicBool,
+    /// Whether the limits have been submitted, so that a registration cannot overtake them.
+    pub(crate) has_sent_limits: AtomicBool,
     pub(crate) backlog: Backlog,
     pub(crate) watchers: Watchers,
     /// The number of attempts of steps that the workers have not answered.
