@@ -215,3 +215,29 @@ fn the_watchdog_replaces_only_a_dispatcher_that_ignores_a_message() {
     assert_eq!([observe(2, 2), observe(2, 2), observe(2, 2)], [None; 3]);
     assert_eq!([observe(2, 3), observe(2, 3), observe(2, 3)], [None, None, Some(Remedy::Replace)]);
 }
+
+#[test]
+fn a_workflow_that_moves_here_gets_no_grant_before_its_placeholders_are_read() {
+    let credit_in = |name: &str| {
+        let mut both = roster(&[("one", "debit"), ("two", "credit")]);
+        let worker = both.workers.get_mut(&instance("two")).unwrap();
+        worker.workflows[0].keyed_queue = Some(name.into());
+        both
+    };
+    let mut queue = accounts();
+    // A run without a worker makes the queue read the roster regularly.
+    queue.roster = credit_in("former");
+    queue.request(9, Claim { key: "z".into(), workflow: "removed".into(), ..Claim::default() });
+    queue.wait_until(queue.now + 3 * SECOND);
+    queue.roster = roster(&[("one", "debit")]);
+    queue.wait_until(queue.now + MINUTE);
+    let earlier = Claim { key: "a".into(), workflow: "credit".into(), ..Claim::default() };
+    queue.request(2, Claim { at: Timestamp(2), ..earlier.clone() });
+    let message = Message { id: "".into(), sent_at: queue.now, body: placeholder(1, &earlier) };
+    queue.log.messages.push(Arc::new(message));
+    queue.log.summary.messages += 1;
+    queue.roster = credit_in("accounts");
+    queue.wait_until(queue.now + 3 * SECOND);
+    queue.request(1, earlier);
+    assert_eq!(queue.grants(), [1]);
+}
