@@ -26,7 +26,9 @@ def kept_lines() -> list[dict[str, Any]]:
 
 def report(folder: Path, lines: list[dict[str, Any]]) -> str:
     """Publish these results in a copy of the repository. Returns the error message, if any."""
-    shutil.copytree(ROOT / "benches", folder / "benches")
+    # Other tests may be writing bytecode there.
+    bytecode = shutil.ignore_patterns("__pycache__")
+    shutil.copytree(ROOT / "benches", folder / "benches", ignore=bytecode)
     (folder / PAGE).parent.mkdir(parents=True)
     for name in GENERATED:
         shutil.copy(ROOT / name, folder / name)
