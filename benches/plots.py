@@ -53,10 +53,10 @@ def curve(title: str, points: dict[int, Figure]) -> str:
     """
     left, right, top, bottom = 70.0, 830.0, 40.0, 260.0
     low, high = _decades([rate for each in points.values() for rate in (each.least, each.greatest)])
-    most = math.log10(max(*points, 10))
+    span = math.log10(max(*points, 10))
 
     def x(point: int) -> float:
-        return left + (math.log10(point) if point else 0.0) / most * (right - left)
+        return left + (math.log10(point) if point else 0.0) / span * (right - left)
 
     def y(rate: float) -> float:
         return bottom - _part(rate, low, high) * (bottom - top)

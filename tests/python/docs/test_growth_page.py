@@ -70,6 +70,13 @@ def test_a_fall_by_over_a_third_in_every_run_is_named_as_a_cliff() -> None:
     assert tags <= {"svg", "style", "text", "line", "polyline", "circle"}
 
 
+def test_the_dots_of_a_plot_are_on_its_line() -> None:
+    _, plots = made_of(rows(AXIS, {1: (900, 1_100), 4: (1_500, 1_700), 16: (750, 850)}))
+    root = ElementTree.fromstring(plots["concurrent-coordinations.svg"])
+    dots = [f"{it.get('cx')},{it.get('cy')}" for it in root.findall("{*}circle")]
+    assert dots == root.find("{*}polyline").get("points").split()
+
+
 def test_runs_that_differ_by_more_than_the_fall_are_no_cliff() -> None:
     page, _ = made_of(rows(AXIS, {1: (400, 2_000), 4: (500, 600)}))
     assert "**Cliff**" not in page
