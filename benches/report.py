@@ -71,8 +71,8 @@ Each run is a separate process. Within a table, the systems take turns on one ma
 and servers share its cores. Callers are tasks on one asyncio loop, each running one operation at a
 time. Journals and databases are on disk with fsync, and unanimity uses a file journal unless noted.
 
-Figures are medians of {rounds} runs of at least {seconds:g} s after a warm-up. The lowest and
-highest rates are in parentheses. "CPU us" and "server CPU us" are the microseconds of processor
+Figures are medians of {rounds} runs after a warm-up. Rates are measured for at least {seconds:g} s,
+with their range in parentheses. "CPU us" and "server CPU us" are the microseconds of processor
 time that the client and the server use per operation. `benchmarks.jsonl`, next to this page,
 records every run. `make bench` measures further workloads, such as queues and recovery.
 """
