@@ -2553,6 +2553,44 @@ async def test_tasks_that_share_a_list_never_get_each_others_results(sleep):
     assert has_stopped or outcome == {it: it for it in "abcdef"}
 
 
+SWAPPED = pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(AssertionError, match="paid b, b"),
+    reason="both cases make the same calls, so a stop would also break the one that works",
+)
+
+
+@pytest.mark.parametrize("items", ["assigned", pytest.param("shared", marks=SWAPPED)])
+async def test_tasks_with_one_item_each_pay_once_after_an_added_sleep(items):
+    broken = {"a"}
+    paid = []
+
+    def pay(invoice):
+        if invoice["number"] in broken:
+            raise Permanent("broken")
+        paid.append(invoice["number"])
+
+    async def work(invoices, sleeps):
+        if sleeps:
+            await durable.sleep(0.05)
+        invoice = invoices.pop(0)
+        await durable.call("pay", lambda: pay(invoice))
+
+    @durable.workflow
+    async def batch() -> None:
+        invoices = [{"number": it} for it in "ab"]
+        lists = [invoices if items == "shared" else [it] for it in invoices]
+        tasks = [work(lists[0], not broken), work(lists[1], False)]
+        for error in filter(None, await asyncio.gather(*tasks, return_exceptions=True)):
+            raise error
+
+    async with memory_service(workflows=[batch]) as service:
+        run = await failed(service, batch)
+        broken.clear()
+        await (await run.rerun()).result(30)
+    assert paid == ["b", "a"], f"paid {', '.join(paid)}"
+
+
 async def test_a_child_is_not_repeated_if_only_an_earlier_generation_had_an_effect():
     world = World("ship")
     pay = world.step("pay")
