@@ -158,6 +158,8 @@ long-clients: $(CLIENTS_VENV)/ready $(LIBRARIES_VENV)/ready
 
 # The newest releases of the libraries whose private names we use, even beyond the supported ones.
 NEWEST := langgraph langgraph-checkpoint langchain-core pydantic-ai-slim 'psycopg[binary]' chromadb
+# Chroma's tests read collections that these have filled.
+NEWEST += langchain-chroma llama-index-vector-stores-chroma
 # These two parts compare versions, so nightly they use the gate's sizes and seeds.
 long-newest long-servers: export UNANIMITY_TEST_LONG := $(ALL)
 long-newest: $(VENV)/ready
