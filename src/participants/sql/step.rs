@@ -40,6 +40,7 @@ pub(crate) fn refused(message: String) -> StepError {
 
 /// One attempt at a step, on one connection.
 pub(crate) struct StepAttempt<'a, D: Dialect> {
+    #[cfg_attr(not(feature = "mysql"), expect(dead_code, reason = "only MySQL reads it"))]
     pub(crate) store: &'a Store<D>,
     pub(crate) scope: &'a Scope<D::Names>,
     pub(crate) call: &'a ExecuteCall,
