@@ -17,7 +17,7 @@ import pytest
 import forked
 from servers.journal_databases import journal_dsn
 from servers.postgres_cluster import PostgresCluster
-from suite import python_path
+from suite import python_path, sized
 from unanimity import CoordinationService, OperationRequest, Outcome, Participant, Saga
 from waiting import eventually
 
@@ -75,7 +75,11 @@ def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return journal
 
 
-def test_the_start_waits_for_no_step_and_who_asks_waits_for_the_end(journal: str) -> None:
+# The lock manager's notice of the dead process races with the start.
+@pytest.mark.parametrize("repeat", range(sized(gate=2, long=20)))
+def test_the_start_waits_for_no_step_and_who_asks_waits_for_the_end(
+    journal: str, repeat: int
+) -> None:
     async def main() -> list[Outcome]:
         global payment
         payment = Payment()
