@@ -7,7 +7,7 @@ integrations use only this interface and the service's public methods, never its
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .._backends.locks import IDistributedLockManager
     from .._observe.history.records import CoordinationRecord
     from .._observe.tracing import Tracing
-    from .._runtime.attempt import AttemptGroup
+    from .._runtime.attempt import AttemptGroup, ProjectionCall
     from .._types import CoordinationRequest, CoordinationResult
     from .inspection import Arguments
     from .protocols import ControlEndpoint, WorkflowHost
@@ -173,8 +173,8 @@ class Internals:
         """Start the service if necessary, and return its engine."""
         return self._service._coordinator_if_ready() or await self._service._ready()
 
-    def awaited_by_projections(self) -> list[str]:
-        """Return the coordinations that calls of `apply_event` are waiting for."""
+    def awaited_by_projections(self) -> Mapping[str, list[ProjectionCall]]:
+        """Return the calls of `apply_event` that are waiting for each coordination."""
         return self._service._projection_waits.awaited
 
     def submit(self, request: CoordinationRequest) -> asyncio.Future[CoordinationResult]:

@@ -96,7 +96,7 @@ from .consistent_reads import ServiceReads
 from .internals import Internals, waits_of
 from .lock_holders import showing_wait, with_blockers_named
 from .outcome_lookup import add_recorded_cause, end_for_caller, note_free_id, status_for_caller
-from .projection_waits import ProjectionWaits
+from .projection_waits import APPENDS, ProjectionWaits
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
 from .refusals import Refusals
 from .service_locks import ServiceLock
@@ -122,7 +122,6 @@ _Decider = tuple[str, Callable[[str, str, str, str], Awaitable[Any]]]
 _Made = TypeVar("_Made")
 # The batch size for redriving parked steps. Each is a journal write, and a batch shares one fsync.
 _REDRIVE_BATCH_SIZE = 256
-_APPENDS = (CoordinationType.EVENT_SOURCING, CoordinationType.EVENT_SOURCING.value)
 _DRAIN_SECONDS_MAX = 365 * 86_400
 _ENGINE_PARTS: dict[object, Any] = {Runs: Coordinator.runs, Streams: Coordinator.streams}
 
@@ -526,6 +525,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             self._forget(active_id)
         if not result.success:
             await self._note_failure(result)
+        elif result.final_state is TransactionState.COMMITTING:
+            return await self._projection_waits.await_others(self, request, result)
         return result
 
     async def _coordinate(
@@ -559,6 +560,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
                     uncover_later(self, request, future, locks, ending)
             if not result.success:
                 await self._note_failure(result)
+            elif result.final_state is TransactionState.COMMITTING:
+                return await self._projection_waits.await_others(self, request, result)
             return result
 
     async def _note_failure(self, result: CoordinationResult) -> None:
@@ -583,7 +586,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         else:
             context = copy_context()
             self._tracing.coordinate(coordinator, request, context, future, decider)
-        if request.coordination_type in _APPENDS:
+        if request.coordination_type in APPENDS:
             self._projection_waits.note_append(coordination_id, future)
         if not isinstance(coordination_id, str) or coordination_id in self._in_flight:
             return future, None

@@ -49,29 +49,46 @@ ABANDONED_MAX = 32
 CURRENT: ContextVar[Attempt | None] = ContextVar("unanimity_attempt", default=None)
 CALL_SPAN: ContextVar[Any] = ContextVar("unanimity_call_span", default=None)
 """The span of the current call of a store, if it is traced."""
-HOLDS_UP_PROJECTION: ContextVar[Callable[[], bool] | None] = ContextVar(
+HOLDS_UP_PROJECTION: ContextVar[Callable[[], list[ProjectionCall]] | None] = ContextVar(
     "unanimity_projection", default=None
 )
-"""Tests whether a call of `apply_event` may be waiting for the current task."""
+"""Returns the calls of `apply_event` that may be waiting for the current task."""
 _Note = Callable[[Future[Any], asyncio.Future[Any]], None]
 _notes: ContextVar[tuple[_Note, ...]] = ContextVar("unanimity_thread_notes", default=())
 
 
-def as_projection(apply: Callable[[Any], Any]) -> Callable[[Any], Any]:
+class ProjectionCall:
+    """One call of a store's `apply_event`."""
+
+    def __init__(self, store: str, attempt: Attempt | None) -> None:
+        """Name the store and the attempt."""
+        self.store, self.attempt = store, attempt
+        self.too_slow: set[str] = set()
+        """The projections for which its requests no longer wait."""
+
+
+def as_projection(store: str, apply: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Wrap an async `apply_event`, so that everything that it calls is `is_in_projection`."""
 
     async def apply_event(event: Any) -> Any:
         attempt = CURRENT.get()
-        HOLDS_UP_PROJECTION.set(lambda: attempt is not None and not attempt.is_over)
+        call = ProjectionCall(store, attempt)
+        HOLDS_UP_PROJECTION.set(lambda: [] if attempt is None or attempt.is_over else [call])
         return await apply(event)
 
     return apply_event
 
 
+def held_up_projections() -> list[ProjectionCall]:
+    """Return the running calls of `apply_event` that started the caller, or await its run."""
+    holds_up = HOLDS_UP_PROJECTION.get()
+    return [] if holds_up is None else holds_up()
+
+
 def is_in_projection() -> bool:
     """Whether a running `apply_event` has started the caller, or awaits the caller's run."""
     holds_up = HOLDS_UP_PROJECTION.get()
-    return holds_up is not None and holds_up()
+    return holds_up is not None and bool(holds_up())
 
 
 class AbandonedStep(Exception):
@@ -178,6 +195,7 @@ class Attempt:
     is_read_only = False
     """Whether it has no effect, so that it may end before its threads."""
     _is_interrupted = False
+    _deadline = float("inf")
     _name = ""
     # What `stuck` calls its work.
     _subject = ""
@@ -207,6 +225,10 @@ class Attempt:
         """Whether its function should end, even if that cannot be cancelled. For any thread."""
         return self._reason is not None or self._is_interrupted or self._has_returned
 
+    def remaining_seconds(self) -> float:
+        """Return the time until its timeout, which starts when it first suspends."""
+        return float("inf") if self.is_over else self._deadline - self.loop.time()
+
     def enter(self, code: UserCode, context: Context) -> Callable[..., Any]:
         """Become the current attempt of a context, and return the function to call in it."""
         group, parent = code.group, context.get(CURRENT)
@@ -231,6 +253,7 @@ class Attempt:
         timer = None
         if timeout < _NEVER_SECONDS:
             timer = self.loop.call_later(timeout, self._time_out, timeout, _given)
+            self._deadline = timer.when()
         if self.group is not None:
             self.group._add(self)
         try:

@@ -405,7 +405,7 @@ class PythonStore:
         if "apply_event" in found and (read := own_method(store, "projected_position")):
             found["apply_event"] = with_position_check(name, found["apply_event"], read)
         if "apply_event" in found:
-            found["apply_event"] = as_projection(found["apply_event"])
+            found["apply_event"] = as_projection(name, found["apply_event"])
         if (raise_floor := getattr(type(store), "_raise_token_floor", None)) is not None:
             found["_raise_token_floor"] = partial(raise_floor, store)
         steps = RunningSteps(name, abort)

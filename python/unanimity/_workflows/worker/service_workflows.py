@@ -41,7 +41,7 @@ from ..._engine import (
     values_to_json,
 )
 from ..._exceptions import ConfigError, InvalidRequest, LockLost, UnanimityError
-from ..._runtime.attempt import CURRENT, Attempt, is_in_projection
+from ..._runtime.attempt import CURRENT, Attempt, ProjectionCall, is_in_projection
 from ..._runtime.cleanup import run_to_completion
 from ..._stores import PythonStore
 from ..._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
@@ -251,12 +251,13 @@ class Workflows:
         if self.drivers.get(driver.run_id) is driver:
             del self.drivers[driver.run_id]
 
-    def holds_up_projection(self, run_id: str | None) -> bool:
-        """Whether a projection of this service waits for a run, or for one of its ancestors."""
-        awaited = self.internals.awaited_by_projections()
-        while awaited and run_id is not None and run_id not in awaited:
+    def holds_up_projection(self, run_id: str | None) -> list[ProjectionCall]:
+        """Return this service's calls of `apply_event` that wait for a run or its ancestors."""
+        awaited, calls = self.internals.awaited_by_projections(), []
+        while awaited and run_id is not None:
+            calls += awaited.get(run_id, [])
             run_id = self._parent_of(run_id)
-        return run_id in awaited
+        return calls
 
     def _parent_of(self, run_id: str) -> str | None:
         driver = self.drivers.get(run_id)
