@@ -215,6 +215,26 @@ def _family_of(kind: type) -> set[str]:
     return {_name_of(kind)}.union(*map(_family_of, type.__subclasses__(kind)))
 
 
+def _owners_read_by(kind: type) -> tuple[type, ...]:
+    """Return the classes that a class has declared in `reads_streams_of`."""
+    declared = getattr(kind, "reads_streams_of", ())
+    owners = tuple(declared) if isinstance(declared, (tuple, list)) else (declared,)
+    if not all(isinstance(it, type) for it in owners):
+        raise ConfigError(
+            f"{kind.__name__}.reads_streams_of must be a class or a tuple of classes, got "
+            f"{declared!r}"
+        )
+    return owners
+
+
+def _check_writable(aggregate: object) -> None:
+    if owners := _owners_read_by(type(aggregate)):
+        raise InvalidUse(
+            f"cannot save a {type(aggregate).__name__}, because its class declares "
+            f"reads_streams_of; load the stream as {owners[0].__name__} to change it"
+        )
+
+
 class Aggregates(Generic[_Aggregate]):
     """Loads and saves the aggregates of one class, each as a stream in a service's journal.
 
@@ -224,6 +244,9 @@ class Aggregates(Generic[_Aggregate]):
     With `snapshot_every=100`, an aggregate's attributes are saved every 100 events, and loading
     starts from the latest snapshot. When you change the attributes of the class, increment its
     `class_version`. Snapshots with a different version are ignored.
+
+    A class with the attribute `reads_streams_of = Account` can load the streams of `Account`, as
+    for a report. Its objects cannot be saved, and it uses no snapshots.
 
     Examples:
         >>> from unanimity.aggregates import Aggregates, event
@@ -270,7 +293,9 @@ class Aggregates(Generic[_Aggregate]):
         self._service = service
         self._kind = kind
         self._store = store
-        self._snapshot_every = snapshot_every
+        self._owners = _owners_read_by(kind)
+        # A stream's snapshot has the attributes of its owner.
+        self._snapshot_every = None if self._owners else snapshot_every
         self._consistency_level = consistency_level
         self._has_failed_snapshot = False
         self._effects = _effects_of(kind)
@@ -307,7 +332,8 @@ class Aggregates(Generic[_Aggregate]):
     async def _check_class(self, stream_id: str) -> None:
         """Reject the stream of another class. An unknown name may be a former one of this class."""
         others = set[str]().union(*map(_family_of, list(self._classes.values())))
-        others -= _family_of(self._kind).union(map(_name_of, self._kind.__mro__))
+        for kind in (self._kind, *self._owners):
+            others -= _family_of(kind).union(map(_name_of, kind.__mro__))
         if not others:
             return
         first: list[Event] = await Internals(self._service).call_engine(
@@ -316,7 +342,8 @@ class Aggregates(Generic[_Aggregate]):
         if (name := first[0].metadata.get(AGGREGATE_CLASS)) in others:
             raise LookupError(
                 f"{self._kind.__name__} {stream_id!r} does not exist, because that stream belongs "
-                f"to {name}; give the streams of each class their own prefix"
+                f"to {name}; give the streams of each class their own prefix, or to only read "
+                f"them, set the class attribute reads_streams_of = {name.rpartition('.')[2]}"
             )
 
     async def add(self, stream_id: str, aggregate: _Aggregate) -> None:
@@ -325,6 +352,7 @@ class Aggregates(Generic[_Aggregate]):
         Raises:
             TransactionAborted: The stream already exists.
         """
+        _check_writable(aggregate)
         changes = _changes_of(aggregate)
         if changes.stream not in (None, stream_id):
             raise InvalidUse(f"the aggregate already belongs to the stream {changes.stream!r}")
@@ -345,8 +373,11 @@ class Aggregates(Generic[_Aggregate]):
         Raises:
             TransactionAborted: Another writer has changed an aggregate since it was loaded. Load it
                 again, or use `change`.
-            InvalidUse: Two of the aggregates are modified copies of the same stream.
+            InvalidUse: Two of the aggregates are modified copies of the same stream, or the class
+                of one declares `reads_streams_of`.
         """
+        for aggregate in aggregates:
+            _check_writable(aggregate)
         given = list(dict.fromkeys(map(_changes_of, aggregates)))
         while saving := next((it.saving for it in given if it.saving is not None), None):
             await saving.wait()

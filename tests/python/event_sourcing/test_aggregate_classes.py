@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from unanimity import CoordinationService, CoordinationType
+from unanimity import ConfigError, CoordinationService, CoordinationType, InvalidUse
 from unanimity.aggregates import Aggregates, event
 
 
@@ -58,3 +58,40 @@ async def test_the_streams_of_earlier_releases_and_of_renamed_classes_load() -> 
         assert [(await users.get(it)).name for it in ("old", "Customer")] == ["Ann", "Ann"]
         with pytest.raises(LookupError):
             await users.get("Team")
+
+
+class Initials:
+    reads_streams_of = User
+
+    @event("created")
+    def created(self, name: str) -> None:
+        self.initial = name[0]
+
+
+@pytest.mark.parametrize("kind", [User, Admin])
+async def test_a_class_reads_the_streams_that_it_declares_and_is_never_saved(kind) -> None:
+    async with new_service() as service:
+        users = Aggregates(service, User, "audit", snapshot_every=1)
+        reports = Aggregates(service, Initials, "audit", snapshot_every=1)
+        await users.add("7", kind("Ann"))
+        await Aggregates(service, Team, "audit").add("8", Team("Sales"))
+        report = await reports.get("7")
+        assert report.initial == "A"
+        with pytest.raises(LookupError, match="reads_streams_of"):
+            await reports.get("8")
+        report.created("Bob")
+        (new := Initials()).created("Bob")
+        for call in (
+            reports.save(report),
+            users.save(await users.get("7"), report),
+            reports.change("7", Initials.created, "Bob"),
+            reports.add("9", new),
+        ):
+            with pytest.raises(InvalidUse):
+                await call
+        assert [await service.stream_version(it) for it in "79"] == [1, 0]
+
+
+def test_a_declaration_must_name_classes() -> None:
+    with pytest.raises(ConfigError):
+        Aggregates(new_service(), type("R", (Initials,), {"reads_streams_of": "User"}), "audit")
