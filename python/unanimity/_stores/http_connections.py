@@ -7,6 +7,7 @@ failure nobody can tell whether the request has arrived.
 from __future__ import annotations
 
 import selectors
+import socket
 import ssl
 import time
 import weakref
@@ -65,6 +66,7 @@ class Connections:
         is_reusable = False
         try:
             connection.request("POST", target, body, headers)
+            _acknowledge_promptly(connection.sock)
             with connection.getresponse() as response:
                 content = response.read(BODY_BYTES_MAX)
                 # After an error, the server may not have read the entire request.
@@ -89,6 +91,17 @@ class Connections:
         if self._context is None:
             return HTTPConnection(self._host, self._port, timeout=seconds)
         return HTTPSConnection(self._host, self._port, timeout=seconds, context=self._context)
+
+
+def _acknowledge_promptly(connection: socket.socket) -> None:
+    """Keep Linux from delaying its acknowledgements, as it begins to do on a reused connection.
+
+    A server with Nagle's algorithm sends a response's body only once the head is acknowledged.
+    Sending resets the option, so it is set after each request.
+    """
+    if (option := getattr(socket, "TCP_QUICKACK", None)) is not None:
+        with suppress(OSError):
+            connection.setsockopt(socket.IPPROTO_TCP, option, 1)
 
 
 def _close_all(idle: deque[_Idle]) -> None:

@@ -2,6 +2,7 @@
 
 import socket
 import threading
+from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
@@ -59,3 +60,20 @@ def test_a_closed_connection_is_replaced_and_a_lost_response_is_an_error(server)
     with pytest.raises(ConnectionError):
         connections.post("/lost", b"", {}, 30)
     assert (len(server.sockets), len(set(server.sockets))) == (3, 2)
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_QUICKACK"), reason="platform: needs Linux")
+def test_a_reused_connection_does_not_delay_its_acknowledgements(server, monkeypatch):
+    is_prompt = []
+    getresponse = HTTPConnection.getresponse
+
+    def observed(connection):
+        is_prompt.append(connection.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK))
+        return getresponse(connection)
+
+    monkeypatch.setattr(HTTPConnection, "getresponse", observed)
+    connections = Connections("127.0.0.1", server.server_port, None)
+    for _ in range(20):
+        assert connections.post("/", b"{}", {}, 30).status == 200
+    assert len(set(server.sockets)) == 1
+    assert all(is_prompt)
