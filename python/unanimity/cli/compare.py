@@ -62,4 +62,5 @@ def audit(arguments: Namespace, method: str, options: dict[str, Any]) -> Any:
     journal, stores = existing_journal(arguments.journal), stores_of(arguments)
     check_paths(stores, stores if method == "erase" else options["keys"])
     call = methodcaller(method, **options)
-    return asdict(call_service(journal, stores, arguments.settings, call))
+    takes_locks = method == "erase" or options["repair"]
+    return asdict(call_service(journal, stores, arguments.settings, call, takes_locks=takes_locks))

@@ -58,7 +58,9 @@ def recover_verb(arguments: Namespace) -> int:
     if services:
         report = _recover_in_cluster(services)
     else:
-        report, reasons = call_service(journal, stores, arguments.settings, _recover)
+        report, reasons = call_service(
+            journal, stores, arguments.settings, _recover, takes_locks=bool(blocks)
+        )
     still_open = _orphaned_coordinations(journal)
     left = find_missing_stores(still_open, stores)
     # Coordinations that are still open although all their stores were given.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import nullcontext
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
@@ -92,15 +93,19 @@ def call_service(
     stores: dict[str, Any],
     config: CoordinationConfig | dict[str, Any] | None,
     call: Callable[[CoordinationService], Awaitable[_Answer]],
+    *,
+    takes_locks: bool = False,
     **options: Any,
 ) -> _Answer:
     """Start a temporary service with the journal and the stores, and run `call` on it."""
     from .._service import CoordinationService
+    from .lock_advice import advising_on_locks
 
     async def run() -> _Answer:
-        async with CoordinationService(
-            stores, journal=journal, config=config, **options
-        ) as service:
+        async with (
+            CoordinationService(stores, journal=journal, config=config, **options) as service,
+            advising_on_locks(service) if takes_locks else nullcontext(),
+        ):
             return await call(service)
 
     return asyncio.run(run())

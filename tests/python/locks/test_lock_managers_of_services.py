@@ -1,6 +1,8 @@
 """The services of a journal know each other's lock managers, and the processes of holders."""
 
 import asyncio
+import json
+import re
 import socket
 import subprocess
 import sys
@@ -19,6 +21,7 @@ from unanimity import (
     MemoryStore,
     PostgresLockManager,
     RaftConsensusService,
+    SqliteStore,
     TransactionAborted,
     ZooKeeperLockManager,
 )
@@ -170,3 +173,33 @@ async def test_holders_are_named_and_leave_nothing_in_zookeeper_after_a_kill(
                 process.kill()
         assert (await service.wait_for("order-1")).success
         await until(has_no_locks)
+
+
+@pytest.mark.parametrize("manager", ["zookeeper", "postgres"])
+async def test_a_command_that_locks_names_the_settings_that_make_it_work(
+    manager, request, make_service, tmp_path, capsys
+):
+    rows, files = SqliteStore(tmp_path / "rows.db"), FileStore(tmp_path / "files")
+    options = ["rows=facts.id", "files={}", "--journal", str(tmp_path / "journal.db")]
+    options += ["--store", f"rows=sqlite:{tmp_path}/rows.db"]
+    options += ["--store", f"files=files:{tmp_path}/files"]
+    async with (
+        make_manager(manager, request) as locks,
+        make_service({"rows": rows, "files": files}, lock_manager=locks) as service,
+    ):
+        async with service.transaction() as tx:
+            tx.on(rows).execute("CREATE TABLE facts (id TEXT PRIMARY KEY, subject TEXT)")
+        async with service.transaction() as tx:
+            tx.on(rows).execute("INSERT INTO facts VALUES ('tea', 'ann')")
+            tx.on(files).put("extra", "text")
+        for command in (["compare", "--truth", "rows", "--repair"], ["erase", "ann"]):
+            assert await asyncio.to_thread(main, [*command, *options]) == 1
+            advice = capsys.readouterr().err.partition("--config")[2].replace("***", "postgres")
+            named = dict(re.findall(r"lock_manager\.([\w.]+): (\S+),", advice))
+            settings = {"backend": named.pop("backend")}
+            settings[manager] = {key.partition(".")[2]: it for key, it in named.items()}
+            (config := tmp_path / "config.yaml").write_text(json.dumps({"lock_manager": settings}))
+            await asyncio.to_thread(main, [*command, *options, "--config", str(config)])
+            assert "--config" not in capsys.readouterr().err
+        assert not await rows.fetch("SELECT * FROM facts")
+        assert await files.get("extra") is None
