@@ -34,7 +34,7 @@ JOBS ?= $(if $(UNANIMITY_TEST_LONG),4,5)
 ALL ?=
 ROTATION := $(or $(ROTATION),$(shell echo $$(($$(date +%s) / 86400))))
 PLATFORMS := newest windows free-threaded
-PARTS ?= python rust upgrade faults+torture browsers clients \
+PARTS ?= python rust released upgrade faults+torture browsers clients \
 	servers+$(if $(ALL),$(PLATFORMS),$(word $(shell echo $$(($(ROTATION) % 3 + 1))),$(PLATFORMS)))
 SEED ?=
 SEEDS ?=
@@ -57,7 +57,7 @@ BATCH = $(shell chrt --batch 0 echo chrt --batch 0 env 2>/dev/null)
 .PHONY: help test test-long test-costs lint lint-rust lint-python test-rust test-python
 .PHONY: build-tests build-rust-tests build-python-tests check-types
 .PHONY: long-rust long-python long-faults long-torture long-browsers long-clients long-newest long-upgrade long-servers
-.PHONY: long-windows long-free-threaded
+.PHONY: long-released long-windows long-free-threaded
 .PHONY: verify faults torture test-clients test-upgrade postgres-versions
 .PHONY: fix quick python wheel demo demo-build example released bench bench-peers bench-docs bench-growth bench-counts
 .PHONY: licences wheels try-wheel sdist check-systems workflows
@@ -171,6 +171,10 @@ long-newest: $(VENV)/ready
 	$(NEWEST_VENV)/bin/pytest $(GATE_OPTIONS) --part=python tests/python/transactions/test_enlist*.py \
 		$(addprefix tests/python/frameworks/test_,langgraph*.py pydantic_ai*.py private_names.py)
 	$(NEWEST_VENV)/bin/pytest -q --part=clients -k chroma tests/python/stores
+
+# The gate of the last release, against this build. TESTS="tests/python/locks -k block" selects.
+long-released:
+	$(BIN)/python tests/python/support/released_tests.py --jobs=$(JOBS) $(TESTS)
 
 long-upgrade: released
 	$(BIN)/pytest $(PYTEST_OPTIONS) --part=upgrade tests/python/journals/test_upgrade*.py \

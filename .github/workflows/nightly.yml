@@ -11,7 +11,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [rust, python, faults, torture, browsers, clients, newest, upgrade, servers, windows, free-threaded]
+        part: [rust, python, faults, torture, browsers, clients, newest, released, upgrade, servers, windows, free-threaded]
     runs-on: ubuntu-latest
     timeout-minutes: 300
     env:
