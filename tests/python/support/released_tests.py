@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from shutil import rmtree
+from shutil import copytree, ignore_patterns, rmtree
 
 import pytest
 
@@ -44,9 +44,16 @@ def check_out(commit: str, folder: Path) -> None:
     subprocess.run(["git", "clone", "-q", "--shared", "--no-checkout", ROOT, folder], check=True)
     if subprocess.run(["git", "checkout", "-q", "--detach", commit], cwd=folder).returncode:
         sys.exit(f"the history lacks release {commit}; run git fetch --unshallow")
-    rmtree(folder / "python" / "unanimity")
-    for path in ("python/unanimity", "target"):
-        (folder / path).symlink_to(ROOT / path)
+    package = Path("python", "unanimity")
+    rmtree(folder / package)
+    # Tests that walk the sources would not follow a link to a folder.
+    copytree(
+        ROOT / package,
+        folder / package,
+        copy_function=os.symlink,
+        ignore=ignore_patterns("__pycache__"),
+    )
+    (folder / "target").symlink_to(ROOT / "target")
 
 
 class Outcomes:
