@@ -205,6 +205,12 @@ pub trait EventBus: Send + Sync {
         false
     }
 
+    /// Whether this is the built-in bus of a service whose journal is in a cluster. It reaches no
+    /// other process. It need not be durable, because the journal resends a lost routing slip.
+    fn is_private(&self) -> bool {
+        false
+    }
+
     /// Publishes an event, and responds once it is stored.
     fn publish(&self, event: BusEvent, reply: BusReply<()>);
 

@@ -8,10 +8,14 @@ use std::sync::{Arc, Mutex};
 
 use tokio::runtime::Handle;
 
+use super::in_process::InProcessEventBus;
 use super::journal::JournalEventBus;
 use super::postgres::{PostgresBusOptions, PostgresEventBus};
 use super::{BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId};
 use crate::base::sync::lock;
+
+/// A hop waits for room in the next queue, so this must exceed the number of open sagas.
+const PRIVATE_QUEUE_MAX: usize = 1 << 24;
 
 type Opened = Result<Arc<dyn EventBus>, EventBusError>;
 type Open = dyn Fn() -> Opened + Send + Sync;
@@ -33,6 +37,7 @@ struct SharedBus {
 pub struct OnDemandEventBus {
     inner: Arc<SharedBus>,
     runtime: Handle,
+    is_private: bool,
 }
 
 impl SharedBus {
@@ -61,7 +66,17 @@ impl OnDemandEventBus {
     /// `open` is called on a thread that may block.
     pub fn new(open: impl Fn() -> Opened + Send + Sync + 'static, runtime: Handle) -> Self {
         let (state, opening) = (Mutex::new(BusState::Unused), Mutex::default());
-        Self { inner: Arc::new(SharedBus { open: Box::new(open), state, opening }), runtime }
+        let inner = Arc::new(SharedBus { open: Box::new(open), state, opening });
+        Self { inner, runtime, is_private: false }
+    }
+
+    /// A bus in this process's memory. See [`EventBus::is_private`].
+    pub fn private(runtime: Handle) -> Self {
+        let handle = runtime.clone();
+        let open = move || -> Opened {
+            Ok(Arc::new(InProcessEventBus::new(PRIVATE_QUEUE_MAX, handle.clone())))
+        };
+        Self { is_private: true, ..Self::new(open, runtime) }
     }
 
     /// A bus in a file next to the journal's file.
@@ -102,7 +117,11 @@ impl OnDemandEventBus {
 
 impl EventBus for OnDemandEventBus {
     fn is_durable(&self) -> bool {
-        true
+        !self.is_private
+    }
+
+    fn is_private(&self) -> bool {
+        self.is_private
     }
 
     fn is_on_demand(&self) -> bool {

@@ -232,7 +232,10 @@ impl Core {
     }
 
     fn check_route(&self, request: &CoordinationRequest) -> Result<(), Refusal> {
-        if !self.ports.event_bus.as_ref().is_some_and(|bus| bus.is_durable()) {
+        if let Some(message) = self.unreachable_hop(request) {
+            return Err(Refusal { code: "request.no_durable_bus", message });
+        }
+        if !self.ports.event_bus.as_ref().is_some_and(|bus| bus.is_durable() || bus.is_private()) {
             let message = "a choreographed saga requires a durable event bus; pass one to the \
                 service, such as event_bus=JournalEventBus(\"unanimity.db\")";
             return Err(Refusal { code: "request.no_durable_bus", message: message.to_owned() });

@@ -6,6 +6,9 @@
 //! journal, so a slip that is delivered twice, or to another process with the same journal, gets
 //! the same result. Processes that share a store must therefore share a journal.
 //!
+//! A service whose journal is in a cluster has a private bus by default. It runs all hops itself,
+//! so it must have all stores of a saga to start or resume it.
+//!
 //! Invariants: a message is acknowledged only once the next one is on the bus. No slip is sent
 //! until this process has subscribed to the saga's outcome.
 
@@ -24,7 +27,7 @@ use crate::events::{
     SubscriptionId,
 };
 use crate::journal::HistoryFilter;
-use crate::model::request::CoordinationType;
+use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::protocol::choreography::Route;
 
 pub(crate) use self::hop::operation_with_compensation;
@@ -141,23 +144,31 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
             timeout: HOP_TIMEOUT,
         };
     let ended = subscription(ENDED.to_owned(), None, Arc::new(EndHandler(Weak::clone(&weak))));
+    let stores = core.ports.stores.iter();
+    let mut hops: Vec<SubscribeRequest> = stores
+        .filter(|(_, store, _)| store.missing_for(CoordinationType::SagaChoreography).is_none())
+        .map(|(name, ..)| {
+            let kind = slip::kind_for(name);
+            subscription(kind.clone(), Some(kind), Arc::new(HopHandler(Weak::clone(&weak))))
+        })
+        .collect();
+    // A private bus drops a slip that has no subscriber yet.
+    let mut required = if bus.is_private() { std::mem::take(&mut hops) } else { Vec::new() };
+    required.push(ended);
     let (core_of_ends, bus_of_ends) = (Weak::clone(&weak), Arc::clone(bus));
     core.ports.runtime.spawn_boxed(async move {
-        let is_subscribed =
-            subscribe(Weak::clone(&core_of_ends), Arc::clone(&bus_of_ends), ended).await;
-        if let Some(core) = core_of_ends.upgrade().filter(|_| is_subscribed) {
+        for request in required {
+            if !subscribe(Weak::clone(&core_of_ends), Arc::clone(&bus_of_ends), request).await {
+                return;
+            }
+        }
+        if let Some(core) = core_of_ends.upgrade() {
             lock(&core.subscriptions.first_slips).receives_ends = true;
             core.send_first_slips(&bus_of_ends);
         }
     });
-    for (name, store, _) in &core.ports.stores {
-        if store.missing_for(CoordinationType::SagaChoreography).is_some() {
-            continue;
-        }
-        let kind = slip::kind_for(name);
-        let of_hops =
-            subscription(kind.clone(), Some(kind), Arc::new(HopHandler(Weak::clone(&weak))));
-        let subscribing = subscribe(Weak::clone(&weak), Arc::clone(bus), of_hops);
+    for request in hops {
+        let subscribing = subscribe(Weak::clone(&weak), Arc::clone(bus), request);
         core.ports.runtime.spawn_boxed(async move {
             let _ = subscribing.await;
         });
@@ -212,6 +223,10 @@ impl EngineState {
         let (Some(entry), Some(bus)) = (self.table.get_mut(key), &core.ports.event_bus) else {
             return;
         };
+        if core.unreachable_hop(entry.machine.request()).is_some() {
+            // The saga is handed over.
+            return;
+        }
         if let Some(core) = core.this.upgrade() {
             subscribe_to_hops(&core, bus);
         }
@@ -234,6 +249,22 @@ impl EngineState {
 }
 
 impl Core {
+    /// Explains why this service's bus cannot take a choreographed saga to one of its stores.
+    pub(crate) fn unreachable_hop(&self, request: &CoordinationRequest) -> Option<String> {
+        let kind = CoordinationType::SagaChoreography;
+        if request.kind != kind || !self.ports.event_bus.as_ref()?.is_private() {
+            return None;
+        }
+        let store = request.operations.iter().map(|it| &it.store).find(|name| {
+            self.ports.store(name).is_none_or(|store| store.missing_for(kind).is_some())
+        })?;
+        Some(format!(
+            "this service has no store '{store}' with execute_operation(), and no event bus that \
+             reaches other services; add the store, or pass every service the same \
+             PostgresEventBus or NatsEventBus as event_bus"
+        ))
+    }
+
     /// Sends the slips that were held back, if their outcomes can be received.
     fn send_first_slips(&self, bus: &Arc<dyn EventBus>) {
         let mut slips = lock(&self.subscriptions.first_slips);

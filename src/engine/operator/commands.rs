@@ -5,8 +5,9 @@
 //! its response comes from the journal.
 //!
 //! Handles commands for a coordination that this process does not drive.
-//! An abort is written as a decision to the shared journal. The owning process finds it when it
-//! tries to record its own decision, and follows it. A workflow run gets a message instead.
+//! An abort is written as a decision to the shared journal, after it has won in the consensus
+//! service if there is one. The owning process finds it when it tries to make its own decision, and
+//! follows it. A workflow run gets a message instead.
 //! Invariants: only a two-phase commit is aborted
 //! this way, because its process reports no outcome before the decision is recorded. An existing
 //! decision is never contradicted.
@@ -26,12 +27,14 @@ use std::sync::Arc;
 
 use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
+use crate::consensus::{Consensus, DecisionStatus, Proposal};
 use crate::journal::{Append, StoredCoordination};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Reason, Record};
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
+use crate::model::value::Value;
 use crate::protocol::operator::{self, Rejection, redrive_reason};
 use crate::protocol::{Input, ProtocolError};
 
@@ -318,20 +321,42 @@ impl Core {
         self.find_stored(&id, reply);
     }
 
-    /// Records the decision and reads it back, because another process may have decided first.
+    /// Aborts a coordination that another process may be driving, unless it decides first.
     fn decide_abort(&self, stored: &StoredCoordination, reason: &str, reply: EngineReply<bool>) {
-        let has_consensus = self.ports.consensus.is_some();
-        let Some(record) = operator::abort_next_to_owner(stored, has_consensus, reason) else {
+        let Some(record) = operator::abort_next_to_owner(stored, reason) else {
             return reply.send(Ok(is_aborting(stored)));
         };
-        let append =
-            Append::forced(stored.request.id.clone(), stored.epoch, self.clock.now(), record);
+        let (id, epoch) = (stored.request.id.clone(), stored.epoch);
+        let Some(consensus) = self.ports.consensus.clone() else {
+            return self.record_abort(&id, epoch, record, reply);
+        };
+        let this = self.this.clone();
+        self.ports.runtime.spawn_boxed(async move {
+            if !wins_abort(&*consensus, &id).await {
+                return reply.send(Ok(false));
+            }
+            match Self::running(&this) {
+                Some(core) => core.record_abort(&id, epoch, record, reply),
+                None => reply.send(Err(EngineError::Closed)),
+            }
+        });
+    }
+
+    /// Records the decision and reads it back, because another process may have decided first.
+    fn record_abort(
+        &self,
+        id: &CoordinationId,
+        epoch: u32,
+        record: Record,
+        reply: EngineReply<bool>,
+    ) {
+        let append = Append::forced(id.clone(), epoch, self.clock.now(), record);
         self.ports.journal.append(&mut vec![append]);
         let is_abort = |found: Found| found.stored.decision == Some(Decision::Abort);
         let reply = reply.from_answer(move |found: Result<Option<Found>, EngineError>| {
             Ok(found?.is_some_and(is_abort))
         });
-        self.find_stored(&stored.request.id, reply);
+        self.find_stored(id, reply);
     }
 
     /// Returns false if a coordination has begun with the request's id.
@@ -356,6 +381,18 @@ impl Core {
         }
         Ok(is_withdrawn)
     }
+}
+
+/// Proposes to abort, and returns whether that is the decision of the consensus service.
+async fn wins_abort(consensus: &dyn Consensus, id: &CoordinationId) -> bool {
+    // Only the owner knows the votes.
+    let evidence = Value::Map(vec![("votes".into(), Value::Map(Vec::new()))]);
+    let proposal = answer_of(|reply| consensus.propose(id, Decision::Abort, evidence, reply)).await;
+    if proposal == Proposal::Taken {
+        return true;
+    }
+    let status = answer_of(|reply| consensus.read(id, reply)).await;
+    matches!(status, DecisionStatus::Decided { decision: Decision::Abort, .. })
 }
 
 pub(crate) fn cannot_resolve(id: &CoordinationId, reason: &impl ToString) -> EngineError {

@@ -108,6 +108,13 @@ fn attach(core: &Arc<Core>, index: usize) -> bool {
 }
 
 impl Coordinator {
+    /// The creation time of each store that records one.
+    pub fn store_identities(&self) -> Vec<(StoreName, Timestamp)> {
+        let stores = self.core.ports.stores.iter();
+        let all = stores.filter_map(|(name, store, _)| Some((name.clone(), store.created_at()?)));
+        all.filter(|(_, at)| *at != SUBCLASS_IDENTITY).collect()
+    }
+
     /// The stores that have been unreachable since startup, each with its error.
     pub fn late_stores(&self) -> Vec<(StoreName, String)> {
         let late = lock(&self.core.late_stores.0);
@@ -195,7 +202,9 @@ impl Core {
 
     /// Why a resumed coordination cannot be finished with this service's stores, if it cannot.
     pub(crate) fn first_store_mismatch(&self, entry: &Entry) -> Option<String> {
-        let mut stores = entry.machine.request().stores.iter().filter(|_| entry.locks.is_resumed);
-        stores.find_map(|store| self.own_mismatch(entry, store))
+        let request = entry.machine.request();
+        let mut stores = request.stores.iter().filter(|_| entry.locks.is_resumed);
+        let mismatch = stores.find_map(|store| self.own_mismatch(entry, store));
+        mismatch.or_else(|| self.unreachable_hop(request))
     }
 }

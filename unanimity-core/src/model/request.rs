@@ -132,7 +132,8 @@ impl CoordinationRequest {
                 "coordination_type must be a member of CoordinationType, got {given:?}"
             ))
         })?;
-        let consistency = ConsistencyLevel::parse(&parts.consistency).ok_or_else(|| {
+        let is_named = |it: &ConsistencyLevel| it.as_str().eq_ignore_ascii_case(&parts.consistency);
+        let consistency = ConsistencyLevel::ALL.into_iter().find(is_named).ok_or_else(|| {
             let given = shortened(parts.consistency.to_string());
             Invalid(format!(
                 "consistency_level must be \"strong\", \"session\" or \"eventual\", got {given:?}"

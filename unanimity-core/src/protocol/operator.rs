@@ -147,12 +147,9 @@ pub fn decide(
 
 /// The record that aborts a coordination whose owner may be alive, if there is one. Only a
 /// two-phase commit qualifies, because it changes nothing before the journal accepts its decision.
-pub fn abort_next_to_owner(
-    stored: &StoredCoordination,
-    has_consensus: bool,
-    reason: &str,
-) -> Option<Record> {
-    let is_safe = !has_consensus && stored.request.kind == CoordinationType::TwoPhaseCommit;
+/// If there is a consensus service, the abort must win there before the record is written.
+pub fn abort_next_to_owner(stored: &StoredCoordination, reason: &str) -> Option<Record> {
+    let is_safe = stored.request.kind == CoordinationType::TwoPhaseCommit;
     match decide(stored, Command::Abort, reason) {
         Ok(Action::Record(mut records)) if is_safe => records.pop(),
         _ => None,

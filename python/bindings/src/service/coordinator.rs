@@ -495,6 +495,12 @@ impl Coordinator {
         Ok(late.map(|(store, reason)| (store.to_string(), reason)).collect())
     }
 
+    /// The creation time of each store that records one, in microseconds since the Unix epoch.
+    fn store_identities(&self, py: Python<'_>) -> PyResult<Vec<(String, i64)>> {
+        let all = self.engine.get(py)?.store_identities().into_iter();
+        Ok(all.map(|(store, at)| (store.to_string(), at.0)).collect())
+    }
+
     /// The paused stores, each with the operator's reason.
     fn paused(&self, py: Python<'_>) -> PyResult<Vec<(String, String)>> {
         let paused = self.engine.get(py)?.paused().into_iter();

@@ -88,8 +88,10 @@ pub(crate) fn start_engine(
     };
     let closing = Arc::clone(&journal);
     let given = arguments.event_bus.filter(|bus| bus.is_durable());
-    let own = if given.is_some() || is_kept_by_cluster {
+    let own = if given.is_some() {
         None
+    } else if is_kept_by_cluster {
+        Some(Arc::new(OnDemandEventBus::private(runtime.clone())) as Arc<dyn EventBus>)
     } else {
         default_bus_of(&location, &runtime)
     };
