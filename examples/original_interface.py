@@ -20,7 +20,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -31,6 +31,7 @@ from unanimity import (
     CoordinationRequest,
     CoordinationService,
     CoordinationType,
+    JournalError,
     PrepareRequest,
     PrepareResult,
     TransactionState,
@@ -54,6 +55,11 @@ coordination_service:
       lock_root_path: "/memory_os/locks"
 """
 STORES = ["facts", "index"]
+TRY_AGAIN = (
+    "transaction.aborted.lock_timeout",
+    "transaction.aborted.locks_unavailable",
+    "request.journal_unavailable",
+)
 SUCCESS = SimpleNamespace(status="SUCCESS")
 
 
@@ -127,10 +133,13 @@ async def serve(node_id: str) -> None:
             else:
                 request = request_of(name, CoordinationType(verb))
                 result = await service.coordinate_transaction(request)
-                while result.code == "transaction.aborted.lock_timeout":
+                # These requests have changed nothing, so they can be repeated until they run.
+                while result.code in TRY_AGAIN:
+                    await asyncio.sleep(0.5)
                     result = await service.coordinate_transaction(request)
                 if not result.success:
-                    raise RuntimeError(result.error_message)
+                    # The node keeps running, so that the notebook can show it during an outage.
+                    print(result.error_message, file=sys.stderr, flush=True)
                 state = await final_state(service, name)
             print(state.value, flush=True)
 
@@ -139,9 +148,10 @@ async def final_state(service: CoordinationService, name: str) -> TransactionSta
     """Poll until a coordination has finished."""
     ended = (TransactionState.COMMITTED, TransactionState.ABORTED, TransactionState.FAILED)
     while True:
-        status = await service.get_coordination_status(name)
-        if status is not None and status.final_state in ended:
-            return status.final_state
+        with suppress(JournalError):
+            status = await service.get_coordination_status(name)
+            if status is not None and status.final_state in ended:
+                return status.final_state
         await asyncio.sleep(0.1)
 
 

@@ -7,10 +7,11 @@ field order, defaults and enum values are part of the public API.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field, fields
+from dataclasses import MISSING, Field, dataclass, field, fields
 from datetime import datetime, timedelta
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from inspect import get_annotations
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from ._exceptions import (
     InvalidRequest,
@@ -99,6 +100,48 @@ class Outcome(Enum):
     REFUSED = "refused"
 
 
+class _RequiredField(Field):  # type: ignore[type-arg]
+    """Declares a field to `dataclass`, and is no attribute if the class is not a dataclass."""
+
+    __slots__ = ()
+
+    def __get__(self, instance: object, owner: type) -> _RequiredField:
+        if instance is None:
+            return self
+        raise AttributeError(f"{owner.__name__!r} object has no attribute {self.name!r}")
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        def missing() -> NoReturn:
+            raise TypeError(f"{owner.__name__}() requires the argument {name!r}; pass it by name")
+
+        self.name, self.default_factory = name, missing
+
+
+def _allow_required_fields(kind: type) -> None:
+    """Let a dataclass add required fields, although `dataclass` rejects them after defaults."""
+    inherited = getattr(kind, "__dataclass_fields__", {})
+    if "__dataclass_fields__" in vars(kind):
+        # `slots=True` creates the finished class again.
+        return
+    try:
+        annotations = get_annotations(kind)
+    except NameError:
+        return
+    for name, annotation in annotations.items():
+        if "KW_ONLY" in str(annotation):
+            return
+        if name in inherited or re.search("ClassVar|InitVar", str(annotation)):
+            continue
+        declared = getattr(kind, name, MISSING)
+        declared = field() if declared is MISSING else declared
+        if not isinstance(declared, Field) or not declared.init or declared.kw_only is True:
+            continue
+        if declared.default is MISSING and declared.default_factory is MISSING:
+            declared.__class__ = _RequiredField
+            declared.__set_name__(kind, name)
+            setattr(kind, name, declared)
+
+
 @dataclass
 class CoordinationRequest:
     """A request to run operations on several stores as a single unit.
@@ -122,6 +165,10 @@ class CoordinationRequest:
     timeout_seconds: int = 300
     consistency_level: str = "strong"
     metadata: dict[str, Any] = field(default_factory=dict)
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        _allow_required_fields(cls)
 
 
 @dataclass
@@ -156,6 +203,13 @@ class CoordinationResult(Viewed):
     """The output of statements with RETURNING in a two-phase commit, by operation id. Each value is
     a dict with "rows_affected" and "rows". Only the call that ran the statements receives this.
     """
+
+    # The engine sets this flag if the result is from an earlier request with the same id.
+    _is_repeated = False
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        _allow_required_fields(cls)
 
     def __bool__(self) -> bool:
         return bool(self.success) or "_is_status" in self.__dict__
@@ -194,8 +248,7 @@ class CoordinationResult(Viewed):
         message = self.error_message or f"{self.coordination_id} is {self.final_state.value}"
         hint = None
         if outcome is Outcome.ABORTED and retryable is None:
-            # The engine sets this flag if the result is from an earlier request with the same id.
-            if self.__dict__.get("_is_repeated"):
+            if self._is_repeated:
                 retryable, hint = False, _STAYS_ABORTED
             elif self.code != "transaction.aborted.version" and not _INVALID_OPERATION.search(
                 message

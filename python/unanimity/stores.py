@@ -23,6 +23,7 @@ from ._base.secrets import store_addresses
 from ._exceptions import ConfigError, StoreError
 from ._runtime.bridge import call_engine
 from ._runtime.cleanup import run_to_completion
+from ._runtime.overrides import warn_of_patch
 from ._stores import (
     AbortResult,
     CommitResult,
@@ -33,6 +34,7 @@ from ._stores import (
     PrepareResult,
 )
 from ._stores.lazy_client import checked_text
+from ._stores.leases import live_services
 from ._stores.listing import keys_of_folder, pages_of
 from ._stores.operations import (
     AddOperation,
@@ -194,6 +196,17 @@ class NativeStore(IStorageStore):
         return self._make_native()
 
     if not TYPE_CHECKING:
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            """Warn if a method is replaced that a running service does not call in Python."""
+            if (
+                name.endswith(("_transaction", "_operation"))
+                and name not in vars(self)
+                and getattr(type(self), name, 0) is getattr(NativeStore, name, None)
+                and any(it is self for user in live_services() for it in user.stores.values())
+            ):
+                warn_of_patch(self, name)
+            super().__setattr__(name, value)
 
         def __getattr__(self, name: str) -> Any:
             """Recreate the native store on first use in a forked process."""
@@ -484,6 +497,7 @@ class PostgresStore(SqlStore, _OffersRows):
         >>> service = CoordinationService({"orders": orders}, journal="memory:")
     """
 
+    _probe = NativeStore.list_prepared_transactions
     _kind = StoreKind("postgres", system="postgresql", has_server=True)
     _dialects = ("postgresql",)
 
@@ -562,6 +576,7 @@ class MySqlStore(SqlStore):
         >>> service = CoordinationService({"orders": orders}, journal="memory:")
     """
 
+    _probe = NativeStore.list_prepared_transactions
     _kind = StoreKind("mysql", system="mysql", has_server=True)
     _dialects = ("mysql", "mariadb")
 
@@ -632,6 +647,7 @@ class RedisStore(NativeStore):
         >>> service = CoordinationService({"cache": cache}, journal="memory:")
     """
 
+    _probe = NativeStore.list_prepared_transactions
     _kind = StoreKind("redis", system="redis", has_server=True)
 
     def __init__(

@@ -8,6 +8,8 @@ escape sequences.
 from __future__ import annotations
 
 import logging
+import sys
+import warnings
 
 from .formatting import plain
 
@@ -48,3 +50,18 @@ def logger(name: str) -> logging.Logger:
     if not any(isinstance(known, _OneLine) for known in found.filters):
         found.addFilter(_OneLine())
     return found
+
+
+def warn_user(message: str) -> None:
+    """Report a likely mistake at the program's line that led to it.
+
+    Test runners show warnings, but not the logs of tests that pass. If a filter turns warnings into
+    errors, the message is logged instead, because the call must still return its result.
+    """
+    frame, level = sys._getframe(1), 2
+    while frame.f_back and str(frame.f_globals.get("__name__")).startswith(("unanimity.", "abc")):
+        frame, level = frame.f_back, level + 1
+    try:
+        warnings.warn(plain(message), RuntimeWarning, stacklevel=level)
+    except RuntimeWarning:
+        logger("unanimity").warning("%s", message)

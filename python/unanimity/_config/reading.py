@@ -12,12 +12,18 @@ from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from .. import _engine
+from .._base.log import warn_user
 from .._exceptions import ConfigError
 from . import ROOT, ConfigProblem, ConfigSetting
 from .keys import KEYS, PREFIX, Key, Kind
 from .rules import Settings, rule_violations
 from .values import InvalidValue, Node, Origin, masked, nearest, value_of
 
+# What takes the place of an address that a template has left blank.
+_WHEN_BLANK = {
+    "database.connection_string": "no database is used, and the journal may be a local file",
+    "lock_manager.zookeeper.connection_string": "ZooKeeper is not used",
+}
 _VARIABLES = {key.variable: key for key in KEYS.values()}
 
 
@@ -35,6 +41,7 @@ class ConfigReader:
         self._environment = environment
         self._given: dict[str, _SourcedValue] = {}
         self._invalid: set[str] = set()
+        self._blank: dict[str, Origin] = {}
         self._problems: list[tuple[Origin, ConfigProblem]] = []
 
     def _report(self, origin: Origin, path: str, message: str, hint: str) -> None:
@@ -120,6 +127,8 @@ class ConfigReader:
         if value is not None or key.kind.takes_null:
             self._given[key.path] = _SourcedValue(value, origin, through)
             self._invalid.discard(key.path)
+        elif key.path in _WHEN_BLANK and origin.source == "file":
+            self._blank[key.path] = origin
 
     def _read_value_file(self, key: Key, node: Node, origin: Origin) -> None:
         """Read the value of a key from the file that `node` names."""
@@ -171,6 +180,11 @@ class ConfigReader:
             error = ConfigError("\n".join(map(str, problems)))
             error.problems = problems
             raise error
+        for path, origin in self._blank.items():
+            if path not in self._given:
+                warn_user(
+                    f"{origin}: {path} is blank, so {_WHEN_BLANK[path]}; set it, or remove it"
+                )
         return tuple(
             ConfigSetting(path, it, masked(KEYS[path].kind, it), at.where, at.line or None, through)
             for path, (it, at, through) in found.items()

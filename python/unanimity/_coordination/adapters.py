@@ -15,6 +15,7 @@ from .._backends.locks import IDistributedLockManager
 from .._backends.locks.native import NativeLockManager
 from .._exceptions import ConfigError
 from .._runtime.blocking import async_of
+from .._runtime.overrides import warn_of_patch
 from .._stores import IStorageStore, PythonStore
 from .._types import CoordinationRequest, CoordinationType
 
@@ -72,6 +73,12 @@ def _is_unchanged(given: object, base: type, methods: Iterable[str]) -> bool:
     return all(getattr(own, name) is getattr(base, name) for name in methods)
 
 
+def _warn_of_patches(given: object, methods: Iterable[str]) -> None:
+    """Warn of the methods that were replaced on an object whose native one the engine uses."""
+    for name in vars(given).keys() & methods:
+        warn_of_patch(given, name)
+
+
 def store_for_engine(
     name: str,
     store: object,
@@ -83,6 +90,8 @@ def store_for_engine(
         from ..stores import NativeStore
 
         if _is_unchanged(store, NativeStore, _STORE_METHODS):
+            if group is not None:
+                _warn_of_patches(store, _STORE_METHODS)
             return store._native
     return PythonStore.adapt(name, store, group, abort)
 
@@ -103,6 +112,7 @@ def lock_manager_for_engine(manager: object) -> object:
     _check_methods(manager, "lock manager", _LOCK_METHODS)
     base = NativeLockManager
     if isinstance(manager, base) and _is_unchanged(manager, base, _LOCK_METHODS):
+        _warn_of_patches(manager, _LOCK_METHODS)
         return manager.for_service()
     return manager
 
@@ -112,7 +122,10 @@ def consensus_for_engine(service: object) -> object | None:
     if service is None:
         return None
     _check_methods(service, "consensus service", _CONSENSUS_METHODS)
-    return native_node(service) or service
+    if (node := native_node(service)) is None:
+        return service
+    _warn_of_patches(service, _CONSENSUS_METHODS)
+    return node
 
 
 def native_node(service: object) -> object | None:

@@ -62,7 +62,7 @@ def uncover_later(
 ) -> None:
     """Complete `ending` once a request no longer needs the locks of its blocks."""
     kind = str(enum_value(request.coordination_type))
-    level = str(enum_value(request.consistency_level))
+    level = enum_value(request.consistency_level).lower()
     is_projection = is_in_projection()
 
     def accepted(_: object = None) -> None:

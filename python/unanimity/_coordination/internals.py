@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
     from .._backends.locks import IDistributedLockManager
+    from .._observe.health import Health
     from .._observe.history.records import CoordinationRecord
     from .._observe.tracing import Tracing
     from .._runtime.attempt import AttemptGroup, ProjectionCall
@@ -189,6 +190,12 @@ class Internals:
         """Add a request to those that `rejections` reports."""
         self._service._refusals.note(result)
 
+    async def note_repeat(self, id: str) -> None:
+        """Warn if an earlier result, which a caller is about to get, may not be what it expects."""
+        from .outcome_lookup import warn_of_repeat
+
+        await warn_of_repeat(self._service, id)
+
     def describe(self, id: str) -> Awaitable[CoordinationRecord | None]:
         """Read a coordination's record, without what only its display needs."""
         return self._service._describe(id)
@@ -211,6 +218,11 @@ class Internals:
         return {
             it: row["status"]["processes"].get(it, it) for it in row["status"]["instances_alive"]
         }
+
+    @property
+    def health(self) -> Health:
+        """The state of the service's dependencies."""
+        return self._service._health
 
     def firing_alerts(self) -> dict[str, str]:
         """Return the message of each firing alert, by title."""

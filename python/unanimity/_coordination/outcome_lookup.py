@@ -9,9 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
+from .._base.journal_address import shown_journal
+from .._base.log import warn_user
+from .._engine import Coordinator
 from .._exceptions import InvalidRequest, UnanimityError
+from .._runtime.attempt import CURRENT
 from .._types import CoordinationResult, Outcome
 from .._values.tracebacks import RemoteTraceback
 from .transactions.retry_attempts import attempt_id, is_later_attempt
@@ -44,6 +49,46 @@ async def note_free_id(service: ServiceCore, result: CoordinationResult) -> None
         with suppress(UnanimityError):
             known = await service._status_of(result.coordination_id)
             vars(result)["_is_id_free"] = known is None or known.outcome is not Outcome.ABORTED
+
+
+async def warn_of_repeat(service: ServiceCore, coordination_id: str) -> None:
+    """Warn once if an earlier result is from an unnamed journal, or from stores that are gone."""
+    coordinator, reported = service._coordinator, service._reported_repeats
+    # Steps and the package's own requests repeat their ids after a crash by design.
+    if coordinator is None or CURRENT.get() is not None or coordination_id.startswith("unanimity."):
+        return
+    location, is_unnamed = service._journal_location(), not service._is_journal_given
+    if service._is_journal_in_cluster:
+        is_unnamed = service.consensus._chosen_dir is None  # type: ignore[union-attr]
+    if location is None:
+        return
+    with suppress(UnanimityError):
+        created = {name: at for name, at in coordinator.store_identities() if name not in reported}
+        if not created and (not is_unnamed or "" in reported):
+            return
+        row = await service._call_coordinator(Coordinator.describe, coordination_id)
+        if row is None or (row["owner"] == coordinator.identity()[1] and row["epoch"] == 1):
+            return
+        journal = (
+            shown_journal(location) if service._is_journal_given else Path(location).absolute()
+        )
+        what = (
+            f"'{coordination_id}' got the result of an earlier request from the journal {journal}"
+        )
+        new = [it for it in row["participating_stores"] if created.get(it, 0) > row["created_at"]]
+        if new := [it for it in new if it not in reported]:
+            reported.update(new, [""])
+            warn_user(
+                f"{what}, but the store '{new[0]}' has been recreated since, and lacks its "
+                "changes; to start over, delete the journal's files too, or use a new id"
+            )
+        elif is_unnamed and "" not in reported:
+            reported.add("")
+            warn_user(
+                f"{what}, which an earlier service wrote, so no store was called; in tests, pass "
+                'journal="memory:". If you rely on this, pass the journal\'s path as journal=, or '
+                "a cluster node's as data_dir="
+            )
 
 
 async def end_for_caller(service: ServiceCore, coordination_id: str) -> CoordinationResult:

@@ -53,6 +53,7 @@ from .._exceptions import (
 from .._observe.alert_watch import AlertWatch, Watched
 from .._observe.alerting import LogAlerting
 from .._observe.collector_calls import CollectorCalls
+from .._observe.health import Health
 from .._observe.prometheus import EngineMetrics, PrometheusMetrics, reads_engine
 from .._runtime.affinity import LoopBound
 from .._runtime.attempt import CURRENT, AttemptGroup, is_in_projection
@@ -77,7 +78,6 @@ from .adapters import (
     checked_stores,
     consensus_for_engine,
     converted_request,
-    is_built_in_manager,
     lock_manager_for_engine,
     native_node,
     start_nodes,
@@ -95,7 +95,13 @@ from .builders import (
 from .consistent_reads import ServiceReads
 from .internals import Internals, waits_of
 from .lock_holders import showing_wait, with_blockers_named
-from .outcome_lookup import add_recorded_cause, end_for_caller, note_free_id, status_for_caller
+from .outcome_lookup import (
+    add_recorded_cause,
+    end_for_caller,
+    note_free_id,
+    status_for_caller,
+    warn_of_repeat,
+)
 from .projection_waits import APPENDS, ProjectionWaits
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
 from .refusals import Refusals
@@ -162,9 +168,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self.stores = checked_stores(stores)
         self._field_check = FieldCheck(self.stores)
         self._vector_stores = vector_stores(self.stores)
-        self.consensus: IConsensusService | None = async_of(consensus_service)
-        self.lock_manager: IDistributedLockManager | None = async_of(lock_manager)
-        self.event_bus: IEventBus | None = async_of(event_bus)
+        # These may be None. `Any` spares a program that has passed them the check.
+        self.consensus: IConsensusService | Any = async_of(consensus_service)
+        self.lock_manager: IDistributedLockManager | Any = async_of(lock_manager)
+        self.event_bus: IEventBus | Any = async_of(event_bus)
         self.alerting = alerting_service
         self._is_journal_given = journal is not DEFAULT_JOURNAL
         self._journal = checked_journal(journal)
@@ -193,23 +200,25 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._started: asyncio.Future[None] | None = None
         self._opened: asyncio.Future[None] | None = None
         self._shutdown: Shutdown | None = None
+        self._health = Health(self, lambda it: it._coordinator)
         watched = Watched(
             lambda it: it._coordinator,
             lambda it: it._journal_location(),
             lambda it: Internals(it).participants(),
             lambda it, seconds: it._workflows and it._workflows.count_repaired(seconds),
             lambda it: it._workflows and it._workflows.check_schedules(),
-            # The default manager uses the journal, which has a separate probe.
-            lambda it: is_built_in_manager(it.lock_manager),
         )
         self._watch: AlertWatch | None = None
         if (alerts := self.config.monitoring.alerts).enabled:
             self._settings["slow_after_ms"] = alerts.high_latency_threshold_ms
-            self._watch = AlertWatch(self, watched, alerts, self._settings.get("node_id"))
+            self._watch = AlertWatch(
+                self, watched, alerts, self._settings.get("node_id"), self._health
+            )
         self._projection_waits = ProjectionWaits()
         self._wanted_by_deliveries: list[str] = []
         self._in_flight: dict[str, tuple[CoordinationRequest, float]] = {}
         self._refusals = Refusals()
+        self._reported_repeats: set[str] = set()
         self._draft_layers: dict[str, Any] = {}
         take_leases(self)
 
@@ -277,6 +286,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         seconds = self._drain_seconds if timeout is None or not timeout >= 0 else timeout
         self._shutdown = Shutdown(loop, min(seconds, _DRAIN_SECONDS_MAX))
         self._disable_fast_check()
+        self._health.stop()
         if self._watch is not None:
             self._watch.stop()
         return self._shutdown
@@ -423,6 +433,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         if self._watch is not None:
             self._watch.start()
 
+    def _check_given_stores(self) -> None:
+        """Warn if the program has changed the dict of stores that it passed."""
+        raise NotImplementedError
+
     def _open_endpoint(self) -> ControlEndpoint | None:
         """Open the control endpoint, if the service has one."""
         raise NotImplementedError
@@ -514,6 +528,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         if not isinstance(request, CoordinationRequest):
             request = converted_request(request)  # type: ignore[unreachable]
         self._field_check.check(request)
+        self._check_given_stores()
         if has_origin():
             return await self._coordinate(request, None)
         # Inlined instead of calling another coroutine, because thousands of callers may be waiting.
@@ -527,6 +542,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             await self._note_failure(result)
         elif result.final_state is TransactionState.COMMITTING:
             return await self._projection_waits.await_others(self, request, result)
+        if result._is_repeated:
+            await warn_of_repeat(self, result.coordination_id)
         return result
 
     async def _coordinate(
@@ -562,6 +579,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
                 await self._note_failure(result)
             elif result.final_state is TransactionState.COMMITTING:
                 return await self._projection_waits.await_others(self, request, result)
+            if result._is_repeated:
+                await warn_of_repeat(self, result.coordination_id)
             return result
 
     async def _note_failure(self, result: CoordinationResult) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 
 from .._base.formatting import command
 from .._config import ConfigSection
-from . import dependencies
+from . import health
 from .history.census import Census, Count
 
 _HOUR = 3_600.0
@@ -63,12 +63,20 @@ class Reading:
     """The dependencies whose latest call failed, each with its error."""
     members_gone: tuple[str, ...] = ()
     """If this node is the leader, the cluster members that are not responding to it."""
+    members_down: tuple[str, ...] = ()
+    """The cluster members whose probes have failed."""
     certificates: tuple[tuple[str, float], ...] = ()
     """The certificate files, each with the number of seconds until it expires."""
     queues: tuple[tuple[str, Count], ...] = ()
     """The queues, each with the work that is waiting in it."""
     repaired: int = 0
     """How many of the failures in the window are runs whose reruns have completed."""
+
+    def with_health(self, problems: list[health.Problem]) -> Reading:
+        """Add the dependencies that are unavailable."""
+        nodes = tuple(it.name for it in problems if it.part == "node")
+        errors = tuple(health.errors_of(problems).items())
+        return replace(self, unavailable=errors, members_down=nodes)
 
     def with_runs(self, census: Census, parked_ids: Iterable[str] = ()) -> Reading:
         """Add the parked work and the queues of all processes."""
@@ -359,7 +367,7 @@ def _journal(evidence: _RuleInput, is_firing: bool) -> Finding | None:
 def _dependency(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     if not (errors := evidence.unavailable):
         return None
-    return Finding(dependencies.describe(errors), {"errors": errors}, frozenset(errors))
+    return Finding(health.describe(errors), {"errors": errors}, frozenset(errors))
 
 
 def _lost_majority(evidence: _RuleInput, is_firing: bool) -> Finding | None:
@@ -380,9 +388,9 @@ def _member_unresponsive(evidence: _RuleInput, is_firing: bool) -> Finding | Non
     gone = {name: seconds for name, seconds in evidence.gone.items() if seconds >= threshold}
     if not gone:
         return None
-    names = ", ".join(gone)
+    names, whom = ", ".join(gone), " to the leader" if evidence.reading.members_gone else ""
     return Finding(
-        f"cluster nodes are not responding to the leader: {names}; restart or replace them "
+        f"cluster nodes are not responding{whom}: {names}; restart or replace them "
         "(`unanimity raft status --config FILE` shows the cause); if more nodes fail, the cluster "
         "may lose its majority",
         {"node_ids": list(gone), "longest_seconds": max(gone.values())},
@@ -415,10 +423,10 @@ RULES = (
     Rule("undelivered", "high", "Decisions not delivered", _undelivered),
     Rule("parked", "medium", "Parked work", _parked),
     Rule("backlog", "medium", "Queue backlog", _queue_backlog),
-    Rule("journal", "high", "Journal cannot be written", _journal),
-    Rule("dependency", "high", dependencies.TITLE, _dependency),
-    Rule("lost_majority", "high", "Majority unreachable", _lost_majority),
-    Rule("member_gone", "high", "Cluster node not responding", _member_unresponsive),
+    Rule("journal", "high", health.JOURNAL_TITLE, _journal),
+    Rule("dependency", "high", health.TITLE, _dependency),
+    Rule("lost_majority", "high", health.MAJORITY_TITLE, _lost_majority),
+    Rule("member_gone", "high", health.NODE_TITLE, _member_unresponsive),
     Rule("certificate_expiry", "medium", "Certificate expiring", _certificate),
 )
 
@@ -432,6 +440,8 @@ class _FiringAlert:
     sent_at: float
     message: str
     subjects: frozenset[str] = frozenset()
+    has_cleared: bool = False
+    """Whether its cause is gone. It is resolved only after a delay, in case that returns."""
 
 
 class AlertRules:
@@ -453,8 +463,8 @@ class AlertRules:
         return frozenset(self._firing)
 
     def messages(self) -> dict[str, str]:
-        """Return the latest message of each firing alert, by title. Any thread may call this."""
-        firing = dict(self._firing)
+        """Return the message of each alert whose cause persists, by title. For any thread."""
+        firing = {name: it for name, it in dict(self._firing).items() if not it.has_cleared}
         return {rule.title: firing[rule.name].message for rule in RULES if rule.name in firing}
 
     def evaluate(self, now: float, reading: Reading) -> list[Alert]:
@@ -479,7 +489,8 @@ class AlertRules:
             self._parked_since = now
         parked_seconds = 0.0 if self._parked_since is None else now - self._parked_since
         self._unresponsive_since = {
-            name: self._unresponsive_since.get(name, now) for name in reading.members_gone
+            name: self._unresponsive_since.get(name, now)
+            for name in (*reading.members_gone, *reading.members_down)
         }
         gone = {name: now - since for name, since in self._unresponsive_since.items()}
         unavailable = {name: it for name, it in reading.unavailable if name in self._unavailable}
@@ -493,6 +504,8 @@ class AlertRules:
         self, rule: Rule, now: float, finding: Finding | None, *, is_over: bool
     ) -> Alert | None:
         firing = self._firing.get(rule.name)
+        if firing is not None:
+            firing.has_cleared = finding is None
         if finding is None:
             delay = 0 if is_over else self._settings.resolve_after_seconds
             if firing is None or now - firing.seen_at < delay:

@@ -25,6 +25,7 @@ from .._base.log import logger
 from .._config import ConfigSection
 from .._exceptions import ServiceClosed
 from .alerting import ALERT_LOGGER
+from .health import Health
 
 if TYPE_CHECKING:
     from .alert_rules import Alert, AlertRules
@@ -46,17 +47,22 @@ class Watched(NamedTuple):
     participants: Callable[[Any], Collection[str]]
     repaired: Callable[[Any, float], Awaitable[int] | None] = lambda service, seconds: None
     note_stalls: Callable[[Any], object] = lambda service: None
-    probes_locks: Callable[[Any], bool] = lambda service: False
 
 
 class AlertWatch:
     """Evaluates the alert rules for one service, from `start` to `stop`."""
 
     def __init__(
-        self, service: Any, read: Watched, settings: ConfigSection, node_id: str | None
+        self,
+        service: Any,
+        read: Watched,
+        settings: ConfigSection,
+        node_id: str | None,
+        health: Health | None = None,
     ) -> None:
         """`settings` is `monitoring.alerts`. The watch ends when the service is discarded."""
         self._service, self._read, self._settings = weakref.ref(service), read, settings
+        self._health = health or Health(service, read.coordinator)
         self._has_searched_journal = False
         self._interval: float = settings.evaluation_interval_seconds
         self._source: dict[str, Any] = {"host": socket.gethostname(), "pid": os.getpid()}
@@ -125,11 +131,8 @@ class AlertWatch:
             return
         if (service := self._service()) is not None:
             self._read.note_stalls(service)
-            if self._read.probes_locks(service):
-                # A later reading has the result.
-                probe = asyncio.Future[str | None]()
-                probe.add_done_callback(lambda it: it.cancelled() or it.exception())
-                coordinator.probe_locks(probe)
+        # A later reading has the results.
+        self._health.refresh()
         if not self._has_searched_journal:
             self._has_searched_journal = True
             self._find_missing_stores(coordinator)
@@ -208,16 +211,13 @@ class AlertWatch:
         if self._is_stopped or future.cancelled():
             return
         from .alert_rules import Reading
-        from .dependencies import unavailable_parts, unavailable_stores, unavailable_targets
 
         try:
             now = asyncio.get_running_loop().time()
             engine = self._coordinator()
             reading = Reading.from_engine(future.result(), engine.outages() if engine else ())
             if engine is not None:
-                errors = unavailable_parts(self._service(), engine) | unavailable_stores(engine)
-                errors |= unavailable_targets(engine)
-                reading = replace(reading, unavailable=tuple(errors.items()))
+                reading = reading.with_health(self._health.problems())
             if self._runs is not None:
                 reading = replace(reading.with_runs(*self._runs), repaired=self._repaired)
             for alert in self._rules.evaluate(now, reading):

@@ -7,12 +7,12 @@ path, and their exceptions never affect an outcome.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .._base.module_names import keep_module_name
 
 
-class IMetricsCollector(ABC):
+class IMetricsCollector(ABC):  # noqa: B024
     """The interface of a metrics collector.
 
     Examples:
@@ -28,17 +28,30 @@ class IMetricsCollector(ABC):
         ...                               journal="memory:")
     """
 
-    @abstractmethod
-    def increment_counter(
-        self, name: str, value: float = 1, labels: dict[str, str] | None = None
-    ) -> None:
-        """Add `value` to a counter."""
+    if TYPE_CHECKING:
+        # The service passes only what a collector accepts, so an override may have fewer arguments.
 
-    @abstractmethod
-    def record_histogram(
-        self, name: str, value: float, labels: dict[str, str] | None = None
-    ) -> None:
-        """Record one observation in a histogram."""
+        @abstractmethod
+        def increment_counter(self, name: str, *args: Any, **kwargs: Any) -> None:
+            """Add `value` to a counter."""
+
+        @abstractmethod
+        def record_histogram(self, name: str, value: float, *args: Any, **kwargs: Any) -> None:
+            """Record one observation in a histogram."""
+
+    else:
+
+        @abstractmethod
+        def increment_counter(
+            self, name: str, value: float = 1, labels: dict[str, str] | None = None
+        ) -> None:
+            """Add `value` to a counter."""
+
+        @abstractmethod
+        def record_histogram(
+            self, name: str, value: float, labels: dict[str, str] | None = None
+        ) -> None:
+            """Record one observation in a histogram."""
 
     # Not abstract, so that a collector can implement only the first two methods.
     def set_gauge(  # noqa: B027

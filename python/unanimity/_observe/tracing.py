@@ -214,7 +214,7 @@ class Tracing:
         attributes = {
             "unanimity.coordination.id": coordination_id,
             "unanimity.coordination.type": kind,
-            "unanimity.consistency_level": enum_value(request.consistency_level),
+            "unanimity.consistency_level": enum_value(request.consistency_level).lower(),
         }
         span = self._tracer.start_span(name or f"coordinate {kind}", within, attributes=attributes)
         inside = set_span_in_context(span, within)

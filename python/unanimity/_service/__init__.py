@@ -10,14 +10,19 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from functools import partial
+from operator import is_
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
+from weakref import ref
 
 from .._backends.consensus import IConsensusService
 from .._backends.locks import IDistributedLockManager
 from .._base.arguments import checked_text
+from .._base.log import warn_user
 from .._base.timeouts import with_timeout
 from .._base.workflow_names import call_in
 from .._config import CoordinationConfig, config_of
+from .._coordination.adapters import checked_stores
 from .._coordination.internals import Internals
 from .._coordination.protection.recovery import Recovery, resolve
 from .._coordination.protection.storage import ID_PREFIX, Storage, read_replaced
@@ -28,16 +33,21 @@ from .._exceptions import ConfigError, InvalidRequest
 from .._governance.service import AuditedService
 from .._operate.console.site import ConsoleSite
 from .._operate.control.endpoint import Endpoint, endpoint_of, open_when_started
-from .._runtime.blocking import ServiceLoop
+from .._runtime.blocking import ServiceLoop, async_of
 from .._runtime.bridge import in_thread
+from .._runtime.overrides import warn_of_unused
 from .._stores import IStorageStore
+from .._stores.operations import FieldCheck
 from .._stores.part import Part
+from .._stores.vectors import vector_stores
 from .._types import (
     CoordinationRequest,
     CoordinationResult,
     TransactionState,
 )
 from .._workflows.client.start_signatures import checks_workflow_arguments
+from .store_table import StoreTable, changed_names, reject_changes
+from .subclasses import construct, keep_members_apart, set_own_attribute
 
 if TYPE_CHECKING:
     from datetime import datetime, timedelta, tzinfo
@@ -70,6 +80,22 @@ _OBJECTS = (
     "alerting_service",
     "workflows",
 )
+_OF_REQUESTS = "override coordinate_transaction() instead"
+# The private methods of the original interface, each with the hook that takes its place.
+_HOOKS = {
+    "_execute_2pc": _OF_REQUESTS,
+    "_execute_saga_orchestration": _OF_REQUESTS,
+    "_execute_saga_choreography": _OF_REQUESTS,
+    "_execute_event_sourcing": _OF_REQUESTS,
+    "_execute_eventual_consistency": _OF_REQUESTS,
+    "_send_prepare_messages": "wrap the stores' prepare_transaction() instead",
+    "_send_prepare_to_store": "wrap the store's prepare_transaction() instead",
+    "_send_commit_messages": "wrap the stores' commit_transaction() instead",
+    "_send_abort_messages": "wrap the stores' abort_transaction() instead",
+    "_handle_commit_failure": "handle the event COORDINATION_FAILED, or pass alerting_service=",
+}
+# The attributes that the engine reads once, when it starts.
+_READ_AT_START = ("consensus", "lock_manager", "event_bus", "metrics", "alerting")
 
 
 _Method = TypeVar("_Method")
@@ -141,6 +167,13 @@ class CoordinationService(AuditedService, ICoordinationService):
 
     _readiness: Readiness | None = None
     _block_recovery: Recovery | None = None
+    # The dict of stores that the program has passed, and a copy of it.
+    _given_stores: tuple[dict[str, Any], dict[str, Any]] | None = None
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        warn_of_unused(cls, CoordinationService, _HOOKS)
+        keep_members_apart(cls)
 
     def __init__(
         self,
@@ -157,21 +190,65 @@ class CoordinationService(AuditedService, ICoordinationService):
         workflows: Iterable[WorkflowFunction[..., Any]] | None = None,
     ) -> None:
         """Validate the arguments. Nothing is opened until first use."""
-        super().__init__(
-            stores,
-            consensus_service,
-            lock_manager,
-            event_bus,
-            metrics_collector,
-            journal=journal,
-            alerting_service=alerting_service,
-            config=config,
-            node_id=node_id,
-        )
+        arguments: dict[str, Any] = {
+            "consensus_service": consensus_service,
+            "lock_manager": lock_manager,
+            "event_bus": event_bus,
+            "metrics_collector": metrics_collector,
+            "alerting_service": alerting_service,
+            "config": config,
+            "workflows": workflows,
+        }
+        for name, value in vars(self).pop("_arguments_of_config", {}).items():
+            if arguments[name] is None:
+                arguments[name] = value
+        workflows = arguments.pop("workflows")
+        super().__init__(stores, journal=journal, node_id=node_id, **arguments)
+        vars(self)["stores"] = StoreTable(self.stores, partial(_accept_stores, ref(self)))
+        if type(stores) is dict:
+            self._given_stores = stores, dict(stores)
         if workflows is not None:
             from .._workflows.worker.service_workflows import Workflows
 
             self._workflows = Workflows(self, workflows)
+
+    if not TYPE_CHECKING:
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            """Keep a subclass's attributes apart, and object to changes that have no effect."""
+            if set_own_attribute(self, name, value):
+                return
+            known = vars(self).get(name)
+            if name == "stores" and isinstance(known, StoreTable):
+                known.replace(value)
+                return
+            if name == "active_coordinations":
+                raise AttributeError(
+                    "active_coordinations is a read-only view; in a constructor, call "
+                    "super().__init__() instead of setting the service's attributes"
+                )
+            if name in _READ_AT_START and value is not known and self._has_started():
+                warn_user(
+                    f"service.{name} was replaced after the service had started, and the engine "
+                    "keeps using the previous one; set it before the first call"
+                )
+            super().__setattr__(name, value)
+
+    def _has_started(self) -> bool:
+        return vars(self).get("_started") is not None and self._is_live()
+
+    def _check_given_stores(self) -> None:
+        if self._given_stores is not None:
+            given, copy = self._given_stores
+            if not all(map(is_, map(given.get, copy), copy.values())):
+                self._given_stores = None
+                names = [it for it in changed_names(copy, given) if it in given]
+                for name in [it for it in names if async_of(given[it]) is not self.stores.get(it)]:
+                    warn_user(
+                        f"the store '{name}' was replaced in the dict that was passed to the "
+                        "service, which has made a copy and keeps calling the previous store; "
+                        "change service.stores before the first call"
+                    )
 
     @classmethod
     def from_config(
@@ -195,7 +272,9 @@ class CoordinationService(AuditedService, ICoordinationService):
             for name in _OBJECTS
             if name in overrides and not isinstance(overrides[name], Mapping)
         }
-        return cls(stores, config=config_of(config, overrides), **objects)
+        arguments = {"config": config_of(config, overrides), **objects}
+        service: CoordinationService = construct(cls, stores, arguments)
+        return service
 
     @property
     def blocking(self) -> BlockingService:
@@ -583,3 +662,15 @@ class CoordinationService(AuditedService, ICoordinationService):
         if (storage := Storage.at(self._journal_location())) is not None:
             self._block_recovery = Recovery(self, storage)
             self._restoring = self._block_recovery.start(started)
+
+
+def _accept_stores(this: ref[CoordinationService], stores: dict[str, Any]) -> dict[str, Any]:
+    """Validate a change of `service.stores`, and return the entries to keep."""
+    stores = checked_stores(stores)
+    if (service := this()) is not None:
+        if service._has_started():
+            reject_changes(service.stores, stores)
+        else:
+            service._vector_stores = vector_stores(stores)
+            service._field_check = FieldCheck(stores)
+    return stores

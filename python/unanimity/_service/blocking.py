@@ -65,6 +65,7 @@ from .._workflows.client.schedules import Schedule as _Schedule
 from .._workflows.replay.run_state import run_here
 from . import CoordinationService as _CoordinationService
 from .blocking_drafts import Proposal, ServiceDraft
+from .store_table import StoreTable
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
@@ -630,7 +631,16 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
     @property
     def stores(self) -> dict[str, Any]:
         """The stores by name. Stores with async methods are wrapped so that the methods block."""
-        return {name: self._wrapped_store(store) for name, store in self._async.stores.items()}
+        stores = self._async.stores
+
+        def wrapped() -> dict[str, Any]:
+            return {name: self._wrapped_store(store) for name, store in stores.items()}
+
+        def accept(changed: dict[str, Any]) -> dict[str, Any]:
+            self._async.stores = changed
+            return wrapped()
+
+        return StoreTable(wrapped(), accept)
 
     consensus = Attribute[Any]()
     lock_manager = Attribute[Any]()

@@ -8,7 +8,6 @@ again.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from .._base.module_names import keep_module_name
@@ -22,6 +21,8 @@ if TYPE_CHECKING:
 from .._base.log import logger as logger_of
 
 logger = logger_of("unanimity.events")
+# A mapping. An override may require a dict, as in the original interface.
+_Event = Any
 
 
 class CoordinationEventHandler:
@@ -54,7 +55,7 @@ class CoordinationEventHandler:
         self.metrics: Any = metrics_collector
         self.alerting = alerting_service
 
-    async def handle_coordination_event(self, event: Mapping[str, Any]) -> None:
+    async def handle_coordination_event(self, event: _Event) -> None:
         """Count one event, and send an alert if necessary. Unknown event types are ignored.
 
         Exceptions from the collector or the alerting service propagate, so that the bus retries the
@@ -72,13 +73,13 @@ class CoordinationEventHandler:
         elif event_type == "PARTITION_DETECTED":
             await self._handle_partition_detected(event)
 
-    async def _handle_coordination_started(self, event: Mapping[str, Any]) -> None:
+    async def _handle_coordination_started(self, event: _Event) -> None:
         kind = str(event.get("coordination_type", "unknown"))
         if "hop_of" not in event:
             await self._count("coordination_transactions_started_total", {"type": kind})
         logger.debug("coordination %s started (%s)", event.get("coordination_id"), kind)
 
-    async def _handle_coordination_completed(self, event: Mapping[str, Any]) -> None:
+    async def _handle_coordination_completed(self, event: _Event) -> None:
         success = str(event.get("success", False))
         is_request = "hop_of" not in event
         if is_request:
@@ -94,7 +95,7 @@ class CoordinationEventHandler:
             duration_ms,
         )
 
-    async def _handle_coordination_failed(self, event: Mapping[str, Any]) -> None:
+    async def _handle_coordination_failed(self, event: _Event) -> None:
         coordination_id, message = event.get("coordination_id"), event.get("error_message")
         if event.get("rejected"):
             code = str(event.get("code", "request.refused"))
@@ -123,7 +124,7 @@ class CoordinationEventHandler:
                 self._has_warned = True
                 logger.warning("the metrics collector cannot count rejected requests: %r", error)
 
-    async def _handle_deadlock_detected(self, event: Mapping[str, Any]) -> None:
+    async def _handle_deadlock_detected(self, event: _Event) -> None:
         await self._count("coordination_deadlocks_detected_total")
         victim, cycle = event.get("victim_transaction"), event.get("deadlock_cycle")
         logger.warning("deadlock detected, victim: %s, cycle: %s", victim, cycle)
@@ -136,7 +137,7 @@ class CoordinationEventHandler:
             {"deadlock_cycle": cycle},
         )
 
-    async def _handle_partition_detected(self, event: Mapping[str, Any]) -> None:
+    async def _handle_partition_detected(self, event: _Event) -> None:
         await self._count("coordination_partitions_detected_total")
         node, unreachable = event.get("node_id"), event.get("unreachable")
         logger.error("node %s cannot reach a majority; unreachable: %s", node, unreachable)

@@ -292,7 +292,7 @@ class IStorageStore(ABC):
         raise self._not_implemented("commit_transaction")
 
     @_missing
-    async def abort_transaction(self, transaction_id: str) -> AbortResult:
+    async def abort_transaction(self, transaction_id: str) -> AbortResult | Any:
         """Discard the prepared changes. Must be idempotent, and must accept an unknown id."""
         raise self._not_implemented("abort_transaction")
 
@@ -356,6 +356,7 @@ class IStorageStore(ABC):
 
 
 _METHODS = tuple(name for name, own in vars(IStorageStore).items() if hasattr(own, _MISSING))
+_STEP_METHODS = frozenset(("execute_operation", "compensate_operation", "apply_event"))
 _RECOVERY_METHODS = ("commit_transaction", "abort_transaction", "list_prepared_transactions")
 
 
@@ -394,10 +395,10 @@ class PythonStore:
         from .running_steps import RunningSteps
         from .upcasting import with_latest_events
 
-        given = {own: own_method(store, own) for own in _METHODS}
+        given = {own: _looked_up(store, own) for own in _METHODS}
         given["apply_event"] = with_latest_events(given["apply_event"])
         found = {own: method for own, method in given.items() if method is not None}
-        for own in found.keys() & {"execute_operation", "compensate_operation", "apply_event"}:
+        for own in found.keys() & _STEP_METHODS:
             if not is_async(found[own]):
                 found[own] = partial(in_step_thread, found[own])
             if own != "apply_event":
@@ -452,6 +453,27 @@ def own_method(store: object, name: str) -> Callable[..., Any] | None:
         return None
     found: Callable[..., Any] = method
     return found
+
+
+def _looked_up(store: object, name: str) -> Callable[..., Any] | None:
+    """Return a function that calls the method that the store has at the time of the call."""
+    from .._runtime.bridge import in_step_thread, in_thread
+
+    first = own_method(store, name)
+    if first is None:
+        return None
+    if not is_async(first):
+        # Its thread's caller awaits the result if the method has become async.
+        return lambda *arguments: getattr(store, name)(*arguments)
+    run = in_step_thread if name in _STEP_METHODS else in_thread
+
+    async def call(*arguments: Any) -> Any:
+        method = getattr(store, name)
+        if method == first or is_async(method):
+            return await method(*arguments)
+        return await run(method, *arguments)
+
+    return call
 
 
 def is_async(method: Callable[..., Any] | None) -> bool:

@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary
 
 from . import is_main_file, module_of
 from .caching import by_class, clear_class_caches
+from .reloads import latest
 
 # Modules whose base classes carry no information about a value.
 _IGNORED_BASE_MODULES = frozenset(("builtins", "abc", "typing", "typing_extensions", "enum"))
@@ -37,8 +38,9 @@ def names_of(kind: type) -> tuple[str, ...]:
 
 
 def recorded_class(name: str) -> type | None:
-    """Return the class that this process has last recorded under a name."""
-    return _recorded.get(name)
+    """Return the class that this process has last recorded under a name, as now defined."""
+    found = _recorded.get(name)
+    return None if found is None else latest(found)
 
 
 @by_class
@@ -60,7 +62,7 @@ def shown(name: str | type) -> str:
 
 def loaded_class(name: str) -> type | None:
     """Return the class that this process has recorded under a name, or that its module exposes."""
-    found: object = _recorded.get(name)
+    found: object = recorded_class(name)
     if found is None:
         module, _, path = name.partition(":")
         is_main = module == module_of("__main__")

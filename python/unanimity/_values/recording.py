@@ -21,6 +21,7 @@ from .names import shown
 from .parts import PartWriter, read_part
 from .plans import plan_of
 from .problems import ADVICE, MissingClass, NotRebuilt, Problem
+from .reloads import is_same_class, notice_reloads
 from .tags import Tag, tagged
 from .type_hints.checks import check_value
 from .type_hints.conversions import Conversions, ConvertingReader
@@ -75,6 +76,7 @@ class Codec:
         self, value: Any, hint: Hint, what: str, root: str, bytes_max: int = BYTES_MAX
     ) -> Any:
         """Return the record of a value. `what` describes it, and `root` starts its path."""
+        notice_reloads()
         plan = plan_of(hint, "write public" if self.is_public else "write")
         if (record := run_plan(value, plan, bytes_max, PartWriter())) is not NotImplemented:
             return record
@@ -109,14 +111,17 @@ class Codec:
                     "its class"
                 ).inside(path)
         for kind in writer.classes - reader.classes:
-            raise Problem(
-                f"contains a {shown(kind)}, which would be read back as a different class with "
-                "the same name; give each class a unique name"
-            )
+            if not any(is_same_class(kind, it) for it in reader.classes):
+                raise Problem(
+                    f"contains a {shown(kind)}, which would be read back as a different class with "
+                    "the same name; give each class a unique name, or, if it was redefined with "
+                    "other fields, define the functions that it annotates again"
+                )
         return record
 
     def read(self, record: Any, hint: Hint, root: str, *, stable_sets: bool = False) -> Any:
         """Rebuild a recorded value, or raise `InvalidRequest`."""
+        notice_reloads()
         fallback = partial(read_part, stable_sets)
         if (value := run_plan(record, plan_of(hint, "read"), None, fallback)) is not NotImplemented:
             return value
@@ -137,6 +142,7 @@ def read_message(record: Any, hint: Hint, patched: Callable[[str], bool] | None 
 
     A run passes `patched`, so that its replay reads a message as an earlier release has read it.
     """
+    notice_reloads()
     reader = ConvertingReader(_MESSAGES, stable_sets=True)
 
     def is_earlier() -> bool:

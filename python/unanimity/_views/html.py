@@ -154,9 +154,9 @@ def _kind(column: Sequence[object]) -> str:
 
 
 def _cell_html(cell: object) -> str:
-    text = plain(cell)
+    text, tone = plain(cell), cell.tone if isinstance(cell, State) else ""
+    kind = f' class="{tone}"' if tone else ""
     if len(text) > _SHOWN_CHARACTERS:
         begin, size = escape(begin_of(text, _FOLD_CHARACTERS)), count_of(len(text), "character")
-        return f"<details><summary>{begin}… ({size})</summary>{escape(text)}</details>"
-    tone = cell.tone if isinstance(cell, State) else ""
-    return f'<span class="{tone}">{escape(text)}</span>' if tone else escape(text)
+        return f"<details{kind}><summary>{begin}… ({size})</summary>{escape(text)}</details>"
+    return f"<span{kind}>{escape(text)}</span>" if tone else escape(text)

@@ -56,6 +56,17 @@ class DraftState(State):
         return {"applied": "good", "outdated": "bad"}.get(self, "")
 
 
+class Trouble(State):
+    """A text that reports a problem, which is displayed in the colour of a failure."""
+
+    __slots__ = ()
+
+    @property
+    def tone(self) -> str:
+        """See `State.tone`."""
+        return "bad"
+
+
 @dataclass(frozen=True)
 class Facts:
     """Names and their values."""
@@ -86,8 +97,8 @@ class Code:
 class Span:
     """A period of time. `end` is None while it is in progress.
 
-    `phase` is "begin", "prepare", "wait", "decide", "commit", "abort", "execute", "fail" or
-    "compensate".
+    `phase` is "begin", "prepare", "wait", "decide", "commit", "unacknowledged", "abort",
+    "execute", "fail" or "compensate".
     """
 
     phase: str

@@ -25,6 +25,7 @@ _BARS = {
     "begin": "░",
     "prepare": "▒",
     "wait": "─",
+    "unacknowledged": "╌",
     "decide": "▓",
     "commit": "█",
     "abort": "█",

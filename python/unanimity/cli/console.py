@@ -42,7 +42,8 @@ def console_verb(arguments: Namespace) -> int:
         options = journal_options.get()
         own = partial(in_own_service, journal, settings=arguments.settings)
         alone = None if is_in_cluster(journal) else own
-        console = Console(Source(reader, services, lambda: open_reader(journal), options, alone))
+        writer = partial(open_reader, journal)
+        console = Console(Source(reader, services, writer, options, alone, arguments.settings))
         token, threads = secrets.token_urlsafe(24), Threads(_THREADS, "unanimity-console")
         secret = Secrets(token.encode())
         is_reading = arguments.read_only

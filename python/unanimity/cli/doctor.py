@@ -1,17 +1,19 @@
 """`unanimity doctor`: find problems and explain how to fix them.
 
 It checks a journal (its disk in `doctor_file`, its open work here), its servers (`doctor_servers`),
-its cluster (`doctor_cluster`), the given stores (`doctor_stores`), and the certificates that any of
-these use (`doctor_certificates`). With `--before-upgrade`, it checks only the prerequisites of an
-upgrade (`doctor_upgrade`). It changes nothing, except that it writes, syncs and removes a 4 KiB
-file next to the journal. Invariants: a failed check becomes a finding and does not stop the other
-checks; the exit code is 1 if and only if a finding is bad.
+the health of the services' dependencies, the cluster (`doctor_cluster`), the given stores
+(`doctor_stores`), and the certificates that any of these use (`doctor_certificates`). With
+`--before-upgrade`, it checks only the prerequisites of an upgrade (`doctor_upgrade`). It changes
+nothing, except that it writes, syncs and removes a 4 KiB file next to the journal. Invariants: a
+failed check becomes a finding and does not stop the other checks; the exit code is 1 if and only if
+a finding is bad.
 """
 
 from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Iterator
+from contextlib import closing, suppress
 from datetime import datetime, timezone
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -19,8 +21,12 @@ from typing import TYPE_CHECKING, Any
 from .._base.formatting import command, count_of
 from .._base.journal_address import is_postgres_journal
 from .._config.node import durability_warnings
+from .._engine import JournalReader
 from .._exceptions import UnanimityError
+from .._observe.health import Problem
 from .._observe.history.records import ALL, CoordinationRecord, history_filter
+from .._operate.control.client import ServiceClient, running_services
+from .._operate.control.health import read_health
 from .._operate.control.stuck import AFTER_SECONDS, causes_of, find_open_work
 from .._views.text import text_table
 from .config import notes_on
@@ -34,13 +40,13 @@ from .doctor_upgrade import upgrade_findings
 from .findings import Finding, bad, note, ok, warning, worst_first
 from .journal import existing_journal, open_journal
 from .output import report, size
-from .services import CLUSTER, is_in_cluster, reader_in_cluster, services_by_owner
+from .services import CLUSTER, is_in_cluster, reader_in_cluster, services_by_owner, services_of
 
 if TYPE_CHECKING:
-    from .._engine import JournalReader
     from .._operate.control.source import Reader
 
 _HEADERS = ("severity", "check", "what", "what to do")
+_CHECKS = {"node": "quorum", "majority": "quorum"}
 _DAY = 86_400.0
 _SKEW_SECONDS = 5.0
 # Free space in the journal file is reported only above this size.
@@ -59,17 +65,42 @@ def doctor_verb(arguments: Namespace) -> int:
 def _findings(arguments: Namespace) -> Iterator[Finding]:
     config, path = arguments.settings, arguments.journal
     has_cluster = config is not None and config.consensus.cluster_nodes
+    # The services are probed first, so that the open work is judged by the same state.
+    problems = read_health(config, _running_services(path))
     if is_in_cluster(path):
         # A cluster journal has no file to check.
-        yield from _cluster_journal_findings(arguments, path)
+        found = list(_cluster_journal_findings(arguments, path))
     else:
-        yield from _file_and_journal(arguments, path)
+        found = list(_file_and_journal(arguments, path))
     if has_cluster and config.consensus.algorithm != "local":
-        yield from cluster_findings(config)
+        found += cluster_findings(config)
+    yield from found
+    yield from _health_findings(problems, {it.check for it in found if it.severity == "bad"})
     if config is not None:
         yield from (warning("durability", *found) for found in durability_warnings(config))
         yield from (note("configuration", text) for text in notes_on(config))
     yield from certificate_findings()
+
+
+def _running_services(path: str) -> list[ServiceClient]:
+    """Find the journal's services on this machine. Other checks report why there are none."""
+    with suppress(UnanimityError, OSError):
+        if is_in_cluster(path):
+            return services_of(reader_in_cluster(path), path)
+        if not is_postgres_journal(path):
+            return running_services(path)
+        with closing(JournalReader.read_only(path)) as reader:
+            return services_of(reader, path)
+    return []
+
+
+def _health_findings(problems: list[Problem], failed_checks: set[str]) -> Iterator[Finding]:
+    """Report the unavailable dependencies, unless another check has failed for them."""
+    for problem in problems:
+        check = _CHECKS.get(problem.part, problem.part.replace("_", " "))
+        check += f" {problem.name}" if problem.part == "store" else ""
+        if check not in failed_checks:
+            yield bad(check, str(problem), "make it available again; the services then continue")
 
 
 def _cluster_journal_findings(arguments: Namespace, path: str) -> Iterator[Finding]:

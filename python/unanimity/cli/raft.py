@@ -16,13 +16,14 @@ from pathlib import Path
 from typing import Any
 
 from .._backends.consensus.client import RaftClient
+from .._backends.consensus.members import status_of_all
 from .._backends.consensus.raft import checked_secret
 from .._backends.consensus.views import ClusterStatus
 from .._base.formatting import journal_options, plain, quoted
 from .._base.secrets import text_of
 from .._config import CoordinationConfig
 from .._exceptions import ConfigError
-from .._operate.control.cluster import STATUS_SECONDS_MAX, TLS_FILES, credentials_of, status_of_all
+from .._operate.control.cluster import STATUS_SECONDS_MAX, TLS_FILES, credentials_of
 from .output import UsageError, report
 
 _SECONDS_MAX = 120.0

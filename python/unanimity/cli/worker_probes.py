@@ -67,7 +67,11 @@ def _combined(request: Request, ports: list[int | None]) -> Response:
     problems = [
         f"process {n}: {text.strip()}\n" for n, (code, text) in answers.items() if code != 200
     ]
-    return Response(503, "".join(problems)) if problems else Response(200, f"{request.path[1:]}\n")
+    if problems:
+        return Response(503, "".join(problems))
+    # The lines after the first name the dependencies that are unavailable.
+    warnings = dict.fromkeys(it for _, text in answers.values() for it in text.splitlines()[1:])
+    return Response(200, "\n".join([request.path[1:], *warnings, ""]))
 
 
 def _merged(texts: dict[int, str]) -> str:

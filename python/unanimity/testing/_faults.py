@@ -358,7 +358,8 @@ def faults(target: Any, *, may_kill: bool = False) -> Iterator[Faults]:
         stores = {str(getattr(target, "store_name", "store")): target}
     injected = Faults(stores, may_kill)
     if isinstance(target, CoordinationService):
-        target.stores.update(injected.stores)
+        # The service keeps what it knows about the stores inside the wrappers.
+        dict.update(target.stores, injected.stores)
     try:
         yield injected
     finally:

@@ -12,7 +12,7 @@ from suite import ROOT, SUPPORT
 
 
 @pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("name", ["checked_by_editors.py", "checked_wiring.py"])
+@pytest.mark.parametrize("name", ["checked_by_editors.py", "checked_wiring.py", "checked_port.py"])
 def test_mypy_finds_each_mistake_and_nothing_else(name: str) -> None:
     source = SUPPORT / "user_code" / name
     wrong = {

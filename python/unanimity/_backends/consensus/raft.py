@@ -23,6 +23,7 @@ from ..._exceptions import ConfigError, ServiceClosed
 from ..._observe.prometheus import EngineMetrics
 from ..._runtime.bridge import call_engine
 from ..._runtime.cleanup import run_to_completion
+from ..._runtime.overrides import warn_of_unused
 from ..._runtime.resource import AsyncResource
 from ..._stores.leases import close_after_services
 from . import IConsensusService
@@ -32,6 +33,13 @@ _Parameters = ParamSpec("_Parameters")
 _Answer = TypeVar("_Answer")
 _TLS_FILES = ("certificate", "key", "authority")
 _SECRET_BYTES_MIN = 16
+# The private methods of the original interface.
+_OF_INTERFACE = (
+    "_forward_to_leader",
+    "_replicate_to_majority",
+    "_send_append_entries",
+    "_apply_log_entry",
+)
 
 
 @dataclass
@@ -89,6 +97,11 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         >>> node = RaftConsensusService("localhost:7801", nodes, data_dir="node-1")
         >>> service = CoordinationService({"stock": MemoryStore("stock")}, node)
     """
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        hook = "override propose_coordination_decision() instead"
+        warn_of_unused(cls, RaftConsensusService, dict.fromkeys(_OF_INTERFACE, hook))
 
     def __init__(
         self,
@@ -150,6 +163,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
             ),
             None if listen is None else checked_text(listen, "listen"),
         )
+        self._credentials: dict[str, Any] = {**given, "cluster": cluster, "insecure": insecure}
         self._closed = False
         self._engine_metrics = EngineMetrics(self._native)
 
@@ -246,6 +260,16 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         """Return the cluster as this node sees it: its own state, the leader, and the members."""
         found: dict[str, Any] = await self._call(self._native.status)
         return ClusterStatus(found)
+
+    async def _status_of_all(self, timeout: float) -> ClusterStatus:
+        """Return `status` with the problem of each member, which only that member can tell."""
+        from .client import RaftClient
+        from .members import status_with_members
+
+        def client_of(node: str) -> RaftClient:
+            return RaftClient([node], timeout_seconds=timeout, **self._credentials)
+
+        return await status_with_members(client_of, await self.status())
 
     @property
     def current_term(self) -> int:

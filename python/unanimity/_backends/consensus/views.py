@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ..._base.module_names import keep_module_name
-from ..._views.model import Facts, State, Table, View
+from ..._views.model import Facts, State, Table, Trouble, View
 from ..._views.viewed import Printed
 
 
@@ -34,16 +34,26 @@ class ClusterStatus(dict[str, Any], Printed):
             ("applied", self.get("last_applied")),
         ]
         if trouble is not None:
-            facts.append(("trouble", trouble))
+            facts.append(("trouble", Trouble(trouble)))
         members, reported = self.get("members", ()), (None, trouble)
-        facts += [("refused", it["trouble"]) for it in members if it.get("trouble") is not None]
-        facts += [("problem", it["problem"]) for it in members if it.get("problem") not in reported]
+        facts += [
+            ("refused", Trouble(it["trouble"])) for it in members if it.get("trouble") is not None
+        ]
+        facts += [
+            ("problem", Trouble(it["problem"]))
+            for it in members
+            if it.get("problem") not in reported
+        ]
         rows = [
-            (one.get("id"), one.get("address"), State(one.get("role", "?")), one.get("lag"))
-            for one in members
+            (one.get("id"), one.get("address"), _role_of(one), one.get("lag")) for one in members
         ]
         table = Table("members", ("member", "address", "role", "lag"), rows)
         return View("", dict(self), (Facts(facts), table))
+
+
+def _role_of(member: dict[str, Any]) -> State:
+    role = member.get("role", "?")
+    return Trouble(f"{role}, unavailable") if member.get("problem") else State(role)
 
 
 keep_module_name(__name__)

@@ -52,6 +52,10 @@ class NativeEventBus(AsyncResource, IEventBus):
         """Open the bus, and check that it responds. Idempotent."""
         await call_engine(self._native().parked, 1)
 
+    async def _probe(self) -> None:
+        """Raise if the bus's server is unavailable."""
+        await call_engine(self._native().parked, 1)
+
     async def close(self) -> None:
         """End all subscriptions of this bus, and wait for running handlers to finish."""
         for redriver in self._redrivers.copy():

@@ -63,7 +63,8 @@ class LockAcquisitionResult:
     """
 
     acquired: bool
-    lock_id: str | None = None
+    # None unless the lock was granted. `Any` spares callers a second check.
+    lock_id: str | Any = None
     acquired_at: datetime | None = None
     error_message: str | None = None
     fencing_token: int | None = None

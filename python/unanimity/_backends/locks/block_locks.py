@@ -19,6 +19,7 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from ..._base.contexts import asynccontextmanager, contextmanager
+from ..._base.formatting import enum_value
 from ..._base.log import logger
 from ..._base.timeouts import with_timeout
 from ..._engine import HELD_LOCKS_KEY, ORIGIN_KEY, RUN_KEY, WORKFLOW_KEY, resource_of_key
@@ -284,7 +285,7 @@ def cover(locks: set[LentLock]) -> Future[None] | None:
 
 def _resources_of(request: CoordinationRequest) -> set[str]:
     """Return the names of the locks that a request takes: its stores and its keys."""
-    if request.consistency_level != "strong":
+    if enum_value(request.consistency_level).lower() != "strong":
         return set()
     needed: set[str] = set()
     for operation in request.operations if isinstance(request.operations, list) else ():

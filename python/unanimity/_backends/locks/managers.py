@@ -12,6 +12,7 @@ from typing import Any
 from ..._base.arguments import checked_count
 from ..._base.module_names import keep_module_name
 from ..._exceptions import ConfigError
+from ..._runtime.overrides import warn_of_unused
 from . import ActiveLock
 from .native import NativeLockManager, positive
 
@@ -89,6 +90,12 @@ class ZooKeeperLockManager(NativeLockManager):
     """
 
     _kind = "zookeeper"
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        unused = ("_check_lock_compatibility", "_are_locks_compatible", "_wait_for_lock")
+        hooks = dict.fromkeys(unused, "override acquire_lock() instead")
+        warn_of_unused(cls, ZooKeeperLockManager, hooks)
 
     def __init__(
         self,

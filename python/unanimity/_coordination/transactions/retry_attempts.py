@@ -29,6 +29,7 @@ from ..._exceptions import (
 from ..._stores import own_method
 from ..._types import CoordinationResult, Outcome
 from ..._values.capture import snapshot
+from ..internals import Internals
 from .earlier_changes import EarlierChanges
 from .retry_loop import Backoff, Recover, retry
 
@@ -177,7 +178,9 @@ class Retry(Attempts):
     async def read_earlier(self) -> None:
         """Also find out whether the function's connection has uncommitted writes."""
         await super().read_earlier()
-        if not self.is_committed:
+        if self.is_committed:
+            await Internals(self._service).note_repeat(self._next_id())
+        else:
             await self._earlier.ask()
 
     async def _follow(self, result: CoordinationResult) -> None:

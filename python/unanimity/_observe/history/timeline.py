@@ -167,8 +167,9 @@ def _lane_of_store(store: StoreRecord, record: CoordinationRecord) -> Lane:
     if delivered is not None:
         verb = (record.decision or "abort").lower()
         tries = f", {store.attempts} attempts" if store.attempts > 1 else ""
-        spans.append(Span(verb, delivered, acknowledged, f"{verb}{tries}"))
         is_open = "" if acknowledged is not None else ", not acknowledged"
+        phase = "unacknowledged" if is_open and verb == "commit" else verb
+        spans.append(Span(phase, delivered, acknowledged, f"{verb}{tries}{is_open}"))
         parts.append(f"{verb}{_took(delivered, acknowledged)}{tries}{is_open}")
     return Lane(store.store, spans, "; ".join(parts) or "never called")
 

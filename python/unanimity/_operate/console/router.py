@@ -19,10 +19,12 @@ from ..._base import erasures
 from ..._base.forks import cached_property
 from ..._base.formatting import count_of, is_blank
 from ..._exceptions import JournalError, UnanimityError
+from ..._observe.health import Problem
 from ..._observe.history.census import COUNT_MAX, RUN_STATES, Census
 from ..._observe.history.disk_space import full_disk
 from ..._observe.history.operators import signed
 from ..._runtime.http_server import Request, Response
+from ..control.health import read_health
 from .access import form_fields
 from .html.actions import WITHOUT_REASON, FormError, limits_in, message_in
 from .html.frame import Frame, asset, notice, page
@@ -107,6 +109,11 @@ class PageContext:
         return OpenWorkView(self.source, self.census)
 
     @cached_property
+    def problems(self) -> list[Problem]:
+        """The dependencies that are unavailable."""
+        return read_health(self.source.config, self.source.services().values())
+
+    @cached_property
     def refused(self) -> RecentRejections:
         """The requests that the running services rejected recently."""
         return RecentRejections(self.source.services().values())
@@ -175,7 +182,8 @@ class Console:
             done = self._confirmations.get(query.get("done", ""))
             return make(context, Frame(location, count, full_disk(location), done))
         except UnanimityError as error:
-            return self._message_page(503, "Data unavailable", str(error))
+            # The page refreshes itself, so that it shows when the outage is over.
+            return self._message_page(503, "Data unavailable", str(error), is_live=True)
 
     def _census(self, states: list[str]) -> Census:
         try:
@@ -195,9 +203,11 @@ class Console:
             self._stuck = count, time.monotonic() + _COUNT_SECONDS
         return count
 
-    def _message_page(self, status: int, title: str, words: str) -> Response:
+    def _message_page(
+        self, status: int, title: str, words: str, *, is_live: bool = False
+    ) -> Response:
         content = notice(words, is_bad=True), tag("p", tag("a", "Overview", href="/"))
-        return page(Frame(""), "", title, content, status=status, is_live=False)
+        return page(Frame(""), "", title, content, status=status, is_live=is_live)
 
     # ---- buttons ----------------------------------------------------------------------------
 

@@ -26,6 +26,7 @@ _READING = frozenset(
         *("stores", "waits", "nodes", "process", "refusals", "interventions", "count_ended"),
         *("events", "stream", "stream_version", "last_event", "list_runs", "read_run"),
         *("drafts", "draft", "draft_diff", "stalls", "census", "states", "alerts"),
+        *("health", "services"),
     )
 )
 _MUTATING = frozenset(

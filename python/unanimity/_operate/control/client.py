@@ -214,6 +214,14 @@ class ServiceClient:
         """Return the message of each firing alert, by title; none for an older service."""
         return self._call_or({}, "alerts")
 
+    def health(self) -> list[Any] | None:
+        """Return the fields of each `Problem`, or None if the service is silent or older."""
+        return self._call_or(None, "health")
+
+    def services(self) -> list[Any] | None:
+        """List the records of the journal's live services; None for an older service."""
+        return self._call_or(None, "services")
+
     def interventions(self) -> list[dict[str, Any]]:
         """List recent pauses, resumes and lock releases; none for an older service."""
         return self._call_or([], "interventions")

@@ -18,12 +18,13 @@ from ..._base.journal_address import is_postgres_journal, shown_journal
 from ..._base.log import logger
 from ..._coordination.internals import Internals
 from ..._exceptions import ServiceClosed, UnanimityError
+from ..._observe.health import problems_in
 from ..._observe.metrics_server import metrics_response
 from ..._observe.prometheus import PrometheusMetrics, reads_engine
 from ..._runtime.http_server import Pending, Request, Response
 from ..._runtime.threads import Threads
 from . import api, local_sockets
-from .readiness import problems_in, problems_of
+from .readiness import problems_of, warnings_of
 
 if TYPE_CHECKING:
     from ..._backends.consensus.raft import RaftConsensusService
@@ -55,6 +56,8 @@ class Handler:
     reader: ServiceReader | None
     """None for a node, which has no journal."""
     pages: Pages
+    warnings: Callable[[], list[str]] = list
+    """Returns the unavailable dependencies that do not make it unready."""
     _threads: Threads = field(default_factory=lambda: Threads(_THREADS, "unanimity-console"))
 
     def __call__(self, request: Request) -> Response | Pending:
@@ -63,9 +66,8 @@ class Handler:
             return self._liveness()
         if request.path == "/ready":
             problems = self.problems()
-            return (
-                Response(503, "\n".join([*problems, ""])) if problems else Response(200, "ready\n")
-            )
+            lines = [*(problems or ["ready"]), *(f"warning: {it}" for it in self.warnings())]
+            return Response(503 if problems else 200, "\n".join([*lines, ""]))
         if request.path == "/metrics":
             return metrics_response(request, self.metrics)
         if request.path.startswith(api.PREFIX):
@@ -137,6 +139,8 @@ def handler_of_service(
     return Handler(
         loop,
         problems=lambda: problems_of(service_ref()),
+        # The probe needs no token, so it omits the errors.
+        warnings=lambda: [f"{it.subject} is unavailable" for it in warnings_of(service_ref())],
         restart_reason=lambda: restart_reason(service_ref()),
         metrics=collector.render,
         reader=reader,
@@ -187,7 +191,7 @@ def handler_of_node(
     def problems() -> list[str]:
         if (why := stop_reason()) is not None:
             return [why]
-        found = problems_in(node._native.numbers())
+        found = [str(it) for it in problems_in(node._native.numbers())]
         # A node that has just started does not know the leader yet, so it is not ready either.
         return found if found or node.leader_id is not None else ["no leader is known"]
 

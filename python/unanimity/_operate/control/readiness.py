@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from ..._base.log import logger
 from ..._coordination.internals import Internals
+from ..._exceptions import ServiceClosed
 from ..._runtime.threads import Threads
 
 if TYPE_CHECKING:
-    from ... import _engine
     from ..._governance.service import AuditedService
+    from ..._observe.health import Problem
 
 
 _logger = logger("unanimity.control")
@@ -19,16 +21,16 @@ _logger = logger("unanimity.control")
 # Kubernetes' default probe timeout is one second.
 _START_SECONDS = 0.8
 
-# The problem indicated by each engine gauge when its value is 0.
-_PROBLEMS = {
-    "coordination_engine_running": "the engine has stopped; see the log for the cause",
-    "coordination_raft_has_quorum": "a majority of the cluster is not reachable",
-}
 
-
-def problems_in(samples: list[_engine._Sample]) -> list[str]:
-    """List the problems that the engine's gauges report."""
-    return [_PROBLEMS[name] for name, _, value in samples if name in _PROBLEMS and value == 0]
+def warnings_of(service: AuditedService | None) -> list[Problem]:
+    """List the unavailable dependencies of a service that is ready nevertheless."""
+    if service is None or (started := Internals(service).started) is None:
+        return []
+    health = Internals(service).health
+    with suppress(ServiceClosed, RuntimeError):
+        started.get_loop().call_soon_threadsafe(health.refresh)
+        return [it for it in health.problems() if not it.prevents_work]
+    return []
 
 
 def problems_of(service: AuditedService | None) -> list[str]:
@@ -44,14 +46,7 @@ def problems_of(service: AuditedService | None) -> list[str]:
         return ["the service is opening its journal and its stores"]
     if started.cancelled() or started.exception() is not None:
         return [f"the service could not start: {started.exception()}"]
-    # Each of these calls makes the engine probe the journal or the stores.
-    found = problems_in(coordinator.numbers())
-    if (why := coordinator.journal_trouble()) is not None:
-        found.append(f"cannot write to the journal: {why}")
-    found += [
-        f"the store '{name}' is unavailable: {why}" for name, why in coordinator.late_stores()
-    ]
-    return found
+    return [str(it) for it in Internals(service).health.problems() if it.prevents_work]
 
 
 class Readiness:
@@ -61,6 +56,12 @@ class Readiness:
         """Start without a known problem."""
         self._starting: asyncio.Task[None] | None = None
         self._problems: list[str] = []
+        self._warnings: list[Problem] = []
+
+    def _log(self, warnings: list[Problem]) -> None:
+        if warnings and not self._warnings:
+            _logger.warning("the service is ready, but %s", "; ".join(map(str, warnings)))
+        self._warnings = warnings
 
     async def check(self, service: AuditedService) -> bool:
         """Start the service if necessary, and return whether it is ready. Logs new problems."""
@@ -76,6 +77,8 @@ class Readiness:
             threads = Threads(1, "unanimity-ready")
             try:
                 problems = await asyncio.wrap_future(threads.submit(problems_of, service))
+                if not problems:
+                    self._log(await asyncio.wrap_future(threads.submit(warnings_of, service)))
             finally:
                 threads.shutdown(wait=False)
         else:

@@ -21,11 +21,12 @@ from ... import _engine
 from ..._backends.locks.views import LockTable
 from ..._base.formatting import count_of, plain
 from ..._base.log import logger
+from ..._base.workflow_names import workflows_in
 from ..._coordination.adapters import is_built_in_manager
 from ..._coordination.internals import Internals
 from ..._engine import Coordinator, Runs, Streams
 from ..._exceptions import InvalidRequest, LockError, ServiceClosed, UnanimityError
-from ..._observe import dependencies
+from ..._observe.health import PROBE_SECONDS, TITLES, alerts_of, describe, name_of
 from ..._workflows.client.step_records import describe_or_step
 from .long_operations import Work, follow, submit
 
@@ -195,8 +196,8 @@ class ServiceReader:
             except Exception as raised:
                 # A custom manager raises the errors of its client.
                 error = f"{type(raised).__name__}: {raised}"
-        name = dependencies.name_of(service, "lock_manager")
-        raise LockError(dependencies.describe({name: error}), code="lock.unavailable")
+        name = name_of("lock_manager", service.lock_manager)
+        raise LockError(describe({name: error}), code="lock.unavailable")
 
     def redrive(
         self, operation_id: str, coordination_id: str | None, reason: str | None = None
@@ -305,8 +306,15 @@ class ServiceReader:
         epoch.
         """
         coordinator = self.coordinator()
-        paused, health = dict(coordinator.paused()), health_of(coordinator.numbers())
-        outages = {store: about for store, *about in coordinator.outages()}
+        paused, calls = dict(coordinator.paused()), health_of(coordinator.numbers())
+        problems = Internals(self.service()).health.problems()
+        down = {it.name for it in problems if it.part == "store"}
+        # An outage stays listed for a while after its last error, even if a probe has seen it end.
+        outages = {
+            store: (since, error, waiting, replaced)
+            for store, since, error, waiting, replaced in coordinator.outages()
+            if waiting or replaced or store in down or store in paused or workflows_in([store])
+        }
         rows = []
         for name, store in sorted(Internals(self.service()).participants().items()):
             paused_by, paused_at = self._paused_by.get(name, (None, None))
@@ -322,7 +330,7 @@ class ServiceReader:
                     "away_because": away_because,
                     "replaced": replaced,
                     "waiting": waiting,
-                    **health.get(name, _NO_CALLS),
+                    **calls.get(name, _NO_CALLS),
                 }
             )
         return rows
@@ -426,18 +434,27 @@ class ServiceReader:
 
     def alerts(self) -> dict[str, str]:
         """Return the message of each firing alert, by title, and any current outage."""
-        alerts = Internals(self.service()).firing_alerts()
-        # The rule may be turned off, or not be due yet.
-        if errors := dependencies.unavailable_parts(self.service(), self.coordinator()):
-            alerts[dependencies.TITLE] = dependencies.describe(errors)
-        return alerts
+        internals = Internals(self.service())
+        alerts = {k: v for k, v in internals.firing_alerts().items() if k not in TITLES}
+        # The rules may be turned off, or not be due yet.
+        return alerts_of(internals.health.problems()) | alerts
+
+    def health(self) -> list[Any] | None:
+        """Probe the service's dependencies, and return the fields of each `Problem`."""
+        return [list(it) for it in self._run_on_loop(lambda it: Internals(it).health.check())]
+
+    def services(self) -> list[Any]:
+        """List the instance id and the record of each live service of the journal."""
+        return [list(it) for it in self._call_coordinator(Coordinator.services)]
 
     def nodes(self) -> dict[str, Any] | None:
         """Return the status of the cluster, or None if there is no cluster."""
-        consensus = self.service().consensus
+        consensus: Any = self.service().consensus
         if consensus is None or not hasattr(consensus, "status"):
             return None
-        return dict(self._run_on_loop(lambda service: consensus.status()))
+        if hasattr(type(consensus), "_status_of_all"):
+            return dict(self._run_on_loop(lambda _: consensus._status_of_all(PROBE_SECONDS)))
+        return dict(self._run_on_loop(lambda _: consensus.status()))
 
     def process(self) -> dict[str, Any]:
         """Return the ids of the journal, the instance and the process."""

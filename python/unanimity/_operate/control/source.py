@@ -28,6 +28,7 @@ from .redriving import parked_steps, plan_of
 from .workflow_actions import InOwnService, Operator, no_service
 
 if TYPE_CHECKING:
+    from ..._config import CoordinationConfig
     from ..._engine import JournalReader
     from .client import ServiceClient
     from .service_reader import ServiceReader
@@ -62,6 +63,8 @@ class Source:
     """The command-line options that locate the journal, such as `journal` and its path."""
     in_own_service: InOwnService | None = None
     """Acts on schedules, queues and runs if no service on this machine can."""
+    config: CoordinationConfig | None = None
+    """Names the servers to probe if no service is running on this machine."""
 
     def describe(self, coordination_id: str) -> dict[str, Any] | None:
         """Return the details of a coordination.

@@ -67,7 +67,7 @@ def read_locks(reading: Reading) -> Locks:
     if services := reading.services():
         found = _merged(map(_of_service, services.values()))
         # Every service of a cluster knows all of its locks.
-        silent = {} if reading.deployment.journal is None else reading.processes()
+        silent = {} if reading.deployment.journal is None else reading.service_processes()
         known = {*readable, *services, *(it.instance for it in records if it.kind == "raft")}
         return replace(found, note=found.note or _SILENT) if silent.keys() - known else found
     database = reading.deployment.database
@@ -76,7 +76,7 @@ def read_locks(reading: Reading) -> Locks:
     note = note_of_unlisted(it for it in records if not it.is_default)
     if note is not None:
         note += "; pass a configuration that names it"
-    elif reading.processes().keys() - readable:
+    elif reading.service_processes().keys() - readable:
         note = _NO_SERVICE
     if note is not None or not records:
         found = _merged([found, Locks(reading.reader.locks(), {})])

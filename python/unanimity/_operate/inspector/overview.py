@@ -13,10 +13,11 @@ from typing import TypeVar
 from ..._backends.locks.views import LockTable
 from ..._base.formatting import count_of
 from ..._exceptions import UnanimityError
+from ..._observe.health import alerts_of
 from ..._observe.history.census import RUN_STATES, UNLIMITED, Census, without_runs
 from ..._observe.history.overview import Overview
 from ..._observe.history.records import CoordinationRecord, History, history_filter
-from ..._views.model import Facts, Section, State, Table, View
+from ..._views.model import Facts, Section, State, Table, Trouble, View
 from ..._views.viewed import Viewed
 from ..._workflows.client.dispatcher_listing import find_queues
 from ..control.stuck import AFTER_SECONDS
@@ -34,7 +35,7 @@ class DeploymentOverview(Overview):
     def __init__(self, reading: Reading) -> None:
         """Read all parts."""
         reader = reading.reader
-        status = reading.status()
+        status, problems = reading.status(), reading.problems()
         self.runs = dict(Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED).totals())
         """The number of workflow runs in each state."""
         work = reading.open_work(AFTER_SECONDS)
@@ -46,17 +47,23 @@ class DeploymentOverview(Overview):
         )
         self._open = work.open
         self.read_at = datetime.now(timezone.utc)
-        self.processes = reading.processes()
+        self.processes = reading.service_processes()
         self.stuck = StuckWork(work.stuck)
         self.queues = find_queues(reader)
         self.unknown: dict[str, str] = {}
         self.cluster = self._attempt("cluster", reading.cluster)
-        self.locks = self._attempt("locks", lambda: read_locks(reading).table())
+        self.locks = None
+        if error := next((str(it) for it in problems if it.part == "lock_manager"), None):
+            self.unknown["locks"] = error
+        else:
+            self.locks = self._attempt("locks", lambda: read_locks(reading).table())
         if self.locks is not None and self.locks.note is not None:
             self.unknown["locks"] = self.locks.note
         self.alerts: dict[str, str] = {}
         for service in reading.services().values():
             self.alerts |= service.alerts()
+        self.alerts |= alerts_of(problems)
+        self._problems = problems
         if silent := len(self.processes.keys() - reading.services().keys()):
             self.unknown["alerts and votes"] = (
                 f"{count_of(silent, 'process', 'processes')} cannot be queried by this user on "
@@ -91,6 +98,17 @@ class DeploymentOverview(Overview):
         return View("", {**data, "latest": list(self.latest)}, sections)
 
     def _facts(self) -> Iterator[tuple[str, object]]:
+        problems = [str(it) for it in self._problems]
+        if self.cluster is not None:
+            members = self.cluster["members"]
+            silent = {it.name for it in self._problems if it.part == "node"}
+            problems += [self.cluster["trouble"]]
+            problems += [it.get("problem") for it in members if it["id"] not in silent]
+        yield from (("problem", Trouble(it)) for it in dict.fromkeys(problems) if it)
+        shown = alerts_of(self._problems)
+        for title, message in self.alerts.items():
+            if title not in shown:
+                yield "alert", Trouble(f"{title}: {message}")
         yield "journal", self.journal
         yield "processes", len(self.processes)
         yield "coordinations", _counts(self.states)
@@ -102,10 +120,8 @@ class DeploymentOverview(Overview):
             members = self.cluster["members"]
             leader = self.cluster["leader_id"] or "unknown"
             yield "cluster", f"{count_of(len(members), 'node')}, leader {leader}"
-            problems = [self.cluster["trouble"], *(it.get("problem") for it in members)]
-            yield from (("problem", it) for it in dict.fromkeys(problems) if it)
-        yield from (("alert", f"{title}: {message}") for title, message in self.alerts.items())
-        yield from ((f"unknown: {part}", why) for part, why in self.unknown.items())
+        for part, why in self.unknown.items():
+            yield f"unknown: {part}", State("see the problem above" if why in problems else why)
 
     def _active_table(self) -> Table:
         rows = [

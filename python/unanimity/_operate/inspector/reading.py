@@ -19,6 +19,7 @@ from ..._base.paths import is_file
 from ..._config.node import has_cluster
 from ..._engine import JournalReader
 from ..._exceptions import ConfigError, ConsensusError, JournalError, UnanimityError
+from ..._observe.health import Problem
 from ..._observe.history.records import ALL, CoordinationRecord
 from ..._types import CoordinationResult, TransactionState
 from ..._workflows.client.run_description import display_with_steps, read_run
@@ -26,8 +27,9 @@ from ..._workflows.client.run_listing import RunList, find_runs
 from ..._workflows.client.step_records import describe_or_step
 from ..control.client import ServiceClient, running_services
 from ..control.cluster import status_of_cluster
+from ..control.health import read_health
 from ..control.local_sockets import NODE
-from ..control.stuck import OpenWork, find_open_work
+from ..control.stuck import OpenWork, find_open_work, open_coordinations
 from .deployment import Deployment
 
 
@@ -104,6 +106,21 @@ class Reading:
         status = self.status()
         alive = (it for it in status["instances_alive"] if it != self.reader.instance())
         return {it: status["processes"].get(it, f"instance {it}") for it in alive}
+
+    def service_processes(self) -> dict[str, str]:
+        """Return the processes without those that only read the journal, such as a console."""
+        processes, records = self.processes(), self.reader.services()
+        if records is None:
+            return processes
+        known = {*(instance for instance, _ in records), *self.services()}
+        if processes.keys() - known:
+            # A service of an early release has no record.
+            known.update(it.owner for it in open_coordinations(self.reader, ALL))
+        return {instance: name for instance, name in processes.items() if instance in known}
+
+    def problems(self) -> list[Problem]:
+        """List the dependencies that are unavailable."""
+        return read_health(self.deployment.config, self.services().values())
 
     def _row(self, id: str) -> dict[str, Any] | None:
         row = describe_or_step(self.reader, id)

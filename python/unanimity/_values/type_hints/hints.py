@@ -12,9 +12,13 @@ import types
 import typing
 from collections import abc
 from collections.abc import Iterable, Iterator, Mapping
+from enum import Enum
 from typing import Any, ForwardRef, NamedTuple, TypeVar, get_args, get_origin
+from weakref import WeakSet
 
+from ..._base.forks import live_members
 from ..caching import by_class
+from ..reloads import is_redefined_subclass, latest, note_namespace, on_reload
 from .annotations import Unresolved, annotations_of, evaluated, namespace_of
 
 # These wrap a type, which is their first argument.
@@ -33,7 +37,7 @@ class _Scope(NamedTuple):
 def is_subclass(kind: type, base: type) -> bool:
     """Like `issubclass`, but every class satisfies a protocol that is not runtime-checkable."""
     try:
-        return issubclass(kind, base)
+        return issubclass(kind, base) or is_redefined_subclass(kind, base)
     except TypeError:
         return bool(getattr(base, "_is_protocol", False))
 
@@ -110,9 +114,11 @@ class Hint:
     @property
     def choices(self) -> tuple[Choice, ...]:
         """The alternatives. `Any` is represented as `object`."""
-        if self._choices is None:
-            self._choices = tuple(dict.fromkeys(self._list_choices()))
-        return self._choices
+        choices = self._choices
+        if choices is None:
+            choices = self._choices = tuple(dict.fromkeys(self._list_choices()))
+            _evaluated.add(self)
+        return choices
 
     def matching(self, kind: type) -> tuple[Choice, ...]:
         """The alternatives that allow an instance of this class."""
@@ -190,6 +196,15 @@ class _Contents(Hint):
         return self.choices
 
 
+_evaluated: WeakSet[Hint] = WeakSet()
+
+
+def _evaluate_again() -> None:
+    for hint in live_members(_evaluated):
+        hint._choices, hint._known = None, {}
+
+
+on_reload.insert(0, _evaluate_again)
 _OBJECT = Choice(object)
 ANY = Hint(lambda: [_OBJECT])
 # The hint for the contents of a container that the annotation does not describe.
@@ -220,6 +235,7 @@ def hint_of(annotation: Any, scope: _Scope = _EMPTY_SCOPE) -> Hint:
 
 def hints_of(function: Any) -> dict[str, Hint]:
     """Return the hints of a function's annotated parameters, plus "return" for its result."""
+    note_namespace(function)
     scope = _Scope(namespace_of(function), {})
     return {name: hint_of(it, scope) for name, it in annotations_of(function).items()}
 
@@ -251,7 +267,8 @@ def _choices(annotation: Any, scope: _Scope, expansions: int) -> Iterator[Choice
     elif origin in (abc.Awaitable, abc.Coroutine):
         inner = arguments[-1:] or [Any]
     elif special == "Literal":
-        yield from (Choice(type(it), literal=(it,)) for it in arguments)
+        members = (latest(type(it))(it.value) if isinstance(it, Enum) else it for it in arguments)
+        yield from (Choice(type(it), literal=(it,)) for it in members)
     elif special in _QUALIFIERS and arguments:
         inner = arguments[:1]
     elif type(head).__name__ == "TypeAliasType":
@@ -261,6 +278,7 @@ def _choices(annotation: Any, scope: _Scope, expansions: int) -> Iterator[Choice
     elif hasattr(annotation, "__supertype__"):
         inner = [annotation.__supertype__]
     elif isinstance(head, type):
+        head = latest(head)
         yield Choice(head, _arguments(arguments, scope)) if arguments else _choice_of(head)
     else:
         yield _OBJECT

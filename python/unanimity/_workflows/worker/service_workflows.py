@@ -54,6 +54,7 @@ from ..replay.code_fingerprints import is_same_definition
 from ..replay.error_policy import is_interruption
 from ..replay.legacy_messages import is_older_release_running, send_to_older_release
 from ..replay.recorded_values import is_same, plain
+from .other_services import place_of_caller, warn_of_other_code
 from .run_driver import Driver, Scheduler
 from .start_order import keep_place, wait_until_joined, will_join
 from .task_dispatcher import WorkflowStore
@@ -140,6 +141,7 @@ class Workflows:
     ) -> None:
         """Validate the workflows. Nothing runs before the service starts."""
         self.service = service
+        self.created_at = place_of_caller()
         self.known = workflows_by_name(workflows)
         """The workflows that this service executes."""
         # The definitions of other workflows that it has been given.
@@ -226,6 +228,7 @@ class Workflows:
         """Use the service's coordinator, which is about to start."""
         self.runs, self.tracing = coordinator.runs(), self.internals.tracing
         self._is_in_memory = self.internals.journal_location() is None
+        warn_of_other_code(self)
 
     @cached_property
     def limits(self) -> tuple[int, int]:
@@ -282,13 +285,15 @@ class Workflows:
         if metadata:
             await self.require_support(known.name, metadata)
         try:
-            await self.start(known.name, arguments, run_id, metadata)
+            is_repeated = (await self.start(known.name, arguments, run_id, metadata))._is_repeated
         except InvalidRequest as error:
             if error.code != "request.conflict":
                 raise
             request = self._request(known.name, arguments, run_id, metadata)
-            if await self._use_of(request) is not IdUse.SAME_CALL:
+            if not (is_repeated := await self._use_of(request) is IdUse.SAME_CALL):
                 raise
+        if is_repeated:
+            await self.internals.note_repeat(run_id)
         return WorkflowRun(self, run_id)
 
     async def _use_of(self, request: CoordinationRequest) -> IdUse:
@@ -461,7 +466,7 @@ class Workflows:
         if not is_same_definition(workflow.function, known.function):
             raise InvalidRequest(
                 f"the workflow '{name}' was redefined after the service was created, and the "
-                "service would run the old code; create a new service with the new function"
+                "service would run the old code; close it, and create one with the new function"
             )
         return workflow
 

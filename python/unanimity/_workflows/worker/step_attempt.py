@@ -16,6 +16,7 @@ from ..._exceptions import InvalidRequest, InvalidUse, Permanent
 from ..._runtime.attempt import CURRENT, check_none_dropped, is_loop_ending
 from ..._runtime.bridge import in_step_thread
 from ..._runtime.exits import is_for_program
+from ..._values.reloads import with_redefinitions
 from ..declarations.decorators import StepFunction
 from ..declarations.retry_policy import RetryAfter, requested_delay
 from ..replay.context_variables import CURRENT_TASK
@@ -160,7 +161,7 @@ def _failed(
         message = f"{failure.name} has a bug: {failure.report}"
         return executor.hold(task, message, failure, is_bug=True)
     is_in_doubt = step.declared.is_pivot and _is_in_doubt(error, step.declared.in_doubt)
-    declared = step.declared.permanent
+    declared = with_redefinitions(step.declared.permanent, (error, *members_of(error)))
     outcome = None if is_compensation else _permanent_outcome(error, declared, is_in_doubt)
     if outcome is not None:
         try:

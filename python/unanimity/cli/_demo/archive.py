@@ -7,6 +7,7 @@ index. Invariant: each store yields the digest of the content, so that the store
 from __future__ import annotations
 
 import asyncio
+import codecs
 import hashlib
 import os
 import unicodedata
@@ -129,7 +130,7 @@ class Archive:
     async def put(self, document: Document) -> CoordinationResult:
         """Store a document in all three stores, or in none."""
         content = await asyncio.to_thread(document.path.read_bytes)
-        text = content.decode("utf-8", "replace")
+        text = _text_of(content)
         words = text.split()
         digest = _digest(content)
         common = [word for word, _ in Counter(word.lower() for word in words).most_common(20)]
@@ -197,6 +198,16 @@ def torn(holdings: Holdings) -> list[str]:
 def digest_of(fact: dict[str, str]) -> str:
     """Return a single digest over all documents of a store."""
     return _digest("\n".join(f"{key}\t{fact[key]}" for key in sorted(fact)).encode())[:16]
+
+
+def _text_of(content: bytes) -> str:
+    """Decode a file by its byte order mark, or else as UTF-8, or else as Windows-1252."""
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return content.decode("utf-16", "replace")
+    try:
+        return content.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        return content.decode("cp1252", "replace")
 
 
 def _digest(content: bytes) -> str:

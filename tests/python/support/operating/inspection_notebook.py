@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ async def run_notebook(config: Path | str) -> dict[str, str]:
     for cell in notebook.cells:
         for output in cell.get("outputs", ()):
             assert "data" in output, output
-            name = cell.source.splitlines()[-1].strip().removeprefix("await deployment.")
-            shown[name.partition("(")[0]] = output.data.get("text/html", output.data["text/plain"])
+            line = cell.source.splitlines()[-1]
+            name = (re.findall(r"deployment\.(\w+)", line) or re.findall(r"(\w+)\(", line))[-1]
+            shown[name] = output.data.get("text/html", output.data["text/plain"])
     return shown

@@ -59,6 +59,11 @@ class StoreFailures:
         has_many = failed >= _ALARM_COUNT and is_most
         return self.store is not None and has_many and not has_recovered
 
+    @property
+    def is_outage(self) -> bool:
+        """Whether the store could not be reached. Its health then tells whether it is back."""
+        return f"store '{self.store}' could not be reached" in (self.last.error_message or "")
+
     def _share(self) -> str:
         failed, count = sum(self.latest), len(self.latest)
         if count == 1 or not failed:

@@ -18,7 +18,7 @@ from ...._base.times import utc_time
 from ...._base.workflow_names import INBOX_STORE, is_run_of_workflow
 from ...._config import CoordinationConfig
 from ...._exceptions import LockError
-from ...._observe import dependencies
+from ...._observe import health
 from ...._observe.alert_rules import AlertRules, Reading
 from ...._observe.history.census import RUN_STATES, Census
 from ...._observe.history.latency import Latency
@@ -110,6 +110,7 @@ def _recent(
 
 def overview(context: PageContext, frame: Frame) -> Response:
     """Show what is wrong first, then workflows and queues, and then other coordinations."""
+    down = {it.name for it in context.problems if it.part == "store"}
     open_work, services = context.open_work, context.source.services()
     sample = _recent(context, _OVERVIEW_SAMPLE, None)
     alerts, failed_runs = _alerts(context), OpenFailures(context)
@@ -117,13 +118,19 @@ def overview(context: PageContext, frame: Frame) -> Response:
     unavailable = {state.store for state in open_work.stores}
     resumed = resumed_stores(services.values())
     failures = recent_failures(context.reader, sample, resumed)
-    alarming = [one for one in failures if one.is_alarming and one.store not in unavailable]
+    alarming = [
+        one
+        for one in failures
+        if one.is_alarming
+        and one.store not in unavailable
+        and not (one.is_outage and services and one.store not in down)
+    ]
     try:
         holders = blocking_holders(services.values(), context.refused)
     except LockError as error:
         holders = []
         # The failed probe is usually among the alerts by now.
-        alerts = {dependencies.TITLE: str(error), **_alerts(context)}
+        alerts = {health.TITLE: str(error), **alerts}
     locks = [one for one in holders if one.is_blocking or one.holder not in open_work.records]
     reported = {*unavailable, *(name for one in locks for name in one.resources)}
     stuck, waiting = open_work.stuck, sum(len(one.waiting) for one in locks)
@@ -180,11 +187,12 @@ def _alert(title: str, message: str) -> Markup:
 
 def _alerts(context: PageContext) -> dict[str, str]:
     """Return the alerts of the services on this machine, or else those that the journal implies."""
+    current = health.alerts_of(context.problems)
     if services := context.source.services().values():
-        return {title: message for it in services for title, message in it.alerts().items()}
+        return {title: text for it in services for title, text in it.alerts().items()} | current
     rules = AlertRules(CoordinationConfig.from_mapping({}, environment={}).monitoring.alerts)
     rules.evaluate(0, Reading().with_runs(context.census))
-    return rules.messages()
+    return current | rules.messages()
 
 
 def _problems(
@@ -194,7 +202,7 @@ def _problems(
     open_work = context.open_work
     parts = (
         ["new coordinations are being rejected"]
-        if any(one.is_alarming for one in context.refused.causes)
+        if any(one.is_alarming(context.problems) for one in context.refused.causes)
         else []
     )
     if failing:

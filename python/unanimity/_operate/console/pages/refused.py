@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any
 
 from ...._base.times import utc_time
+from ...._observe.health import Problem
 from ..html.frame import case, section
 from ..html.markup import Markup, sentence, tag, time_ago, url_of
 from ..html.wording import in_words
@@ -24,6 +25,7 @@ REFUSED = "refused"
 _PAUSED = "store.paused"
 _LOCK_CODES = ("lock.timeout", "transaction.aborted.lock_timeout")
 # With these codes nothing can start: the service or its journal needs attention.
+_RECENT = timedelta(seconds=30)
 _ALARMING = ("request.overloaded", "request.journal_unavailable")
 _SHOWN = 5
 
@@ -67,10 +69,11 @@ class RejectionCause:
         """Whether the requests timed out waiting for a lock."""
         return self.last.code in _LOCK_CODES
 
-    @property
-    def is_alarming(self) -> bool:
-        """Whether the service is unable to start any coordination."""
-        return self.last.code in _ALARMING
+    def is_alarming(self, problems: Iterable[Problem]) -> bool:
+        """Whether the service is still unable to start any coordination."""
+        if self.last.code == "request.journal_unavailable":
+            return any(it.part in ("journal", "majority") for it in problems)
+        return self.last.code in _ALARMING and datetime.now(timezone.utc) - self.last.at < _RECENT
 
     def case(self) -> Markup:
         """Render the cause, with a link to the rejected requests."""

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from ...._backends.consensus.views import ClusterStatus
+from ...._base.formatting import duration
 from ...._base.workflow_names import INBOX_STORE, workflows_in
 from ...._exceptions import UnanimityError
+from ...._observe.health import PROBE_SECONDS
 from ...._runtime.http_server import Request, Response
-from ...._views.model import Facts, Table
+from ...._views.model import Facts, Table, Trouble
 from ..html.actions import actions, pause, resume
 from ..html.frame import HEADERS, HTML, Frame, asset, document, notice, page, section
-from ..html.markup import Markup, facts, pill, table, tag
+from ..html.markup import Markup, facts, pill, sentence, table, tag
 
 if TYPE_CHECKING:
     from ...._backends.consensus.raft import RaftConsensusService
@@ -59,22 +62,31 @@ def stores(context: PageContext, frame: Frame) -> Response:
 def _of_service(
     context: PageContext, owner: str, service: Service, known: dict[str, str | None]
 ) -> Markup:
-    rows = []
+    rows, down = [], {it.name: it for it in context.problems if it.part == "store"}
+    problems = []
     for one in service.stores():
         reason = one["paused"]
         known[one["store"]] = known.get(one["store"]) or reason
+        if (problem := down.get(one["store"])) is not None:
+            problems.append(notice(sentence(str(problem)), is_bad=True))
+        state = "in use" if problem is None else pill(Trouble("unavailable"))
         rows.append(
             (
                 tag("b", one["store"]),
                 one["kind"],
-                pill("paused") if reason else "in use",
+                pill("paused") if reason else state,
                 one["calls"],
                 one["failures"],
-                *("-" if it is None else f"{it:.3g} ms" for it in (one["mean_ms"], one["p99_ms"])),
+                *map(_milliseconds, (one["mean_ms"], one["p99_ms"])),
             )
         )
     process = context.status["processes"].get(owner, f"instance {owner}")
-    return section(process.capitalize(), table(_HEADERS, rows, "This service has no stores."))
+    listed = table(_HEADERS, rows, "This service has no stores.")
+    return section(process.capitalize(), problems, listed)
+
+
+def _milliseconds(value: float | None) -> str:
+    return "-" if value is None else duration(timedelta(milliseconds=value))
 
 
 def nodes(context: PageContext, frame: Frame) -> Response:
@@ -86,19 +98,24 @@ def nodes(context: PageContext, frame: Frame) -> Response:
     about = [("journal", status["location"]), ("backend", status["engine"])]
     about.append(("schema", str(status["schema"])))
     parts = [section("Processes", processes), section("Journal", facts(about))]
+    # The page for stores has theirs.
+    problems = [it for it in context.problems if it.part != "store"]
+    notices = [notice(sentence(str(it)), is_bad=True) for it in problems]
     for service in context.source.services().values():
         found = service.nodes()
         if found is not None:
-            return page(frame, "/nodes", "Nodes", cluster(found), parts)
-    return page(frame, "/nodes", "Nodes", parts)
+            return page(frame, "/nodes", "Nodes", notices, cluster(found), parts)
+    return page(frame, "/nodes", "Nodes", notices, parts)
 
 
-def cluster(status: dict[str, Any]) -> list[Markup]:
+def cluster(status: dict[str, Any], *, shows_problems: bool = False) -> list[Markup]:
     """Render a cluster as seen by one of its nodes."""
     parts = []
     for part in ClusterStatus(status)._view().sections:
         if isinstance(part, Facts):
-            parts.append(section("This node", facts(part.rows)))
+            rows = [(name, it) for name, it in part.rows if shows_problems or name != "problem"]
+            plain = [(name, str(it) if isinstance(it, Trouble) else it) for name, it in rows]
+            parts.append(section("This node", facts(plain)))
         elif isinstance(part, Table):
             members = table(part.columns, part.rows, "The cluster has no members.")
             parts.append(section("Members", members))
@@ -113,9 +130,9 @@ def node_page(
         return found
     if request.path != "/" or request.method not in ("GET", "HEAD"):
         return Response(404, "a node serves only one page, at /\n")
-    result = asyncio.run_coroutine_threadsafe(node.status(), loop)
+    result = asyncio.run_coroutine_threadsafe(node._status_of_all(PROBE_SECONDS), loop)
     try:
-        parts = cluster(dict(result.result(_TIMEOUT_SECONDS)))
+        parts = cluster(dict(result.result(_TIMEOUT_SECONDS)), shows_problems=True)
     except (UnanimityError, concurrent.futures.TimeoutError) as error:
         parts = [notice(str(error) or "the node is not responding", is_bad=True)]
     title = f"Node {node.node_id}"

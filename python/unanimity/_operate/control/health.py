@@ -1,0 +1,105 @@
+"""The health of a deployment, as `doctor`, the console and `Inspector` see it.
+
+The services on this machine report their own. If none does, the servers that the configuration
+names are probed from here. Invariant: nothing is written to a server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from ..._config.node import has_cluster
+from ..._coordination.builders import event_bus_of, is_shared, lock_manager_of
+from ..._exceptions import ConfigError, ConsensusError
+from ..._observe.health import Problem, distinct, name_of, probed, problems_of_members
+from .cluster import status_of_cluster
+
+if TYPE_CHECKING:
+    from ..._config import CoordinationConfig
+    from .source import Service
+
+_NATS_PORT = 4222
+
+
+def read_health(config: CoordinationConfig | None, services: Iterable[Service]) -> list[Problem]:
+    """List the dependencies that are unavailable. This blocks for a few seconds at most."""
+    with ThreadPoolExecutor(thread_name_prefix="unanimity-health") as threads:
+        reports = [it for it in threads.map(lambda it: it.health(), services) if it is not None]
+    if reports or config is None:
+        return distinct(Problem(*row) for report in reports for row in report)
+    return asyncio.run(_probe_configured(config))
+
+
+async def _probe_configured(config: CoordinationConfig) -> list[Problem]:
+    probes: list[Awaitable[list[Problem]]] = []
+    database, locks, bus = config.database.connection_string, config.lock_manager, config.event_bus
+    # A configuration that cannot create a component is reported by those who need it.
+    with suppress(ConfigError):
+        if is_shared(config):
+            manager = lock_manager_of(config)
+            name = name_of("lock_manager", manager)
+            if locks.backend == "postgres":
+                dsn = locks.postgres.connection_string or database
+                probes.append(probed("lock_manager", name, partial(_query, dsn)))
+            else:
+                probes.append(_probe_manager(name, manager))
+    with suppress(ConfigError):
+        if bus.backend in ("postgres", "nats"):
+            # Opening a bus would create its tables or its stream.
+            reach = partial(_query if bus.backend == "postgres" else _connect, bus.url or database)
+            name = name_of("event_bus", event_bus_of(config, None))
+            probes.append(probed("event_bus", name, reach))
+    if has_cluster(config):
+        probes.append(_probe_nodes(config))
+    return [it for found in await asyncio.gather(*probes) for it in found]
+
+
+async def _probe_manager(name: str, manager: Any) -> list[Problem]:
+    try:
+        return await probed(
+            "lock_manager", name, partial(manager.check_lock_status, "unanimity.probe")
+        )
+    finally:
+        await manager.close()
+
+
+async def _probe_nodes(config: CoordinationConfig) -> list[Problem]:
+    try:
+        return problems_of_members(await status_of_cluster(config))
+    except ConfigError:
+        # The caller may lack the cluster's secret.
+        return []
+    except ConsensusError as error:
+        is_running = error.code == "consensus.refused"
+        return [] if is_running else [Problem("majority", "the cluster", str(error))]
+
+
+async def _query(dsn: str) -> None:
+    from ...stores import PostgresStore
+
+    store = PostgresStore(dsn, name="probe", min_connections=1, max_connections=2)
+    store._native.skip_set_up()
+    try:
+        await store.fetch("SELECT 1")
+    finally:
+        await store.close()
+
+
+async def _connect(urls: str) -> None:
+    """Open a connection to one of the servers of a NATS address."""
+    errors = []
+    for url in map(str.strip, urls.split(",")):
+        server = urlsplit(url if "://" in url else f"nats://{url}")
+        try:
+            _, writer = await asyncio.open_connection(server.hostname, server.port or _NATS_PORT)
+        except OSError as error:
+            errors.append(f"cannot connect to {server.hostname}: {error}")
+        else:
+            return writer.close()
+    raise OSError("; ".join(errors))

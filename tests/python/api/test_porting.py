@@ -1,0 +1,481 @@
+"""Code that the original interface allows either works as it says, or is told what differs."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import pickle
+import shutil
+import warnings
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import ClassVar
+from unittest.mock import AsyncMock, Mock, patch
+
+import pytest
+
+import unanimity
+from servers.server_places import free_port
+from unanimity import (
+    CommitResult,
+    CoordinationConfig,
+    CoordinationRequest,
+    CoordinationResult,
+    CoordinationService,
+    CoordinationType,
+    FileStore,
+    InvalidUse,
+    MemoryStore,
+    OperationResult,
+    PrepareResult,
+    RaftConsensusService,
+    SqliteStore,
+    TransactionState,
+    ZooKeeperLockManager,
+    durable,
+    sync,
+)
+from user_code.own_consensus import Agreement
+from waiting import until
+
+TWO_PHASE = CoordinationType.TWO_PHASE_COMMIT
+CHOREOGRAPHY = CoordinationType.SAGA_CHOREOGRAPHY
+
+
+class Store:
+    compensable_operations = ("add",)
+
+    def __init__(self):
+        self.staged, self.saved, self.undone = {}, [], []
+        self.entered, self.proceed = asyncio.Event(), asyncio.Event()
+        self.proceed.set()
+
+    async def _pause(self):
+        self.entered.set()
+        await self.proceed.wait()
+
+    async def prepare_transaction(self, request):
+        self.staged[request.transaction_id] = request.operations
+        await self._pause()
+        return PrepareResult("facts", "COMMIT")
+
+    async def commit_transaction(self, transaction_id):
+        self.saved += self.staged.pop(transaction_id, [])
+        return CommitResult("facts", "SUCCESS")
+
+    async def abort_transaction(self, transaction_id):
+        self.staged.pop(transaction_id, None)
+
+    async def execute_operation(self, request):
+        await self._pause()
+        if request.operation.get("fails"):
+            return OperationResult("facts", "FAILED", error_message="no", retryable=False)
+        self.saved.append(request.operation)
+        return OperationResult("facts", "SUCCESS")
+
+    async def compensate_operation(self, request):
+        self.undone.append(request.operation)
+        return OperationResult("facts", "SUCCESS")
+
+    async def apply_event(self, event):
+        self.saved.append(event.data)
+
+
+def request(id="a", kind=TWO_PHASE, stores=("facts",), level="strong", **fields):
+    if kind is CoordinationType.EVENT_SOURCING:
+        fields |= {"stream": id, "data": {}}
+    operations = [{"store": it, "type": "add", "key": id, **fields} for it in stores]
+    return CoordinationRequest(id, kind, list(stores), operations, 60, level, {})
+
+
+@contextmanager
+def warned(count=1):
+    """Collect the texts of the block's warnings, and check their number and their place."""
+    texts = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield texts
+    caught = [it for it in caught if it.category is RuntimeWarning]
+    texts += [str(it.message) for it in caught]
+    assert [it.filename for it in caught] == [__file__] * count, texts
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+# ---- repeats ----
+
+
+@durable.workflow
+async def greet() -> str:
+    return "hello"
+
+
+async def by_request(service, id):
+    assert await service.coordinate_transaction(request(id))
+
+
+async def by_block(service, id):
+    async with service.lock("report"), service.transaction(id) as tx:
+        tx.add("facts", "add")
+
+
+async def by_retry(service, id):
+    async def work(tx):
+        tx.add("facts", "add")
+
+    await service.retry(id, work)
+
+
+async def by_workflow(service, id):
+    assert await (await service.start_workflow(greet, id=id)).result() == "hello"
+
+
+@pytest.mark.parametrize("submit", [by_request, by_block, by_retry, by_workflow])
+@pytest.mark.parametrize("options", [{}, {"journal": "unanimity.db"}], ids=["unnamed", "named"])
+async def test_a_repeat_from_an_unnamed_journal_warns_once(submit, options, tmp_path):
+    for is_first in (True, False):
+        store = Store()
+        with warned(0 if is_first or options else 1) as texts:
+            async with CoordinationService({"facts": store}, workflows=[greet], **options) as it:
+                for id in "aab":
+                    await submit(it, id)
+        assert is_first or not store.saved
+        assert all(str(tmp_path / "unanimity.db") in text for text in texts)
+
+
+@pytest.mark.parametrize("kind", [FileStore, SqliteStore])
+async def test_a_repeat_warns_if_its_store_was_recreated(kind, tmp_path):
+    async def write():
+        (tmp_path / "data").mkdir(exist_ok=True)
+        async with CoordinationService({"notes": kind("data/notes")}, journal="own.db") as service:
+            for _ in range(2):
+                async with service.transaction("a") as tx:
+                    if kind is FileStore:
+                        tx.on("notes").put("key", "tea")
+                    else:
+                        tx.on("notes").execute("CREATE TABLE notes (id)")
+
+    with warned(0):
+        await write()
+        await write()
+    shutil.rmtree(tmp_path / "data")
+    with warned() as texts:
+        await write()
+    assert "'notes'" in texts[0]
+    assert "own.db" in texts[0]
+
+
+async def test_a_warning_that_is_an_error_does_not_hide_the_result(caplog):
+    for _ in range(2):
+        async with CoordinationService({"facts": Store()}) as service:
+            await by_request(service, "a")
+    assert "unanimity.db" in caplog.text
+
+
+# ---- stores ----
+
+
+@pytest.mark.parametrize("mock", [AsyncMock, Mock])
+@pytest.mark.parametrize("was_async", [True, False])
+@pytest.mark.parametrize(
+    ("kind", "method", "refusal"),
+    [
+        (TWO_PHASE, "prepare_transaction", PrepareResult("facts", "ABORT")),
+        (
+            CoordinationType.SAGA_ORCHESTRATION,
+            "execute_operation",
+            OperationResult("facts", "FAILED", retryable=False),
+        ),
+    ],
+)
+async def test_a_method_is_looked_up_when_it_is_called(mock, was_async, kind, method, refusal):
+    store = Store()
+    if not was_async:
+        store.prepare_transaction = lambda _: PrepareResult("facts", "COMMIT")
+        store.execute_operation = lambda _: OperationResult("facts", "SUCCESS")
+    async with CoordinationService({"facts": store}, journal="memory:") as service:
+        assert await service.coordinate_transaction(request("a", kind))
+        with patch.object(store, method, mock(return_value=refusal)):
+            assert not await service.coordinate_transaction(request("b", kind))
+        assert await service.coordinate_transaction(request("c", kind))
+
+
+async def test_a_patched_method_of_a_built_in_part_is_reported():
+    early, late, locks = MemoryStore(), MemoryStore(), unanimity.LocalLockManager()
+    early.prepare_transaction = locks.acquire_lock = AsyncMock()
+    service = CoordinationService({"early": early, "late": late}, None, locks, journal="memory:")
+    with warned(3):
+        async with locks, service:
+            late.prepare_transaction = AsyncMock()
+
+
+CHANGES = {
+    "item": lambda service, new: service.stores.__setitem__("facts", new),
+    "update": lambda service, new: service.stores.update(facts=new),
+    "union": lambda service, new: service.stores.__ior__({"facts": new}),
+    "attribute": lambda service, new: setattr(service, "stores", {"facts": new}),
+    "pop": lambda service, new: (service.stores.pop("facts"), service.stores.update(facts=new)),
+    "clear": lambda service, new: (service.stores.clear(), service.stores.setdefault("facts", new)),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+async def test_a_store_can_be_replaced_only_before_the_start(change):
+    first, second, third = Store(), Store(), Store()
+    service = CoordinationService({"facts": first}, journal="memory:")
+    change(service, second)
+    async with service:
+        with pytest.raises(InvalidUse):
+            change(service, third)
+        service.stores["facts"] = second
+        assert service.stores == {"facts": second}
+        await by_request(service, "a")
+    assert [len(it.saved) for it in (first, second, third)] == [0, 1, 0]
+    service.stores.clear()
+
+
+def test_the_blocking_service_follows_the_same_rule():
+    first, second = sync.MemoryStore(), sync.MemoryStore()
+    service = sync.CoordinationService({"facts": first}, journal="memory:")
+    service.stores["facts"] = second
+    with service:
+        with pytest.raises(InvalidUse):
+            service.stores["facts"] = first
+        with service.transaction() as tx:
+            tx.on("facts").put("key", 1)
+        assert (first.get("key"), second.get("key")) == (None, 1)
+
+
+async def test_changes_that_the_engine_does_not_follow_are_reported():
+    stores = {"facts": Store()}
+    async with CoordinationService(stores, journal="memory:") as service:
+        stores["facts"] = Store()
+        with warned():
+            await by_request(service, "a")
+            await by_request(service, "b")
+        with warned():
+            service.event_bus = AsyncMock()
+
+
+# ---- subclasses ----
+
+
+@pytest.mark.parametrize(
+    ("base", "name"),
+    [
+        (CoordinationService, "_execute_2pc"),
+        (CoordinationService, "_send_prepare_to_store"),
+        (CoordinationService, "_handle_commit_failure"),
+        (CoordinationService, "_submit"),
+        (RaftConsensusService, "_replicate_to_majority"),
+        (ZooKeeperLockManager, "_are_locks_compatible"),
+    ],
+)
+def test_an_override_that_is_no_hook_warns_once(base, name):
+    with warned() as texts:
+        type("Derived", (type("Own", (base,), {name: lambda self: None}),), {})
+    assert name in texts[0]
+
+
+def test_an_override_in_a_mixin_warns_too():
+    with warned():
+        type("Own", (type("Mixin", (), {"_execute_2pc": None}), CoordinationService), {})
+
+
+def names_of_the_service():
+    service = CoordinationService({}, journal="memory:")
+    shared = {"stores", "consensus", "lock_manager", "event_bus", "metrics", "active_coordinations"}
+    used = {"coordinate_transaction", "start", "close"}
+    return [
+        it for it in sorted({*dir(service)} - shared - used) if not it.startswith(("__", "_abc"))
+    ]
+
+
+@pytest.mark.parametrize("place", ["before", "after", "class", "hooked"])
+async def test_a_subclass_may_use_every_name_that_the_interface_lacks(place):
+    own = {name: [name] for name in names_of_the_service()}
+    assert {"config", "alerting", "blocking", "_closed", "_started"} <= own.keys()
+
+    def construct(self, stores):
+        for name, value in own.items() if place == "before" else ():
+            setattr(self, name, value)
+        CoordinationService.__init__(self, stores, journal="memory:")
+        for name, value in own.items() if place in ("after", "hooked") else ():
+            setattr(self, name, value)
+
+    class Hooks:
+        def __setattr__(self, name, value):
+            CoordinationService.__setattr__(self, name, value)
+
+    members = {"class": own, "hooked": {"__setattr__": Hooks.__setattr__}}.get(place, {})
+    store = Store()
+    service = type("Own", (CoordinationService,), {"__init__": construct, **members})(
+        {"facts": store}
+    )
+    async with service:
+        await by_request(service, "a")
+    assert len(store.saved) == 1
+    assert {name: getattr(service, name) for name in own} == own
+
+
+async def test_a_subclass_can_still_give_the_service_its_alerting():
+    class Own(CoordinationService):
+        def __init__(self):
+            super().__init__({}, journal="memory:")
+            self.alerting = Mock()
+
+    service = Own()
+    assert vars(service)["alerting"] is service.alerting
+
+
+async def test_from_config_calls_the_constructor_of_the_interface(tmp_path):
+    class Own(CoordinationService):
+        def __init__(self, stores, consensus, lock_manager, event_bus, metrics_collector):
+            super().__init__(stores, consensus, lock_manager, event_bus, metrics_collector)
+            self.config = {"bus": event_bus}
+
+    bus, config = AsyncMock(), {"journal": "own.db"}
+    async with Own.from_config(config, {"facts": Store()}, event_bus=bus, workflows=[greet]) as it:
+        await by_request(it, "a")
+        await by_workflow(it, "b")
+        assert it.config == {"bus": bus}
+    assert (tmp_path / "own.db").exists()
+    assert not (tmp_path / "unanimity.db").exists()
+
+
+@dataclass
+class TenantRequest(CoordinationRequest):
+    kind: ClassVar[str]
+    tenant: str
+    secret: str = field(repr=False)
+    region: str = "eu"
+
+
+@pytest.mark.parametrize("options", [{}, {"slots": True}, {"kw_only": True}])
+async def test_requests_and_results_may_get_required_fields(options):
+    @dataclass(**options)
+    class TenantResult(CoordinationResult):
+        tenant: str
+
+    class Plain(CoordinationRequest):
+        tenant: str
+
+    fields = dataclasses.astuple(request())
+    sent = TenantRequest(*fields, "acme", "s3")
+    assert (sent.tenant, sent.region, "s3" in repr(sent)) == ("acme", "eu", False)
+    assert pickle.loads(pickle.dumps(sent)) == dataclasses.replace(sent) == sent
+    assert not hasattr(Plain(*fields), "tenant")
+    async with CoordinationService({"facts": Store()}, journal="memory:") as service:
+        result = await service.coordinate_transaction(sent)
+    given = dataclasses.astuple(result)[:8]
+    assert TenantResult(*given, tenant="acme").tenant == "acme"
+    for incomplete in (lambda: TenantResult(*given), lambda: TenantRequest(*fields)):
+        with pytest.raises(TypeError, match="tenant"):
+            incomplete()
+
+
+# ---- the five arguments ----
+
+
+def lone_node():
+    address = f"127.0.0.1:{free_port()}"
+    return RaftConsensusService(address, [address], 1000, 200, data_dir="node")
+
+
+async def test_five_arguments_run_all_five_types_in_any_letter_case():
+    stores = {"facts": Store(), "index": Store()}
+    async with (
+        lone_node() as node,
+        unanimity.LocalLockManager() as locks,
+        CoordinationService(stores, node, locks, AsyncMock(), Mock()) as service,
+    ):
+        for kind in CoordinationType:
+            for level in ("STRONG", "Session", "eventuaL"):
+                sent = request(f"{kind.name}-{level}", kind, stores, level)
+                await service.coordinate_transaction(sent)
+                assert await service.wait_for(sent.coordination_id)
+                record = await service.describe(sent.coordination_id)
+                assert record.consistency_level == level.lower()
+        failing = request("undone", CHOREOGRAPHY, stores)
+        failing.operations[1]["fails"] = True
+        assert (await service.coordinate_transaction(failing)).final_state.value == "aborted"
+        assert [it["key"] for it in stores["facts"].undone] == ["undone"]
+        elsewhere = request("far", CHOREOGRAPHY, ["facts", "other"], compensation=None)
+        assert (await service.coordinate_transaction(elsewhere)).code == "request.no_durable_bus"
+
+
+async def test_a_lock_block_lends_its_lock_in_any_letter_case():
+    service = CoordinationService({"facts": Store()}, journal="memory:")
+    async with service, service.lock("facts/a"):
+        assert await service.coordinate_transaction(request(level="STRONG"))
+
+
+async def test_a_choreography_in_a_cluster_is_resumed_by_a_service_with_its_stores():
+    stores = {"facts": Store(), "index": Store()}
+    stores["index"].proceed.clear()
+    config = {"recovery": {"recovery_interval_seconds": 0.1}}
+    async with lone_node() as node, CoordinationService(stores, node, config=config) as first:
+        await first.coordinate_transaction(request("a", CHOREOGRAPHY, stores, "eventual"))
+        await stores["index"].entered.wait()
+        await first.close(0)
+    stores["index"].proceed.set()
+    address = node.node_id
+    for known in ({"facts": stores["facts"]}, stores):
+        async with (
+            RaftConsensusService(address, [address], 1000, 200, data_dir="node") as node,
+            CoordinationService(known, node, config=config) as service,
+        ):
+            if known is stores:
+                assert await service.wait_for("a")
+            else:
+                await service.recover()
+                assert not (await service.get_coordination_status("a")).success
+    assert [len(it.saved) for it in stores.values()] == [1, 1]
+
+
+@pytest.fixture(params=["raft", "custom"])
+async def consensus(request):
+    if request.param == "custom":
+        yield Agreement()
+    else:
+        async with lone_node() as node:
+            yield node
+
+
+@pytest.mark.parametrize("case", ["wins", "loses", "saga"])
+async def test_any_service_aborts_a_transaction_if_its_proposal_wins(consensus, case):
+    store = Store()
+    store.proceed.clear()
+    kind = CoordinationType.SAGA_ORCHESTRATION if case == "saga" else TWO_PHASE
+    async with (
+        CoordinationService({"facts": store}, consensus, journal="shared.db") as owner,
+        CoordinationService({}, consensus, journal="shared.db") as other,
+    ):
+        running = asyncio.ensure_future(owner.coordinate_transaction(request("a", kind)))
+        await store.entered.wait()
+        await until(lambda: other.get_coordination_status("a"))
+        if case == "loses":
+            assert await consensus.propose_coordination_decision("a", "COMMIT", {})
+        assert await other.abort_coordination("a", "not wanted") is (case == "wins")
+        assert not await other.abort_coordination("unknown", "not wanted")
+        assert await consensus.get_consensus_status("unknown") is None
+        store.proceed.set()
+        result = await running
+        final = (await other.wait_for("a")).final_state
+        expected = "ABORT" if case == "wins" else "COMMIT"
+        assert (await consensus.get_consensus_status("a"))["decision"] == expected
+    assert result.success is (final is TransactionState.COMMITTED) is (case != "wins")
+    assert (len(store.saved), store.staged) == (case != "wins", {})
+
+
+def test_a_blank_address_is_reported(tmp_path):
+    (tmp_path / "a.yaml").write_text("coordination_service:\n  database:\n    connection_string:\n")
+    with warned() as texts:
+        CoordinationConfig.from_yaml("a.yaml", environment={})
+    assert "database.connection_string" in texts[0]
+    with warned(0):
+        environment = {"UNANIMITY_DATABASE_CONNECTION_STRING": "postgresql://db/app"}
+        CoordinationConfig.from_yaml("a.yaml", environment=environment)
