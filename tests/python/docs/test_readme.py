@@ -63,3 +63,18 @@ def test_every_command_exists(command: str) -> None:
 @pytest.mark.parametrize("link", sorted(set(re.findall(r"\]\(([^)]+)\)", TEXT))))
 def test_every_link_leads_somewhere(link: str) -> None:
     assert (ROOT / link.partition("#")[0]).exists()
+
+
+@pytest.mark.parametrize("index", range(len(PROGRAMS)))
+def test_every_program_runs_twice_in_a_cell(index: int, tmp_path: Path) -> None:
+    program, shown = PROGRAMS[index]
+    cell = re.sub(r"(?m)^.*  # in a notebook: ", "", program)
+    kernel = f"""
+import ast, asyncio
+async def run():
+    for _ in range(2):
+        await eval(compile({cell!r}, "cell", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), globals())
+asyncio.run(run())
+"""
+    done = run_program(kernel, tmp_path)
+    assert (done.returncode, done.stderr, done.stdout) == (0, "", shown * 2)
