@@ -97,7 +97,7 @@ impl Link {
         server: &Server,
         options: &ConnectionOptions,
     ) -> Result<Arc<Self>, ServerError> {
-        Ok(Box::pin(Self::open(server, options, false)).await?.register(server, None))
+        Ok(Box::pin(Self::open(server, options, None)).await?.register(server, None))
     }
 
     /// Returns this process's shared link to the server, and opens it if necessary.
@@ -137,30 +137,40 @@ impl Link {
             forces_indexes: true,
         };
         let thread = Heartbeats::start(&Handle::current());
-        let mut opening = Box::pin(Self::open(server, &options, true));
+        let handle = thread.handle.clone();
+        let mut opening = Box::pin(Self::open(server, &options, Some(thread)));
         let opened = poll_fn(|context| {
             // The socket and the driver belong to the runtime that is current.
-            let _entered = thread.handle.enter();
+            let _entered = handle.enter();
             opening.as_mut().poll(context)
         });
-        let link = opened.await?;
-        Ok(Self { thread: Some(thread), ..link }.register(server, Some(users)))
+        Ok(opened.await?.register(server, Some(users)))
     }
 
     async fn open(
         server: &Server,
         options: &ConnectionOptions,
-        is_shared: bool,
+        thread: Option<Heartbeats>,
     ) -> Result<Self, ServerError> {
-        let limit = Some(options.answer_timeout);
-        let connected = Box::pin(within(limit, server.connect_to_cancel())).await;
-        let (raw, driver, canceller) = connected.map_err(ServerError::while_connecting)?;
+        let (limit, is_shared) = (Some(options.answer_timeout), thread.is_some());
+        let connect = async {
+            let turn = server.first_queries.turn().await;
+            server.connect_to_cancel().await.map(|opened| (turn, opened))
+        };
+        let connected = Box::pin(within(limit, connect)).await;
+        let (turn, (raw, driver, canceller)) = connected.map_err(ServerError::while_connecting)?;
         let subscribers = Arc::new(Mutex::new(Some(Vec::new())));
         let driver = Driver(spawn_boxed(drive_and_notify(driver, Arc::clone(&subscribers))));
-        let facts = within(limit, Facts::read(&raw)).await;
+        let query = turn.run(async move {
+            let facts = Facts::read(&raw).await;
+            (facts, raw, driver, thread)
+        });
+        let responded = Box::pin(within(limit, query)).await;
+        let (facts, raw, driver, thread) = responded.map_err(ServerError::while_connecting)?;
         let facts = facts.map_err(ServerError::while_connecting)?;
         let route = find_route(server, &raw, &canceller, &facts).await;
         let route = route.map_err(ServerError::while_connecting)?;
+        server.first_queries.set_direct(route == Route::Direct);
         if route != Route::TransactionPooler {
             within(limit, query_row(&raw, &facts.for_session(options, is_shared))).await?;
         }
@@ -175,7 +185,7 @@ impl Link {
             subscribers,
             driver,
             is_broken: AtomicBool::new(false),
-            thread: None,
+            thread,
         })
     }
 

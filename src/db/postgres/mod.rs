@@ -10,6 +10,7 @@ pub mod copy;
 mod credentials;
 mod demand;
 mod design_tables;
+mod first_query;
 mod link;
 pub mod migration;
 pub mod one_sync;

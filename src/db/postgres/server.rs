@@ -16,6 +16,7 @@ use tokio_postgres::{CancelToken, Client, Config, Connection, SimpleQueryMessage
 use super::address::{Address, Environment, Host, SslMode, TargetSession, TcpOptions};
 use super::connection::ServerError;
 use super::credentials::{self, Login};
+use super::first_query::FirstQueries;
 use super::stream::{Endpoint, NoopTls, Stream};
 use super::tls;
 use super::version;
@@ -48,6 +49,8 @@ pub struct Server {
     pub label: String,
     /// Equal for addresses whose connections are interchangeable. Never displayed.
     pub(super) identity: Arc<str>,
+    /// Bounds the clients that a stalled pooler keeps for this component.
+    pub first_queries: FirstQueries,
 }
 
 /// The half of a connection that does the socket I/O. The client gets no responses unless a task
@@ -195,7 +198,8 @@ impl Server {
         let Address { hosts, user, database, password, options, ssl_mode, .. } = &address;
         let parts = (dsn, hosts, user, database, password, options, ssl_mode);
         let identity = format!("{parts:?}").into();
-        Ok(Self { address, tls, first: AtomicUsize::new(0), label, identity })
+        let first_queries = FirstQueries::default();
+        Ok(Self { address, tls, first: AtomicUsize::new(0), label, identity, first_queries })
     }
 
     /// Opens a connection.

@@ -42,7 +42,8 @@ pub(crate) async fn begin<'t>(
     also: &str,
 ) -> Result<Vec<Row>, Failure> {
     let session = lease.session();
-    let settings = session.settings(lock_wait, false);
+    let mut settings = session.settings(lock_wait, false);
+    settings.push_str(&session.limit_idle_time(lock_wait));
     session.is_in_xa = statements.any(statement::may_commit);
     let begin = if session.is_in_xa {
         format!("XA START {}", xid(session))

@@ -61,6 +61,7 @@ async fn write(
     attempt.store.dialect.engines.check(session, attempt.statements).await?;
     fencing::issue_tickets(attempt, session, &xid.key).await?;
     let mut text = session.settings(attempt.left(), false);
+    text.push_str(&session.limit_idle_time(attempt.left()));
     if xid.is_hashed {
         // This runs in a separate transaction, because it must be committed before anything is
         // prepared under the xid.
@@ -80,7 +81,7 @@ async fn write(
         });
     }
     execute_all(attempt, session, &xid.key).await?;
-    let closing = format!("XA END {0};XA PREPARE {0}", xid.text);
+    let closing = format!("{1}XA END {0};XA PREPARE {0}", xid.text, session.lift_idle_limit());
     text::run(&mut session.conn, &closing).await.map(drop).map_err(|Failure { error, .. }| {
         if error.is_fatal() {
             AttemptError::Unknown(format!("XA PREPARE was interrupted: {}", describe(&error)))

@@ -26,11 +26,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that was used within this time is not pinged.
 const FRESH: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The server's default for `wait_timeout`.
+const DEFAULT_IDLE_SECONDS: u64 = 28_800;
 /// The isolation level has different names in different servers. The counters show whether
 /// `init_connect`, which the server skips for administrators, has set anything.
 const VARIABLES: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('time_zone', \
      'system_time_zone', 'version', 'sql_mode', 'tx_isolation', 'transaction_isolation', \
-     'collation_connection', 'max_allowed_packet', 'max_statement_time');\
+     'collation_connection', 'max_allowed_packet', 'max_statement_time', 'wait_timeout');\
      SHOW SESSION STATUS WHERE Variable_name IN ('Com_set_option', 'Com_call_procedure', 'Com_do');\
      SELECT 'init_connect', @@init_connect";
 
@@ -55,6 +57,8 @@ pub(crate) struct Session {
     /// Whether a user's statement has run since the last reset.
     pub(crate) is_used: bool,
     pub(crate) packet_max: usize,
+    /// The `wait_timeout` with which the session began.
+    idle_seconds: u64,
     /// Whether the current one-phase transaction is an XA transaction.
     pub(crate) is_in_xa: bool,
     pub(crate) zone: Zone,
@@ -175,6 +179,7 @@ impl MySqlConnector {
                 .cloned(),
             is_used: false,
             packet_max: value("max_allowed_packet").parse().unwrap_or(usize::MAX),
+            idle_seconds: value("wait_timeout").parse().unwrap_or(DEFAULT_IDLE_SECONDS),
             is_in_xa: false,
             zone,
             is_mariadb,
@@ -214,6 +219,19 @@ impl Session {
     /// Sets the session up, unless that has happened since the last reset.
     pub(crate) async fn greet(&mut self) -> Result<(), Failure> {
         self.set(Duration::from_secs(self.lock_wait_seconds.unwrap_or(1)), false).await
+    }
+
+    /// Returns SQL after which the server closes the connection, and so rolls back its transaction,
+    /// if it is idle for longer than `timeout`. The reset before its next use lifts that limit.
+    pub(crate) fn limit_idle_time(&mut self, timeout: Duration) -> String {
+        self.is_used = true;
+        let seconds = timeout.as_secs().saturating_add(2).min(self.idle_seconds);
+        format!("SET SESSION wait_timeout = {seconds};")
+    }
+
+    /// Returns SQL that lifts that limit. A prepared transaction must keep its connection.
+    pub(crate) fn lift_idle_limit(&self) -> String {
+        format!("SET SESSION wait_timeout = {};", self.idle_seconds)
     }
 
     /// Invalidates the cached settings after a batch that should have changed them has failed.

@@ -58,7 +58,8 @@ const WITHOUT_FLUSH: &str = "SET LOCAL synchronous_commit = off";
 /// Sets the timeouts, and forces generic plans that stay efficient as the table grows.
 const SETTINGS: &str = "SELECT set_config('lock_timeout', $1, true), \
      set_config('statement_timeout', $2, true), set_config('enable_seqscan', 'off', true), \
-     set_config('plan_cache_mode', 'force_generic_plan', true)";
+     set_config('plan_cache_mode', 'force_generic_plan', true), \
+     set_config('idle_in_transaction_session_timeout', $3, true)";
 static RAISE: LazyLock<String> = LazyLock::new(|| raise_statement(["$1", "$2", "$3", "$4"]));
 static READ: LazyLock<String> = LazyLock::new(|| read_statement(["$1", "$2"], true));
 

@@ -34,9 +34,13 @@ pub(super) struct QueryWrapper {
     end: &'static str,
 }
 
-/// Runs the query in a separate transaction.
+/// Runs the query in a separate transaction. It has no request whose timeout could limit its idle
+/// time.
 pub(super) const STANDALONE: QueryWrapper = QueryWrapper {
-    begin: ["BEGIN READ ONLY", "BEGIN READ ONLY;DISCARD SEQUENCES"],
+    begin: [
+        "BEGIN READ ONLY;SET LOCAL idle_in_transaction_session_timeout = '10s'",
+        "BEGIN READ ONLY;SET LOCAL idle_in_transaction_session_timeout = '10s';DISCARD SEQUENCES",
+    ],
     end: ROLLBACK_AND_UNLOCK,
 };
 

@@ -10,9 +10,10 @@ use tokio_postgres::{Client, Error, Statement};
 use super::decision_row::DURABLY;
 use super::session::{Request, pipeline};
 
-/// Sets the lock timeout and the statement timeout for the current transaction.
+/// Sets the timeouts for a lock, a statement and idle time in the current transaction.
 pub(super) const SET_TIMEOUTS: &str = "SELECT set_config('lock_timeout', $1, true), \
-                                      set_config('statement_timeout', $2, true)";
+    set_config('statement_timeout', $2, true), \
+    set_config('idle_in_transaction_session_timeout', $3, true)";
 /// Writes the marker of a prepared transaction.
 pub(super) const INSERT_MARKER: &str =
     "INSERT INTO unanimity_prepared (gid, coordination_id) VALUES ($1, $2)";

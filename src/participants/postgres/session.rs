@@ -38,6 +38,10 @@ const STANDBY_MAX: Duration = Duration::from_secs(1);
 /// connection too.
 const POOLED_WAIT: Duration = Duration::from_millis(250);
 
+/// How much longer than its timeout a transaction may be idle, so that a caller who is only late
+/// still gets a definite result.
+const IDLE_MARGIN_MS: u128 = 1_000;
+
 /// Opens a store's connections.
 pub(crate) struct PostgresConnector {
     pub(super) server: Server,
@@ -68,14 +72,17 @@ impl Connector for PostgresConnector {
     }
 
     async fn open(&self) -> Result<Session, String> {
+        let turn = self.server.first_queries.turn().await;
         match self.server.connect_to_cancel().await {
             Ok((client, connection, canceller)) => {
                 // The task exits when the client is dropped or the server disconnects.
                 spawn_boxed(drive(connection));
-                let opened = Session::new(client, canceller).await;
+                let opened = turn.run(Session::new(client, canceller)).await;
+                let opened = opened.map_err(|it| self.server.unreachable(&self.store, &it))?;
                 let (session, capacity) = opened.map_err(|error| {
                     format!("{} cannot use {}: {}", self.store, self.server.label, describe(&error))
                 })?;
+                self.server.first_queries.set_direct(session.is_direct);
                 self.prepares.store(capacity > 0, Ordering::Relaxed);
                 self.places.set_capacity(capacity);
                 Ok(session)
@@ -123,12 +130,14 @@ pub(crate) struct Session {
     pub(super) prepared: Prepared,
 }
 
-/// The `lock_timeout` and `statement_timeout` of this role in this database, in milliseconds, where
-/// 0 means no limit. Settings made in a pooler's session are ignored.
+/// The `lock_timeout`, `statement_timeout` and `idle_in_transaction_session_timeout` of this role in
+/// this database, in milliseconds, where 0 means no limit. Settings made in a pooler's session are
+/// ignored.
 #[derive(Clone, Copy, Debug, Default)]
 struct Limits {
     lock: u128,
     statement: u128,
+    idle: u128,
 }
 
 /// Queries the backend's process id, the [`Limits`], whether the server is a standby, whether the
@@ -137,6 +146,7 @@ struct Limits {
 const SESSION_INFO: &str = "SELECT pg_backend_pid(), \
      (SELECT reset_val FROM pg_settings WHERE name = 'lock_timeout'), \
      (SELECT reset_val FROM pg_settings WHERE name = 'statement_timeout'), \
+     (SELECT reset_val FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'), \
      pg_is_in_recovery(), current_setting('role') = 'none', \
      EXISTS (SELECT FROM pg_sequence WHERE seqcache > 1) AND NOT EXISTS (SELECT FROM pg_proc \
      WHERE oid >= 16384 AND prokind <> 'a' AND pg_get_functiondef(oid) ~* 'currval|lastval'), \
@@ -183,7 +193,7 @@ impl Session {
             last_row(&client, SESSION_INFO).await?.into_iter().map(Option::unwrap_or_default);
         let served_by = row.next();
         let mut limit = || row.next().and_then(|ms| ms.parse().ok()).unwrap_or_default();
-        let limits = Limits { lock: limit(), statement: limit() };
+        let limits = Limits { lock: limit(), statement: limit(), idle: limit() };
         let mut is_true = || row.next().is_some_and(|value| value == "t");
         let (is_standby, has_login_role, keeps_sequences) = (is_true(), is_true(), is_true());
         let capacity = row.next().and_then(|count| count.parse().ok()).unwrap_or_default();
@@ -268,19 +278,33 @@ impl Session {
             && elapsed >= POOLED_WAIT
     }
 
-    /// Returns SQL that limits how long the server spends on each statement of this transaction.
+    /// Returns SQL that limits how long the server spends on each statement of this transaction,
+    /// and how long it waits for the next one.
     pub(super) fn timeouts(&self, timeout: Duration) -> String {
-        let [lock_ms, ms] = self.limits(timeout);
-        format!("SET LOCAL lock_timeout = {lock_ms};SET LOCAL statement_timeout = {ms}")
+        let [lock_ms, ms, idle_ms] = self.limits(timeout);
+        format!(
+            "SET LOCAL lock_timeout = {lock_ms};SET LOCAL statement_timeout = {ms};\
+             SET LOCAL idle_in_transaction_session_timeout = {idle_ms}"
+        )
     }
 
-    /// Returns the lock timeout and the statement timeout, in milliseconds. A lower limit set on
-    /// the database or role takes precedence.
-    pub(super) fn limits(&self, timeout: Duration) -> [u128; 2] {
+    /// Returns SQL that keeps the [timeouts](Self::timeouts) after an error, which would undo them.
+    /// A failed transaction has no locks, but still occupies a pooler's connection.
+    pub(super) fn keeping_timeouts(&self) -> &'static str {
+        if self.is_direct { "" } else { "SAVEPOINT unanimity_timeouts;" }
+    }
+
+    /// Returns the timeouts for a lock, a statement and an idle transaction, in milliseconds. A
+    /// lower limit set on the database or role takes precedence.
+    pub(super) fn limits(&self, timeout: Duration) -> [u128; 3] {
         let ms = rounded(timeout).as_millis();
-        // Shorter than the statement timeout, so that the error distinguishes a lock wait from a
-        // slow statement.
-        [smaller((ms * 9 / 10).max(1), self.limits.lock), smaller(ms, self.limits.statement)]
+        [
+            // Shorter than the statement timeout, so that the error distinguishes a lock wait from
+            // a slow statement.
+            smaller((ms * 9 / 10).max(1), self.limits.lock),
+            smaller(ms, self.limits.statement),
+            smaller(ms + IDLE_MARGIN_MS, self.limits.idle),
+        ]
     }
 }
 

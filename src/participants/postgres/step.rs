@@ -68,8 +68,9 @@ impl StepDialect<Self> for Postgres {
         let session = lease.session();
         let forget = if session.forgets_ids(step.statements()) { FORGET_IDS } else { "" };
         let text = format!(
-            "BEGIN;{forget};{};{SHOW};SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
+            "BEGIN;{forget};{};{}{SHOW};SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
             session.timeouts(step.left),
+            session.keeping_timeouts(),
             literal(&lock_name(step)),
             step.select_rows()
         );
@@ -172,7 +173,8 @@ async fn confirm_rows(step: &StepAttempt<'_>, lease: &mut Lease) -> Result<(), S
     let confirm = confirm_visible_sql(
         "INSERT INTO unanimity_barrier VALUES ('', '', pg_backend_pid(), '', 'execute')",
     );
-    let text = format!("{DURABLY};{confirm};COMMIT;BEGIN");
+    let timeouts = lease.session().timeouts(step.left);
+    let text = format!("{DURABLY};{confirm};COMMIT;BEGIN;{timeouts}");
     let Err(error) = lease.session().client.batch_execute(&text).await else { return Ok(()) };
     roll_back(lease).await;
     let message = describe_failure(step, &error);

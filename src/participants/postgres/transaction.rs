@@ -458,7 +458,9 @@ impl<'a> Transaction<'a> {
         let chain = if chooses_modes { "COMMIT AND CHAIN;" } else { "" };
         let (timeouts, short_waits) = (session.timeouts(left), session.short_waits(left));
         let forget = if self.forgets_ids(session) { FORGET_IDS } else { "" };
-        let settings = format!("{forget};{chain}{timeouts};{short_waits}{SHOW}");
+        // Nor can the isolation level be set after a savepoint.
+        let keep = if chooses_modes { "" } else { session.keeping_timeouts() };
+        let settings = format!("{forget};{chain}{timeouts};{short_waits}{keep}{SHOW}");
         let is_fenced = !self.fences.is_empty();
         // A pooler may lose the response to a message that is pipelined after a commit, so the
         // transactions that precede this one share their message with its BEGIN.

@@ -44,7 +44,8 @@ OURS = {
     "redis": FEWEST["redis"],
     # The user's statement is prepared each time, so that no earlier value decides its types.
     # The connection is reset in the background, and one statement sets it up again.
-    "mysql": Counts(6, 7, 7),
+    # Two statements set and lift the limit on its idle time.
+    "mysql": Counts(6, 9, 9),
 }
 
 
