@@ -48,6 +48,17 @@ struct State {
 impl Waits {
     /// Notes that `subject` is still waiting. The note expires after `validity`.
     pub fn note(&self, subject: &str, cause: &str, remedy: &str, validity: Duration) {
+        self.note_logged_after(THRESHOLD, subject, (cause, remedy), validity);
+    }
+
+    /// Like [`Self::note`], for a wait that is not expected to end by itself after `threshold`.
+    pub fn note_logged_after(
+        &self,
+        threshold: Duration,
+        subject: &str,
+        (cause, remedy): (&str, &str),
+        validity: Duration,
+    ) {
         let (now, mut state) = (Instant::now(), lock(&self.0));
         if state.waits.len() >= state.prune_at_size {
             state.waits.retain(|_, wait| wait.expires > now);
@@ -56,7 +67,7 @@ impl Waits {
         let earlier = state.waits.get(subject).filter(|wait| wait.expires > now);
         let (since, was_logged) = earlier.map_or((now, false), |it| (it.since, it.is_logged));
         // With such a validity, the wait is known to be long.
-        let is_logged = was_logged || now - since >= THRESHOLD || validity > UNTIL_RETRY;
+        let is_logged = was_logged || now - since >= threshold || validity > UNTIL_RETRY;
         let wait = Wait {
             subject: subject.to_owned(),
             cause: cause.to_owned(),

@@ -45,6 +45,7 @@ use super::monitoring::dependencies::Dependencies;
 use super::monitoring::journal_health::JournalHealth;
 use super::operator::commands::Command;
 use super::projections::Signals;
+use super::recovery::adoption::LaterAdoptions;
 use super::recovery::followers::Follower;
 use super::stores::decision_copies::RETRIES_MAX;
 use super::stores::late_stores::LateStores;
@@ -142,6 +143,7 @@ pub(crate) struct Core {
     pub(crate) timer: Notify,
     /// When this process resumes looking for ownerless coordinations.
     pub(crate) adopts_from: AtomicI64,
+    pub(crate) later_adoptions: LaterAdoptions,
     pub(crate) is_closing: AtomicBool,
     /// Whether the drain is over, so that no more calls start.
     pub(crate) is_stopped: AtomicBool,
@@ -185,6 +187,7 @@ impl Core {
             timer_at: AtomicI64::new(i64::MAX),
             timer: Notify::new(),
             adopts_from: AtomicI64::new(0),
+            later_adoptions: LaterAdoptions::default(),
             is_closing: AtomicBool::new(false),
             is_stopped: AtomicBool::new(false),
             closed: AtomicBool::new(false),

@@ -37,6 +37,7 @@ use super::table::{Entry, PendingRecord, SlotKey, Table};
 use super::visibility::Standing;
 use super::workflows::messages::Senders;
 use super::workflows::outgoing::Link;
+use super::workflows::step_outages::StepOutages;
 
 /// The state protected by the core's lock.
 #[derive(Default)]
@@ -63,6 +64,7 @@ pub(crate) struct EngineState {
     pub(crate) key_order: KeyOrder,
     pub(crate) projection_waits: ProjectionWaits,
     pub(crate) outages: Outages,
+    pub(crate) step_outages: StepOutages,
     pub(crate) followers: Followers,
     /// Resumed coordinations that have requested their locks and may still be waiting for them.
     pub(crate) resumed_waits: Vec<SlotKey>,
@@ -389,6 +391,7 @@ impl EngineState {
         let mut entry = self.table.remove(key)?;
         entry.abandon_ticket(core);
         self.outages.forget(key);
+        self.step_outages.forget(key);
         core.release_run(key, &entry);
         self.vacate_all(core, key);
         core.observe_end(&entry);
@@ -486,6 +489,7 @@ impl EngineState {
         self.marker_cleanup.send(core, 1);
         self.lend_permits(core);
         self.probe_stores(core);
+        self.probe_steps(core);
         self.bypass_parked(core);
         self.offer_held(core);
         self.release_idle_work(core);

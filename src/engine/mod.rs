@@ -149,6 +149,19 @@ pub struct RecoveryReport {
     pub in_doubt: Vec<String>,
     /// Whether a start has found a commit that a store may have lacked, whoever finishes it.
     pub has_found_commits: bool,
+    /// The recovered commits that a start has left unfinished.
+    pub repairs: Vec<Repair>,
+}
+
+/// A recovered commit that one store may still lack.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Repair {
+    /// The transaction.
+    pub id: String,
+    /// The store.
+    pub store: String,
+    /// The keys that it changes there.
+    pub keys: Vec<String>,
 }
 
 /// The handle to an engine. Dropping it does not close the engine; use [`Coordinator::close`].

@@ -70,6 +70,7 @@ use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
 use crate::model::workflow::run::Message;
 use crate::protocol::fold;
+pub use crate::protocol::startup::OwnerState;
 pub use crate::protocol::stored::StoredCoordination;
 use crate::protocol::whole_reads::{Conflict, ReadSet};
 
@@ -734,9 +735,9 @@ pub trait Journal: Send + Sync {
         reply.send(Ok(0));
     }
 
-    /// How long a killed process may still seem alive to the process that replaces it.
-    fn takeover_delay(&self) -> Option<Duration> {
-        None
+    /// What is known about each of these other processes, in the same order.
+    fn owners(&self, ids: Vec<InstanceId>, reply: JournalReply<Vec<OwnerState>>) {
+        reply.send(Ok(vec![OwnerState::Alive; ids.len()]));
     }
 
     /// Whether other processes may still see this instance as alive after [`Journal::close`].

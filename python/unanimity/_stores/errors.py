@@ -9,12 +9,14 @@ from __future__ import annotations
 import logging
 import time
 from contextvars import Context
+from functools import partial
 
 from .._base.error_groups import members_of
 from .._base.log import logger
 from .._base.outages import is_outage
 from .._exceptions import Permanent
 from .._runtime.attempt import CALL_SPAN, AbandonedStep
+from .._values.repeated_errors import reused_report
 from .._values.tracebacks import held_by_package, report_of
 
 _LOG = logger("unanimity.stores")
@@ -53,12 +55,17 @@ def report_store_error(
     """Log and trace the exception of a store's method or an event handler.
 
     `step` has the id, the type and the attempt of an operation. Returns whether the exception is
-    probably a bug, its class with its message, and its traceback.
+    probably a bug, its class with its message, and its traceback if it belongs to a step.
     """
     if isinstance(error, AbandonedStep):
         return False, f"{type(error).__name__}: {error}", ""
-    report = report_of(error)
-    if traced is not None and (span := traced.get(CALL_SPAN)) is not None:
+    span = None if traced is None else traced.get(CALL_SPAN)
+    if step is not None and step[2] > 1 and is_outage(error):
+        report = reused_report(error, partial(report_of, error))
+    else:
+        # Only the tracebacks of steps are recorded.
+        report = report_of(error, is_brief=step is None and span is None)
+    if span is not None:
         report.add_to(span)
     is_logged = isinstance(error, (Exception, SystemExit)) and not is_permanent(error)
     is_mistake = is_logged and any(isinstance(it, _PROGRAMMING_ERRORS) for it in members_of(error))
@@ -66,6 +73,7 @@ def report_store_error(
         is_first = step is not None and step[2] <= 1 and not is_outage(error)
         repeats = _repeats((owner, method, type(error), report.location), is_first=is_first)
         if repeats is not None:
+            report = report if report.traceback else report_of(error)
             where = _naming_event(error) if method == "handler" else ""
             if step is not None:
                 where = f" in the step '{step[0]}' ({step[1]}) of '{coordination_id}'"

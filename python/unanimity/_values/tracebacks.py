@@ -118,12 +118,17 @@ def report_of(
     error: BaseException,
     secrets: Iterable[str] = (),
     recorded: Callable[[BaseException], RemoteTraceback | None] = lambda _: None,
+    *,
+    is_brief: bool = False,
 ) -> Report:
-    """Describe an error. `recorded` returns the traceback of an error that a step has raised."""
+    """Describe an error. `recorded` returns the traceback of an error that a step has raised.
+
+    A brief report has an empty traceback.
+    """
     formatter = _Formatter(set(secrets), recorded)
     formatter.find_secrets(error)
     try:
-        text, location = formatter.text(error), location_in(_frames_of(error))
+        text, location = "" if is_brief else formatter.text(error), location_in(_frames_of(error))
     except Exception:
         # The stack may be nearly exhausted, or the class of an error may be broken.
         text, location = f"{HEADER}\n{type(error).__name__}: <unprintable>", None

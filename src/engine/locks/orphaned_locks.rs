@@ -64,16 +64,13 @@ impl EngineState {
     }
 
     fn release_left(&mut self, core: &Core, ids: &[CoordinationId]) {
-        // The first recovery belongs to startup, which must wait for its results and report them.
-        if self.permits.admits() {
-            let known: HashSet<CoordinationId> = ids.iter().cloned().collect();
-            if !known.is_subset(&self.left_behind.known) {
-                // Other requests may be waiting for these locks, so do not wait for the next
-                // periodic recovery.
-                core.recover(Collector::new(None));
-            }
-            self.left_behind.known = known;
+        let known: HashSet<CoordinationId> = ids.iter().cloned().collect();
+        if !known.is_subset(&self.left_behind.known) {
+            // Other requests may be waiting for these locks, so do not wait for the next periodic
+            // recovery.
+            core.recover(Collector::new(None));
         }
+        self.left_behind.known = known;
         let count = ids.len().min(LOOKUPS_MAX);
         let first = self.left_behind.next;
         self.left_behind.next = if ids.is_empty() { 0 } else { (first + count) % ids.len() };

@@ -1,7 +1,8 @@
 //! Recovery: adopts the open coordinations of dead processes.
 //!
 //! Recovery uses the same state machines as normal operation, and only their first input differs.
-//! Invariant: a coordination is resumed only after the journal has made this process its owner.
+//! Invariants: a coordination is resumed only after the journal has made this process its owner.
+//! Every adoption waits for the first one, whose results startup awaits and reports.
 //!
 //! Startup waits for two-phase decisions to be delivered (see `startup`), but never for a step,
 //! which may take an hour or need the started service.
@@ -10,8 +11,10 @@
 //! wait until all open coordinations have requested their locks. A two-phase commit does not wait
 //! for a lock of a coordination that requires manual action.
 
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
+use crate::base::sync::lock;
 use crate::journal::OpenCoordination;
 use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
@@ -24,6 +27,17 @@ use crate::engine::drive::EngineState;
 use crate::engine::error::EngineError;
 use crate::engine::table::{Entry, SlotKey};
 use crate::engine::visibility::Standing;
+
+type Adoption = Box<dyn FnOnce(&Core) + Send>;
+
+/// The adoptions that wait for the first one, until that has ended.
+pub(crate) struct LaterAdoptions(Mutex<Option<Vec<Adoption>>>);
+
+impl Default for LaterAdoptions {
+    fn default() -> Self {
+        Self(Mutex::new(Some(Vec::new())))
+    }
+}
 
 impl EngineState {
     /// Resumes coordinations that the journal has assigned to this process.
@@ -128,20 +142,38 @@ impl EngineState {
 impl Core {
     /// Adopts the open coordinations of dead processes. `report` receives the results.
     pub(crate) fn recover(&self, report: Collector) {
-        if self.is_stopped() {
-            return report.fail(EngineError::Closed);
+        let is_first = report.is_start();
+        let adopt = move |core: &Self| {
+            if core.is_stopped() {
+                return report.fail(EngineError::Closed);
+            }
+            core.with_runs_enabled(|core| core.adopt_orphans(report));
+        };
+        if is_first { adopt(self) } else { self.after_first_adoption(adopt) }
+    }
+
+    /// Calls `adopt` as soon as the journal has responded to the first adoption.
+    pub(crate) fn after_first_adoption(&self, adopt: impl FnOnce(&Self) + Send + 'static) {
+        if let Some(waiting) = &mut *lock(&self.later_adoptions.0) {
+            return waiting.push(Box::new(adopt));
         }
-        self.with_runs_enabled(|core| core.adopt_orphans(report));
+        adopt(self);
     }
 
     fn adopt_orphans(&self, report: Collector) {
         self.keeps_sleepers.store(self.ports.journal.keeps_sleepers(), Ordering::Relaxed);
         self.declare_queues();
-        let reply = self.reply(move |core, open: Result<Vec<OpenCoordination>, _>| match open {
-            Ok(open) => core.post(Message::Adopted { open, report }),
-            Err(error) => {
-                report.fail(EngineError::Journal(error));
-                core.post_work(EngineState::open_admission);
+        let reply = self.reply(move |core, open: Result<Vec<OpenCoordination>, _>| {
+            match open {
+                Ok(open) => core.post(Message::Adopted { open, report }),
+                Err(error) => {
+                    report.fail(EngineError::Journal(error));
+                    core.post_work(EngineState::open_admission);
+                }
+            }
+            let waiting = lock(&core.later_adoptions.0).take();
+            for adopt in waiting.into_iter().flatten() {
+                adopt(core);
             }
         });
         self.ports.journal.adopt(self.adoptable_stores(), reply);

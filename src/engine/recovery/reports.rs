@@ -103,6 +103,10 @@ impl Collector {
         collector
     }
 
+    pub(crate) fn is_start(&self) -> bool {
+        self.with_state(|collecting| collecting.is_start)
+    }
+
     pub(crate) fn await_sweep(&self) -> Arc<PendingSweep> {
         self.with_state(|collecting| collecting.sweeps += 1);
         Arc::new(PendingSweep(self.clone()))
@@ -188,8 +192,7 @@ impl Collecting {
 
 impl RecoveryReport {
     fn extend(&mut self, other: Self) {
-        let Self { committed, aborted, resumed, compensated, in_doubt, has_found_commits: _ } =
-            other;
+        let Self { committed, aborted, resumed, compensated, in_doubt, .. } = other;
         self.committed.extend(committed);
         self.aborted.extend(aborted);
         self.resumed.extend(resumed);

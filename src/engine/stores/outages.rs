@@ -3,7 +3,8 @@
 //! A state machine backs off for up to 30 seconds, to avoid flooding an unresponsive store. During
 //! that time, other coordinations may need the locks that it holds. One of the coordinations
 //! waiting for a store therefore probes it twice a second. Each response lets two more retry, so
-//! all have retried soon after the store returns, without a thundering herd.
+//! all have retried soon after the store returns, without a thundering herd. The more steps
+//! are waiting, the longer each waits otherwise (`protocol::retry::shared_delay`).
 //!
 //! Invariant: a coordination whose calls never get a response retries only in its turn, however
 //! many responses the others get.
@@ -23,17 +24,18 @@ use crate::model::step::StepAnswer;
 use crate::model::step::TransientCause::{ConnectionLost, Paused, Unreachable};
 use crate::model::time::Timestamp;
 use crate::protocol::Input;
+use crate::protocol::workflow::RunInput;
 
 use crate::engine::Coordinator;
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::error::EngineReply;
-use crate::engine::table::SlotKey;
+use crate::engine::table::{Entry, SlotKey};
 
 /// How often an unresponsive store is probed.
-const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of coordinations that retry each time one receives a response.
-const RETRIES_PER_RESPONSE: usize = 2;
+pub(crate) const RETRIES_PER_RESPONSE: usize = 2;
 
 /// How long an outage stays listed after its last error if nothing is waiting for the store. In
 /// that case nothing would detect its end.
@@ -165,6 +167,10 @@ impl EngineState {
     /// Passes an input to a state machine. A store's response also reveals whether the store is
     /// reachable.
     pub(crate) fn machine_input(&mut self, core: &Core, key: SlotKey, input: Input) {
+        if let Input::Run(RunInput::Answered(call, answer)) = input {
+            return self.task_answered(core, (key, call), answer);
+        }
+        let step = if let Input::StepAnswered { step, .. } = &input { Some(*step) } else { None };
         let change = self.outage_change(key, &input);
         let replaced = change.as_ref().and_then(|(store, _)| {
             let entry = self.table.get(key)?;
@@ -178,17 +184,28 @@ impl EngineState {
             Some((store, Some(message))) => {
                 core.store_waits.note(&subject_of(&store), &message, RETRIED, OUTAGE_RETENTION / 4);
                 self.outages.unanswered(store.clone(), key, core.clock.now(), message);
-                self.outages.0.entry(store).or_default().replaced = replaced;
-                // The step may have finished the coordination, in which case it is no longer
-                // waiting.
-                if self.table.get_mut(key).is_none() {
-                    self.outages.forget(key);
+                let waiters = self.outages.0.entry(store).or_default();
+                waiters.replaced = replaced;
+                let waiting = waiters.unanswered.len() + waiters.calling.len();
+                match (self.table.get_mut(key), step) {
+                    // The step has finished the coordination, which is no longer waiting.
+                    (None, _) => self.outages.forget(key),
+                    (Some(entry), Some(step)) => {
+                        entry.machine.postpone_retry(core.clock.now(), step, waiting);
+                    }
+                    (Some(_), None) => {}
                 }
             }
             // Do this even if the step finished the coordination.
             Some((store, None)) => {
                 core.store_waits.clear(&subject_of(&store));
-                self.retry_calls(core, &store, RETRIES_PER_RESPONSE);
+                let now = core.clock.now();
+                let retry = |entry: &mut Entry| entry.machine.retry_now(now, &store);
+                // The coordination may have other steps that are waiting.
+                if step.is_some() && self.table.get_mut(key).is_some_and(retry) {
+                    self.step(core, key, Input::TimeReached);
+                }
+                self.retry_calls(core, &store, RETRIES_PER_RESPONSE, retry);
             }
             _ => {}
         }
@@ -242,21 +259,24 @@ impl EngineState {
         let now = core.clock.now();
         self.outages.expire(now);
         for store in self.outages.due(now) {
-            self.retry_calls(core, &store, 1);
+            self.retry_calls(core, &store, 1, |entry| entry.machine.probe(now, &store));
         }
     }
 
-    /// Makes some of the coordinations that are waiting for a store retry now.
-    fn retry_calls(&mut self, core: &Core, store: &StoreName, count: usize) {
-        let now = core.clock.now();
+    /// Makes some of the coordinations that are waiting for a store retry now. `hasten` returns
+    /// false for one that has already retried on its own timer.
+    fn retry_calls(
+        &mut self,
+        core: &Core,
+        store: &StoreName,
+        count: usize,
+        hasten: impl Fn(&mut Entry) -> bool,
+    ) {
         let mut left = count;
         while left > 0
             && let Some(key) = self.outages.next(store)
         {
-            // Skip coordinations that have already retried on their own timer.
-            let is_retry_due =
-                |entry: &mut crate::engine::table::Entry| entry.machine.retry_now(now, store);
-            if self.table.get_mut(key).is_some_and(is_retry_due) {
+            if self.table.get_mut(key).is_some_and(&hasten) {
                 self.step(core, key, Input::TimeReached);
                 left -= 1;
             }

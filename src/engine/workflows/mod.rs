@@ -8,4 +8,5 @@ pub(super) mod placeholders;
 pub(super) mod rosters;
 pub(super) mod runs;
 pub(super) mod slot_deadlocks;
+pub(super) mod step_outages;
 pub(super) mod unattended_runs;

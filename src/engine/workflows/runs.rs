@@ -263,7 +263,7 @@ impl Core {
 
     pub(crate) fn look_for_woken(&self) {
         self.runs.wakes_again.store(true, Ordering::SeqCst);
-        self.adopt_woken();
+        self.after_first_adoption(Self::adopt_woken);
     }
 
     /// Adopts the runs that have been woken. Many messages share one adoption.

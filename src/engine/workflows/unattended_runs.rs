@@ -114,12 +114,15 @@ impl Core {
         stores.extend(own.into_iter().filter(|store| workflow_of(store).is_none()));
         // A task that is dropped at shutdown must not lose coordinations that were adopted.
         let adopt = |done: EngineReply<()>| {
-            let reply = self.reply(|core, open: Result<_, crate::journal::JournalError>| {
-                let adopted =
-                    |open| core.post(Message::Adopted { open, report: Collector::new(None) });
-                done.send(open.map(adopted).map_err(Into::into));
+            self.after_first_adoption(move |core| {
+                let Some(runs) = core.ports.journal.runs() else { return done.send(Ok(())) };
+                let reply = core.reply(|core, open: Result<_, crate::journal::JournalError>| {
+                    let adopted =
+                        |open| core.post(Message::Adopted { open, report: Collector::new(None) });
+                    done.send(open.map(adopted).map_err(Into::into));
+                });
+                runs.adopt_unattended(stores, reply);
             });
-            runs.adopt_unattended(stores, reply);
         };
         answer_of(adopt).await
     }

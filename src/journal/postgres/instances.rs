@@ -26,7 +26,9 @@ use super::shared::{HealthSource, Inner};
 use super::table::{first, get};
 use crate::db::postgres::migration::{HAS_QUEUE_TAILS, PendingAddition};
 use crate::db::process;
+use crate::journal::OwnerState;
 use crate::model::ids::InstanceId;
+use crate::model::time::Timestamp;
 use crate::model::workflow::sleep::REGISTERS;
 
 const RETRY_WAIT: Duration = Duration::from_millis(100);
@@ -45,7 +47,8 @@ const INSTANCES: &str = "WITH held AS MATERIALIZED (SELECT l.classid, l.objid FR
          * 1000000)::bigint, \
      i.heartbeat_at > clock_timestamp() - $2::bigint * interval '1 microsecond' \
          OR EXISTS (SELECT FROM held h WHERE h.classid = ((i.lock_key >> 32) & 4294967295)::oid \
-             AND h.objid = (i.lock_key & 4294967295)::oid) \
+             AND h.objid = (i.lock_key & 4294967295)::oid), \
+     (extract(epoch FROM i.heartbeat_at) * 1000000)::bigint \
      FROM journal_instances i WHERE $1::text[] IS NULL OR i.instance_id = ANY($1::text[]) \
      ORDER BY i.started_at";
 
@@ -82,6 +85,8 @@ pub(crate) struct Instances {
     pub(crate) dead: Vec<InstanceId>,
     /// The operating-system process of each instance, for display.
     pub(crate) processes: HashMap<InstanceId, String>,
+    /// The latest time until which each other live instance counts as such without a heartbeat.
+    leases: HashMap<InstanceId, Timestamp>,
 }
 
 /// Opens the connection that holds this instance's lock, and writes its row.
@@ -193,6 +198,20 @@ pub(crate) async fn delete_dead(connection: &Connection, dead: &[InstanceId]) ->
     connection.query(DELETE_DEAD.as_str(), &[&ids]).await.map(drop)
 }
 
+/// The state of each of these other instances. One without a row is dead.
+pub(crate) async fn states(
+    connection: &Connection,
+    inner: &Inner,
+    ids: &[InstanceId],
+) -> Result<Vec<OwnerState>> {
+    let named: Vec<String> = ids.iter().map(ToString::to_string).collect();
+    let leases = list(connection, inner, Some(&named)).await?.leases;
+    Ok(ids
+        .iter()
+        .map(|id| leases.get(id).copied().map_or(OwnerState::Dead, OwnerState::Leased))
+        .collect())
+}
+
 /// Classifies the named instances, or all instances, as live or dead.
 pub(crate) async fn list(
     connection: &Connection,
@@ -205,7 +224,8 @@ pub(crate) async fn list(
     let has_reconnected =
         inner.reconnected_at().is_some_and(|at| at + options.grace > Instant::now());
     let (alive, dead) = (vec![inner.own.clone()], Vec::new());
-    let mut instances = Instances { alive, dead, processes: HashMap::new() };
+    let mut instances =
+        Instances { alive, dead, processes: HashMap::new(), leases: HashMap::new() };
     let fresh = i64::try_from(options.grace.min(options.heartbeat_timeout).as_micros() / 2);
     let fresh = fresh.unwrap_or(i64::MAX);
     for row in connection.query_by_key(INSTANCES, &[&named, &fresh]).await? {
@@ -227,6 +247,10 @@ pub(crate) async fn list(
             instances.processes.insert(id.clone(), process);
         }
         let is_alive = is_in_time && !has_ended;
+        if is_alive {
+            let until = Timestamp(get(&row, 5)?) + options.heartbeat_timeout;
+            instances.leases.insert(id.clone(), until);
+        }
         let list = if is_alive { &mut instances.alive } else { &mut instances.dead };
         list.push(id);
     }

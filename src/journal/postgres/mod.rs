@@ -343,11 +343,13 @@ impl Journal for PostgresJournal {
         self.inner.queue.submit(Request::Services(own, reply));
     }
 
-    /// Always false, because a process on any machine may open the journal at any time.
-    fn takeover_delay(&self) -> Option<Duration> {
-        Some(self.inner.takeover_delay())
+    fn owners(&self, ids: Vec<InstanceId>, reply: JournalReply<Vec<super::OwnerState>>) {
+        self.query(reply, async move |connection, inner| {
+            instances::states(connection, inner, &ids).await
+        });
     }
 
+    /// Always false, because a process on any machine may open the journal at any time.
     fn is_alone(&self) -> bool {
         false
     }

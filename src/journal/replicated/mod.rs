@@ -397,6 +397,13 @@ impl Journal for ReplicatedJournal {
         )
     }
 
+    fn owners(&self, ids: Vec<InstanceId>, reply: JournalReply<Vec<super::OwnerState>>) {
+        use super::OwnerState::{Dead, Leased};
+        self.query(reply, move |replica| {
+            ids.iter().map(|id| replica.lease(id).map_or(Dead, Leased)).collect()
+        });
+    }
+
     /// Always false, because another process may join the cluster at any time.
     fn is_alone(&self) -> bool {
         false

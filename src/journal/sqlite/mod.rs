@@ -558,6 +558,14 @@ impl Journal for SqliteJournal {
         reply.send(Ok(services_of(&self.instances)));
     }
 
+    fn owners(&self, ids: Vec<InstanceId>, reply: JournalReply<Vec<super::OwnerState>>) {
+        let state = |id: &InstanceId| match self.instances.probe(id) {
+            instance::Liveness::Dead(_) => super::OwnerState::Dead,
+            instance::Liveness::Alive => super::OwnerState::Alive,
+        };
+        reply.send(Ok(ids.iter().map(state).collect()));
+    }
+
     fn is_alone(&self) -> bool {
         self.location == Location::Memory || self.instances.is_alone()
     }

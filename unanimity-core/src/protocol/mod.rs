@@ -74,6 +74,7 @@ pub mod retry;
 pub mod saga;
 pub mod service_record;
 pub mod snapshot;
+pub mod startup;
 mod steps;
 pub mod stored;
 pub mod table;
@@ -113,6 +114,15 @@ pub trait Machine: fmt::Debug + Send {
     fn retry_now(&mut self, _now: Timestamp, _store: &StoreName) -> bool {
         false
     }
+
+    /// Like [`Machine::retry_now`], but for only one call, which tests whether the store is back.
+    fn probe(&mut self, now: Timestamp, store: &StoreName) -> bool {
+        self.retry_now(now, store)
+    }
+
+    /// Delays the default retry of a step that has just met an outage, because `waiting`
+    /// coordinations wait for its store. See [`retry::shared_delay`].
+    fn postpone_retry(&mut self, _now: Timestamp, _step: usize, _waiting: usize) {}
 
     /// The current state.
     fn view(&self) -> View;

@@ -23,6 +23,24 @@ const TRANSIENT_CAP: Duration = Duration::from_secs(5);
 /// The maximum delay when only the next attempt can detect the end of an outage.
 const PROBE_CAP: Duration = Duration::from_secs(1);
 
+/// Up to this many items that wait for one store or step keep their own delays.
+const UNSHARED_ITEMS: usize = 100;
+/// An item keeps its own delay after its first failure, which may have had another cause.
+const UNSHARED_FAILURES: u32 = 1;
+/// What each waiting item adds to the upper bound of a shared delay.
+const SHARE_PER_ITEM: Duration = Duration::from_millis(50);
+const SHARED_CAP: Duration = Duration::from_secs(300);
+
+/// The delay of an item that has met an outage `failures` times in a row, while `waiting` items wait
+/// for the same store or step. `None` if the item keeps its own delay.
+pub fn shared_delay(failures: u32, waiting: usize, seed: u64) -> Option<Duration> {
+    if failures <= UNSHARED_FAILURES || waiting <= UNSHARED_ITEMS {
+        return None;
+    }
+    let bound = SHARE_PER_ITEM.saturating_mul(u32::try_from(waiting).unwrap_or(u32::MAX));
+    Some(Backoff { base: SHARED_CAP, cap: bound.min(SHARED_CAP), seed }.delay(failures))
+}
+
 impl Backoff {
     /// The delays without jitter, which double from `base` up to `cap`.
     pub const fn doubling(base: Duration, cap: Duration) -> Delays {
@@ -104,6 +122,17 @@ mod tests {
         assert_eq!([(); 5].map(|()| delays.advance().as_millis()), [20, 40, 80, 100, 100]);
         delays.reset();
         assert_eq!(delays.peek(), Duration::from_millis(20));
+    }
+
+    #[test]
+    fn a_shared_delay_grows_with_the_waiting_items_and_is_capped() {
+        assert_eq!([shared_delay(1, 5_000, 1), shared_delay(9, 100, 1)], [None, None]);
+        for (waiting, seconds) in [(200, 10), (1_000, 50), (usize::MAX, 300)] {
+            let bound = Duration::from_secs(seconds);
+            for seed in 0..100 {
+                assert!((bound / 2..=bound).contains(&shared_delay(3, waiting, seed).unwrap()));
+            }
+        }
     }
 
     #[test]

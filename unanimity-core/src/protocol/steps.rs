@@ -24,7 +24,7 @@ use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::model::workflow::traceback::{StepTraceback, Traceback};
 
-use super::retry::Backoff;
+use super::retry::{Backoff, shared_delay};
 use super::{Effect, include};
 
 /// The phase of an operation.
@@ -56,6 +56,21 @@ pub(super) fn retry_now(
     let waiting: Vec<usize> = progress.retries.iter().map(|(_, step)| *step).collect();
     let at_store = waiting.into_iter().filter(|step| request.operations[*step].store == *store);
     let is_any = at_store.fold(false, |is_any, step| progress[step].retry_now(now) | is_any);
+    progress.sort();
+    is_any
+}
+
+/// Makes the earliest of a store's retries due now. Returns whether there was one.
+pub(super) fn probe(
+    progress: &mut Progress,
+    request: &CoordinationRequest,
+    (now, store): (Timestamp, &StoreName),
+) -> bool {
+    let is_waiting = |step: &usize| {
+        request.operations[*step].store == *store && progress[*step].transient_failures > 0
+    };
+    let first = progress.retries.iter().map(|(_, step)| *step).find(is_waiting);
+    let is_any = first.is_some_and(|step| progress[step].retry_now(now));
     progress.sort();
     is_any
 }
@@ -558,6 +573,24 @@ impl Progress {
     fn sorted(&self) -> &Self {
         debug_assert!(self.changed.is_empty(), "the sets were read before they were updated");
         self
+    }
+
+    /// Delays a step's retry after an outage. Each of the `waiting` coordinations is assumed to have
+    /// as many retries as this one.
+    pub(super) fn postpone_retry(
+        &mut self,
+        now: Timestamp,
+        (step, seed): (usize, u64),
+        waiting: usize,
+    ) {
+        let waiting = waiting.saturating_mul(self.sort().retries.len());
+        let seed = seed ^ (u64::from(number(step)) << 32);
+        if let Some(delay) = shared_delay(self[step].transient_failures, waiting, seed)
+            && let StepPhase::RetryAt(_, at) = &mut self[step].phase
+        {
+            *at = (now + delay).max(*at);
+        }
+        self.sort();
     }
 
     /// When the next retry is due.

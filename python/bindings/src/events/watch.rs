@@ -39,7 +39,8 @@ pub(super) async fn run(bus: Weak<dyn EventBus>, waits: Arc<Waits>) {
             let subject = format!("the event at position {position} of group '{group}'");
             let cause = format!("no handler takes the type {kind}, which holds up its streams");
             let remedy = "subscribe the group to that type; the handler may do nothing";
-            waits.note(&subject, &cause, remedy, INTERVAL * 2);
+            // The first time, the program may still be subscribing its handlers.
+            waits.note_logged_after(INTERVAL, &subject, (&cause, remedy), INTERVAL * 2);
         }
         if round == 0 {
             let parked = answer_of(|reply| bus.parked(PARKED_MAX, reply)).await;

@@ -207,6 +207,18 @@ impl Coordinator {
         lock(&self.recovered_at_start).has_found_commits
     }
 
+    /// The recovered commits that the start has left unfinished, as ids, stores and keys.
+    fn repairs(&self) -> Vec<(String, String, Vec<String>)> {
+        let repairs = lock(&self.recovered_at_start).repairs.clone();
+        repairs.into_iter().map(|it| (it.id, it.store, it.keys)).collect()
+    }
+
+    /// Selects the coordinations that have not finished.
+    fn unfinished(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
+        let ids = ids.into_iter().map(|it| checked_id(py, &it)).collect::<PyResult<_>>()?;
+        self.engine.ask(py, future, locks::texts, |engine, reply| engine.unfinished(ids, reply))
+    }
+
     /// Makes `start` fail instead of waiting any longer for a cluster.
     fn cancel_start(&self) {
         self.is_start_cancelled.store(true, Ordering::Relaxed);

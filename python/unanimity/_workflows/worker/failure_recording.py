@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 from ..._base.error_groups import members_of
 from ..._base.log import logger
+from ..._base.outages import is_outage
 from ..._values.masking.credentials import secrets_in_value, secrets_masked_in
 from ..._values.masking.frame_secrets import secrets_in_frames
+from ..._values.repeated_errors import reused_report
 from ..._values.tracebacks import RemoteTraceback, Report, is_own, linked_errors, report_of
 from ..errors import WorkflowCancelled, WorkflowTimedOut
 from ..replay.call_sites import frames_at
@@ -45,9 +47,13 @@ class CallFailure:
         """Format the traceback, and add it to the attempt's span."""
         self._executor, self._task, self.error = executor, task, error
         self._is_logged = False
-        self.report = report_of(
-            error, secrets_in_value(task.arguments()) | _secrets_of_callers(executor, task)
-        )
+
+        def build() -> Report:
+            secrets = secrets_in_value(task.arguments()) | _secrets_of_callers(executor, task)
+            return report_of(error, secrets)
+
+        is_repeated = task.attempt > 1 and is_outage(error)
+        self.report = reused_report(error, build) if is_repeated else build()
         name = f"{task.name or 'transaction'}()"
         self.name = f"the compensation of {name}" if task.is_compensation else name
         tracing = executor.workflows.tracing

@@ -180,6 +180,10 @@ impl Journal for WrappedJournal {
         self.inner.find_unknown(ids, reply);
     }
 
+    fn owners(&self, ids: Vec<InstanceId>, reply: JournalReply<Vec<crate::journal::OwnerState>>) {
+        self.inner.owners(ids, reply);
+    }
+
     fn is_alone(&self) -> bool {
         self.is_alone
     }

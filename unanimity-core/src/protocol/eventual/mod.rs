@@ -730,6 +730,14 @@ impl Machine for Eventual {
         steps::retry_now(&mut self.progress, self.lifecycle.request(), (now, store))
     }
 
+    fn probe(&mut self, now: Timestamp, store: &StoreName) -> bool {
+        steps::probe(&mut self.progress, self.lifecycle.request(), (now, store))
+    }
+
+    fn postpone_retry(&mut self, now: Timestamp, step: usize, waiting: usize) {
+        self.progress.postpone_retry(now, (step, self.plan.backoff.seed), waiting);
+    }
+
     fn view(&self) -> View {
         View {
             state: self.public_state(),

@@ -462,6 +462,11 @@ impl Replica {
         self.sessions.alive()
     }
 
+    /// When a process's session expires, if it has one.
+    pub fn lease(&self, instance: &InstanceId) -> Option<Timestamp> {
+        self.sessions.lease(instance)
+    }
+
     /// Whether a process's request is still waiting.
     pub fn is_waiting(&self, instance: &InstanceId, wait: WaitId) -> bool {
         self.locks.is_waiting(instance, wait)

@@ -57,6 +57,10 @@ impl Sessions {
         self.until.contains_key(instance)
     }
 
+    pub(super) fn lease(&self, instance: &InstanceId) -> Option<Timestamp> {
+        self.until.get(instance).copied()
+    }
+
     pub(super) fn alive(&self) -> impl Iterator<Item = &InstanceId> {
         self.until.keys()
     }

@@ -780,6 +780,14 @@ impl Machine for Saga {
         steps::retry_now(&mut self.steps.progress, self.lifecycle.request(), (now, store))
     }
 
+    fn probe(&mut self, now: Timestamp, store: &StoreName) -> bool {
+        steps::probe(&mut self.steps.progress, self.lifecycle.request(), (now, store))
+    }
+
+    fn postpone_retry(&mut self, now: Timestamp, step: usize, waiting: usize) {
+        self.steps.progress.postpone_retry(now, (step, self.plan.backoff.seed), waiting);
+    }
+
     fn view(&self) -> View {
         View {
             state: self.public_state(),

@@ -280,7 +280,10 @@ impl Workflow {
         let due = self.next_due().map(|at| self.machine_time(at));
         let may_suspend = self.suspension == Suspension::Always
             || (self.suspension == Suspension::InQueue && self.awaited_queue().is_some());
-        if may_suspend && due.is_none_or(|at| at >= now + self.settings.suspension_min) {
+        if may_suspend
+            && due.is_none_or(|at| at >= now + self.settings.suspension_min)
+            && !self.has_moved_attempt()
+        {
             let wake_at = self.next_due().map(|at| at - self.settings.wake_lead_time);
             return self.suspend(wake_at, effects);
         }

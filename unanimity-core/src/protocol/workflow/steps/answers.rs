@@ -200,7 +200,7 @@ impl Workflow {
         self.open.update(call, |open| {
             open.outages = if is_outage { outages.saturating_add(1) } else { 0 };
             open.outage_due = is_outage.then_some(time + delay);
-            open.is_failing = true;
+            (open.is_failing, open.is_moved) = (true, false);
         });
         self.open.apply(Rule::Delay, call, Activity::Delayed(time + delay));
         // A long delay must survive a suspension, and a pivot records all of its attempts.

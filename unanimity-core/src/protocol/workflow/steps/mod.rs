@@ -6,3 +6,4 @@ pub(super) mod failures;
 pub(super) mod open_calls;
 pub(super) mod pivots;
 pub(super) mod retries;
+mod shared_backoff;

@@ -71,6 +71,8 @@ pub(crate) struct OpenCall {
     pub(crate) outages: u32,
     /// When the attempt after the latest of them is due, in the run's time.
     pub(crate) outage_due: Option<Timestamp>,
+    /// Whether that attempt was moved, because other calls have met the same outage.
+    pub(crate) is_moved: bool,
     /// Whether its latest attempt has failed, and it is being retried.
     pub(crate) is_failing: bool,
     /// Whether the next attempt must be checked against earlier ones, and recorded as started.
