@@ -1,8 +1,8 @@
 """Runs one call of user code, of any kind, and reports its end.
 
-An attempt has ended only when its function and the threads that it awaits have ended. The engine
-gets no response before that, so it neither retries, compensates, unlocks nor hands over the call.
-The threads of a read-only attempt are exempt.
+An attempt has ended only when its function and the threads that it awaits have ended, and after a
+failure also the tasks of its `gather`. The engine gets no response before that, so it neither
+retries, compensates, unlocks nor hands over the call. A read-only attempt is exempt.
 
 Invariants: an attempt is cancelled at most once, so that it can clean up; a synchronous function
 that has begun is not cancelled, and its result is used.
@@ -18,6 +18,7 @@ from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
+from time import monotonic
 from typing import Any
 from weakref import WeakSet, ref
 
@@ -27,6 +28,7 @@ from .._base.log import logger
 from .._engine import StepThreads, Waits
 from .._exceptions import InvalidUse, Permanent
 from .cleanup import run_to_completion
+from .gathers import Gathers, watch_gathers
 from .loop_thread import waiting_thread
 from .thread_hooks import watch_threads
 from .threads import replace_thread
@@ -38,6 +40,8 @@ _NEVER_SECONDS = 100 * 365 * 86_400
 _RESULT_ITERATIONS = 16
 # How long a function's threads may outlast it before that is logged.
 _SILENT_SECONDS = 10.0
+# How long the tasks of a failed `gather` may outlast an attempt that has no timeout.
+_GATHER_SECONDS = 10.0
 # How long a cancelled function may clean up before it is reported, and how often that is renewed.
 _CLEANUP_SECONDS = 1.0
 _RENEWAL_SECONDS = 5.0
@@ -105,7 +109,7 @@ class UserCode:
     def __init__(self, function: Callable[..., Any], group: AttemptGroup, name: str) -> None:
         """Wrap a function, which has this name in messages."""
         self.function, self.group, self.__qualname__ = function, group, name
-        watch_threads(_note_thread)
+        _install_hooks()
 
 
 class RecoveryCode(UserCode):
@@ -194,6 +198,9 @@ class Attempt:
     is_over = has_failed = is_cancelled = _has_returned = False
     is_read_only = False
     """Whether it has no effect, so that it may end before its threads."""
+    deadline: float | None = None
+    """When it times out, by the `monotonic` clock."""
+    _gathers: Gathers | None = None
     _is_interrupted = False
     _deadline = float("inf")
     _name = ""
@@ -253,6 +260,7 @@ class Attempt:
         timer = None
         if timeout < _NEVER_SECONDS:
             timer = self.loop.call_later(timeout, self._time_out, timeout, _given)
+            self.deadline = monotonic() + timeout
             self._deadline = timer.when()
         if self.group is not None:
             self.group._add(self)
@@ -280,23 +288,24 @@ class Attempt:
             del waited_for
             if timer is not None:
                 timer.cancel()
-            if self._threads:
+            if self._threads or self._gathers:
                 self._subject = self._subject_of(_given)
             # The task goes on to other calls.
             if self.is_cancelled and hasattr(self.task, "uncancel"):
                 self.task.uncancel()
 
     def end(self, respond: Callable[[int, Any], None], token: int, outcome: Any) -> None:
-        """Called when the function has finished. Responds as soon as its threads have too."""
-        self._has_returned, group = True, self.group
-        if self._threads and group is not None:
-            awaited = self._awaited_threads()
+        """Called when the function has finished. Responds once its tasks and threads have too."""
+        is_first, self._has_returned, group = not self._has_returned, True, self.group
+        if group is not None and (self._threads or self._gathers):
+            awaited = self._left_tasks() or self._awaited_threads()
             if awaited and not (self.is_read_only and group._abandon(awaited, self.loop)):
                 group.running.add(self)
-                if not self.loop.is_closed():
+                if is_first and not self.loop.is_closed():
                     self.loop.call_later(_SILENT_SECONDS, self._warn_of_threads)
                 return self._after(awaited, partial(self.end, respond, token, outcome))
-            for thread in self._threads.copy():
+            self._gathers = None
+            for thread in dict(self._threads or {}):
                 self._forget(thread)
         self.is_over, self.parent, self.on_overrun = True, None, None
         if self._report is not None:
@@ -334,6 +343,8 @@ class Attempt:
     def cancel(self, reason: Callable[[], Exception] = AbandonedStep) -> None:
         """Cancel the function, as soon as it is not a synchronous one that has begun."""
         self._reason = self._reason or reason
+        if self._gathers is not None and self._has_returned:
+            self._gathers.cancel()
         is_due = not (self._has_returned or self.is_cancelled)
         if is_due and (self._function is None or self._function.cancel()):
             self.cancel_task()
@@ -343,6 +354,8 @@ class Attempt:
         if not self.is_cancelled:
             self.is_cancelled = True
             self.task.cancel()
+            if self._gathers is not None and not self.is_read_only:
+                self._gathers.cancel()
 
     def withdraw(self) -> None:
         """Cancel a synchronous function if it is still waiting for a thread."""
@@ -401,6 +414,23 @@ class Attempt:
         self._waits.note(self._subject, cause, _OVERRUN_REMEDY)
         self._report = self.loop.call_later(_RENEWAL_SECONDS, self._list, cause)
 
+    # ---- tasks ---------------------------------------------------------------------------------
+
+    def _note_gather(self, gathering: Any) -> None:
+        if self._gathers is None:
+            this = ref(self)
+            self._gathers = Gathers(self._name, self.task, lambda it: it.get(CURRENT) is this())
+        self._gathers.note(gathering)
+
+    def _left_tasks(self) -> list[Any]:
+        """Return the tasks of its `gather` that a failed attempt must wait for."""
+        is_waiting = (self.has_failed or self.is_cancelled) and not self.is_read_only
+        if self._gathers is None or not is_waiting or self.loop.is_closed():
+            return []
+        if self._reason is not None:
+            self._gathers.cancel()
+        return self._gathers.left(self.deadline or monotonic() + _GATHER_SECONDS)
+
     # ---- threads -------------------------------------------------------------------------------
 
     async def wait_for_function(self, thread: Future[Any]) -> Any:
@@ -448,13 +478,14 @@ class Attempt:
 
     def _warn_of_threads(self) -> None:
         if not self.is_over:
+            what = "the tasks of its gather" if self._left_tasks() else "its threads"
             _LOG.warning(
-                "%s: a call has finished, but its work cannot continue until its threads have too; "
-                "give blocking calls a timeout, and use threading.Thread for background work",
-                self._name,
+                "%s: a call has finished, but its work cannot continue until %s have too; give "
+                "blocking calls a timeout, and use threading.Thread for background work",
+                *(self._name, what),
             )
             if self._report is None:
-                self._list(f"{self._name}: a call has finished, but its threads have not")
+                self._list(f"{self._name}: a call has finished, but {what} have not")
 
     def _after(self, futures: list[Any], then: Callable[[], object]) -> None:
         """Call `then` on the loop once the futures are done. No cancellation can prevent this."""
@@ -477,17 +508,34 @@ def check_none_dropped() -> None:
 
 
 async def join_threads(*, has_failed: bool = False) -> None:
-    """Wait for the threads that the current attempt has awaited, before it releases a lock."""
-    if (attempt := CURRENT.get()) is None or not attempt._threads:
+    """Wait for the threads that the current attempt has awaited, before it releases a lock.
+
+    With `has_failed`, also wait for the tasks of its `gather`.
+    """
+    if (attempt := CURRENT.get()) is None or not (attempt._threads or attempt._gathers):
         return
     attempt.has_failed |= has_failed
     task = asyncio.current_task()
+    while has_failed and task is attempt.task and (tasks := attempt._left_tasks()):
+        await run_to_completion(asyncio.wait(tasks))
+    if not attempt._threads:
+        return
     # Any other task may be working for one of these threads, which would wait for it.
     is_own = task is attempt.task or task in attempt._starters
     if is_own and (threads := attempt._awaited_threads()):
         ended = asyncio.Event()
         attempt._after(threads, ended.set)
         await run_to_completion(ended.wait())
+
+
+def _install_hooks() -> None:
+    watch_threads(_note_thread)
+    watch_gathers(_note_gather)
+
+
+def _note_gather(gathering: Any) -> None:
+    if (attempt := CURRENT.get()) is not None and not attempt.is_over:
+        attempt._note_gather(gathering)
 
 
 def _note_thread(thread: Future[Any], waiter: asyncio.Future[Any]) -> None:
@@ -500,18 +548,13 @@ def _note_thread(thread: Future[Any], waiter: asyncio.Future[Any]) -> None:
 @contextmanager
 def noting_threads(note: _Note) -> Iterator[None]:
     """Report the threads that a block and its tasks await, like those of an attempt."""
-    watch_threads(_note_thread)
+    _install_hooks()
     _notes.set((*_notes.get(), note))
     try:
         yield
     finally:
         # A token would fail if the block ends in another context, as in a web dependency.
         _notes.set(tuple(it for it in _notes.get() if it is not note))
-
-
-def is_noted_by(note: _Note, context: Context) -> bool:
-    """Whether a context was copied within `noting_threads(note)`."""
-    return note in context.get(_notes, ())
 
 
 def is_loop_ending(error: BaseException) -> bool:

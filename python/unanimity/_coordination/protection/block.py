@@ -11,7 +11,6 @@ import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
 from concurrent.futures import Future
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ..._backends.locks.block_locks import problem_with
@@ -19,16 +18,16 @@ from ..._base.contexts import asynccontextmanager, contextmanager
 from ..._base.ids import mint
 from ..._base.log import logger
 from ..._exceptions import InvalidRequest, LockError
-from ..._runtime.attempt import is_noted_by, noting_threads
+from ..._runtime.attempt import noting_threads
 from ..._runtime.bridge import in_thread
 from ..._runtime.cleanup import run_to_completion
+from ..._runtime.gathers import Gathers, gathers_of_block
 from ..._stores.part import Part
 from ..internals import Internals
 from .kinds import Budget, Kind
 from .parts import locations_of, open_parts
 from .restoring import Restore, request_of
 from .storage import ID_PREFIX, Record, SavedPart, Storage, slot_of
-from .tasks import left_by_gather
 from .waiting import Patience
 
 if TYPE_CHECKING:
@@ -64,6 +63,7 @@ class Block:
         self._claim = storage.claim(self._slot)
         self._parts: list[Kind] = []
         self._threads: dict[Future[Any], asyncio.Future[Any]] = {}
+        self._gathers: Gathers | None = None
         self._has_succeeded = False
 
     @asynccontextmanager
@@ -71,7 +71,10 @@ class Block:
         """Run the body of an `async with` statement."""
         with self.keeping_success():
             async with self.lock, self:
-                with noting_threads(self.note_thread):
+                with (
+                    noting_threads(self.note_thread),
+                    gathers_of_block(self._record.id) as self._gathers,
+                ):
                     yield
 
     @contextmanager
@@ -177,8 +180,9 @@ class Block:
     async def _join(self, *, has_failed: bool) -> None:
         """Wait for the block's threads and requests, except those that a success leaves running."""
         while True:
-            if has_failed:
-                await self._join_tasks()
+            if has_failed and self._gathers is not None:
+                # Cancelling immediately would leave their requests in flight.
+                await self._gathers.join(time.monotonic() + _SILENT_SECONDS)
             threads = self._threads.copy().items()
             running = [it for it, waiter in threads if has_failed or waiter.cancelled()]
             if has_failed and self.lock.lent is not None:
@@ -191,14 +195,6 @@ class Block:
             if (await asyncio.wait(waiters, timeout=_SILENT_SECONDS))[1]:
                 _LOG.warning("%s is waiting for its threads and requests", self._record.id)
                 await asyncio.wait(waiters)
-
-    async def _join_tasks(self) -> None:
-        while tasks := left_by_gather(partial(is_noted_by, self.note_thread)):
-            # Cancelling immediately would leave their requests in flight.
-            _, running = await asyncio.wait(tasks, timeout=_SILENT_SECONDS)
-            for task in running:
-                _LOG.warning("%s has failed, and cancels %s", self._record.id, task.get_name())
-                task.cancel()
 
     async def _restore(self, record: Record) -> None:
         # The claim still excludes other blocks, and a lost lock would reject the transaction.

@@ -67,6 +67,8 @@ class Heartbeats:
         """Called when the function has ended. Its threads may still pass checkpoints."""
         self._has_ended = True
         self._stop_timer()
+        if self._deadline < inf:
+            self._attempt.deadline = self._deadline
         if self._record_at != -inf:
             self.record()
 

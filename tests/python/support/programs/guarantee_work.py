@@ -133,7 +133,17 @@ class Work:
                     end()
             return result
 
-        return {"async": on_loop, "sync": synchronous, "thread": in_thread}[self.style]
+        async def fail():
+            await until(lambda: "begin" in Path("log").read_text())
+            Path("gather").unlink()
+            raise ConnectionRefusedError("the other target is down")
+
+        async def gathering(item):
+            if Path("gather").exists():
+                await asyncio.gather(on_loop(item), fail())
+            return await on_loop(item)
+
+        return {"async": gathering, "sync": synchronous, "thread": in_thread}[self.style]
 
     async def nothing(self, request=None):
         pass

@@ -1,0 +1,164 @@
+"""Tracks the tasks that a failed `asyncio.gather` has left running.
+
+They are still their caller's work, unlike a background task, which nothing has waited for, and a
+shared task, which other code has created or awaits. asyncio has no hook for `gather`, so the
+constructor of its future is wrapped.
+
+Invariant: each task is cancelled at most once, so that it can clean up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextvars import Context, ContextVar
+from functools import cache
+from time import monotonic
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet, ref
+
+from .._base.contexts import contextmanager
+from .._base.forks import live_members
+from .._base.log import logger
+
+_LOG = logger("unanimity")
+_GatheringFuture: Any = asyncio.tasks._GatheringFuture  # type: ignore[attr-defined]
+_of_blocks: ContextVar[tuple[Gathers, ...]] = ContextVar("unanimity_gathers", default=())
+
+
+class _Call(NamedTuple):
+    caller: ref[asyncio.Task[Any]]
+    unstarted: frozenset[int]
+    """The ids of the tasks that had not run yet."""
+
+
+class Gathers:
+    """The calls of `gather` in one attempt or block."""
+
+    def __init__(
+        self, name: str, owner: asyncio.Task[Any], is_inside: Callable[[Context], bool]
+    ) -> None:
+        """`owner` runs the code, and `is_inside` recognizes the contexts that it has copied."""
+        self._name = name
+        self._owner = ref(owner)
+        self._loop = owner.get_loop()
+        self._is_inside = is_inside
+        # Each unfinished task refers to the future of its `gather`.
+        self._calls: WeakKeyDictionary[Any, _Call] = WeakKeyDictionary()
+        # Once a task is left, the callbacks that wait for it would make it seem shared.
+        self._known: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._cancelled: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_due = False
+
+    def note(self, gathering: Any) -> None:
+        """Track a call that the current task has just made."""
+        if gathering.get_loop() is self._loop and (caller := asyncio.current_task(self._loop)):
+            unstarted = frozenset(id(it) for it in gathering._children if _is_unstarted(it))
+            self._calls[gathering] = _Call(ref(caller), unstarted)
+
+    def left(self, deadline: float) -> list[asyncio.Task[Any]]:
+        """Return the tasks to wait for, and cancel them at the `monotonic` time `deadline`.
+
+        Call this again when they have ended, until there are none.
+        """
+        tasks = self._left()
+        if not tasks and self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        elif tasks and self._is_due:
+            self.cancel()
+        elif tasks and self._timer is None:
+            self._timer = self._loop.call_later(deadline - monotonic(), self._time_out)
+        return tasks
+
+    async def join(self, deadline: float) -> None:
+        """Wait until no task is left."""
+        while tasks := self.left(deadline):
+            await asyncio.wait(tasks)
+
+    def cancel(self) -> None:
+        """Cancel the tasks that are left, now and from now on."""
+        self._is_due = True
+        for task in self._left():
+            if task not in self._cancelled:
+                self._cancelled.add(task)
+                task.cancel()
+
+    def _time_out(self) -> None:
+        if names := [it.get_name() for it in self._left() if it not in self._cancelled]:
+            _LOG.warning("%s has failed, and cancels %s", self._name, ", ".join(names[:10]))
+        self.cancel()
+
+    def _left(self) -> list[asyncio.Task[Any]]:
+        tasks: dict[asyncio.Task[Any], None] = {}
+        for gathering in live_members(self._calls):
+            caller = self._calls[gathering].caller()
+            # Any other caller is a background task, or is itself left and still waited for.
+            if gathering.done() and (caller is None or caller.done() or caller is self._owner()):
+                tasks.update(dict.fromkeys(self._own_tasks(gathering)))
+        return list(tasks)
+
+    def _own_tasks(self, gathering: Any) -> Iterator[asyncio.Task[Any]]:
+        if (call := self._calls.get(gathering)) is None:
+            return
+        for child in gathering._children:
+            if isinstance(child, _GatheringFuture):
+                yield from self._own_tasks(child)
+            elif isinstance(child, asyncio.Task) and not child.done() and self._is_own(child, call):
+                if getattr(gathering, "_cancel_requested", False):
+                    self._cancelled.add(child)
+                self._known.add(child)
+                yield child
+
+    def _is_own(self, task: asyncio.Task[Any], call: _Call) -> bool:
+        if task in self._known:
+            return True
+        # Each callback has the context of the code that is waiting for the task.
+        if not all(self._is_inside(it) for _, it in getattr(task, "_callbacks", None) or () if it):
+            return False
+        context = _context_of(task)
+        return id(task) in call.unstarted if context is None else self._is_inside(context)
+
+
+def _is_unstarted(future: Any) -> bool:
+    coroutine = future.get_coro() if isinstance(future, asyncio.Task) else None
+    is_active = getattr(coroutine, "cr_await", None) or getattr(coroutine, "cr_running", False)
+    return coroutine is not None and not is_active
+
+
+def _context_of(task: Any) -> Context | None:
+    """Return the context of a task. Before Python 3.12, only a waiting task reveals it."""
+    if hasattr(task, "get_context"):
+        context: Context = task.get_context()
+        return context
+    callbacks = getattr(task._fut_waiter, "_callbacks", None) or ()
+    return next((it for wake, it in callbacks if getattr(wake, "__self__", None) is task), None)
+
+
+@cache
+def watch_gathers(note: Callable[[Any], None]) -> None:
+    """Pass the future of each `gather` to `note`, and to the enclosing blocks."""
+    initialize = _GatheringFuture.__init__
+
+    def initialize_and_note(gathering: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(gathering, *args, **kwargs)
+        note(gathering)
+        for gathers in _of_blocks.get():
+            gathers.note(gathering)
+
+    _GatheringFuture.__init__ = initialize_and_note
+
+
+@contextmanager
+def gathers_of_block(name: str) -> Iterator[Gathers]:
+    """Track the calls of a block and of its tasks. `watch_gathers` must have been called."""
+    owner = asyncio.current_task()
+    assert owner is not None, "the caller is a coroutine"
+    gathers = Gathers(name, owner, lambda context: gathers in context.get(_of_blocks, ()))
+    _of_blocks.set((*_of_blocks.get(), gathers))
+    try:
+        yield gathers
+    finally:
+        # A token would fail if the block ends in another context, as in a web dependency.
+        _of_blocks.set(tuple(it for it in _of_blocks.get() if it is not gathers))
