@@ -28,9 +28,10 @@ from typing import (
     overload,
 )
 
-from .._exceptions import InvalidUse, ServiceElsewhere
+from .._exceptions import InvalidUse, ServiceElsewhere, UnanimityError
 from .affinity import LoopBound
 from .loop_thread import LoopThread, is_loop_running_here, wait_for
+from .with_statements import GuardedExit, statement_entering
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -152,7 +153,6 @@ class Blocking:
         name: str,
         arguments: tuple[Any, ...] = (),
         keywords: dict[str, Any] | None = None,
-        undo: Callable[[], Coroutine[Any, Any, object]] | None = None,
     ) -> Any:
         """Call an async method and wait for its result."""
         method = getattr(self._async, name)
@@ -160,7 +160,6 @@ class Blocking:
             self._wait_for(
                 name,
                 partial(method, *_async_arguments(arguments), **_async_keywords(keywords or {})),
-                undo,
             )
         )
 
@@ -207,12 +206,26 @@ class Blocking:
 class BlockingContext(Blocking):
     """A context manager that wraps an async context manager."""
 
+    # What has entered the async object, until its exit has begun.
+    _entered_by: object = None
+
     def __enter__(self: _Own) -> _Own:
         return cast(_Own, self._enter())
 
     def _enter(self) -> Any:
-        leave = partial(self._async.__aexit__, None, None, None)
-        return self._wait("__aenter__", undo=leave)
+        statement = statement_entering(self)
+
+        async def enter() -> Any:
+            answer = await self._async.__aenter__()
+            self._entered_by = statement or True
+            return answer
+
+        undo = partial(self._leave, None, None, None)
+        return self._wrapped(self._wait_for("__aenter__", enter, undo))
+
+    async def _leave(self, *error: object) -> None:
+        self._entered_by = None
+        await self._async.__aexit__(*error)
 
     def __exit__(
         self,
@@ -220,13 +233,31 @@ class BlockingContext(Blocking):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self._exit(kind, error, trace)
+
+    if not TYPE_CHECKING:
+        __exit__ = GuardedExit(__exit__)
+
+    def _exit(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """Subclasses extend this. It is called again if an interrupt has prevented the exit."""
+        leave = partial(self._leave, kind, error, trace)
         if kind is not None and is_loop_running_here():
             # The garbage collector can close an unfinished generator from any thread.
-            loop = self._loop_source.loop()
-            leave = partial(self._async.__aexit__, kind, error, trace)
+            loop, self._entered_by = self._loop_source.loop(), None
             loop.call_soon_threadsafe(lambda: loop.create_task(leave()))
-        else:
-            self._wait("__aexit__", (kind, error, trace))
+            return
+        try:
+            self._wait_for("__aexit__", leave)
+        except BaseException as interrupt:
+            # A time limit of a worker raises an ordinary exception.
+            if self._entered_by is not None and not isinstance(interrupt, UnanimityError):
+                self._wait_for("__aexit__", partial(self._leave, type(interrupt), interrupt, None))
+            raise
 
 
 class Attribute(Generic[_Answer]):

@@ -13,6 +13,7 @@ import os
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, InvalidStateError
 from contextvars import ContextVar
@@ -69,17 +70,30 @@ class WaitingThread:
         """Create the object in the thread that is about to wait."""
         # The functions to call. None is queued last, when the coroutine has finished.
         self._calls = mailbox()
+        self._unfinished: deque[Future[Any]] = deque()
         self.is_over = False
         self.ident = threading.get_ident()
 
     def serve(self) -> None:
         """Run queued calls until `end`. An interrupt fails the current call and is re-raised."""
         while (call := self._calls.get()) is not None:
-            _run_call(*call)
+            if not call[0].done():
+                _run_call(*call)
+            self._drop_finished()
+
+    def _drop_finished(self) -> None:
+        while self._unfinished and self._unfinished[0].done():
+            self._unfinished.popleft()
+
+    def fail_current(self) -> None:
+        """Fail the call that an interrupt may have hit just before or after its function."""
+        if self._unfinished:
+            _fail_interrupted(self._unfinished[0])
 
     async def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Run a synchronous function in the waiting thread, and return its result."""
         done: Future[Any] = Future()
+        self._unfinished.append(done)
         self._calls.put((done, partial(function, *arguments)))
         if self.is_over:
             _fail_interrupted(done)
@@ -151,6 +165,7 @@ class _Call(Generic[_Answer]):
 
     def give_up(self) -> bool:
         """Cancel the coroutine and wait for it. Returns whether it had already succeeded."""
+        self._waiting.fail_current()
         try:
             self._loop.call_soon_threadsafe(self._cancel)
             self._waiting.serve()
@@ -161,11 +176,11 @@ class _Call(Generic[_Answer]):
         return task is not None and not task.cancelled() and task.exception() is None
 
     def _cancel(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-        else:
+        if self._task is None:
             # The interrupt arrived before the coroutine was scheduled.
             self._work.close()
+        if self._task is None or not self._task.cancel():
+            # The thread may have consumed the first notice just before it was interrupted.
             self._waiting.end()
 
     def answer(self) -> _Answer:

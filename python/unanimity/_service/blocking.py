@@ -433,30 +433,36 @@ class Transaction(BlockingContext, async_class=_Transaction):
             _reject_in_workflow("a transaction", "use `with durable.transaction() as tx:`")
         return super().__enter__()
 
-    def __exit__(
+    def _exit(
         self,
         kind: type[BaseException] | None,
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if self._around is None:
-            super().__exit__(kind, error, trace)
+        around, self._around = self._around, None
+        if around is None:
+            super()._exit(kind, error, trace)
         else:
-            self._around.leave(super().__exit__, kind, error, trace)
+            around.leave(super()._exit, kind, error, trace)
 
 
 class _IdLock(BlockingContext, async_class=IdLock):
-    @contextmanager
-    def held(self) -> Iterator[None]:
-        """Hold the lock, unless this thread does already and would wait for itself."""
-        marker = self._async.new_lock()
-        marker.check_not_held_by(current_thread())
-        with self:
-            marker.note_held_by(current_thread())
-            try:
-                yield
-            finally:
-                marker.note_held_by(None)
+    def __enter__(self) -> _IdLock:
+        """Acquire the lock, unless this thread holds it already and would wait for itself."""
+        self._marker = self._async.new_lock()
+        self._marker.check_not_held_by(current_thread())
+        super().__enter__()
+        self._marker.note_held_by(current_thread())
+        return self
+
+    def _exit(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._marker.note_held_by(None)
+        super()._exit(kind, error, trace)
 
 
 class _Retry(Blocking, async_class=Retry):
@@ -494,7 +500,7 @@ class _LendingLock(BlockingContext):
             self._async.lent.offer()
         return held
 
-    def __exit__(
+    def _exit(
         self,
         kind: type[BaseException] | None,
         error: BaseException | None,
@@ -502,7 +508,7 @@ class _LendingLock(BlockingContext):
     ) -> None:
         if self._async.lent is not None:
             self._async.lent.withdraw()
-        super().__exit__(kind, error, trace)
+        super()._exit(kind, error, trace)
 
 
 class ServiceLock(_LendingLock, async_class=_ServiceLock):
@@ -515,14 +521,14 @@ class ServiceLock(_LendingLock, async_class=_ServiceLock):
         self._async.note_held_by(current_thread())
         return held
 
-    def __exit__(
+    def _exit(
         self,
         kind: type[BaseException] | None,
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
         self._async.note_held_by(None)
-        super().__exit__(kind, error, trace)
+        super()._exit(kind, error, trace)
 
 
 class WorkflowRun(Blocking, async_class=_WorkflowRun):
@@ -698,7 +704,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         tries = _Retry.wrap(
             Retry(work, self._async, coordination_id, attempts, options), self._loop_source
         )
-        with _IdLock.wrap(IdLock(self._async, coordination_id), self._loop_source).held():
+        with _IdLock.wrap(IdLock(self._async, coordination_id), self._loop_source):
             tries.read_earlier()
             # `Attempts.run` would call `work` in the thread of the service's event loop.
             while not tries._async.is_committed:
