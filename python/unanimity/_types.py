@@ -304,7 +304,10 @@ _RETRYABLE = {
 # These coordinations were aborted before anything was recorded, so their id can be reused.
 LEAVES_ID_FREE = frozenset(
     f"transaction.aborted.{reason}"
-    for reason in ("lock_timeout", "deadlock", "locks_unavailable", "queue", "closed")
+    for reason in (
+        *("lock_timeout", "deadlock", "locks_unavailable"),
+        *("queue", "closed", "unseen_repair"),
+    )
 )
 # Matches a store's message about an invalid operation, such as one without a key, which a retry
 # cannot fix. Journals still contain the wording of earlier releases, so it is matched too.

@@ -110,6 +110,7 @@ from .shutdown import ServiceState, Shutdown
 from .streams import EventStreams
 from .transactions.block import Transaction
 from .transactions.pending_rows import flush_async
+from .transactions.repairs import Repairs
 from .transactions.retry_attempts import IdLock, Retry
 
 if TYPE_CHECKING:
@@ -149,6 +150,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     _workflows: WorkflowHost | None = None
     # The last stage of the start, if dead processes may have left protected blocks.
     _restoring: asyncio.Future[None] | None = None
+    # Set once the start has ended.
+    _repairs: Repairs | None = None
 
     def __init__(
         self,
@@ -350,6 +353,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         elif started.exception() is not None:
             self._started = self._coordinator = None
             return await self._ready()
+        if self._repairs is None:
+            self._repairs = Repairs(coordinator.repairs())
         if self._restoring is not None and not self._restoring.done():
             # A restore waits for its stores, and for the steps that its block has requested.
             if IS_RESTORING.get() or self._attempts.has(CURRENT.get()):

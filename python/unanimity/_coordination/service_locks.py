@@ -21,6 +21,7 @@ from .. import _engine
 from .._backends.locks import ActiveLock, IDistributedLockManager, LockAcquisitionResult
 from .._backends.locks.block_locks import LentLock, is_listed
 from .._backends.locks.native import NativeLockManager
+from .._backends.locks.releasing import release_or_retry
 from .._base.ids import mint_requester
 from .._exceptions import (
     DeadlockDetected,
@@ -121,8 +122,7 @@ class ServiceLock:
         try:
             with showing_wait(self._service, self._names[2]), wanting(self._service, name):
                 held: ActiveLock = await self._holding.__aenter__()
-                if guard is not None:
-                    await self._await_guard(guard, began)
+                await self._await_guard(guard, began)
         except LockTimeout as error:
             self._service._refusals.note_lock(self._names[2], error, self._timeout)
             await name_blockers(self._service, error)
@@ -132,12 +132,15 @@ class ServiceLock:
         self.note_held_by(asyncio.current_task())
         return held
 
-    async def _await_guard(self, guard: Guard, began: float) -> None:
+    async def _await_guard(self, guard: Guard | None, began: float) -> None:
         """Wait for the requests of earlier holders. Releases the lock on failure."""
-        self._holding.lent.give_notice = guard.give_notice
-        timeout = None if self._timeout is None else self._timeout - (monotonic() - began)
         try:
-            await guard.await_earlier_blocks(timeout)
+            if guard is not None:
+                self._holding.lent.give_notice = guard.give_notice
+                timeout = None if self._timeout is None else self._timeout - (monotonic() - began)
+                await guard.await_earlier_blocks(timeout)
+            if self.covers and (repairs := self._service._repairs) is not None:
+                await repairs.note_lock(self._service, self._names[0])
         except BaseException as error:
             await self._holding.__aexit__(type(error), error, None)
             raise
@@ -214,6 +217,7 @@ class _CustomManagerLock:
     async def __aexit__(self, *error: object) -> None:
         assert self._held is not None, "__aexit__ is only called after __aenter__"
         release = partial(self._manager.release_lock, self._held.lock_id, self._held.requester_id)
+        self._held._is_held = False
         self.lent.end()
         if self.lent.endings:
             self.lent.release_later(self._held.lock_id, release)
@@ -222,7 +226,7 @@ class _CustomManagerLock:
 
     async def _hand_over(self, release: Callable[[], Awaitable[bool]]) -> None:
         await self.lent.hand_over()
-        await release()
+        await release_or_retry(f"lock {self.lent.held.lock_id}", release)
 
 
 class KeyLocks:
@@ -265,7 +269,7 @@ class KeyLocks:
             raise error
 
     async def release(self) -> None:
-        """Release the locks, even if the task is cancelled."""
+        """Release the locks, even if the task is cancelled. A failure is only logged."""
         held, self._held = self._held, []
         note_hold(Hold(self, self._service, None, None))
         if held:
@@ -275,8 +279,15 @@ class KeyLocks:
                 await run_to_completion(self._release(held))
 
     async def _release(self, held: list[ActiveLock]) -> None:
-        for lock in reversed(held):
-            await self._manager.release_lock(lock.lock_id, self._requester_id)
+        release, id = self._manager.release_lock, self._requester_id
+        releases = (partial(release, it.lock_id, id) for it in reversed(held))
+        await release_or_retry(f"the locks of {id}", *releases)
+
+
+def names_held_in(service: ServiceCore) -> set[str]:
+    """Return the names of the `service.lock` blocks around the caller."""
+    sources = (it.source for it in holds_in(service))
+    return {it._names[0] for it in sources if isinstance(it, ServiceLock)}
 
 
 async def _check_lock_manager(service: ServiceCore, name: str) -> None:

@@ -108,13 +108,13 @@ class LockInfo:
 
 @dataclass
 class ActiveLock:
-    """A lock that is currently held.
+    """A lock that was granted.
 
     Examples:
         >>> async with LocalLockManager() as locks:
         ...     async with locks.lock("invoices/7", LockType.EXCLUSIVE, "worker-1") as held:
-        ...         held.resource_id, held.requester_id
-        ('invoices/7', 'worker-1')
+        ...         held.resource_id, held.requester_id, held.is_held
+        ('invoices/7', 'worker-1', True)
     """
 
     lock_id: str
@@ -124,6 +124,15 @@ class ActiveLock:
     acquired_at: datetime
     fencing_token: int | None = None
     zk_path: str | None = None
+    _is_held = True
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lock is still held: it was not lost or released, and its block is open.
+
+        This does not ask the server. A custom lock manager does not report a loss.
+        """
+        return self._is_held
 
 
 @dataclass

@@ -23,11 +23,11 @@ from ..._base.formatting import enum_value
 from ..._base.log import logger
 from ..._base.timeouts import with_timeout
 from ..._engine import HELD_LOCKS_KEY, ORIGIN_KEY, RUN_KEY, WORKFLOW_KEY, resource_of_key
-from ..._exceptions import LockError
 from ..._runtime.attempt import CURRENT, is_in_projection
 from ..._runtime.cleanup import run_later, run_to_completion
 from ..._types import CoordinationRequest, LockType
 from . import ActiveLock
+from .releasing import release_or_retry
 
 DELIVERY_SECONDS = 2.0
 """How long the first attempts of a block's eventual deliveries can delay the next holder."""
@@ -142,13 +142,10 @@ class LentLock:
                     await asyncio.wrap_future(ending)
                 await self.hand_over()
             try:
-                if not await release():
+                if not await release_or_retry(f"lock {lock_id}", release):
                     _LOG.warning(
                         "lock %s was lost before a transaction of its block had finished", lock_id
                     )
-            except LockError as error:
-                if error.code != "lock.closed":
-                    _LOG.warning("failed to release lock %s: %s", lock_id, error)
             finally:
                 if self._withdraw_notice is not None:
                     await run_to_completion(self._withdraw_notice())

@@ -6,20 +6,19 @@ so they cannot deadlock.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ..._base.ids import mint
-from ..._base.log import logger
 from ..._exceptions import LockTimeout
 from ..._runtime.cleanup import run_later
 from .native import NativeLockManager
+from .releasing import Release, release_or_retry
 
 if TYPE_CHECKING:
     from ..._types import LockType
     from . import IDistributedLockManager
-
-_LOG = logger("unanimity.locks")
 
 
 class HeldLocks:
@@ -52,20 +51,13 @@ class HeldLocks:
         run_later(self._release())
 
     async def _release(self) -> None:
-        manager = self._manager
+        manager, requester = self._manager, self._requester
+        releases: list[Release] = [
+            partial(manager.release_lock, it, requester) for it in self._lock_ids
+        ]
         if isinstance(manager, NativeLockManager):
-            await self._log_failure(manager.release_all(self._requester))
-        for lock_id in self._lock_ids:
-            await self._log_failure(manager.release_lock(lock_id, self._requester))
-
-    async def _log_failure(self, release: Awaitable[object]) -> None:
-        """Log a failed release instead of raising, so that the other locks are still released."""
-        try:
-            await release
-        except Exception as error:
-            # A closed manager has already released everything.
-            if getattr(error, "code", None) != "lock.closed":
-                _LOG.warning("failed to release the locks of %s: %s", self._requester, error)
+            releases.append(partial(manager.release_all, requester))
+        await release_or_retry(f"the locks of {requester}", *releases)
 
 
 async def acquire_locks(

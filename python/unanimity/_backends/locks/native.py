@@ -3,8 +3,8 @@
 The engine grants the locks. Acquiring an uncontended lock needs no future and no thread switch.
 Invariants: a manager belongs to the event loop and process that first used it; a cancelled await
 leaves no request or lock behind; exiting `async with manager.lock(...)` waits for the release to be
-acknowledged, even if the task is cancelled; an exception in one callback is logged, and the other
-callbacks still run.
+acknowledged or to fail, even if the task is cancelled; an exception in one callback is logged, and
+the other callbacks still run.
 """
 
 from __future__ import annotations
@@ -37,6 +37,8 @@ from ..._runtime.resource import AsyncResource
 from ..._types import LockType
 from . import ActiveLock, Deadlock, IDistributedLockManager, LockAcquisitionResult, LockInfo
 from .block_locks import LentLock
+from .holders import Holders
+from .releasing import retry_release
 
 if TYPE_CHECKING:
     from .views import LockTable, WaitGraph
@@ -72,7 +74,8 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         self._opened: _engine.LockManager | None = None
         self._native: _engine.LockManager
         self._closed = False
-        self._listeners = Listeners()
+        self._holders = Holders()
+        self._listeners = Listeners(self._holders)
         # The cancelled requests that the server may still have, with their requesters.
         self._withdrawals: dict[asyncio.Future[None], str] = {}
 
@@ -102,6 +105,7 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
             future: asyncio.Future[bool] = get_running_loop().create_future()
             self._opened.close(future)
             self._closed = True
+            self._holders.released_all(None)
             self._disable_fast_check()
             await run_to_completion(future)
         self._closed = True
@@ -189,6 +193,7 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         if not self._is_loop_running() or get_ident() != self._thread:
             self._attach_to_loop()
         answer = self._native.release(lock_id, requester_id)
+        self._holders.released(lock_id, requester_id)
         if answer is True or answer is False:
             return answer
         return await answer
@@ -231,7 +236,9 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         try:
             answer = self._native.hold_many(pairs, requester_id, timeout_seconds, lease_seconds)
             if isinstance(answer, _engine.LockWait):
-                return await self._await_grant(answer, requester_id)
+                answer = await self._await_grant(answer, requester_id)
+            for held in answer:
+                self._holders.add(held)
             return answer
         except LockLost as error:
             error.hint = (
@@ -280,13 +287,15 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
                 "ActiveLock instead of its id"
             )
         answer = self._native.downgrade(lock, lock_type, requester_id)
-        update = _update_held(held, answer)
+        update = _update_held(self._holders, lock, held, answer)
         return await (run_to_completion(update) if asyncio.isfuture(answer) else update)
 
     async def release_all(self, requester_id: str) -> int:
         """Release all locks of a requester, and return how many it held."""
         self._attach_to_loop()
-        return await self._resolve(self._native.release_all(requester_id))
+        answer = self._native.release_all(requester_id)
+        self._holders.released_all(requester_id)
+        return await self._resolve(answer)
 
     # ---- inspection -------------------------------------------------------------------------
 
@@ -398,6 +407,7 @@ class Holding:
         if isinstance(held, _engine.LockWait):
             held = await manager._await_grant(held, self._names[2])
         self._held = held
+        manager._holders.add(held)
         self.lent = LentLock(manager, held, manager)
         self.lent.offer()
         return held
@@ -415,12 +425,12 @@ class Holding:
                 await join_threads()
             finally:
                 was_held = await self._release_held(held)
-        except LockError as release_error:
-            if error is None:
-                raise
-            # Do not mask the block's own exception with the failed release.
-            _LOG.warning("failed to release lock %s: %s", held.lock_id, release_error)
-            return
+        except LockError as failure:
+            was_held = held.is_held
+            release = partial(self._manager.release_lock, held.lock_id, held.requester_id)
+            retry_release(f"lock {held.lock_id}", failure, release)
+        finally:
+            self._manager._holders.released(held.lock_id, held.requester_id)
         if error is None and not was_held:
             lost = LockLost(
                 f"lock {held.lock_id} was not held until the end of the block: it was lost, or it "
@@ -437,6 +447,8 @@ class Holding:
             lent = self.lent
             try:
                 return await self._manager._held(held.lock_id) is not None
+            except LockError:
+                return held.is_held
             finally:
                 release = partial(self._manager.release_lock, held.lock_id, held.requester_id)
                 lent.release_later(held.lock_id, release)
@@ -456,13 +468,18 @@ class Holding:
         return await self._release_held(held)
 
 
-async def _update_held(held: ActiveLock | None, answer: object) -> ActiveLock | None:
+async def _update_held(
+    holders: Holders, old_id: str, held: ActiveLock | None, answer: object
+) -> ActiveLock | None:
     """Update a block's ActiveLock in place after a downgrade."""
     changed: ActiveLock | None = await awaited(answer)
-    if held is None or changed is None:
-        return changed
+    if changed is None:
+        return None
+    if held is None:
+        held = changed
     for field in fields(ActiveLock):
         setattr(held, field.name, getattr(changed, field.name))
+    holders.renamed(old_id, held)
     return held
 
 
@@ -478,29 +495,19 @@ def positive(value: object, name: str) -> float | None:
 class Listeners:
     """The callbacks of one manager, by event."""
 
-    def __init__(self) -> None:
+    def __init__(self, holders: Holders) -> None:
+        self._holders = holders
         self._callbacks: dict[_Event, list[Callable[..., Any]]] = {}
         self._tasks: set[asyncio.Future[Any]] = set()
-        self._native: _engine.LockManager | None = None
-        self._is_listening = False
 
     def add(self, event: _Event, callback: Callable[..., Any]) -> None:
         """Add a callback."""
         if not callable(callback):
             raise TypeError(f"callback must be callable, got {type(callback).__name__}")
         self._callbacks.setdefault(event, []).append(callback)
-        self._listen()
 
     def attach_to_loop(self, native: _engine.LockManager) -> None:
-        """Set the native manager, now that it is bound to its event loop."""
-        self._native = native
-        self._listen()
-
-    def _listen(self) -> None:
-        """Subscribe to the native manager, as soon as it is set and a callback is registered."""
-        if self._native is None or not self._callbacks or self._is_listening:
-            return
-        self._is_listening = True
+        """Subscribe to the native manager, now that it is bound to its event loop."""
         # Use a weak reference, because the garbage collector cannot see cycles through the engine.
         self_ref = weakref.ref(self)
 
@@ -508,9 +515,11 @@ class Listeners:
             if (listeners := self_ref()) is not None:
                 listeners._notify(event, arguments)
 
-        self._native.listen(*(partial(notify, event) for event in get_args(_Event)))
+        native.listen(*(partial(notify, event) for event in get_args(_Event)))
 
     def _notify(self, event: _Event, arguments: tuple[object, ...]) -> None:
+        if event == "on_lost":
+            self._holders.lost(str(arguments[0]), str(arguments[2]))
         for callback in list(self._callbacks.get(event, ())):
             try:
                 started = callback(*arguments)

@@ -18,7 +18,7 @@ from ..._base.arguments import checked_text
 from ..._base.forks import cached_property
 from ..._base.log import logger
 from ..._base.module_names import keep_module_name
-from ..._engine import READ_LOCKS_KEY
+from ..._engine import READ_LOCKS_KEY, resource_of_key
 from ..._exceptions import InvalidUse, LockError, LockTimeout, TransactionError, UnanimityError
 from ..._runtime.cleanup import run_to_completion
 from ..._runtime.noted_calls import noted_by
@@ -34,12 +34,13 @@ from ..._types import (
 )
 from ..._values.operation_id import OperationId
 from ..lock_holders import name_blockers
-from ..service_locks import KeyLocks
+from ..service_locks import KeyLocks, names_held_in
 
 if TYPE_CHECKING:
     from ..protocols import Workflow
     from ..service import ServiceCore
     from .enlist import EnlistedTransaction
+    from .repairs import UnseenRepairs
 
 _LOG = logger("unanimity")
 _Offered = TypeVar("_Offered")
@@ -73,6 +74,7 @@ class Transaction:
         self._has_ended = False
         self._has_starts = False
         self._start_error: UnanimityError | None = None
+        self._unseen: UnseenRepairs | None = None
         self._enlisted: EnlistedTransaction | None = None
         self._locks: KeyLocks | None = None
         # Calls to methods that must be awaited.
@@ -183,6 +185,8 @@ class Transaction:
                 await name_blockers(self._service, error)
             await self._check_enlisted()
             raise
+        if self._unseen is not None:
+            self._unseen.locked.add(resource_of_key(name, key))
         # The engine acquires the lock too, so that it outlives this process if the transaction
         # does.
         metadata = self._request.metadata
@@ -245,6 +249,15 @@ class Transaction:
             except LockError:
                 await self._check_enlisted()
                 raise
+        abort = None if self._unseen is None else self._unseen.abort_of(self._request)
+        # A repeated request changes nothing, and gets its earlier result.
+        if abort is not None and (self._is_new or await self._is_unrecorded()):
+            await self._check_enlisted()
+            self.result = abort
+            abort.raise_for_state()
+
+    async def _is_unrecorded(self) -> bool:
+        return await self._service._status_of(self.coordination_id) is None
 
     async def _check_enlisted(self) -> None:
         """Raise in place of a retryable error, if a retry would repeat committed writes."""
@@ -283,6 +296,8 @@ class Transaction:
         self._has_begun = True
         if self._service._coordinator_if_ready() is None:
             await self._start_service()
+        if (repairs := self._service._repairs) is not None and repairs.open:
+            self._unseen = await repairs.unseen(self._service, names_held_in(self._service))
         return self
 
     async def _start_service(self) -> None:
@@ -302,7 +317,7 @@ class Transaction:
         try:
             if kind is not None:
                 return await self._roll_back()
-            if self._calls or self._start_error is not None:
+            if self._calls or self._start_error is not None or self._unseen is not None:
                 try:
                     await self._check_before_end()
                 except BaseException:

@@ -19,8 +19,10 @@ from ..._base.arguments import checked_text
 from ..._base.ids import ID_CHARACTERS_MAX
 from ..._engine import RESULT_KEY
 from ..._exceptions import (
+    ConsensusError,
     InvalidRequest,
     InvalidUse,
+    JournalError,
     LockError,
     TransactionAborted,
     TransactionInDoubt,
@@ -77,6 +79,8 @@ def is_misuse(error: BaseException) -> bool:
 
 class Attempts:
     """The attempts for one id, including those of other processes and earlier calls."""
+
+    _latest: Transaction | None = None
 
     def __init__(
         self,
@@ -136,7 +140,8 @@ class Attempts:
     def transaction(self) -> Transaction:
         """Return the transaction for the next attempt."""
         self._remaining -= 1
-        return self._service.transaction(self._next_id(), **self._options)
+        self._latest = self._service.transaction(self._next_id(), **self._options)
+        return self._latest
 
     def record(self, transaction: Transaction, answer: Any) -> None:
         """Record the function's return value as part of the commit."""
@@ -162,13 +167,13 @@ class Attempts:
         if not self.is_committed:
             if self._remaining <= 0:
                 raise error
+            if self._latest is not None and self._latest._unseen is not None:
+                await self._latest._unseen.wait(self._service)
             await self._backoff.sleep()
 
 
 class Retry(Attempts):
     """The attempts of `service.retry`, whose id and function are the user's."""
-
-    _latest: Transaction | None = None
 
     def __init__(self, work: object, *arguments: Any) -> None:
         """Take the function, and the arguments of `Attempts`."""
@@ -204,7 +209,7 @@ class Retry(Attempts):
         """Return the transaction for the next attempt."""
         if self._latest is not None and self._earlier.first is None:
             self._earlier.first = self._latest._enlisted
-        self._latest = transaction = super().transaction()
+        transaction = super().transaction()
         if _LATER_ID.search(transaction.coordination_id):
             request = transaction._request
             request.metadata = {**request.metadata, _LATER_KEY: self._number > 1}
@@ -254,6 +259,11 @@ class Retry(Attempts):
             if last is error and last.retryable:
                 # Another caller of this id may still commit, so a new id would repeat the work.
                 last.hint = "to try again, call retry() with the same id"
+            raise
+        except (JournalError, ConsensusError) as outage:
+            if isinstance(error, TransactionInDoubt):
+                # The attempt may have committed, which the error of a later read would conceal.
+                raise error from outage
             raise
 
 
