@@ -228,6 +228,16 @@ async def _(world, calls=1):
     assert 1 <= await world.finish(second) <= calls
 
 
+@event("failed `gather`")
+async def _(world, is_undone=False):
+    """The call is retried or undone only once the other tasks of its `gather` have ended."""
+    (other := world.folder / "gather").touch()
+    first = await world.begin()
+    await until(lambda: not other.exists(), "the error of the other task")
+    await world.release(first)
+    assert await world.finish(first, is_undone) == (1 if is_undone else 2)
+
+
 @dataclass
 class Cell:
     """Whether a guarantee holds. If it differs, `arguments` tell the event's function how."""
@@ -269,19 +279,29 @@ DROPPED = Cell(
 
 # The columns are in the order of the events.
 MATRIX = {
-    "workflow step": (YES, YES, YES, YES, YES, YES, YES, YES),
-    "transaction function": (UNLIMITED, YES, YES, UNDRAINED, YES, YES, YES, YES),
-    "workflow compensation": (UNLIMITED, DECIDED, YES, YES, YES, YES, RETRIED, YES),
-    "saga step": (BOUNDED, YES, YES, YES, YES, YES, YES, YES),
-    "saga compensation": (YES, DECIDED, YES, YES, YES, YES, YES, YES),
-    "choreographed step": (YES, DECIDED, YES, YES, YES, YES, YES, YES),
-    "eventual operation": (YES, DECIDED, YES, YES, YES, YES, YES, YES),
-    "outbox request": (YES, DECIDED, YES, YES, YES, YES, YES, YES),
-    "projection": (YES, DECIDED, YES, UNDRAINED, YES, YES, YES, UNDRAINED),
-    "event handler": (YES, PUBLISHED, YES, YES, YES, YES, SET_ASIDE, YES),
-    "prepare of a Python store": (TWO_ABORTS, YES, ABORTED, YES, ABORTED, ABORTED, YES, YES),
-    "commit of a Python store": (YES, DECIDED, YES, YES, YES, YES, RETRIED, YES),
-    "start and message in a transaction": (YES, DECIDED, YES, YES, YES, YES, DROPPED, YES),
+    "workflow step": (YES, YES, YES, YES, YES, YES, YES, YES, YES),
+    "transaction function": (UNLIMITED, YES, YES, UNDRAINED, YES, YES, YES, YES, YES),
+    "workflow compensation": (UNLIMITED, DECIDED, YES, YES, YES, YES, RETRIED, YES, YES),
+    "saga step": (BOUNDED, YES, YES, YES, YES, YES, YES, YES, YES),
+    "saga compensation": (YES, DECIDED, YES, YES, YES, YES, YES, YES, YES),
+    "choreographed step": (YES, DECIDED, YES, YES, YES, YES, YES, YES, YES),
+    "eventual operation": (YES, DECIDED, YES, YES, YES, YES, YES, YES, YES),
+    "outbox request": (YES, DECIDED, YES, YES, YES, YES, YES, YES, YES),
+    "projection": (YES, DECIDED, YES, UNDRAINED, YES, YES, YES, UNDRAINED, YES),
+    "event handler": (YES, PUBLISHED, YES, YES, YES, YES, SET_ASIDE, YES, YES),
+    "prepare of a Python store": (
+        TWO_ABORTS,
+        YES,
+        ABORTED,
+        YES,
+        ABORTED,
+        ABORTED,
+        YES,
+        YES,
+        ABORTED,
+    ),
+    "commit of a Python store": (YES, DECIDED, YES, YES, YES, YES, RETRIED, YES, YES),
+    "start and message in a transaction": (YES, DECIDED, YES, YES, YES, YES, DROPPED, YES, YES),
 }
 
 
@@ -290,13 +310,16 @@ def _cases():
     gate, others = [], []
     for journal, (kind, cells) in product(("file", "postgres", "cluster"), MATRIX.items()):
         for title, cell in zip(EVENTS, cells, strict=True):
-            for style in KINDS[kind].styles if cell.verdict != "n/a" else ():
-                is_in_gate = journal == "file" and (style == "thread" or kind == "workflow step")
+            styles = ("async",) if "gather" in title else KINDS[kind].styles
+            for style in styles if cell.verdict != "n/a" else ():
+                is_in_gate = journal == "file" and (style == styles[0] or kind == "workflow step")
                 marks = [] if is_in_gate else [pytest.mark.long]
                 if cell.verdict == "**no**":
                     known = {"reason": cell.reason, "raises": AssertionError}
                     marks.append(pytest.mark.xfail(strict=True, **known))
-                id = f"{journal}-{kind}-{style}-{title.strip('`()')}".replace(" ", "_")
+                id = f"{journal}-{kind}-{style}-{title.replace('`', '').strip('()')}".replace(
+                    " ", "_"
+                )
                 case = pytest.param(journal, kind, style, title, cell, marks=marks, id=id)
                 (gate if is_in_gate else others).append(case)
     return [*gate, *rotated(others, every=7)]

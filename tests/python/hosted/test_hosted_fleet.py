@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import signal
 import sys
 import threading
 import time
@@ -80,6 +81,8 @@ class Fleet(ExitStack):
         invoices = self.database.query("SELECT id, number FROM invoices ORDER BY number")
         assert [int(number) for _, number in invoices] == list(range(len(invoices)))
         assert set(self.said("invoiced")) <= {id for id, _ in invoices}
+        assert not set(self.said("not in orders")) & set(orders), self.log()
+        assert not set(self.said("not in invoices")) & {id for id, _ in invoices}, self.log()
         print(len(orders), "orders,", len(invoices), "invoices, failed:", self.said("failed"))
 
     async def results(self):
@@ -134,6 +137,15 @@ def saturate(dsn, seconds, each):
         list(threads.map(occupy, range(POOL_SIZE)))
 
 
+def freeze(processes):
+    """Stop processes for longer than the heartbeats of the journal and the locks allow."""
+    for process in processes:
+        process.send_signal(signal.SIGSTOP)
+    time.sleep(13)  # The length of the fault.
+    for process in processes:
+        process.send_signal(signal.SIGCONT)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("server", ["unprepared", "postgres"])
 def test_no_request_fails_with_twenty_connections(server, request, tmp_path):
@@ -158,7 +170,7 @@ def test_queues_and_locks_hold_through_a_pool_of_five_with_faults(unprepared, tm
         with watched_by_another_client(dsn), Fleet(database, dsn, tmp_path) as fleet:
             fleet.work(orders=150)
             assert fleet.said("failed") == []
-            faults = ["web", "worker", "busy", "blocked", "restart"]
+            faults = ["web", "worker", "busy", "blocked", "restart", "frozen", "stalled"]
             faults *= suite.sized(gate=1, long=1, release=5)
             for fault in chance.sample(faults, len(faults)):
                 print(fault, flush=True)
@@ -166,6 +178,10 @@ def test_queues_and_locks_hold_through_a_pool_of_five_with_faults(unprepared, tm
                     pooler.kill()
                     time.sleep(chance.choice([0, 4]))  # The length of the fault.
                     pooler.start()
+                elif fault == "frozen":
+                    freeze([fleet.processes[it] for it in chance.sample(WEB + WORKERS, 2)])
+                elif fault == "stalled":
+                    freeze([pooler.process])
                 elif fault in ("busy", "blocked"):
                     # This outlasts the heartbeats of the journal and the locks.
                     saturate(dsn, seconds=12, each=0.5 if fault == "busy" else 12)

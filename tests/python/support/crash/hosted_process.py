@@ -11,12 +11,23 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-from unanimity import CoordinationService, FileStore, PostgresStore, UnanimityError, durable
+from unanimity import (
+    CoordinationService,
+    FileStore,
+    LockLost,
+    PostgresStore,
+    TransactionInDoubt,
+    UnanimityError,
+    durable,
+)
 
 RUNNING_MAX = 8
 REQUESTS_PER_SECOND = 2.5
 IN_FLIGHT_MAX = 10
+TIMEOUT_SECONDS = 30
 shipping = durable.Queue("shipping", max_running=RUNNING_MAX, max_per_key=1)
 
 
@@ -46,22 +57,39 @@ def say(event: str, subject: str) -> None:
     os.write(1, json.dumps([event, subject]).encode() + b"\n")
 
 
+@contextmanager
+def reporting(table: str, id: str) -> Iterator[None]:
+    """Report an error which tells the caller that a row was not committed."""
+    try:
+        yield
+    except UnanimityError as error:
+        if not isinstance(error, (TransactionInDoubt, LockLost)):
+            say(f"not in {table}", id)
+        raise
+
+
+async def invoice(service: CoordinationService, rows: PostgresStore, id: str) -> None:
+    async with service.lock("invoices", timeout_seconds=60):
+        (found,) = await rows.fetch("SELECT count(*) AS number FROM invoices")
+        async with service.transaction(timeout_seconds=TIMEOUT_SECONDS) as tx:
+            tx.on("rows").execute("INSERT INTO invoices VALUES ($1, $2)", [id, found["number"]])
+
+
 async def request(service: CoordinationService, rows: PostgresStore, id: str, number: int) -> None:
     try:
-        async with service.transaction() as tx:
-            tx.on("rows").execute("INSERT INTO orders VALUES ($1)", [id])
-            tx.on("files").put(id, "paid")
+        with reporting("orders", id):
+            async with service.transaction(timeout_seconds=TIMEOUT_SECONDS) as tx:
+                if number % 2:
+                    await tx.lock("files", id)
+                tx.on("rows").execute("INSERT INTO orders VALUES ($1)", [id])
+                tx.on("files").put(id, "paid")
         say("ordered", id)
         if number % 2:
             await service.start_workflow(ship, f"customer {number % 24}", id=id)
             say("started", id)
         if number % 8 == 0:
-            async with service.lock("invoices", timeout_seconds=60):
-                (found,) = await rows.fetch("SELECT count(*) AS number FROM invoices")
-                async with service.transaction() as tx:
-                    tx.on("rows").execute(
-                        "INSERT INTO invoices VALUES ($1, $2)", [id, found["number"]]
-                    )
+            with reporting("invoices", id):
+                await invoice(service, rows, id)
             say("invoiced", id)
     except UnanimityError as error:
         say("failed", f"{id}: {error}")

@@ -74,13 +74,13 @@ class PgBouncer:
     def start(self) -> None:
         """Start it again after `kill`, on the same port."""
         with (self._folder / "log").open("ab") as log:
-            self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
+            self.process = subprocess.Popen(self._command, stdout=log, stderr=log)
         self._wait_until_it_listens()
 
     def kill(self) -> None:
         """Kill it, which closes the connections of its clients and to the server."""
-        self._process.kill()
-        self._process.wait()
+        self.process.kill()
+        self.process.wait()
 
     def _wait_until_it_listens(self) -> None:
         until = time.monotonic() + 30
@@ -109,9 +109,9 @@ class PgBouncer:
 
     def close(self) -> None:
         """Stop it. If it has already exited, show its log."""
-        if self._process.poll() is not None:
+        if self.process.poll() is not None:
             log = (self._folder / "log").read_text(errors="replace")
-            print(f"pgbouncer ended with code {self._process.returncode}:", log[-3000:])
+            print(f"pgbouncer ended with code {self.process.returncode}:", log[-3000:])
         self.kill()
         shutil.rmtree(self._folder)
 
