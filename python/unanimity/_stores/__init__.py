@@ -466,10 +466,11 @@ def _looked_up(store: object, name: str) -> Callable[..., Any] | None:
         # Its thread's caller awaits the result if the method has become async.
         return lambda *arguments: getattr(store, name)(*arguments)
     run = in_step_thread if name in _STEP_METHODS else in_thread
+    known = getattr(first, "__func__", first)
 
     async def call(*arguments: Any) -> Any:
         method = getattr(store, name)
-        if method == first or is_async(method):
+        if getattr(method, "__func__", method) is known or is_async(method):
             return await method(*arguments)
         return await run(method, *arguments)
 

@@ -14,6 +14,7 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from functools import cache
+from inspect import iscoroutinefunction
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, TypeVar
 
@@ -397,7 +398,8 @@ def add_to(
 def operations_of(store: Any, add: AddOperation) -> Any:
     """Return a store's operations as methods, or None if it does not provide them."""
     offer = getattr(store, "operations_for", None)
-    return None if offer is None else offer(add)
+    # An `AsyncMock` has every method, as a coroutine function.
+    return None if offer is None or iscoroutinefunction(offer) else offer(add)
 
 
 def _fields_of(store: Any) -> frozenset[str] | None:

@@ -10,7 +10,7 @@ import warnings
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import ClassVar
-from unittest.mock import AsyncMock, Mock, patch
+from unittest.mock import AsyncMock, Mock, call, patch
 
 import pytest
 
@@ -201,6 +201,16 @@ async def test_a_method_is_looked_up_when_it_is_called(mock, was_async, kind, me
         with patch.object(store, method, mock(return_value=refusal)):
             assert not await service.coordinate_transaction(request("b", kind))
         assert await service.coordinate_transaction(request("c", kind))
+
+
+async def test_a_store_may_be_a_mock():
+    store = AsyncMock()
+    store.prepare_transaction.return_value = PrepareResult("facts", "COMMIT")
+    store.commit_transaction.return_value = CommitResult("facts", "SUCCESS")
+    with warned(0):
+        async with CoordinationService({"facts": store}, journal="memory:") as service:
+            await by_request(service, "a")
+    assert store.commit_transaction.mock_calls == [call("a")]
 
 
 async def test_a_patched_method_of_a_built_in_part_is_reported():

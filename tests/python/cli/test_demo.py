@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from operating.cli_process import run, run_json
-from unanimity.cli._demo.archive import describe_skipped, digest_of, find_documents, torn
+from unanimity.cli._demo.archive import _text_of, describe_skipped, digest_of, find_documents, torn
 
 
 def documents(folder: Path, count: int) -> Path:
@@ -75,3 +77,9 @@ def test_every_file_is_stored_or_reported(tmp_path: Path) -> None:
     assert {*stored, *skipped} == {path.name for path in tmp_path.iterdir()}
     assert "skipped 1 (larger than 4 MiB): manual.pdf" in describe_skipped(skipped)
     assert skipped["over.txt"] == "over --limit"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+def test_words_are_read_in_the_encoding_of_their_file(encoding: str) -> None:
+    text = "caf\N{LATIN SMALL LETTER E WITH ACUTE} for 3 \N{EURO SIGN}"
+    assert _text_of(text.encode(encoding)) == text

@@ -299,3 +299,10 @@ def test_the_failure_rate_alert_names_a_failure_even_if_none_is_aborted() -> Non
     failures = (("order-7", "manual intervention required"),)
     [alert] = Clock().hear(ended=100, failed=100, failures=failures)
     assert "`unanimity show order-7`" in alert.message and "--state failed" in alert.message
+
+
+def test_an_alert_is_not_shown_as_current_while_its_resolution_is_delayed() -> None:
+    clock = Clock()
+    for trouble, count in (("the disk is full", 1), (None, 0), ("the disk is full", 1)):
+        clock.look(journal_trouble=trouble)
+        assert (clock.rules.firing, len(clock.rules.messages())) == ({"journal"}, count)

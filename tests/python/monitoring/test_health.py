@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from ledger import Ledger, request
 from operating.alert_recorder import Heard
 from operating.cli_journals import run_forked
 from operating.console_client import console
@@ -160,7 +161,7 @@ class Deployment:
         ),
     ],
 )
-async def test_every_view_names_an_outage_and_its_end(part, tmp_path, request):
+async def test_every_view_names_an_outage_and_its_end(part, tmp_path):
     async with AsyncExitStack() as stack:
         it = Deployment(tmp_path, stack)
         name = await getattr(it, part)()
@@ -170,7 +171,7 @@ async def test_every_view_names_an_outage_and_its_end(part, tmp_path, request):
         await it.shows(name)
         assert (await it.get("/live"))[0] == 200
         assert (await it.get("/ready"))[0] == (503 if part == "journal" else 200)
-        if request.node.get_closest_marker("long"):
+        if part != "redis_store":
             assert re.search('class="bad"|Unavailable', (await run_notebook(it.file))["overview"])
         await it.up()
         await it.shows(None)
@@ -202,3 +203,27 @@ async def test_an_open_console_is_not_a_process_that_cannot_be_queried(tmp_path)
         with console(journal):
             overview = await Inspector(journal).overview()
     assert (len(overview.processes), overview.unknown) == (1, {})
+
+
+async def test_a_timeline_shows_a_commit_as_done_only_once_it_is_acknowledged():
+    store, released = Ledger("notes"), asyncio.Event()
+    commit = store.commit_transaction
+
+    async def commit_late(id):
+        await released.wait()
+        return await commit(id)
+
+    async def last_phase():
+        record = await service.describe("a")
+        return record and [it.phase for it in record.timeline().lanes.lanes[-1].spans][-1:]
+
+    async def is_unacknowledged():
+        return await last_phase() == ["unacknowledged"]
+
+    store.commit_transaction = commit_late
+    async with CoordinationService({"notes": store}, journal="memory:") as service:
+        running = asyncio.ensure_future(service.coordinate_transaction(request("a", "notes")))
+        await until(is_unacknowledged)
+        released.set()
+        await running
+        assert await last_phase() == ["commit"]

@@ -134,8 +134,11 @@ async function renew() {
         headers: {accept: "text/html", "x-renew": "1", "if-none-match": tag}, cache: "no-store",
       });
       if (answer.status === 401) tell("Your session has expired.", "Log in again");
-      else if (answer.status !== 304 && !answer.ok) tell("Refresh failed; this page is stale.");
-      else {
+      else if (answer.status !== 304 && !answer.ok) {
+        const failure = new DOMParser().parseFromString(await answer.text(), "text/html");
+        const cause = failure.querySelector(".message.bad")?.textContent.split(";")[0];
+        tell(`Refresh failed; this page is stale${cause ? `: ${cause}` : ""}.`);
+      } else {
         tell("");
         if (answer.status !== 304) {
           const text = await answer.text();
