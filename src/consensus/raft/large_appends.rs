@@ -3,6 +3,9 @@
 //! After a timeout, openraft sends the same entries again, so an append that needs longer than that
 //! would never succeed. A large append therefore runs as a task, and the retries wait for it.
 //!
+//! A conflict that arrives after the timeout is lost too. So until the node has accepted an append,
+//! a short request first shows whether it has the entry before a large one.
+//!
 //! Invariant: a retry is never acknowledged with the response to an earlier request. Openraft takes
 //! a response as proof that the node followed this leader when the retry was sent.
 
@@ -24,7 +27,11 @@ type Request = AppendEntriesRequest<Types>;
 type Response = AppendEntriesResponse<Number>;
 
 /// The large append to one node that has not been acknowledged yet, if there is one.
-pub(super) struct LargeAppends<E>(Option<LargeAppend<E>>);
+pub(super) struct LargeAppends<E> {
+    pending: Option<LargeAppend<E>>,
+    /// Whether the last response was not a conflict.
+    is_matching: bool,
+}
 
 struct LargeAppend<E> {
     last: LogId,
@@ -53,7 +60,7 @@ impl<E> Drop for LargeAppend<E> {
 
 impl<E: Send + 'static> LargeAppends<E> {
     pub(super) fn new() -> Self {
-        Self(None)
+        Self { pending: None, is_matching: false }
     }
 
     /// Appends entries with `send`, which receives a request and its timeout. The caller may drop
@@ -67,36 +74,56 @@ impl<E: Send + 'static> LargeAppends<E> {
     where
         F: Future<Output = Result<Response, E>> + Send + 'static,
     {
+        let response = self.send_large(request, timeout, send).await?;
+        self.is_matching = !matches!(response, Response::Conflict);
+        Ok(response)
+    }
+
+    async fn send_large<F>(
+        &mut self,
+        request: Request,
+        timeout: Duration,
+        send: impl Fn(Request, Duration) -> F,
+    ) -> Result<Response, E>
+    where
+        F: Future<Output = Result<Response, E>> + Send + 'static,
+    {
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
             return send(request, timeout).await;
         };
+        let (vote, leader_commit) = (request.vote, request.leader_commit);
+        let probe = |prev_log_id| Request { vote, prev_log_id, entries: Vec::new(), leader_commit };
         let is_retried =
             |it: &&mut LargeAppend<E>| request.entries.iter().any(|entry| entry.log_id == it.last);
-        if let Some(earlier) = self.0.as_mut().filter(is_retried) {
+        if let Some(earlier) = self.pending.as_mut().filter(is_retried) {
             // Whatever its result, a short request shows whether the node has these entries now.
             let _ = earlier.response().await;
             let sent = Some(earlier.last);
-            let (vote, leader_commit) = (request.vote, request.leader_commit);
-            let probe = Request { vote, prev_log_id: sent, entries: Vec::new(), leader_commit };
-            match send(probe, timeout).await? {
+            match send(probe(sent), timeout).await? {
                 Response::Success => {
-                    self.0 = None;
+                    self.pending = None;
                     return Ok(Response::PartialSuccess(sent));
                 }
                 higher @ Response::HigherVote(_) => return Ok(higher),
-                Response::Conflict | Response::PartialSuccess(_) => {}
+                Response::Conflict | Response::PartialSuccess(_) => self.is_matching = false,
             }
         }
-        self.0 = None;
+        self.pending = None;
         let bytes: usize = request.entries.iter().map(payload_bytes).sum();
         let extra = TIME_PER_LARGE * (u32::try_from(bytes).unwrap_or(u32::MAX) / LARGE_BYTES);
         if extra.is_zero() {
             return send(request, timeout).await;
         }
+        if !self.is_matching {
+            match send(probe(request.prev_log_id), timeout).await? {
+                Response::Success | Response::PartialSuccess(_) => self.is_matching = true,
+                rejected => return Ok(rejected),
+            }
+        }
         let sending = Some(spawn_boxed(send(request, timeout + extra)));
-        match self.0.insert(LargeAppend { last, sending }).response().await {
+        match self.pending.insert(LargeAppend { last, sending }).response().await {
             Some(response) => {
-                self.0 = None;
+                self.pending = None;
                 response
             }
             // The runtime is shutting down, and will drop the caller too.

@@ -13,7 +13,8 @@
 //!
 //! To transfer leadership, the leader lets the target catch up, stops sending for 0.7 election
 //! timeouts, and tells it to start an election. The configured timeout is this time plus openraft's
-//! own (1.1 to 1.4 times the value).
+//! own (1.1 to 1.4 times the value). A leader that closes needs no pause, because any successor will
+//! do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -323,8 +324,12 @@ pub(super) async fn add(inner: &Inner, mut member: Member) -> Result<(), Members
     check_majorities(inner, &next).await?;
     let name = member.id.clone();
     let until = Instant::now() + catch_up_max(inner);
-    match timeout_at(until, inner.raft.add_learner(id, member, true)).await {
-        Ok(added) => drop(added.map_err(membership_error)?),
+    let catching_up = async {
+        commit(inner, inner.raft.add_learner(id, member, false)).await?;
+        catch_up(inner, id).await
+    };
+    match timeout_at(until, catching_up).await {
+        Ok(added) => added?,
         Err(_) => {
             return Err(MembershipError::NoAnswer(format!(
                 "node {name} was added as a learner but did not catch up in time; check that \
@@ -336,6 +341,25 @@ pub(super) async fn add(inner: &Inner, mut member: Member) -> Result<(), Members
     check_majorities(inner, &next).await?;
     let change = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
     commit(inner, inner.raft.change_membership(change, true)).await
+}
+
+/// Waits until a learner has received, within one election timeout, all entries that it lacked.
+/// Openraft only counts the missing entries, whatever their size.
+async fn catch_up(inner: &Inner, learner: Number) -> Result<(), MembershipError> {
+    let mut data = inner.raft.data_metrics();
+    loop {
+        let (began, last) = (Instant::now(), data.borrow().last_log);
+        let has_all = data.wait_for(|data| match &data.replication {
+            Some(matched) => matched.get(&learner).is_some_and(|matched| *matched >= last),
+            None => true,
+        });
+        if !has_all.await.is_ok_and(|data| data.replication.is_some()) {
+            return Err(MembershipError::NotLeader);
+        }
+        if began.elapsed() < inner.options.election_timeout {
+            return Ok(());
+        }
+    }
 }
 
 /// Checks that a new node is running and does not belong to a cluster, whose votes and log would
@@ -472,6 +496,43 @@ async fn transfer_to(
     match timeout_at(until, leads).await {
         Ok(Ok(_)) => Ok(()),
         _ => Err(failed("the target node did not win the election")),
+    }
+}
+
+/// Stops writing, and returns a majority of other voters that have this leader's entire log. They
+/// are in the order in which [`start_elections`] must call them.
+pub(super) async fn successors(inner: &Inner) -> Vec<PeerAddress> {
+    let metrics = inner.metrics();
+    let (voters, members) = (voters(&metrics), members(&metrics));
+    let majority = voters.len() / 2 + 1;
+    if !inner.is_leader() || voters.len() <= majority {
+        return Vec::new();
+    }
+    inner.is_transferring.store(true, Ordering::SeqCst);
+    let (mut data, mut current) = (inner.raft.data_metrics(), Vec::new());
+    let caught_up = data.wait_for(|data| {
+        let all = data.replication.iter().flatten();
+        let others = all.filter(|(id, _)| **id != inner.me && voters.contains(id));
+        current = others.filter(|(_, it)| **it == data.last_log).map(|(id, _)| *id).collect();
+        current.len() >= majority
+    });
+    let until = Instant::now() + inner.options.heartbeat_interval;
+    if !timeout_at(until, caught_up).await.is_ok_and(|caught_up| caught_up.is_ok()) {
+        return Vec::new();
+    }
+    let address = |id: &Number| inner.peers.address_of(*id, members.get(id));
+    current.iter().take(majority).filter_map(address).collect()
+}
+
+/// Has the successors of a stopped leader elect one of them without waiting for its lease to end.
+/// A candidate ignores that lease, and votes for another one with a higher number. So the last wins.
+pub(super) async fn start_elections(inner: &Inner, successors: &[PeerAddress]) {
+    for successor in successors {
+        let timeout = inner.options.heartbeat_interval;
+        if let Err(error) = inner.peers.call(successor, Request::Elect, timeout).await {
+            tracing::debug!(%error, "could not hand over the leadership; an election will follow");
+            return;
+        }
     }
 }
 

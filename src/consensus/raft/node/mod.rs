@@ -36,6 +36,7 @@ use super::error::{REPLACE_NODE_HINT, RaftError};
 use super::identity::Identity;
 use super::incarnation::Incarnation;
 use super::log_store::{LogStore, SIZES};
+use super::membership;
 use super::message::{Answer, ProposalError, Request};
 use super::moves::PartialStep;
 use super::options::RaftOptions;
@@ -322,12 +323,20 @@ impl RaftNode {
         Arc::new(Server::new(Arc::clone(&self.inner)))
     }
 
-    /// Ends this process's session, if a majority responds in time, and then stops the node.
+    /// Ends this process's session, if a majority responds in time, and then stops the node. A
+    /// leader hands over its leadership.
     pub async fn close(&self) {
         self.inner.is_leaving.store(true, std::sync::atomic::Ordering::SeqCst);
         let answered = answer_of(|reply| self.inner.propose(vec![Command::Leave], reply));
         // If this times out, the session expires with its lease.
         let _ = tokio::time::timeout(self.inner.options.election_timeout, answered).await;
+        let successors = membership::successors(&self.inner).await;
+        if !successors.is_empty() {
+            // This node must not vote any more, or an early winner would be deposed by a later one.
+            self.inner.set_state(State::Closed);
+            let _ = self.inner.raft.shutdown().await;
+            membership::start_elections(&self.inner, &successors).await;
+        }
         self.end().await;
     }
 
