@@ -47,6 +47,17 @@ pub trait Consensus: Send + Sync {
         reply: Reply<Proposal>,
     );
 
+    /// Like [`Self::propose`], for a decision that the journal already has.
+    fn copy(
+        &self,
+        id: &CoordinationId,
+        decision: Decision,
+        evidence: Value,
+        reply: Reply<Proposal>,
+    ) {
+        self.propose(id, decision, evidence, reply);
+    }
+
     /// Reads the decision of a coordination.
     fn read(&self, id: &CoordinationId, reply: Reply<DecisionStatus>);
 }

@@ -54,12 +54,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
+
 pub use self::meter::{Meter, MeterReading};
 pub use self::postgres::{ConnectionPool, PostgresJournal, PostgresJournalOptions};
 pub use self::replicated::ReplicatedJournal;
 pub use self::sqlite::{JournalOptions, SqliteJournal};
 pub use self::texts::Texts;
 use crate::base::reply::{LOST, Lost, Reply};
+use crate::db::postgres::ConsensusLog;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
 use crate::model::notes::{ERASURE_NOTE_KEY, ORIGINAL_KEY, RUN_KEY};
 use crate::model::outcome::{Decision, TransactionState};
@@ -627,6 +630,11 @@ pub trait Journal: Send + Sync {
 
     /// Whether this is the only live process that has the journal open.
     fn is_alone(&self) -> bool;
+
+    /// The table for copies of a consensus service's decisions, if the journal has one.
+    fn consensus_log(&self, _runtime: &Handle) -> Option<Arc<ConsensusLog>> {
+        None
+    }
 
     /// Whose prepared transaction it is if it has this journal's id, but no record.
     fn unrecorded(&self) -> Unrecorded {

@@ -1,11 +1,25 @@
-//! Writes rows to the `consensus_log` table, over a dedicated connection.
+//! Writes the rows of the `consensus_log` table, and removes them after their coordinations.
 //!
-//! Invariant: writing the same decision again does not add a row.
+//! A row normally shares the statement of the journal's next commit. It is written on a dedicated
+//! connection if no commit follows it, or for some time after a failure. Invariants: writing the
+//! same decision again does not add a row. A failed write is logged, and affects no outcome.
 
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use super::{Connection, ConnectionOptions, Server, ServerError, SynchronousCommit};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::{sleep, timeout};
+use tokio_postgres::types::ToSql;
 
+use super::{Connection, ConnectionOptions, Server, ServerError, SynchronousCommit};
+use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
+
+const BATCH_ROWS_MAX: usize = 1000;
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// After a failure, decisions are kept away from the table for this long.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(5);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// No flush is needed here: the journal's decision record follows, and its commit flushes this row
@@ -16,71 +30,201 @@ const OPTIONS: ConnectionOptions = ConnectionOptions {
     forces_indexes: false,
 };
 
-const INSERT: &str = "INSERT INTO consensus_log (term_number, coordination_id, decision_type, \
-         decision_data, evidence, proposed_by, proposed_at, committed_at, applied_at) \
-     SELECT DISTINCT ON (d.id) least(d.term, 2147483647), d.id, d.decision, made.content, \
-         d.evidence::jsonb, left($7::text, 128), made.moment, made.moment, now() \
-     FROM unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[], $5::text[], $6::text[]) \
-         AS d(id, decision, term, place, evidence, decided), \
-     LATERAL (SELECT jsonb_build_object('decision', d.decision, 'raft_index', d.place) AS content, \
-         coalesce(d.decided::timestamptz, now()) AS moment) AS made \
-     WHERE NOT EXISTS (SELECT FROM consensus_log l \
-         WHERE l.coordination_id = d.id AND l.decision_data = made.content)";
+/// Takes [`Columns::parameters`].
+pub(crate) const INSERT: &str = "INSERT INTO consensus_log (term_number, coordination_id,          decision_type, decision_data, evidence, proposed_by, proposed_at, committed_at,          applied_at)      SELECT DISTINCT ON (d.id) least(d.term, 2147483647), d.id, d.decision, made.content,          d.evidence::jsonb, left($7::text, 128), made.moment, made.moment, now()      FROM (SELECT unnest($1::text[]), unnest($2::text[]), unnest($3::bigint[]),          unnest($4::bigint[]), unnest($5::text[]), unnest($6::text[]))          AS d(id, decision, term, place, evidence, decided),      LATERAL (SELECT jsonb_build_object('decision', d.decision, 'raft_index', d.place) AS content,          coalesce(d.decided::timestamptz, now()) AS moment) AS made      WHERE NOT EXISTS (SELECT FROM consensus_log l          WHERE l.coordination_id = d.id AND l.decision_data = made.content OFFSET 0)";
 
-/// Rows are kept for as long as the journal keeps their coordination.
-const PRUNE: &str = "DELETE FROM consensus_log l WHERE l.applied_at < now() - interval '1 hour' \
-     AND NOT EXISTS (SELECT FROM coordination_transactions t \
-         WHERE t.coordination_id = l.coordination_id)";
+/// Rows are kept for as long as the journal keeps their coordination. One statement examines the
+/// rows after `$1`, up to a limit, and returns the last of them.
+const PRUNE: &str = "WITH portion AS (SELECT log_index, coordination_id, applied_at          FROM consensus_log WHERE log_index > $1 ORDER BY log_index LIMIT 10000),      gone AS (DELETE FROM consensus_log WHERE log_index = ANY (ARRAY(          SELECT p.log_index FROM portion p WHERE p.applied_at < now() - interval '1 hour'          AND NOT EXISTS (SELECT FROM coordination_transactions t              WHERE t.coordination_id = p.coordination_id OFFSET 0))))      SELECT max(log_index) FROM portion";
 
-/// The decisions to write, as parallel arrays.
+/// One decision.
+pub(crate) struct Row {
+    pub(crate) id: String,
+    pub(crate) decision: &'static str,
+    pub(crate) term: i64,
+    pub(crate) index: Option<i64>,
+    /// Encoded as JSON.
+    pub(crate) evidence: Option<String>,
+    /// Formatted as RFC 3339.
+    pub(crate) time: Option<String>,
+}
+
+/// Decisions, as parallel arrays.
 #[derive(Default)]
 pub(crate) struct Columns {
-    pub(crate) ids: Vec<String>,
-    pub(crate) decisions: Vec<&'static str>,
-    pub(crate) terms: Vec<i64>,
-    pub(crate) indexes: Vec<Option<i64>>,
-    /// Encoded as JSON.
-    pub(crate) evidence: Vec<Option<String>>,
-    /// Formatted as RFC 3339.
-    pub(crate) times: Vec<Option<String>>,
-}
-
-/// The `consensus_log` table of one database.
-pub(crate) struct Table {
-    server: Server,
+    ids: Vec<String>,
+    decisions: Vec<&'static str>,
+    terms: Vec<i64>,
+    indexes: Vec<Option<i64>>,
+    evidence: Vec<Option<String>>,
+    times: Vec<Option<String>>,
     proposer: String,
-    connection: Option<Connection<ServerError>>,
-    pruned_at: Instant,
 }
 
-impl Table {
-    pub(crate) fn new(server: Server, proposer: String) -> Self {
-        Self { server, proposer, connection: None, pruned_at: Instant::now() }
+impl Columns {
+    fn push(&mut self, row: Row) {
+        self.ids.push(row.id);
+        self.decisions.push(row.decision);
+        self.terms.push(row.term);
+        self.indexes.push(row.index);
+        self.evidence.push(row.evidence);
+        self.times.push(row.time);
     }
 
-    /// Writes the rows. The connection is reused only after a successful write.
-    pub(crate) async fn write(&mut self, columns: &Columns) -> Result<(), String> {
-        let failed = |error: ServerError| error.to_string();
-        let connection = match self.connection.take().filter(|it| !it.client.is_closed()) {
-            Some(connection) => connection,
-            None => Connection::open(&self.server, &OPTIONS).await.map_err(failed)?,
-        };
-        let Columns { ids, decisions, terms, indexes, evidence, times } = columns;
-        let proposer = &self.proposer;
-        connection
-            .query(INSERT, &[ids, decisions, terms, indexes, evidence, times, proposer])
-            .await
-            .map_err(failed)?;
-        if self.pruned_at.elapsed() >= PRUNE_INTERVAL {
-            self.pruned_at = Instant::now();
-            if let Err(error) = connection.client.batch_execute(PRUNE).await {
-                tracing::warn!(
-                    %error,
-                    "could not delete old rows from consensus_log"
-                );
-            }
-        }
-        self.connection = Some(connection);
-        Ok(())
+    fn append(&mut self, mut other: Self) {
+        self.ids.append(&mut other.ids);
+        self.decisions.append(&mut other.decisions);
+        self.terms.append(&mut other.terms);
+        self.indexes.append(&mut other.indexes);
+        self.evidence.append(&mut other.evidence);
+        self.times.append(&mut other.times);
     }
+
+    pub(crate) fn parameters(&self) -> [&(dyn ToSql + Sync); 7] {
+        let Self { ids, decisions, terms, indexes, evidence, times, proposer } = self;
+        [ids, decisions, terms, indexes, evidence, times, proposer]
+    }
+}
+
+type Then = Box<dyn FnOnce() + Send>;
+
+/// The `consensus_log` table of one journal.
+pub struct ConsensusLog {
+    proposer: String,
+    state: Arc<Mutex<State>>,
+    /// Safe to leave unbounded: the rows belong to running coordinations.
+    separate: UnboundedSender<(Columns, Then)>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The rows for the journal's next commit.
+    waiting: Columns,
+    /// When a statement with rows last failed.
+    failed_at: Option<Instant>,
+}
+
+fn is_recent(failure: Option<Instant>) -> bool {
+    failure.is_some_and(|at| at.elapsed() < PAUSE_AFTER_FAILURE)
+}
+
+impl ConsensusLog {
+    /// Starts the tasks, which end with the table's last user.
+    pub(crate) fn start(server: &Arc<Server>, proposer: String, runtime: &Handle) -> Arc<Self> {
+        let (separate, queue) = unbounded_channel();
+        let log = Arc::new(Self { proposer, state: Arc::default(), separate });
+        let state = Arc::clone(&log.state);
+        runtime.spawn_boxed(write_queued(server.clone(), log.proposer.clone(), state, queue));
+        runtime.spawn_boxed(prune_regularly(server.clone(), Arc::downgrade(&log)));
+        log
+    }
+
+    /// Writes a row no later than the records that are appended after `then` is called.
+    pub(crate) fn write_with_journal(&self, row: Row, then: Then) {
+        let mut state = lock(&self.state);
+        if is_recent(state.failed_at) {
+            drop(state);
+            return self.write(row, then);
+        }
+        state.waiting.push(row);
+        drop(state);
+        then();
+    }
+
+    /// Writes a row, and then calls `then`.
+    pub(crate) fn write(&self, row: Row, then: Then) {
+        let mut columns = Columns::default();
+        columns.push(row);
+        if let Err(unsent) = self.separate.send((columns, then)) {
+            (unsent.0.1)();
+        }
+    }
+
+    /// The rows for the journal's statement, if there are any.
+    pub(crate) fn take(&self) -> Option<Columns> {
+        let waiting = &mut lock(&self.state).waiting;
+        let has_rows = !waiting.ids.is_empty();
+        has_rows.then(|| Columns { proposer: self.proposer.clone(), ..std::mem::take(waiting) })
+    }
+
+    /// Takes back rows that the journal has not written. They may be why its statement failed.
+    pub(crate) fn give_back(&self, mut columns: Columns) {
+        let mut state = lock(&self.state);
+        state.failed_at = Some(Instant::now());
+        columns.append(std::mem::take(&mut state.waiting));
+        // Sending fails only while the runtime is shutting down.
+        drop(self.separate.send((columns, Box::new(|| ()))));
+    }
+}
+
+async fn write_queued(
+    server: Arc<Server>,
+    proposer: String,
+    state: Arc<Mutex<State>>,
+    mut queue: UnboundedReceiver<(Columns, Then)>,
+) {
+    let (mut received, mut connection, mut failed_at) = (Vec::new(), None, None);
+    while queue.recv_many(&mut received, BATCH_ROWS_MAX).await > 0 {
+        let mut columns = Columns { proposer: proposer.clone(), ..Columns::default() };
+        let mut thens = Vec::with_capacity(received.len());
+        for (more, then) in received.drain(..) {
+            columns.append(more);
+            thens.push(then);
+        }
+        let written = if is_recent(failed_at) {
+            Err("skipped because the previous write failed".to_owned())
+        } else {
+            let written = timeout(WRITE_TIMEOUT, insert(&server, &mut connection, &columns)).await;
+            let written = written.unwrap_or_else(|_| Err(ServerError::no_response()));
+            failed_at = written.is_err().then(Instant::now);
+            written.map_err(|error| error.to_string())
+        };
+        if let Err(error) = written {
+            lock(&state).failed_at = Some(Instant::now());
+            let ids = columns.ids.join(", ");
+            tracing::warn!(
+                error,
+                "could not write the decisions for {ids} to consensus_log; the decisions are                  still valid"
+            );
+        }
+        for then in thens {
+            then();
+        }
+    }
+}
+
+/// The connection is reused only after a successful write.
+async fn insert(
+    server: &Server,
+    kept: &mut Option<Connection<ServerError>>,
+    columns: &Columns,
+) -> Result<(), ServerError> {
+    let connection = match kept.take().filter(|it| !it.client.is_closed()) {
+        Some(connection) => connection,
+        None => Connection::open(server, &OPTIONS).await?,
+    };
+    connection.query(INSERT, &columns.parameters()).await?;
+    *kept = Some(connection);
+    Ok(())
+}
+
+async fn prune_regularly(server: Arc<Server>, log: Weak<ConsensusLog>) {
+    loop {
+        sleep(PRUNE_INTERVAL).await;
+        if log.strong_count() == 0 {
+            return;
+        }
+        if let Err(error) = prune(&server).await {
+            tracing::warn!(%error, "could not delete old rows from consensus_log");
+        }
+    }
+}
+
+async fn prune(server: &Server) -> Result<(), ServerError> {
+    let connection = Connection::<ServerError>::open(server, &OPTIONS).await?;
+    let mut last = Some(i64::MIN);
+    while let Some(after) = last {
+        last = connection.query(PRUNE, &[&after]).await?.first().and_then(|row| row.get(0));
+    }
+    Ok(())
 }

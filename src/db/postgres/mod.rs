@@ -30,6 +30,7 @@ pub use self::confirm::{confirm_visible_sql, test_write_sql};
 pub use self::connection::{
     Connection, ConnectionOptions, ServerError, Statement, SynchronousCommit, ToStatement, is_full,
 };
+pub use self::consensus_log::ConsensusLog;
 pub use self::demand::Demand;
 pub use self::link::{Traffic, drive};
 pub use self::own_session::{Route, check_own_session};

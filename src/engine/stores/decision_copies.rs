@@ -40,7 +40,7 @@ impl DecisionCopy {
     /// Returns whether the consensus service has a decision now.
     async fn attempt(&self) -> bool {
         let Self { consensus, id, decision, evidence, .. } = self;
-        let propose = |reply| consensus.propose(id, *decision, evidence.clone(), reply);
+        let propose = |reply| consensus.copy(id, *decision, evidence.clone(), reply);
         let mut has_decision = answer_of(propose).await == Proposal::Taken;
         if !has_decision
             && let DecisionStatus::Decided { decision: found, .. } =

@@ -49,7 +49,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 
 pub use self::arrival::PostgresArrival;
 pub use self::backup::restore;
@@ -74,11 +74,11 @@ use super::{
 use crate::base::clock::now;
 use crate::base::sync::{join_unless_current, lock};
 use crate::db::instance;
-use crate::db::postgres::is_full;
 use crate::db::postgres::migration::{
     BYTES, PendingAddition, QUEUE_TAILS, create_event_tables, create_run_tables, has_journal,
     migrate_journal,
 };
+use crate::db::postgres::{ConsensusLog, is_full};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 
 const COMPONENT: &str = "the PostgreSQL journal";
@@ -286,6 +286,12 @@ impl Journal for PostgresJournal {
 
     fn attach(&self, sink: Arc<dyn AnswerSink>) {
         self.inner.queue.listener.attach(sink);
+    }
+
+    fn consensus_log(&self, runtime: &Handle) -> Option<Arc<ConsensusLog>> {
+        let Inner { server, own, consensus_log, .. } = &*self.inner;
+        let start = || ConsensusLog::start(server, own.to_string(), runtime);
+        Some(Arc::clone(consensus_log.get_or_init(start)))
     }
 
     fn request_bytes_max(&self) -> usize {

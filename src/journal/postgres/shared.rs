@@ -19,7 +19,7 @@ use super::writing::queue::{Queue, Request};
 use crate::base::sync::lock;
 use crate::db::instance::mint_instance_id;
 use crate::db::postgres::{
-    ConnectionOptions, Scope, Server, SynchronousCommit, Traffic, confirm_visible_sql,
+    ConnectionOptions, ConsensusLog, Scope, Server, SynchronousCommit, Traffic, confirm_visible_sql,
 };
 use crate::journal::JournalError;
 use crate::journal::queue::Request as _;
@@ -38,7 +38,7 @@ pub(crate) const TEST_ROW: &str = "INSERT INTO coordination_records \
 
 /// The state of an open journal.
 pub(crate) struct Inner {
-    pub(crate) server: Server,
+    pub(crate) server: Arc<Server>,
     pub(crate) own: InstanceId,
     pub(crate) queue: Queue,
     pub(crate) options: PostgresJournalOptions,
@@ -67,6 +67,8 @@ pub(crate) struct Inner {
     scope: OnceLock<Scope>,
     /// The reader's channel, for requests that need not wait for queued records.
     pub(crate) reader: OnceLock<UnboundedSender<Request>>,
+    /// Set if the service has a consensus service.
+    pub(crate) consensus_log: OnceLock<Arc<ConsensusLog>>,
     /// How many times this process has checked for coordinations to adopt.
     pub(crate) adoptions: AtomicU32,
     reconnected_at: Mutex<Option<Instant>>,
@@ -85,7 +87,7 @@ pub(crate) enum HealthSource {
 impl Inner {
     pub(crate) fn new(server: Server, own: InstanceId, options: PostgresJournalOptions) -> Self {
         Self {
-            server,
+            server: Arc::new(server),
             own,
             queue: Queue::default(),
             options,
@@ -104,6 +106,7 @@ impl Inner {
             has_foreign_changes: AtomicBool::new(false),
             scope: OnceLock::new(),
             reader: OnceLock::new(),
+            consensus_log: OnceLock::new(),
             adoptions: AtomicU32::new(0),
             reconnected_at: Mutex::new(None),
             errors: Mutex::default(),

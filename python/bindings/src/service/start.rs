@@ -78,9 +78,8 @@ pub(crate) fn start_engine(
         }
         Decider::Service(mut consensus, cluster) => {
             let journal = open()?;
-            if let Some(dsn) = location.to_str().filter(|dsn| is_postgres(dsn)) {
-                let proposer = journal.instance().to_string();
-                consensus = with_consensus_log(consensus, cluster.clone(), dsn, proposer, &runtime);
+            if let Some(table) = journal.consensus_log(&runtime) {
+                consensus = with_consensus_log(consensus, cluster.clone(), table, &runtime);
             }
             (journal, Some(consensus), cluster)
         }

@@ -11,6 +11,7 @@ use super::events::EventColumns;
 use super::statement::{self, Composition, Parameter, Prepared};
 use super::tails::TailColumns;
 use super::validation::RowChange;
+use crate::db::postgres::consensus_log;
 use crate::journal::postgres::changes::{buckets_of, has_foreign};
 use crate::journal::postgres::error::{Connection, Result, StorageError};
 use crate::journal::postgres::run_table::RunColumns;
@@ -27,6 +28,8 @@ use crate::protocol::lock_block::{is_ticket, ticket_in, tombstones_against};
 
 /// The number of parameters of the SQL function.
 const PARAMETERS: usize = 65;
+/// Up to this many changes, the function's own cost is a large part of a batch's.
+const SMALL_BATCH_MAX: usize = 4;
 
 /// A begin either commits before its ticket is revoked, or sees the tombstone. The lock is taken in
 /// a separate statement, because the batch needs a snapshot from after it.
@@ -65,17 +68,23 @@ pub(crate) struct Written {
     pub(crate) has_foreign_changes: bool,
 }
 
-/// Writes the changes. `has_runs` says whether the tables of runs are in use.
+/// Writes the changes, and rows of `consensus_log`. `has_runs` says whether the tables of runs are
+/// in use.
 pub(crate) async fn write(
     connection: &Connection,
     statements: &Statements,
-    changes: &[RowChange],
+    (changes, decisions): (&[RowChange], Option<&consensus_log::Columns>),
     has_runs: bool,
     is_in_transaction: bool,
 ) -> Result<Written> {
     let has_only_runs = changes.iter().all(|change| change.stored.run.is_some());
     let detaches_bytes = statements.has_bytes;
-    let mut batch = Batch { detaches_bytes, has_runs, has_only_runs, ..Batch::default() };
+    // Behind a pooler, only a function keeps its plans.
+    let is_small = changes.len() <= SMALL_BATCH_MAX
+        && !connection.is_pooled()
+        && changes.iter().all(|change| change.stored.run.is_none());
+    let mut batch =
+        Batch { detaches_bytes, has_runs, has_only_runs, is_small, decisions, ..Batch::default() };
     for RowChange { stored, .. } in changes.iter().filter(|it| it.before.is_none()) {
         for tombstone in tombstones_against(&stored.request, stored.created_at) {
             batch.not_erased.extend([stored.request.id.to_string(), tombstone.to_string()]);
@@ -162,6 +171,9 @@ struct Batch<'a> {
     has_events: bool,
     has_runs: bool,
     has_only_runs: bool,
+    /// Whether it has only a few changes, none of them to a run.
+    is_small: bool,
+    decisions: Option<&'a consensus_log::Columns>,
     runs: RunColumns<'a>,
     tails: TailColumns<'a>,
     /// The coordinations that were open before the batch, and are now finished.
@@ -311,13 +323,16 @@ impl<'a> Batch<'a> {
         let (has_bytes, has_events) = (!self.bytes.ids.is_empty(), !self.events.is_empty());
         parts.add(!self.buckets.is_empty(), &statement::KEY_LOCKS, &[&self.buckets]);
         parts.add(!self.not_erased.is_empty(), &statement::NOT_ERASED, &[&self.not_erased]);
-        if self.has_only_runs && self.records.ids.is_empty() && !has_bytes {
+        let has_records = !self.records.ids.is_empty();
+        if (self.has_only_runs && !has_records || self.is_small && !has_events) && !has_bytes {
             let (changed, known) = (&self.changed, &self.versions_before);
             let few: [Parameter<'_>; 5] =
                 [&changed.ids, known, &changed.versions, &changed.updated, &changed.steps];
+            let is_continued = self.has_only_runs && !self.has_new_state;
             parts.add(has_begins, &statement::BEGUN, &all[..24]);
-            parts.add(self.has_new_state, &statement::CHANGED, &all[24..39]);
-            parts.add(has_changes && !self.has_new_state, &statement::CONTINUED, &few);
+            parts.add(has_changes && !is_continued, &statement::CHANGED, &all[24..39]);
+            parts.add(has_changes && is_continued, &statement::CONTINUED, &few);
+            parts.add(has_records, &statement::RECORDS, &all[39..45]);
             parts.add(has_begins, &statement::OPERATIONS, &all[45..58]);
             parts.add(!self.changed_progress.ids.is_empty(), &statement::PROGRESS, &all[58..]);
             parts.add(!self.ended.is_empty(), &statement::ENDED, &[&self.ended]);
@@ -325,6 +340,9 @@ impl<'a> Batch<'a> {
             parts.add(true, &statement::ANY_ROWS, &all);
         }
         parts.add(has_bytes, &statement::BYTES, &[&self.bytes.ids, &self.bytes.contents]);
+        if let Some(decisions) = self.decisions {
+            parts.add(true, &statement::DECISIONS, &decisions.parameters());
+        }
         self.runs.add_to(&mut parts);
         // These block other writers until the commit, so they come last.
         parts.add(!self.tails.is_empty(), &statement::TAILS, &self.tails.parameters());

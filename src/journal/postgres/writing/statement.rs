@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use tokio_postgres::types::ToSql;
 
 use crate::base::sync::lock;
-use crate::db::postgres::Statement;
+use crate::db::postgres::{Statement, consensus_log};
 use crate::journal::postgres::error::{Connection, Result};
 
 /// The number of compositions that a connection keeps prepared.
@@ -53,8 +53,7 @@ pub(crate) const NOT_ERASED: Part = Part::call(
      WHERE coordination_id = ANY($1::text[])) THEN $! END",
 );
 
-/// Does the work of the next five parts, and inserts into `coordination_records`. The functions
-/// after it see its rows.
+/// Does the work of the next six parts. The functions after it see its rows.
 pub(crate) const ANY_ROWS: Part = Part::call("any_rows", "unanimity_journal_write($*)");
 
 pub(crate) const BEGUN: Part = Part {
@@ -132,6 +131,15 @@ pub(crate) const ENDED: Part = Part::clause(
     "ended",
     "DELETE FROM coordination_records WHERE coordination_id = ANY($1::text[])",
 );
+
+pub(crate) const RECORDS: Part = Part::clause(
+    "records",
+    "INSERT INTO coordination_records (coordination_id, version, epoch, kind, recorded_at, body) \
+     SELECT unnest($1::text[]), unnest($2::bigint[]), unnest($3::int[]), unnest($4::text[]), \
+     unnest($5::timestamptz[]), unnest($6::text[])",
+);
+
+pub(crate) const DECISIONS: Part = Part::clause("decisions", consensus_log::INSERT);
 
 pub(crate) const BYTES: Part = Part::call("bytes", "unanimity_journal_write_bytes($*)");
 

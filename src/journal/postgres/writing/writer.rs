@@ -247,13 +247,16 @@ impl<'a> Writer<'a> {
                 change.place = self.queues.place_of(&change.stored.request.id);
             }
             let began = Instant::now();
+            let log = self.inner.consensus_log.get();
+            let decisions = log.and_then(|log| log.take());
             let mut written = if changes.is_empty() {
                 let confirmed = connection.batch_execute(&confirm_visible_sql(TEST_ROW)).await;
                 confirmed.map(|()| Written::default())
             } else {
                 hit_failpoints(&["before_record", "before_sync"], batch);
                 let has_runs = self.inner.are_runs_enabled.load(Ordering::Acquire);
-                batch::write(connection, statements, &changes, has_runs, is_locking).await
+                let rows = (&changes[..], decisions.as_ref());
+                batch::write(connection, statements, rows, has_runs, is_locking).await
             };
             match &written {
                 Ok(_) if is_locking => {
@@ -269,6 +272,8 @@ impl<'a> Writer<'a> {
             }
             self.may_have_written |=
                 !changes.is_empty() && matches!(written, Ok(_) | Err(StorageError::NoResponse(_)));
+            let unwritten = decisions.filter(|_| written.is_err() || changes.is_empty());
+            let had_decisions = log.zip(unwritten).map(|(log, it)| log.give_back(it)).is_some();
             let error = match written {
                 Ok(Written { appended, tails, has_foreign_changes }) => {
                     // An earlier attempt may have written a begin.
@@ -295,6 +300,12 @@ impl<'a> Writer<'a> {
                     return Ok(answers);
                 }
                 Err(error @ (StorageError::Conflict | StorageError::Aborted)) => error,
+                Err(error @ StorageError::NoResponse(_)) => return Err(error),
+                // A failure of `consensus_log` must not affect the records.
+                Err(_) if had_decisions => {
+                    self.connection.take_if(|_| is_locking);
+                    continue;
+                }
                 Err(error) => return Err(error),
             };
             let has_begin = changes.iter().any(|change| change.before.is_none());
