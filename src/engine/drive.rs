@@ -239,6 +239,10 @@ impl EngineState {
                     return self.hold_back(core, key, record, durability);
                 }
                 Effect::Record { record, durability } => {
+                    if let Some(lock_id) = entry.lost_read_lock(core, &record) {
+                        let problem = format!("the lock {lock_id} of its block was lost");
+                        return self.block_lost(core, key, &problem);
+                    }
                     if self.record(core, key, record, durability) {
                         return self.extend_chain(core, key);
                     }
@@ -403,6 +407,11 @@ impl EngineState {
     }
 
     fn journal_answered(&mut self, core: &Core, key: SlotKey, answer: Answer) {
+        let is_beginning = |entry: &Entry| entry.standing == Standing::Beginning;
+        if matches!(answer, Answer::Recorded) && self.table.get(key).is_some_and(is_beginning) {
+            // The record is still pending, so no store has been called.
+            self.check_locks_after_begin(core, key);
+        }
         let Some(entry) = self.table.get_mut(key) else { return };
         // The chain of a skipped record was dropped with the rejection of an earlier one.
         let is_expected = |_: &mut PendingRecord| !matches!(answer, Answer::Skipped);

@@ -1,16 +1,16 @@
 //! Acquires several locks for one requester, all or nothing, on top of a manager of single locks.
 //!
-//! [`AcquireMany`] acquires the locks sequentially, ordered by resource name and mode, so that two
-//! such requests cannot deadlock. A remote manager first makes a parallel attempt: it requests all
-//! locks concurrently, without waiting. If that fails, it releases whatever it acquired and only
-//! then falls back to sequential acquisition.
+//! [`AcquireMany`] waits for locks only in the order of resource name and mode, so that two such
+//! requests cannot deadlock. If the manager can send requests together, it first *attempts* the
+//! remaining locks without waiting. After a conflict it keeps the locks before the blocked one,
+//! releases the later ones, waits for the blocked one, and attempts the rest again.
 //!
 //! Invariants: each reply is sent exactly once. An error is sent only after the manager has
 //! acknowledged the release of every acquired lock. The highest bit of a wait id distinguishes this
 //! module's ids from the manager's.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -36,43 +36,30 @@ pub trait SingleLocks: Send + Sync + 'static {
     fn has_lost(&self, _lock_id: &LockId) -> bool {
         false
     }
-}
 
-/// Settings for the parallel attempt.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ParallelAttempt {
-    /// Whether to keep trying until the timeout if the server is unavailable during the attempt.
-    pub(super) waits_for_server: bool,
-    /// How many requests skip the attempt after a failed one. Under contention, the attempt is
-    /// mostly wasted work.
-    pub(super) skips_after_failure: u32,
+    /// How many of these requests, from the first, are worth attempting together.
+    fn count_for_attempt(&self, _requests: &mut dyn Iterator<Item = &LockRequest>) -> usize {
+        0
+    }
+
+    /// Sends the calls that `work` makes to the server as one request.
+    fn together(&self, work: &mut dyn FnMut()) {
+        work();
+    }
 }
 
 /// A manager's in-progress requests for multiple locks.
 #[derive(Default)]
 pub struct AcquireMany {
     last_id: AtomicU64,
-    shared: Arc<SharedAcquisitions>,
+    pending: Arc<Pending>,
 }
 
-#[derive(Default)]
-struct SharedAcquisitions {
-    /// `None` if the manager has already tried to acquire all the locks together.
-    parallel: Option<ParallelAttempt>,
-    skips_left: AtomicU32,
-    pending: Mutex<HashMap<WaitId, Arc<Acquisition>>>,
-}
+type Pending = Mutex<HashMap<WaitId, Arc<Acquisition>>>;
 
 impl AcquireMany {
     /// The wait id of a request that completed without waiting.
     pub const NO_WAIT: WaitId = WaitId(u64::MAX);
-
-    /// Creates an instance that starts each request with a parallel attempt.
-    pub(super) fn parallel(parallel: ParallelAttempt) -> Self {
-        let shared =
-            SharedAcquisitions { parallel: Some(parallel), ..SharedAcquisitions::default() };
-        Self { last_id: AtomicU64::new(0), shared: Arc::new(shared) }
-    }
 
     /// See [`super::LockManager::acquire_many`].
     pub fn acquire(
@@ -82,33 +69,27 @@ impl AcquireMany {
         reply: LockReply<Vec<Grant>>,
     ) -> WaitId {
         let wait = WaitId(MANY | self.last_id.fetch_add(1, Ordering::Relaxed));
-        let mut order: Vec<usize> = (0..requests.len()).collect();
-        order.sort_by_key(|at| (&requests[*at].resource, requests[*at].mode));
-        let is_sequential = requests.is_empty() || self.shared.skips_attempt();
+        let order = lock_order(&requests);
         let state = AcquisitionState {
             grants: Vec::with_capacity(requests.len()),
-            missing: requests.len(),
-            is_sequential,
-            is_cancelled: false,
+            attempt: Vec::new(),
+            missing: 0,
+            is_blocked: false,
             step: Step::Idle,
             failure: None,
             reply: Some(reply),
         };
-        let (shared, started, state) = (self.shared.clone(), Instant::now(), Mutex::new(state));
+        let (pending, started, state) = (self.pending.clone(), Instant::now(), Mutex::new(state));
         let acquisition =
-            Arc::new(Acquisition { wait, manager, shared, started, requests, order, state });
-        lock(&self.shared.pending).insert(wait, acquisition.clone());
-        if is_sequential {
-            acquisition.acquire_in_order();
-        } else {
-            acquisition.request_all();
-        }
+            Arc::new(Acquisition { wait, manager, pending, started, requests, order, state });
+        lock(&self.pending).insert(wait, acquisition.clone());
+        acquisition.advance();
         wait
     }
 
     /// Cancels a request. Returns false if the wait id belongs to the underlying manager.
     pub fn cancel(&self, wait: WaitId) -> bool {
-        let acquisition = lock(&self.shared.pending).get(&wait).cloned();
+        let acquisition = lock(&self.pending).get(&wait).cloned();
         if let Some(acquisition) = acquisition {
             acquisition.cancel();
         }
@@ -116,42 +97,51 @@ impl AcquireMany {
     }
 }
 
-impl SharedAcquisitions {
-    fn skips_attempt(&self) -> bool {
-        let less = |left: u32| left.checked_sub(1);
-        self.parallel.is_none()
-            || self.skips_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+/// The indexes of the requests, in the order in which every manager waits for their locks.
+pub(super) fn lock_order(requests: &[LockRequest]) -> Vec<usize> {
+    let mut order: Vec<usize> = (0..requests.len()).collect();
+    order.sort_by_key(|at| (&requests[*at].resource, requests[*at].mode));
+    order
+}
+
+/// Puts grants that are in lock order into the order of their requests.
+pub(super) fn in_request_order(order: &[usize], grants: Vec<Grant>) -> Vec<Grant> {
+    if order.is_sorted() {
+        return grants;
     }
+    let mut numbered: Vec<(usize, Grant)> = order.iter().copied().zip(grants).collect();
+    numbered.sort_by_key(|(at, _)| *at);
+    numbered.into_iter().map(|(_, grant)| grant).collect()
 }
 
 struct Acquisition {
     wait: WaitId,
     manager: Arc<dyn SingleLocks>,
-    shared: Arc<SharedAcquisitions>,
+    pending: Arc<Pending>,
     started: Instant,
     requests: Vec<LockRequest>,
-    /// Indexes into `requests`, in the order of sequential acquisition.
+    /// See [`lock_order`].
     order: Vec<usize>,
     state: Mutex<AcquisitionState>,
 }
 
 struct AcquisitionState {
-    /// The acquired locks, each with the index of its request.
-    grants: Vec<(usize, Grant)>,
-    /// The number of outstanding responses, to either the parallel attempt or the releases.
+    /// The first locks of the order.
+    grants: Vec<Grant>,
+    /// The responses to the attempt that is in flight.
+    attempt: Vec<Option<Result<Grant, LockError>>>,
+    /// The number of outstanding responses, to either an attempt or releases.
     missing: usize,
-    /// Whether the locks are acquired sequentially.
-    is_sequential: bool,
-    /// Set if the request is cancelled during the parallel attempt, which is left to finish.
-    is_cancelled: bool,
+    /// Whether an attempt has found that the next lock is not free.
+    is_blocked: bool,
     step: Step,
     failure: Option<LockError>,
     reply: Option<LockReply<Vec<Grant>>>,
 }
 
-/// The state of the next lock in the sequence.
+/// The state of the request that may wait.
 enum Step {
-    /// Not requested yet.
+    /// There is none.
     Idle,
     /// The call to the manager has not returned yet.
     Requesting,
@@ -162,54 +152,38 @@ enum Step {
 }
 
 impl Acquisition {
-    fn request_all(self: &Arc<Self>) {
-        for (at, request) in self.requests.iter().enumerate() {
-            let request = LockRequest { timeout: Some(Duration::ZERO), ..request.clone() };
-            let this = self.clone();
-            let reply = Reply::new(move |answer| this.on_parallel_response(at, answer));
-            self.manager.acquire_one(request, reply);
-        }
-    }
-
-    fn on_parallel_response(self: &Arc<Self>, at: usize, answer: Result<Grant, LockError>) {
-        let mut state = lock(&self.state);
-        match answer {
-            Ok(grant) => state.grants.push((at, grant)),
-            // Prefer any other error to a timeout, which only means that the lock is held.
-            Err(error) if matches!(state.failure, None | Some(LockError::Timeout { .. })) => {
-                state.failure = Some(error);
-            }
-            Err(_) => {}
-        }
-        state.missing -= 1;
-        if state.missing > 0 {
-            return;
-        }
-        if state.failure.is_none() {
-            return self.complete(state);
-        }
-        let skips = self.shared.parallel.map_or(0, |parallel| parallel.skips_after_failure);
-        self.shared.skips_left.store(skips, Ordering::Relaxed);
-        self.release(state);
-    }
-
-    /// Acquires the locks sequentially. This is a loop because a response may arrive before the
+    /// Requests the next locks, or replies. This is a loop because a response may arrive before the
     /// call returns, and recursion would use one stack frame per lock.
-    fn acquire_in_order(self: &Arc<Self>) {
+    fn advance(self: &Arc<Self>) {
         loop {
-            let (at, request) = {
-                let mut state = lock(&self.state);
-                if state.failure.is_some() {
-                    return self.release(state);
+            let mut state = lock(&self.state);
+            state.step = Step::Idle;
+            if state.failure.is_none() && state.grants.len() == self.order.len() {
+                state.failure = self.first_loss(&state.grants);
+                if state.failure.is_none() {
+                    return self.finish(state);
                 }
-                let Some(at) = self.order.get(state.grants.len()).copied() else {
-                    return self.complete(state);
-                };
-                state.step = Step::Requesting;
-                (at, self.with_time_left(&self.requests[at]))
-            };
+            }
+            if state.failure.is_some() {
+                let grants = std::mem::take(&mut state.grants);
+                if grants.is_empty() {
+                    return self.finish(state);
+                }
+                return self.release(state, grants);
+            }
+            let rest = &self.order[state.grants.len()..];
+            if rest.len() > 1 && !std::mem::take(&mut state.is_blocked) {
+                let mut requests = rest.iter().map(|at| &self.requests[*at]);
+                let count = self.manager.count_for_attempt(&mut requests);
+                if count > 1 {
+                    return self.attempt(state, &rest[..count]);
+                }
+            }
+            state.step = Step::Requesting;
+            drop(state);
             let this = self.clone();
-            let reply = Reply::new(move |answer| this.answered(at, answer));
+            let reply = Reply::new(move |answer| this.answered(answer));
+            let request = self.with_time_left(&self.requests[rest[0]]);
             let wait = self.manager.acquire_one(request, reply);
             let mut state = lock(&self.state);
             if !matches!(state.step, Step::Answered) {
@@ -224,16 +198,54 @@ impl Acquisition {
         }
     }
 
-    /// Returns the locks, unless an earlier one was lost during the wait for a later one.
-    fn complete(self: &Arc<Self>, mut state: MutexGuard<'_, AcquisitionState>) {
-        let mut ids = state.grants.iter().map(|(_, grant)| &grant.lock_id);
-        let Some(lock_id) = ids.find(|id| self.manager.has_lost(id)).cloned() else {
-            return self.finish(state);
-        };
+    fn attempt(self: &Arc<Self>, mut state: MutexGuard<'_, AcquisitionState>, wanted: &[usize]) {
+        state.attempt = vec![None; wanted.len()];
+        state.missing = wanted.len();
+        drop(state);
+        self.manager.together(&mut || {
+            for (place, at) in wanted.iter().enumerate() {
+                let request = self.requests[*at].clone();
+                let request = LockRequest { timeout: Some(Duration::ZERO), ..request };
+                let this = self.clone();
+                let reply = Reply::new(move |answer| this.attempted(place, answer));
+                self.manager.acquire_one(request, reply);
+            }
+        });
+    }
+
+    fn attempted(self: &Arc<Self>, place: usize, answer: Result<Grant, LockError>) {
+        let mut state = lock(&self.state);
+        state.attempt[place] = Some(answer);
+        state.missing -= 1;
+        if state.missing > 0 {
+            return;
+        }
+        let mut out_of_order = Vec::new();
+        for answer in std::mem::take(&mut state.attempt).into_iter().flatten() {
+            match answer {
+                Ok(grant) if state.is_blocked => out_of_order.push(grant),
+                Ok(grant) => state.grants.push(grant),
+                // This only means that the lock is held.
+                Err(LockError::Timeout { .. }) => state.is_blocked = true,
+                Err(error) => {
+                    state.is_blocked = true;
+                    state.failure.get_or_insert(error);
+                }
+            }
+        }
+        if out_of_order.is_empty() {
+            drop(state);
+            return self.advance();
+        }
+        self.release(state, out_of_order);
+    }
+
+    /// The error if an earlier lock was lost during the wait for a later one.
+    fn first_loss(&self, grants: &[Grant]) -> Option<LockError> {
+        let lost = grants.iter().find(|grant| self.manager.has_lost(&grant.lock_id))?;
         let reason =
             "its lease or its session ended during the wait for the other locks".to_owned();
-        state.failure = Some(LockError::Lost { lock_id, reason });
-        self.release(state);
+        Some(LockError::Lost { lock_id: lost.lock_id.clone(), reason })
     }
 
     /// The timeout is measured from the start of the entire request.
@@ -242,26 +254,23 @@ impl Acquisition {
         LockRequest { timeout: request.timeout.map(left), ..request.clone() }
     }
 
-    fn answered(self: &Arc<Self>, at: usize, answer: Result<Grant, LockError>) {
+    fn answered(self: &Arc<Self>, answer: Result<Grant, LockError>) {
         let mut state = lock(&self.state);
         match answer {
-            Ok(grant) => state.grants.push((at, grant)),
-            Err(error) => state.failure = Some(state.failure.take().unwrap_or(error)),
+            Ok(grant) => state.grants.push(grant),
+            Err(error) => drop(state.failure.get_or_insert(error)),
         }
         if matches!(state.step, Step::Requesting) {
             state.step = Step::Answered;
             return;
         }
         drop(state);
-        self.acquire_in_order();
+        self.advance();
     }
 
+    /// An attempt is left to finish, because it does not wait.
     fn cancel(&self) {
         let mut state = lock(&self.state);
-        if !state.is_sequential {
-            state.is_cancelled = true;
-            return;
-        }
         if state.failure.is_some() || state.reply.is_none() {
             return;
         }
@@ -272,66 +281,34 @@ impl Acquisition {
         }
     }
 
-    /// Releases all acquired locks in reverse order.
-    fn release(self: &Arc<Self>, mut state: MutexGuard<'_, AcquisitionState>) {
-        let grants = std::mem::take(&mut state.grants);
+    /// Releases at least one lock, in reverse order, and then advances.
+    fn release(self: &Arc<Self>, mut state: MutexGuard<'_, AcquisitionState>, grants: Vec<Grant>) {
         state.missing = grants.len();
-        if grants.is_empty() {
-            return self.released(state);
-        }
         drop(state);
-        for (at, grant) in grants.iter().rev() {
-            let this = self.clone();
-            let reply = Reply::new(move |_| {
-                let mut state = lock(&this.state);
-                state.missing -= 1;
-                if state.missing == 0 {
-                    this.released(state);
-                }
-            });
-            self.manager.release_one(&grant.lock_id, &self.requests[*at].requester, reply);
-        }
-    }
-
-    /// Falls back to sequential acquisition after a failed parallel attempt, or reports the
-    /// failure.
-    fn released(self: &Arc<Self>, mut state: MutexGuard<'_, AcquisitionState>) {
-        if state.is_cancelled {
-            state.failure = Some(LockError::Cancelled);
-        }
-        let is_retried = match &state.failure {
-            _ if state.is_sequential => false,
-            Some(LockError::Timeout { .. }) => true,
-            Some(LockError::Unavailable { .. }) => self.waits_for_server(),
-            _ => false,
-        };
-        if !is_retried {
-            return self.finish(state);
-        }
-        state.failure = None;
-        state.is_sequential = true;
-        drop(state);
-        self.acquire_in_order();
-    }
-
-    fn waits_for_server(&self) -> bool {
-        let has_time = |timeout: Duration| self.started.elapsed() < timeout;
-        self.shared.parallel.is_some_and(|parallel| parallel.waits_for_server)
-            && self.requests.iter().all(|request| request.timeout.is_none_or(has_time))
+        self.manager.together(&mut || {
+            for grant in grants.iter().rev() {
+                let this = self.clone();
+                let reply = Reply::new(move |_| {
+                    let mut state = lock(&this.state);
+                    state.missing -= 1;
+                    if state.missing == 0 {
+                        drop(state);
+                        this.advance();
+                    }
+                });
+                self.manager.release_one(&grant.lock_id, &self.requests[0].requester, reply);
+            }
+        });
     }
 
     fn finish(&self, mut state: MutexGuard<'_, AcquisitionState>) {
         let reply = state.reply.take();
         let answer = match state.failure.take() {
             Some(error) => Err(error),
-            None => {
-                let mut grants = std::mem::take(&mut state.grants);
-                grants.sort_by_key(|(at, _)| *at);
-                Ok(grants.into_iter().map(|(_, grant)| grant).collect())
-            }
+            None => Ok(in_request_order(&self.order, std::mem::take(&mut state.grants))),
         };
         drop(state);
-        lock(&self.shared.pending).remove(&self.wait);
+        lock(&self.pending).remove(&self.wait);
         if let Some(reply) = reply {
             reply.send(answer);
         }

@@ -375,6 +375,10 @@ impl LockManager for LocalLockManager {
         AcquireMany::NO_WAIT
     }
 
+    fn is_held(&self, lock_id: &LockId) -> bool {
+        !self.shared.has_lost(lock_id)
+    }
+
     fn cancel(&self, wait: WaitId) {
         if !self.many.cancel(wait) {
             self.shared.cancel_one(wait);

@@ -31,6 +31,8 @@
 //!    table is lost with its process asks for the table's locks through
 //!    [`LockListener::table_lost`], and grants nothing new until [`LockManager::restore`] is
 //!    called.
+//! 8. Free locks that are requested together cost the server one request, and so does their
+//!    release. A request is split, in lock order, only where it would exceed a server's limit.
 //!
 //! Processes of older releases lose their locks with the session. In PostgreSQL they respect
 //! orphaned locks, because the rules are database functions; in a cluster the rule applies once
@@ -45,6 +47,7 @@ pub mod local;
 #[cfg(test)]
 #[path = "../../tests/engine/support/orphan_contract.rs"]
 mod orphan_contract;
+mod pace;
 pub mod postgres;
 pub mod replicated;
 mod shutdown;
@@ -117,6 +120,32 @@ pub struct OpenLock {
     pub is_borrowed: bool,
 }
 
+/// What the engine adds to a request for several locks. A manager may ignore it.
+#[derive(Clone, Debug, Default)]
+pub struct Terms {
+    /// Locks of this process that the server should confirm in the same request.
+    pub under: Vec<LockId>,
+    /// How long the wait may exceed its timeout, if the holder's coordination has finished and only
+    /// its session has yet to expire.
+    pub extension: Duration,
+}
+
+/// The response to a request with [`Terms`].
+#[derive(Debug)]
+pub struct Acquired {
+    /// The locks, in the order of their requests.
+    pub grants: Vec<Grant>,
+    /// Whether the server still had the locks of [`Terms::under`] when it granted these. If not,
+    /// they may still be held.
+    pub is_confirmed: bool,
+}
+
+impl AsRef<[Grant]> for Acquired {
+    fn as_ref(&self) -> &[Grant] {
+        &self.grants
+    }
+}
+
 /// A lock manager. The module documentation lists the duties of an implementation.
 pub trait LockManager: Send + Sync {
     /// Whether the locks are visible to other processes. If so, stores check fencing tokens to
@@ -140,12 +169,39 @@ pub trait LockManager: Send + Sync {
     /// cannot deadlock.
     fn acquire_many(&self, requests: Vec<LockRequest>, reply: LockReply<Vec<Grant>>) -> WaitId;
 
+    /// Like [`Self::acquire_many`], on these terms.
+    fn acquire_on_terms(
+        &self,
+        requests: Vec<LockRequest>,
+        _terms: Terms,
+        reply: LockReply<Acquired>,
+    ) -> WaitId {
+        let unconfirmed = |granted: Result<Vec<Grant>, LockError>| {
+            granted.map(|grants| Acquired { grants, is_confirmed: false })
+        };
+        self.acquire_many(requests, reply.from_answer(unconfirmed))
+    }
+
+    /// Whether this process still holds a lock that it was granted, by its own state and clock.
+    /// Unlike [`LockListener::lost`], the result is never late.
+    fn is_held(&self, _lock_id: &LockId) -> bool {
+        true
+    }
+
     /// Cancels a wait. The reply is [`LockError::Cancelled`], and no lock is held. If a grant was
     /// already in flight, the reply is that grant instead, and the caller must release it.
     fn cancel(&self, wait: WaitId);
 
     /// Releases a lock. Replies false if this requester does not hold it.
     fn release(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>);
+
+    /// Releases several locks of one requester together. Each has a reply like that of
+    /// [`Self::release`].
+    fn release_many(&self, requester: &RequesterId, locks: Vec<(LockId, LockReply<bool>)>) {
+        for (lock_id, reply) in locks {
+            self.release(&lock_id, requester, reply);
+        }
+    }
 
     /// Releases all of a requester's locks and cancels its waits. Replies with the number of locks
     /// that it held.

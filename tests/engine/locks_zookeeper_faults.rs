@@ -13,7 +13,7 @@ use unanimity::locks::zookeeper::ZooKeeperOptions;
 use unanimity::locks::{LockError, LockId, LockManager, LockRequest};
 
 use crate::locks_zookeeper::{ROOT, nodes};
-use crate::support::keeper_proxy::{CREATE, DELETE, KeeperProxy, MULTI, SET_DATA};
+use crate::support::keeper_proxy::{CHECK, CREATE, DELETE, KeeperProxy, SET_DATA};
 use crate::support::lock_caller::{ANSWER_MAX, Caller, eventually, immediate_request, request};
 use crate::support::zookeeper::{SESSION_MAX, ZooKeeperServer};
 
@@ -248,7 +248,7 @@ mod long {
         let own = unlucky.take(request("a", Shared, "a")).unwrap();
         let writer = other.begin(request("a", Exclusive, "c"));
         other.wait_for_waiters("a", 1);
-        proxy.lose_reply_of(MULTI);
+        proxy.lose_reply_of(CHECK);
         let upgrade = unlucky.begin(request("a", Exclusive, "a"));
         eventually("the upgrade is ahead", || {
             let waiting =

@@ -18,7 +18,9 @@ use futures_util::future::{join, try_join_all};
 use crate::base::failpoint;
 use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
-use crate::locks::{Grant, LockError, LockId, LockManager, LockRequest, RequesterId};
+use crate::locks::{
+    Acquired, Grant, LockError, LockId, LockManager, LockRequest, RequesterId, Terms,
+};
 use crate::model::ids::CoordinationId;
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationRequest;
@@ -266,18 +268,23 @@ async fn confirm(
     locks: &[LockId],
 ) -> Confirmation {
     let acquire = |requests| {
+        let terms = Terms { under: locks.to_vec(), ..Terms::default() };
         answer_of(move |reply| {
-            manager.acquire_many(requests, reply);
+            manager.acquire_on_terms(requests, terms, reply);
         })
     };
     let (grants, guards) = join(acquire(of_ticket), acquire(of_request)).await;
-    let problem = match grants.as_ref().and(guards.as_ref()) {
-        Ok(_) => try_join_all(locks.iter().map(|lock| check_held(manager, lock))).await.err(),
-        Err(error) => Some(unconfirmed(error)),
+    let problem = match (&grants, &guards) {
+        (Ok(one), Ok(other)) if one.is_confirmed && other.is_confirmed => None,
+        (Ok(_), Ok(_)) => {
+            try_join_all(locks.iter().map(|lock| check_held(manager, lock))).await.err()
+        }
+        (Err(error), _) | (_, Err(error)) => Some(unconfirmed(error)),
     };
     failpoint::hit("after_confirm", "locks");
-    let ticket = Ticket { id: ticket, grants: grants.unwrap_or_default() };
-    Confirmation { ticket, guards: guards.unwrap_or_default(), problem }
+    let locks_of = |acquired: Result<Acquired, _>| acquired.map(|it| it.grants).unwrap_or_default();
+    let ticket = Ticket { id: ticket, grants: locks_of(grants) };
+    Confirmation { ticket, guards: locks_of(guards), problem }
 }
 
 async fn check_held(manager: &dyn LockManager, lock: &LockId) -> Result<(), String> {

@@ -6,6 +6,11 @@
 //! manager is open. A coordination that finished without a begin record is reported as such only if
 //! the journal has no other attempt with its id.
 //!
+//! A pause can end a session at any point, and the report of that may come late. So the engine asks
+//! the manager twice: before the begin record, whether the locks under which the caller has read
+//! are still held; and after it, whether the coordination's own are. From then on, other processes
+//! find the record and leave those locks alone.
+//!
 //! A coordination that requires manual action keeps its locks. One whose locks are denied keeps the
 //! age of its first attempt for victim selection. A replaced process keeps its locks until the
 //! journal has the end record.
@@ -22,13 +27,14 @@ use crate::base::failpoint;
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::locks::{
-    Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockRequest, WaitId,
+    Acquired, Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockRequest, Terms,
+    WaitId,
 };
 use crate::model::event::CoordinationEvent;
 use crate::model::ids::{ClusterId, CoordinationId};
 use crate::model::lock::{Fence, LockMode, RequesterId, ResourceId};
 use crate::model::outcome::{Decision, Outcome, Vote};
-use crate::model::record::Reason;
+use crate::model::record::{Reason, Record};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::{StepAnswer, TransientCause, Work};
 use crate::model::time::Timestamp;
@@ -191,9 +197,12 @@ impl EngineState {
         let requester = RequesterId::from(id);
         // A resumed coordination has no timeout and waits until it has its locks.
         let timeout_max = core.ports.options.lock_timeout;
+        let time_left = timeout.unwrap_or_default();
         let timeout = timeout.map(|timeout| timeout_max.map_or(timeout, |max| timeout.min(max)));
         let may_wait = entry.locks.may_wait || entry.locks.is_resumed;
         let timeout = if may_wait { timeout } else { Some(Duration::ZERO) };
+        let extension =
+            timeout.map_or(Duration::ZERO, |it| time_left.saturating_sub(it).min(it / 2));
         let since = entry.locks.first_started.unwrap_or(entry.machine.began_at());
         let request = |lock: &PlannedLock| LockRequest {
             timeout,
@@ -207,7 +216,8 @@ impl EngineState {
         let requests = locks.iter().filter(is_needed).map(request).collect();
         let (stopwatch, count) = (core.stopwatch(entry.machine.request()), locks.len());
         let (this, weak_manager) = (core.this.clone(), Arc::downgrade(manager));
-        let reply = Reply::new(move |result: Result<Vec<Grant>, LockError>| {
+        let reply = Reply::new(move |result: Result<Acquired, LockError>| {
+            let result = result.map(|acquired| acquired.grants);
             if let Some(core) = this.upgrade() {
                 core.observe_locks(stopwatch.as_ref(), count, &result);
                 core.post(Message::LocksAnswered { key, requester, result });
@@ -216,7 +226,8 @@ impl EngineState {
             }
         });
         failpoint::hit("before_take", "locks");
-        let wait = manager.acquire_many(requests, reply);
+        let wait =
+            manager.acquire_on_terms(requests, Terms { under: Vec::new(), extension }, reply);
         entry.locks.wait = Some(wait);
         if entry.locks.is_resumed {
             self.resumed_waits.push(key);
@@ -319,6 +330,19 @@ impl EngineState {
                 let reason = Reason::new(code, format!("not started: {error}"));
                 self.step(core, key, Input::LockRefused { reason });
             }
+        }
+    }
+
+    /// Handles the locks that were lost before the begin record reached the journal. Another
+    /// process may have released them, because it found no record.
+    pub(crate) fn check_locks_after_begin(&mut self, core: &Core, key: SlotKey) {
+        let manager = core.ports.locks.as_ref().filter(|manager| manager.is_shared());
+        let (Some(entry), Some(manager)) = (self.table.get(key), manager) else { return };
+        let ids = entry.locks.grants.iter().map(|grant| &grant.lock_id);
+        let lost: Vec<LockId> = ids.filter(|id| !manager.is_held(id)).cloned().collect();
+        let requester = RequesterId::from(entry.id());
+        for lock_id in lost {
+            self.lock_lost(core, &lock_id, &requester, "its session expired");
         }
     }
 
@@ -484,6 +508,13 @@ impl EngineState {
 }
 
 impl Entry {
+    /// A lock under which the caller has read, if it is lost and this is the begin record.
+    pub(crate) fn lost_read_lock(&self, core: &Core, record: &Record) -> Option<&LockId> {
+        let manager =
+            core.ports.locks.as_ref().filter(|_| matches!(record, Record::Begin { .. }))?;
+        self.origin.read_locks.iter().find(|lock_id| !manager.is_held(lock_id))
+    }
+
     /// Removes the calls that are waiting for a record and would change data before the decision,
     /// and returns the responses that report them as not made. Another coordination may hold the
     /// lost lock by the time that the record is written. A prepare is kept, because it changes
@@ -605,10 +636,11 @@ impl Core {
 
 /// Releases locks. If a release fails, the manager retries it or ends its session.
 pub(crate) fn release_grants(manager: &dyn LockManager, requester: &RequesterId, grants: &[Grant]) {
-    if !grants.is_empty() {
-        failpoint::hit("before_release", "locks");
+    if grants.is_empty() {
+        return;
     }
-    for grant in grants.iter().rev() {
+    failpoint::hit("before_release", "locks");
+    let with_reply = |grant: &Grant| {
         let reply = Reply::new(|released: Result<bool, LockError>| {
             failpoint::hit("after_release", "locks");
             match released {
@@ -617,8 +649,9 @@ pub(crate) fn release_grants(manager: &dyn LockManager, requester: &RequesterId,
                 Err(error) => tracing::warn!(%error, "could not release a lock"),
             }
         });
-        manager.release(&grant.lock_id, requester, reply);
-    }
+        (grant.lock_id.clone(), reply)
+    };
+    manager.release_many(requester, grants.iter().rev().map(with_reply).collect());
 }
 
 fn is_for(grant: &Grant, resource: &ResourceId, mode: LockMode) -> bool {

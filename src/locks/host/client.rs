@@ -146,6 +146,12 @@ impl SharedClient {
         self.lock().held.get(lock_id).is_some_and(|held| held.request.coordination.is_some())
     }
 
+    /// Whether another process's table, or this one's, has granted this lock and still has it.
+    pub(super) fn is_held(&self, lock_id: &LockId) -> bool {
+        let is_remote = self.lock().held.contains_key(lock_id);
+        is_remote || self.server().is_some_and(|server| server.local.is_held(lock_id))
+    }
+
     pub(super) fn server(&self) -> Option<Arc<LockServer>> {
         match &self.lock().role {
             Role::LockServer(server) => Some(Arc::clone(server)),

@@ -106,6 +106,10 @@ impl LockManager for HostLockManager {
         }
     }
 
+    fn is_held(&self, lock_id: &LockId) -> bool {
+        self.shared.is_held(lock_id)
+    }
+
     fn cancel(&self, wait: WaitId) {
         if wait.0 & TABLE == 0 && wait.0 & OPERATION != 0 {
             self.shared.cancel(wait.0 & !OPERATION);

@@ -4,7 +4,9 @@
 //! Invariant: a command keeps its reply until the response arrives, so that it can be resent after
 //! a connection failure.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use sha2::{Digest, Sha256};
@@ -26,7 +28,17 @@ pub(super) enum Command {
     /// Cancels the wait with this number.
     Cancel(WaitId),
     Release(Release),
+    Confirm(Confirmation),
     Query(Query),
+}
+
+/// Asks whether locks are still held, in the statement that grants a requester's other locks.
+pub(super) struct Confirmation {
+    pub(super) locks: Vec<LockId>,
+    /// The requester, and the number of its requests.
+    pub(super) with: (RequesterId, usize),
+    /// Set before those requests get their replies.
+    pub(super) is_confirmed: Arc<AtomicBool>,
 }
 
 pub(super) struct Release {
@@ -91,7 +103,7 @@ impl Command {
     /// timeouts.
     pub(super) fn began(&self) -> Option<Instant> {
         match self {
-            Self::Acquire(_) | Self::Cancel(_) => None,
+            Self::Acquire(_) | Self::Cancel(_) | Self::Confirm(_) => None,
             Self::Release(release) => Some(release.began),
             Self::Query(query) => Some(query.began),
         }
@@ -99,7 +111,7 @@ impl Command {
 
     pub(super) fn fail(self, error: LockError) {
         match self {
-            Self::Acquire(_) | Self::Cancel(_) => {}
+            Self::Acquire(_) | Self::Cancel(_) | Self::Confirm(_) => {}
             Self::Release(release) => {
                 if let Some(reply) = release.reply {
                     reply.send(Err(error));
@@ -116,6 +128,8 @@ pub(super) struct Batch {
     pub(super) requests: Vec<WaitId>,
     pub(super) cancels: Vec<WaitId>,
     pub(super) releases: Vec<Release>,
+    /// Each with the names of the waits that were granted its locks.
+    pub(super) confirmations: Vec<(Confirmation, Vec<String>)>,
     pub(super) columns: Columns,
 }
 
@@ -152,6 +166,9 @@ impl Batch {
                 }
                 Command::Cancel(number) => batch.add_cancel(number, state, instance),
                 Command::Release(release) => batch.add_release(release),
+                Command::Confirm(confirmation) => {
+                    batch.add_confirmation(confirmation, state, instance);
+                }
                 // Workers send queries separately.
                 Command::Query(_) => {}
             }
@@ -207,6 +224,33 @@ impl Batch {
         self.columns.cancels.push(wait_name(instance, number, journal));
         self.columns.cancel_resources.push(wait.request.resource.as_str().to_owned());
         self.cancels.push(number);
+    }
+
+    /// The server responds to the cancellation of a granted request with its grant, and changes
+    /// nothing. It also keeps other sessions from releasing that lock until the statement commits.
+    fn add_confirmation(&mut self, confirmation: Confirmation, state: &State, instance: &str) {
+        let held = confirmation.locks.iter().map(|lock_id| state.client.lock(lock_id));
+        let Some(held) = held.collect::<Option<Vec<_>>>() else { return };
+        let mut names = Vec::with_capacity(held.len());
+        for held in held {
+            names.push(wait_name(instance, held.data, held.request.journal.as_ref()));
+            self.columns.cancel_resources.push(held.request.resource.as_str().to_owned());
+        }
+        self.columns.cancels.extend_from_slice(&names);
+        self.confirmations.push((confirmation, names));
+    }
+
+    /// Sets the results of the confirmations, given the waits that have their locks.
+    pub(super) fn confirm(&self, granted: &HashSet<&str>) {
+        let Columns { requesters, waits, .. } = &self.columns;
+        for (Confirmation { with: (requester, count), is_confirmed, .. }, names) in
+            &self.confirmations
+        {
+            let own = requesters.iter().zip(waits).filter(|(of, _)| *of == requester.as_str());
+            let is_granted = |name: &String| granted.contains(name.as_str());
+            let has_all = own.filter(|(_, name)| is_granted(name)).count() == *count;
+            is_confirmed.store(has_all && names.iter().all(is_granted), Ordering::Release);
+        }
     }
 
     fn add_release(&mut self, release: Release) {

@@ -19,6 +19,7 @@ use super::{query, response};
 use crate::db::postgres::Demand;
 use crate::db::process;
 use crate::locks::client::Wire;
+use crate::locks::pace::Pace;
 use crate::locks::{Deadlock, RequesterId};
 
 /// Coalesces a burst of new waits into one search.
@@ -44,8 +45,9 @@ struct Schedule {
     swept: Option<Instant>,
     swept_fully: Option<Instant>,
     detected: Option<Instant>,
-    /// How long the last search took.
-    search_time: Duration,
+    pace: Pace,
+    /// The pause that the last search has earned.
+    search_pause: Duration,
 }
 
 fn is_due(last: Option<Instant>, every: Duration) -> bool {
@@ -56,8 +58,9 @@ fn is_due(last: Option<Instant>, every: Duration) -> bool {
 pub(super) async fn run(inner: Arc<Inner>) {
     let demand = Demand::default();
     let mut own: Option<Arc<Connection>> = None;
-    let search_time = Duration::ZERO;
-    let mut schedule = Schedule { swept: None, swept_fully: None, detected: None, search_time };
+    let (pace, search_pause) = (Pace::new(PAUSE_FACTOR), Duration::ZERO);
+    let mut schedule =
+        Schedule { swept: None, swept_fully: None, detected: None, pace, search_pause };
     let mut pause = BATCH_DELAY;
     while !inner.is_stopping() {
         tokio::select! {
@@ -113,14 +116,14 @@ async fn run_due(
     if inner.options.detects {
         // The cost of a full search grows with the number of waiters, so it is limited to a small
         // fraction of the time. It finds cycles that the per-wait checks miss.
-        let pause = interval.max(schedule.search_time * PAUSE_FACTOR);
+        let pause = interval.max(schedule.search_pause);
         if has_waiting && is_due(schedule.detected, pause)
             || may_close_cycle(inner, connection, &candidates).await?
         {
             let began = Instant::now();
             detect(inner, connection, session).await?;
             schedule.detected = Some(Instant::now());
-            schedule.search_time = began.elapsed();
+            schedule.search_pause = schedule.pace.pause_after(began.elapsed());
         }
     }
     let next_lease = if is_lease_over { Some(BATCH_DELAY) } else { next_lease };

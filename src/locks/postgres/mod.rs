@@ -2,10 +2,10 @@
 //!
 //! The locking rules run in the database, next to the data (`db/migrations/postgres`): the
 //! transaction that unblocks a waiting request also grants it. `shared` ties this process's
-//! requests and locks to a session. Each `worker` sends `command`s on one connection, `response`
-//! applies the results, and `query` performs reads. `session` receives grant notifications, and
-//! `heartbeat` keeps the session alive. `maintenance` cleans up dead sessions and detects
-//! deadlocks. `connection` opens connections.
+//! requests and locks to a session. Each `worker` sends `command`s from the `queue` on one
+//! connection, `response` applies the results, and `query` performs reads. `session` receives grant
+//! notifications, and `heartbeat` keeps the session alive. `maintenance` cleans up dead sessions
+//! and detects deadlocks. `connection` opens connections.
 //!
 //! Invariants: the rows are the source of truth for lock ownership. A holder loses a lock by its
 //! own clock before another requester can be granted that lock.
@@ -18,12 +18,13 @@ mod connection;
 mod heartbeat;
 mod maintenance;
 mod query;
+mod queue;
 mod response;
 mod session;
 mod shared;
 mod worker;
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -32,16 +33,16 @@ use tokio::task::{JoinHandle, JoinSet};
 
 pub use self::query::{LockTables, read_tables};
 
-use self::command::{Command, QueryKind, Renewal};
+use self::command::{Command, Confirmation, QueryKind, Renewal};
 use self::shared::Inner;
-use super::acquire_many::{AcquireMany, ParallelAttempt, SingleLocks};
+use super::acquire_many::{AcquireMany, SingleLocks};
 use super::client::{Wire, run_timer};
 use super::downgrade;
 use super::heartbeat::Heartbeats;
 use super::shutdown::{Shutdown, ShutdownSignal};
 use super::{
-    Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockMode, LockReply,
-    LockRequest, RequesterId, ResourceId, WaitForGraph, WaitId,
+    Acquired, Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockMode,
+    LockReply, LockRequest, RequesterId, ResourceId, Terms, WaitForGraph, WaitId,
 };
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
@@ -107,7 +108,7 @@ impl PostgresLockManager {
         }
         let server = Server::parse(dsn, NAME).map_err(|error| invalid(error.to_string()))?;
         let inner = Arc::new(Inner::new(server, options).map_err(invalid)?);
-        let acquire_many = AcquireMany::parallel(ParallelAttempt::default());
+        let acquire_many = AcquireMany::default();
         let (running, shutdown) = (Mutex::new(None), Shutdown::new());
         Ok(Self { inner, handle, running, acquire_many, shutdown })
     }
@@ -147,8 +148,7 @@ impl PostgresLockManager {
             return kind.fail(LockError::Closed);
         }
         self.start();
-        let index = resource.map_or(0, |resource| self.inner.queue_index(resource));
-        self.inner.enqueue(index, Command::query(kind));
+        self.inner.enqueue(resource.cloned(), Command::query(kind), false);
     }
 }
 
@@ -171,7 +171,7 @@ async fn run_session(inner: &Arc<Inner>) {
     let mut tasks = JoinSet::new();
     let heartbeats = Heartbeats::start(&Handle::current());
     tasks.spawn_on(heartbeat::run(inner.clone()), &heartbeats.handle);
-    for index in 0..inner.queues.len() {
+    for index in 0..inner.options.connections {
         tasks.spawn_boxed(worker::run(inner.clone(), index));
     }
     tasks.spawn_boxed(maintenance::run(inner.clone()));
@@ -182,8 +182,13 @@ async fn run_session(inner: &Arc<Inner>) {
         tokio::time::timeout(CLOSE_TIMEOUT, async { while tasks.join_next().await.is_some() {} })
             .await;
     tasks.shutdown().await;
+    inner.queue.reset();
     let Some(connection) = connection else { return };
-    if !inner.is_closing() {
+    if inner.is_closing() {
+        // If this fails, an engine releases the orphaned locks.
+        let releasing = worker::send_releases(inner, &connection);
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, releasing).await;
+    } else {
         if !inner.is_unused() {
             // A lock was granted or requested at the last moment, so keep the session.
             return;
@@ -238,6 +243,39 @@ impl LockManager for PostgresLockManager {
         self.acquire_many.acquire(self.inner.clone(), requests, reply)
     }
 
+    fn acquire_on_terms(
+        &self,
+        requests: Vec<LockRequest>,
+        Terms { under, .. }: Terms,
+        reply: LockReply<Acquired>,
+    ) -> WaitId {
+        let is_confirmed = Arc::new(AtomicBool::new(false));
+        let confirmation = requests.first().filter(|_| !under.is_empty()).map(|first| {
+            let with = (first.requester.clone(), requests.len());
+            let is_confirmed = Arc::clone(&is_confirmed);
+            (first.resource.clone(), Confirmation { locks: under.clone(), with, is_confirmed })
+        });
+        let inner = Arc::clone(&self.inner);
+        let reply = reply.from_answer(move |granted: Result<Vec<Grant>, LockError>| {
+            // The grants may be from a later session than the confirmation.
+            let is_held = |id: &LockId| inner.state().client.is_held(inner.now(), id);
+            let is_confirmed = is_confirmed.load(Ordering::Acquire) && under.iter().all(is_held);
+            granted.map(|grants| Acquired { grants, is_confirmed })
+        });
+        let mut wait = AcquireMany::NO_WAIT;
+        self.inner.queue.together(|| {
+            wait = self.acquire_many(requests, reply);
+            if let Some((resource, confirmation)) = confirmation {
+                self.inner.enqueue(Some(resource), Command::Confirm(confirmation), false);
+            }
+        });
+        wait
+    }
+
+    fn is_held(&self, lock_id: &LockId) -> bool {
+        self.inner.state().client.is_held(self.inner.now(), lock_id)
+    }
+
     fn cancel(&self, wait: WaitId) {
         if !self.acquire_many.cancel(wait) {
             self.inner.cancel_one(wait);
@@ -247,6 +285,15 @@ impl LockManager for PostgresLockManager {
     fn release(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
         self.start();
         self.inner.release_one(lock_id, requester, reply);
+    }
+
+    fn release_many(&self, requester: &RequesterId, locks: Vec<(LockId, LockReply<bool>)>) {
+        self.start();
+        self.inner.queue.together(|| {
+            for (lock_id, reply) in locks {
+                self.inner.release((&lock_id, requester), true, reply);
+            }
+        });
     }
 
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {

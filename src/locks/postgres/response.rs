@@ -48,6 +48,17 @@ pub(super) enum Response {
     Array(Vec<Row>),
 }
 
+impl Response {
+    /// The names of the waits that have their locks.
+    pub(super) fn granted(&self) -> HashSet<&str> {
+        let outcomes: Vec<Outcome<'_>> = match self {
+            Self::Table(rows) => rows.iter().map(Outcome::of_row).collect(),
+            Self::Array(rows) => rows.iter().flat_map(Outcome::all_of_array).collect(),
+        };
+        outcomes.iter().filter(|it| it.kind == "g").filter_map(|it| it.id).collect()
+    }
+}
+
 /// One result of a function.
 struct Outcome<'a> {
     kind: &'a str,

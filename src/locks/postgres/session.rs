@@ -26,6 +26,7 @@ use crate::db::postgres::NEW_SESSION_ID;
 use crate::db::postgres::migration::{LOCK_FUNCTIONS, PendingAddition, migrate};
 use crate::db::process;
 use crate::locks::client::Wire;
+use crate::locks::pace::Pace;
 use crate::locks::{LockId, RequesterId, WaitId};
 use crate::protocol::lock_client::{Command, EndReason, Stage, Standing};
 use crate::protocol::retry::{Backoff, Delays};
@@ -85,7 +86,7 @@ async fn serve_connection(
     delays.reset();
     let interval = inner.options.session_timeout / 5;
     let mut next_reconcile = Instant::now();
-    let mut polls = POLLS;
+    let (mut polls, mut pace) = (POLLS, Pace::new(PAUSE_FACTOR));
     let mut next_poll = connection.is_pooled().then(Instant::now);
     loop {
         let poll_at = next_poll.unwrap_or(next_reconcile);
@@ -99,7 +100,7 @@ async fn serve_connection(
                 connection.hold(&format!("unanimity_lock_session {session}")).await?;
                 reconcile(inner, &connection, session).await?;
                 add_functions(inner, functions, &connection).await?;
-                next_reconcile = Instant::now() + interval.max(began.elapsed() * PAUSE_FACTOR);
+                next_reconcile = Instant::now() + interval.max(pace.pause_after(began.elapsed()));
             }
             () = inner.grant_awaited.notified(), if connection.is_pooled() => {
                 polls.reset();

@@ -5,7 +5,7 @@
 //! Invariant: a response or heartbeat from a session that has ended changes nothing, except that
 //! its request is resent.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use tokio::sync::{Notify, watch};
 use super::PostgresLockOptions;
 use super::command::Command;
 use super::connection::{Connection, QueryError};
-use super::worker::CommandQueue;
+use super::queue::{CommandQueue, RESOURCES_MAX};
 use crate::base::sync::lock;
 use crate::db::postgres::Server;
 use crate::locks::acquire_many::SingleLocks;
@@ -25,6 +25,7 @@ use crate::locks::{
     Grant, LockError, LockId, LockReply, LockRequest, RequesterId, ResourceId, WaitId,
 };
 use crate::model::time::Timestamp;
+use crate::protocol::lock_block::is_guard;
 use crate::protocol::lock_client::{self, EndReason, Stage, Timeouts, Validity, Verdict};
 
 /// The reason reported when the server has ended a session.
@@ -36,7 +37,7 @@ pub(super) struct Inner {
     /// The prefix of this manager's wait names.
     pub(super) instance: String,
     pub(super) driver: Driver<Self>,
-    pub(super) queues: Vec<CommandQueue>,
+    pub(super) queue: CommandQueue,
     /// The id of the current session.
     pub(super) session: watch::Sender<Option<i64>>,
     pub(super) is_closing: watch::Sender<bool>,
@@ -72,7 +73,7 @@ impl Inner {
             options,
             instance: format!("{random:016x}"),
             driver: Driver::new(name, timeouts, WaitId(1), Sessions::default()),
-            queues: (0..options.connections).map(|_| CommandQueue::default()).collect(),
+            queue: CommandQueue::new(options.connections),
             session: watch::Sender::new(None),
             is_closing: watch::Sender::new(false),
             is_idle: watch::Sender::new(false),
@@ -136,7 +137,7 @@ impl Inner {
         let state = self.state();
         state.client.is_idle()
             && !self.has_orphaned.load(Ordering::Relaxed)
-            && self.queues.iter().all(CommandQueue::is_empty)
+            && self.queue.is_empty()
     }
 
     /// Completes once the manager has been idle for between `time` and twice `time`.
@@ -174,18 +175,31 @@ impl Inner {
         self.is_used.notify_one();
     }
 
-    /// Queues a command.
-    pub(super) fn enqueue(&self, queue: usize, command: Command) {
-        self.queues[queue].push(command);
+    /// Queues a command. `None` means that it may concern any resource.
+    pub(super) fn enqueue(&self, resource: Option<ResourceId>, command: Command, is_lazy: bool) {
+        self.queue.push(resource, command, is_lazy);
         self.commands.fetch_add(1, Ordering::Relaxed);
         self.is_used.notify_one();
     }
 
-    pub(super) fn queue_index(&self, resource: &ResourceId) -> usize {
-        let mut hasher = DefaultHasher::new();
-        resource.hash(&mut hasher);
-        let queues = self.queues.len() as u64;
-        usize::try_from(hasher.finish() % queues).unwrap_or(0)
+    /// Queues a release. With `may_delay`, that of a guard waits for the next statement, because a
+    /// guard blocks nobody.
+    pub(super) fn release(
+        &self,
+        (lock_id, requester): (&LockId, &RequesterId),
+        may_delay: bool,
+        reply: LockReply<bool>,
+    ) {
+        if self.is_closing() {
+            return reply.send(Err(LockError::Closed));
+        }
+        let may_be_held = self.state().client.begin_release(self.now(), lock_id, requester);
+        let Some((resource, ..)) = LockId::parse(lock_id.as_str()).filter(|_| may_be_held) else {
+            return reply.send(Ok(false));
+        };
+        let command = Command::release(lock_id.clone(), requester.clone(), Some(reply));
+        let is_lazy = may_delay && is_guard(resource.as_str());
+        self.enqueue(Some(resource), command, is_lazy);
     }
 
     /// Records why a statement failed. `session` is the session that the statement used, if any.
@@ -207,14 +221,12 @@ impl Inner {
                 state.client.abandon(wait);
             }
         });
-        for queue in &self.queues {
-            self.fail(queue.take_all(|command| command.began().is_some()));
-        }
+        self.fail(self.queue.take_all(|command| command.began().is_some()));
     }
 
     /// Fails all queued commands, because no worker will send them.
     pub(super) fn fail_queued(&self) {
-        for command in self.queues.iter().flat_map(|queue| queue.take_all(|_| true)) {
+        for command in self.queue.take_all(|_| true) {
             command.fail(LockError::Closed);
         }
     }
@@ -275,6 +287,12 @@ impl Inner {
             let requester = state.client.wait(id).map(|wait| wait.request.requester.clone());
             state.wire.candidates.extend(requester);
         }
+        let State { client, wire, .. } = state;
+        if wire.contended.len() >= 2 * wire.contended_live.max(64) {
+            wire.contended.retain(|_, wait| client.wait(*wait).is_some());
+            wire.contended_live = wire.contended.len();
+        }
+        wire.contended.extend(client.wait(id).map(|wait| (wait.request.resource.clone(), id)));
         self.wait_began.notify_one();
         self.grant_awaited.notify_one();
     }
@@ -295,7 +313,7 @@ impl Inner {
         let grant = Grant { lock_id, resource, mode, acquired_at, fencing_token, zk_path: None };
         let by_server = Timestamp(session.local_time.0 + (acquired_at.0 - session.server_time.0));
         let lease_from = sent.map_or(by_server, |sent| self.driver.time_of(sent));
-        if let Verdict::Unproven(_) = state.client.granted(self.now(), id, (grant, ()), lease_from)
+        if let Verdict::Unproven(_) = state.client.granted(self.now(), id, (grant, id), lease_from)
         {
             state.client.resend(id);
         }
@@ -304,7 +322,8 @@ impl Inner {
 
 impl Wire for Inner {
     type Granted = Grant;
-    type Data = ();
+    /// The request that was granted, which names the row.
+    type Data = WaitId;
     type State = Sessions;
 
     fn driver(&self) -> &Driver<Self> {
@@ -317,7 +336,7 @@ impl Wire for Inner {
             lock_client::Command::Cancel(wait) => Command::Cancel(wait),
             lock_client::Command::Release(id, requester) => Command::release(id, requester, None),
         };
-        self.enqueue(self.queue_index(resource), command);
+        self.enqueue(Some(resource.clone()), command, false);
     }
 
     fn tick(&self) -> Option<Timestamp> {
@@ -350,15 +369,20 @@ impl SingleLocks for Inner {
     }
 
     fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
-        if self.is_closing() {
-            return reply.send(Err(LockError::Closed));
-        }
-        let may_be_held = self.state().client.begin_release(self.now(), lock_id, requester);
-        let Some((resource, ..)) = LockId::parse(lock_id.as_str()).filter(|_| may_be_held) else {
-            return reply.send(Ok(false));
+        self.release((lock_id, requester), false, reply);
+    }
+
+    /// An attempt stops before a lock for which another request of this process is waiting.
+    fn count_for_attempt(&self, requests: &mut dyn Iterator<Item = &LockRequest>) -> usize {
+        let State { client, wire, .. } = &*self.state();
+        let is_contended = |resource: &ResourceId| {
+            wire.contended.get(resource).is_some_and(|wait| client.wait(*wait).is_some())
         };
-        let command = Command::release(lock_id.clone(), requester.clone(), Some(reply));
-        self.enqueue(self.queue_index(&resource), command);
+        requests.take(RESOURCES_MAX).take_while(|it| !is_contended(&it.resource)).count()
+    }
+
+    fn together(&self, work: &mut dyn FnMut()) {
+        self.queue.together(work);
     }
 
     fn cancel_one(&self, wait: WaitId) {
@@ -388,6 +412,10 @@ pub(super) struct Sessions {
     pub(super) ended: Vec<i64>,
     /// New waiters that other requesters may be waiting for.
     pub(super) candidates: Vec<RequesterId>,
+    /// The latest request that had to wait, for each resource. It may have ended.
+    contended: HashMap<ResourceId, WaitId>,
+    /// The size of that map when it was last pruned.
+    contended_live: usize,
 }
 
 impl Sessions {

@@ -1,27 +1,24 @@
-//! Connection workers. Each one sends the commands for a subset of the resources on one connection,
-//! in order.
+//! Connection workers. Each one sends commands from the queue on one connection.
 //!
-//! Commands that arrive during a round trip are batched into the next one, so a busy worker spends
-//! less time per lock and an idle one sends immediately. A worker shares the session's connection
-//! except while it is busy enough to open its own. Invariants: a resource always maps to the same
-//! worker, so its requests are sent in order. A worker has at most one round trip in flight.
+//! A worker shares the session's connection except while it is busy enough to open its own.
+//! Invariant: a worker has at most one round trip in flight.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 use tokio_postgres::types::ToSql;
 
 use super::command::{Batch, Columns, Command, Query, QueryKind};
 use super::connection::{Connection, QueryError, connect};
 use super::query;
+use super::queue::Next;
 use super::response::Response;
 use super::shared::Inner;
-use crate::base::sync::lock;
 use crate::db::postgres::Demand;
+use crate::locks::LockError;
 use crate::locks::client::Wire;
 use crate::protocol::retry::{Backoff, Delays};
 
@@ -29,103 +26,30 @@ const BATCH: &str = "SELECT * FROM unanimity_lock_batch($1, $2, $3, $4, $5, $6, 
      $11, $12, $13, $14, $15, $16, $17)";
 const ACQUIRE: &str = "SELECT unanimity_lock_acquire_one($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
 const RELEASE: &str = "SELECT unanimity_lock_release_one($1, $2, $3, $4)";
-/// The maximum number of commands in a batch. Each may use an entry in the server's lock table,
-/// which has 64 entries per connection by default.
-const BATCH_MAX: usize = 64;
 const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(20), Duration::from_millis(500));
 
-/// The commands queued for one worker.
-#[derive(Default)]
-pub(super) struct CommandQueue {
-    queue: Mutex<VecDeque<Command>>,
-    wake: Notify,
-}
-
-enum Next {
-    Batch(Vec<Command>),
-    Query(Query),
-}
-
-impl CommandQueue {
-    pub(super) fn push(&self, command: Command) {
-        lock(&self.queue).push_back(command);
-        self.wake.notify_one();
-    }
-
-    fn push_front(&self, commands: Vec<Command>) {
-        let mut queue = lock(&self.queue);
-        for command in commands.into_iter().rev() {
-            queue.push_front(command);
-        }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        lock(&self.queue).is_empty()
-    }
-
-    pub(super) fn take_all(&self, is_taken: impl Fn(&Command) -> bool) -> Vec<Command> {
-        let mut queue = lock(&self.queue);
-        let (taken, kept): (VecDeque<Command>, VecDeque<Command>) =
-            queue.drain(..).partition(is_taken);
-        *queue = kept;
-        Vec::from(taken)
-    }
-
-    fn next(&self) -> Option<Next> {
-        let mut queue = lock(&self.queue);
-        // The response lists the released locks, so it cannot distinguish two releases of the same
-        // lock.
-        let mut released = HashSet::new();
-        let fits = |command: &&Command| match command {
-            Command::Query(_) => false,
-            Command::Release(release) => released.insert(release.lock_id.clone()),
-            Command::Acquire(_) | Command::Cancel(_) => true,
-        };
-        let count = queue.iter().take(BATCH_MAX).take_while(fits).count();
-        if count > 0 {
-            return Some(Next::Batch(queue.drain(..count).collect()));
-        }
-        match queue.pop_front() {
-            Some(Command::Query(query)) => Some(Next::Query(query)),
-            _ => None,
-        }
-    }
-}
-
-/// Sends a queue's commands until the manager's tasks are stopped.
+/// Sends commands until the manager's tasks are stopped.
 pub(super) async fn run(inner: Arc<Inner>, index: usize) {
-    let queue = &inner.queues[index];
     let mut own: Option<Arc<Connection>> = None;
     let demand = Demand::default();
     let mut checks = tokio::time::interval(Demand::LINGER);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !inner.is_stopping() {
-        if queue.is_empty() {
-            tokio::select! {
-                _ = inner.until_stopping(queue.wake.notified()) => {}
-                _ = checks.tick(), if own.is_some() => own = own.filter(|_| demand.is_high()),
+        tokio::select! {
+            biased;
+            () = inner.queue.due(index) => {}
+            () = inner.stopping() => return,
+            _ = checks.tick(), if own.is_some() => {
+                own = own.filter(|_| demand.is_high());
+                continue;
             }
-            continue;
         }
-        let ready = wait_until_ready(&inner, queue, &mut own, &demand).await;
-        let Some((session, open)) = ready else {
+        let Some((session, open)) = wait_until_ready(&inner, &mut own, &demand).await else {
             continue;
         };
-        let Some(next) = queue.next() else {
-            continue;
-        };
-        let open = &*open;
         let began = Instant::now();
-        let count = if let Next::Batch(commands) = &next { commands.len() } else { 1 };
-        let outcome = match next {
-            Next::Batch(commands) => send(&inner, queue, open, session, commands).await,
-            Next::Query(pending) => {
-                let answer = query::answer(&inner, open, session, pending).await;
-                answer.map_err(|(error, pending)| {
-                    queue.push_front(vec![Command::Query(pending)]);
-                    error
-                })
-            }
+        let Some((count, outcome)) = send_next(&inner, index, &open, session).await else {
+            continue;
         };
         if let Err(error) = outcome {
             if !matches!(error, QueryError::SessionEnded) {
@@ -137,10 +61,41 @@ pub(super) async fn run(inner: Arc<Inner>, index: usize) {
     }
 }
 
+/// Sends the queued releases after the workers have stopped. Ending the session would keep the
+/// locks of finished coordinations as orphans.
+pub(super) async fn send_releases(inner: &Arc<Inner>, connection: &Connection) {
+    for command in inner.queue.take_all(|command| !matches!(command, Command::Release(_))) {
+        command.fail(LockError::Closed);
+    }
+    let Some(session) = inner.session_id() else { return };
+    while let Some((_, Ok(()))) = send_next(inner, 0, connection, session).await {}
+}
+
+/// Makes one round trip, and returns the number of its commands.
+async fn send_next(
+    inner: &Arc<Inner>,
+    worker: usize,
+    connection: &Connection,
+    session: i64,
+) -> Option<(usize, Result<(), QueryError>)> {
+    let (count, outcome) = match inner.queue.next(worker)? {
+        Next::Batch(commands) => (commands.len(), send(inner, connection, session, commands).await),
+        Next::Query(pending) => {
+            let answer = query::answer(inner, connection, session, pending).await;
+            (1, answer.map_err(|(error, pending)| (error, vec![Command::Query(pending)])))
+        }
+    };
+    let (outcome, repeated) = match outcome {
+        Ok(()) => (Ok(()), Vec::new()),
+        Err((error, repeated)) => (Err(error), repeated),
+    };
+    inner.queue.done(worker, repeated);
+    Some((count, outcome))
+}
+
 /// Waits for a connection and a session. Returns `None` once there is nothing left to send.
 async fn wait_until_ready(
     inner: &Arc<Inner>,
-    queue: &CommandQueue,
     own: &mut Option<Arc<Connection>>,
     demand: &Demand,
 ) -> Option<(i64, Arc<Connection>)> {
@@ -165,20 +120,20 @@ async fn wait_until_ready(
             () = inner.session_begins(), if session.is_none() => {}
             () = inner.stopping() => return None,
         }
-        inner.fail_expired(queue);
-        if queue.is_empty() {
+        inner.fail_expired();
+        if inner.queue.is_empty() {
             return None;
         }
     }
 }
 
+/// Sends a batch. On failure, returns the commands to repeat along with the error.
 async fn send(
     inner: &Arc<Inner>,
-    queue: &CommandQueue,
     connection: &Connection,
     session: i64,
     commands: Vec<Command>,
-) -> Result<(), QueryError> {
+) -> Result<(), (QueryError, Vec<Command>)> {
     let batch = Batch::of(commands, &mut inner.state(), &inner.instance);
     if batch.is_empty() {
         return Ok(());
@@ -187,12 +142,11 @@ async fn send(
     let has_functions = inner.has_functions.load(Ordering::Relaxed);
     let response = match call(connection, session, &batch.columns, has_functions).await {
         Ok(response) => response,
-        Err(error) => {
-            let commands = batch.into_commands(&mut inner.state());
-            queue.push_front(commands);
-            return Err(error);
-        }
+        Err(error) => return Err((error, batch.into_commands(&mut inner.state()))),
     };
+    if !batch.confirmations.is_empty() {
+        batch.confirm(&response.granted());
+    }
     let released = inner.apply_response(&response, (session, Some(sent)));
     for release in batch.releases {
         let lock = (&release.lock_id, &release.requester);
@@ -261,12 +215,12 @@ async fn call(
 
 impl Inner {
     /// Fails commands that have been queued for too long.
-    pub(super) fn fail_expired(&self, queue: &CommandQueue) {
+    pub(super) fn fail_expired(&self) {
         let until = Instant::now();
         let longest = self.options.session_timeout;
         let is_expired =
             |command: &Command| command.began().is_some_and(|at| until - at >= longest);
-        self.fail(queue.take_all(is_expired));
+        self.fail(self.queue.take_all(is_expired));
     }
 
     /// Fails commands with the most recent error.

@@ -24,14 +24,14 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use self::shared::{PAUSE, PendingCommand, Shared};
-use super::acquire_many::SingleLocks;
+use self::shared::{PAUSE, Shared};
+use super::acquire_many::{SingleLocks, in_request_order, lock_order};
 use super::client::{State, Wire, run_timer};
 use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownSignal};
 use super::{
-    Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockReply,
-    LockRequest, RequesterId, ResourceId, WaitForGraph, WaitId,
+    Acquired, Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockReply,
+    LockRequest, RequesterId, ResourceId, Terms, WaitForGraph, WaitId,
 };
 use crate::base::reply::Reply;
 use crate::base::tasks::SpawnBoxed;
@@ -109,11 +109,7 @@ impl SingleLocks for Shared {
     }
 
     fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
-        if !self.state().client.begin_release(self.now(), lock_id, requester) {
-            return reply.send(Ok(false));
-        }
-        let command = Command::Release { lock_id: lock_id.clone(), requester: requester.clone() };
-        self.enqueue([PendingCommand { command, reply: Some(reply), may_be_applied: false }]);
+        self.release(requester, vec![(lock_id.clone(), reply)]);
     }
 
     fn cancel_one(&self, wait: WaitId) {
@@ -141,18 +137,37 @@ impl LockManager for ReplicatedLockManager {
     }
 
     fn acquire_many(&self, requests: Vec<LockRequest>, reply: LockReply<Vec<Grant>>) -> WaitId {
-        let mut order: Vec<usize> = (0..requests.len()).collect();
-        order.sort_by_key(|at| (&requests[*at].resource, requests[*at].mode));
-        if order.is_sorted() {
-            return self.shared.acquire(&requests, &order, reply);
-        }
+        let order = lock_order(&requests);
         let indexes = order.clone();
-        let in_request_order = move |granted: Result<Vec<Grant>, LockError>| {
-            let mut numbered: Vec<(usize, Grant)> = indexes.into_iter().zip(granted?).collect();
-            numbered.sort_by_key(|(at, _)| *at);
-            Ok(numbered.into_iter().map(|(_, grant)| grant).collect())
+        let reordered = move |granted: Result<Vec<Grant>, LockError>| {
+            granted.map(|grants| in_request_order(&indexes, grants))
         };
-        self.shared.acquire(&requests, &order, reply.from_answer(in_request_order))
+        self.shared.acquire(&requests, &order, reply.from_answer(reordered))
+    }
+
+    fn acquire_on_terms(
+        &self,
+        requests: Vec<LockRequest>,
+        terms: Terms,
+        reply: LockReply<Acquired>,
+    ) -> WaitId {
+        let log = Arc::downgrade(&self.shared.log);
+        let confirm = move |granted: Result<Vec<Grant>, LockError>| {
+            let (grants, mut is_confirmed) = (granted?, false);
+            // This node has applied the grants, so its replica is recent enough.
+            if let Some(log) = log.upgrade().filter(|_| !terms.under.is_empty()) {
+                log.read_local(&mut |replica| {
+                    let is_own = |id: &LockId| replica.holder_of(id) == Some(log.instance());
+                    is_confirmed = terms.under.iter().all(is_own);
+                });
+            }
+            Ok(Acquired { grants, is_confirmed })
+        };
+        self.acquire_many(requests, reply.from_answer(confirm))
+    }
+
+    fn is_held(&self, lock_id: &LockId) -> bool {
+        self.shared.state().client.is_held(self.shared.now(), lock_id)
     }
 
     fn cancel(&self, wait: WaitId) {
@@ -161,6 +176,10 @@ impl LockManager for ReplicatedLockManager {
 
     fn release(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
         self.shared.release_one(lock_id, requester, reply);
+    }
+
+    fn release_many(&self, requester: &RequesterId, locks: Vec<(LockId, LockReply<bool>)>) {
+        self.shared.release(requester, locks);
     }
 
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {

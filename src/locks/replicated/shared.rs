@@ -421,6 +421,24 @@ impl Shared {
         self.send_pending();
     }
 
+    /// Releases locks in one proposal.
+    pub(super) fn release(&self, requester: &RequesterId, locks: Vec<(LockId, LockReply<bool>)>) {
+        let mut commands = Vec::with_capacity(locks.len());
+        for (lock_id, reply) in locks {
+            if self.state().client.begin_release(self.now(), &lock_id, requester) {
+                let command = Command::Release { lock_id, requester: requester.clone() };
+                commands.push(PendingCommand {
+                    command,
+                    reply: Some(reply),
+                    may_be_applied: false,
+                });
+            } else {
+                reply.send(Ok(false));
+            }
+        }
+        self.enqueue(commands);
+    }
+
     pub(super) fn enqueue(&self, commands: impl IntoIterator<Item = impl Into<PendingCommand>>) {
         self.state().wire.pending.extend(commands.into_iter().map(Into::<PendingCommand>::into));
         self.send_pending();

@@ -19,6 +19,7 @@ use zookeeper_client::Error;
 
 use crate::base::clock;
 use crate::locks::client::Wire;
+use crate::locks::pace::Pace;
 use crate::model::lock::{Deadlock, LockError};
 
 use super::session::Session;
@@ -32,6 +33,7 @@ const PAUSE_FACTOR: u32 = 10;
 
 /// Runs until the manager is dropped.
 pub(super) async fn run(weak: Weak<SharedManager>, interval: Duration) {
+    let mut pace = Pace::new(PAUSE_FACTOR);
     loop {
         let Some(began) = weak.upgrade().map(|shared| shared.wait_began.clone()) else { return };
         if timeout(interval, began.notified()).await.is_ok() {
@@ -51,7 +53,7 @@ pub(super) async fn run(weak: Weak<SharedManager>, interval: Duration) {
             tracing::debug!(%error, "deadlock detection failed");
         }
         drop(shared);
-        sleep(started.elapsed() * PAUSE_FACTOR).await;
+        sleep(pace.pause_after(started.elapsed())).await;
     }
 }
 

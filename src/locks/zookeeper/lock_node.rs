@@ -1,14 +1,15 @@
-//! The ephemeral sequential node of a lock request: creating, finding, moving and deleting it.
+//! The nodes of one lock: an ephemeral sequential node and, for a coordination, a persistent
+//! *companion* that keeps the lock if the session ends.
 //!
-//! `grant` waits until the node is granted. Invariants: `may_exist` is set before sending a request
-//! that may create a node, and is cleared only by a response. A node that may exist is looked up by
-//! its tag.
+//! `batch` creates them, and `grant` waits until they are granted. Invariants: `is_in_doubt` is set
+//! before sending a request that may create or delete a node, and is cleared only by a response.
+//! Nodes in doubt are looked up by their tags.
 
+use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::sync::watch;
-use zookeeper_client::{Client, CreateMode, Error, MultiWriteError, MultiWriteResult};
+use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteError, MultiWriteResult};
 
 use super::path::{
     ChildName, SEQUENCE_EXHAUSTED, SEQUENCE_LAST, container_name, persistent_tag, requester_hash,
@@ -18,11 +19,10 @@ use crate::model::lock::{LockMode, ResourceId};
 
 use super::node_data::Details;
 use super::options::Server;
-use super::session::{ErrorKind, QueueReader, Session};
-use super::shared::InFlight;
+use super::session::{ErrorKind, QueueReader, Room, Session};
 
-/// How many times to create a container that other clients keep deleting concurrently.
-const CONTAINER_TRIES: usize = 5;
+/// An upper bound on the length of a node's name, with the overhead of its operation.
+const NAME_BYTES: usize = 100;
 
 /// Why an attempt ended without a grant.
 #[derive(Debug)]
@@ -35,57 +35,95 @@ pub(super) enum AttemptError {
     Refused(Error),
 }
 
-pub(super) struct CreatedNode {
-    child: String,
-    path: String,
-    /// The transaction that created the node, or zero if unknown.
-    pub(super) czxid: i64,
-}
-
 pub(super) struct LockNode {
     server: Arc<Server>,
-    resource: ResourceId,
-    mode: LockMode,
+    pub(super) details: Details,
+    pub(super) mode: LockMode,
     pub(super) container: String,
     requester_hash: String,
     pub(super) tag: String,
-    pub(super) data: Vec<u8>,
-    pub(super) node: Option<CreatedNode>,
-    may_exist: bool,
-    /// The path of the persistent companion node, which outlives the session.
-    pub(super) persistent: Option<String>,
-    /// Set once the companion may exist.
-    in_flight: Option<InFlight>,
+    /// Set while the node may exist.
+    pub(super) room: Option<Room>,
+    /// The path of the ephemeral node.
+    pub(super) path: Option<String>,
+    pub(super) companion: Option<String>,
+    pub(super) is_in_doubt: bool,
+    /// Whether a read of the queue has shown that the node is granted.
+    pub(super) is_granted: bool,
+    pub(super) token: Option<i64>,
     /// The most recently read queue.
     pub(super) queue: Arc<Queue>,
     /// Shares queue reads with other requests in this process.
     reader: Option<QueueReader>,
-    /// Whether the server has confirmed that another request is ahead.
-    pub(super) is_blocked: watch::Sender<bool>,
+    data: Vec<u8>,
 }
 
 impl LockNode {
-    pub(super) fn new(server: Arc<Server>, details: &Details, mode: LockMode, tag: String) -> Self {
+    pub(super) fn new(server: Arc<Server>, details: Details, mode: LockMode, tag: String) -> Self {
         Self {
             container: server.path(&container_name(&details.resource)),
             server,
-            resource: details.resource.clone(),
             mode,
             requester_hash: requester_hash(&details.requester),
             tag,
             data: details.to_bytes(),
-            node: None,
-            may_exist: false,
-            persistent: None,
-            in_flight: None,
+            details,
+            room: None,
+            path: None,
+            companion: None,
+            is_in_doubt: false,
+            is_granted: false,
+            token: None,
             queue: Arc::default(),
             reader: None,
-            is_blocked: watch::Sender::new(false),
         }
     }
 
-    pub(super) fn path(&self) -> String {
-        self.node.as_ref().map(|node| node.path.clone()).unwrap_or_default()
+    pub(super) fn resource(&self) -> &ResourceId {
+        &self.details.resource
+    }
+
+    /// The node's data. A tentative node does not wait, like that of a request without time.
+    pub(super) fn data(&self, is_tentative: bool) -> Cow<'_, [u8]> {
+        if !is_tentative {
+            return Cow::Borrowed(&self.data);
+        }
+        Cow::Owned(Details { timeout_ms: Some(0), ..self.details.clone() }.to_bytes())
+    }
+
+    /// An upper bound on what the lock adds to a write.
+    pub(super) fn request_bytes(&self) -> usize {
+        2 * (self.container.len() + 2 * NAME_BYTES + self.data.len())
+    }
+
+    /// Reserves room for the node in a session. Returns false if that is full.
+    pub(super) fn enter(&mut self, session: &Arc<Session>) -> bool {
+        if self.room.is_none() {
+            self.room = session.reserve(self.container.len() + NAME_BYTES);
+        }
+        self.room.is_some()
+    }
+
+    /// Forgets the nodes, which have been deleted.
+    pub(super) fn leave(&mut self) {
+        (self.room, self.path, self.companion, self.reader) = (None, None, None, None);
+        (self.is_in_doubt, self.is_granted, self.token) = (false, false, None);
+    }
+
+    /// Forgets the companion, which has been deleted.
+    pub(super) fn forget_companion(&mut self) {
+        self.is_in_doubt = false;
+        if let Some(companion) = self.companion.take() {
+            self.queue = Arc::new(self.queue.without(child_of(&companion)));
+        }
+    }
+
+    pub(super) fn doubt(&mut self) {
+        self.is_in_doubt = true;
+    }
+
+    pub(super) fn lacks_companion(&self) -> bool {
+        self.details.journal.is_some() && self.companion.is_none()
     }
 
     pub(super) fn child_path(&self, child: &str) -> String {
@@ -93,31 +131,21 @@ impl LockNode {
     }
 
     fn position(&self) -> Option<usize> {
-        self.queue.index_of(&self.node.as_ref()?.child)
+        self.queue.index_of(child_of(self.path.as_ref()?))
     }
 
-    /// The node's index in the most recently read queue.
-    pub(super) fn index(&mut self) -> Result<usize, AttemptError> {
-        let index = self.position();
-        if index.is_none() {
-            // Another client deleted the node.
-            self.node = None;
-        }
-        index.ok_or(AttemptError::Retry)
+    /// The node's index in the most recently read queue. Fails if another client has deleted it.
+    pub(super) fn index(&self) -> Result<usize, AttemptError> {
+        self.position().ok_or(AttemptError::Retry)
     }
 
-    /// Whether this node alone is likely to be granted next. Otherwise, several requests wake up
-    /// together and share one read of the queue.
-    pub(super) fn is_next(&self) -> bool {
-        let index = self.position();
-        // A node that has just moved ahead is not in the most recently read queue.
-        index.is_none_or(|index| self.mode == LockMode::Exclusive && self.queue.is_next(index))
+    /// Whether another request was waiting for this node in the most recently read queue.
+    pub(super) fn is_waited_for(&self) -> bool {
+        self.position().is_some_and(|index| self.queue.is_waited_for(index))
     }
 
-    /// Creates the node and reads the queue. Returns the id of the last transaction that changed
-    /// the container, or zero if unknown.
-    pub(super) async fn join_queue(&mut self, session: &Session) -> Result<i64, AttemptError> {
-        let changed = self.create_node(session).await?;
+    /// Finds out from the most recently read queue whether the node is granted.
+    pub(super) fn evaluate(&mut self, session: &Session) -> Result<(), AttemptError> {
         let index = self.index()?;
         let entry = &self.queue.entries()[index];
         let sequence = entry.name.sequence;
@@ -125,147 +153,40 @@ impl LockNode {
             // A requester that already has a node in the container cannot wait for it to become
             // empty.
             let mut ahead = self.queue.entries()[..index].iter();
-            let is_reentrant =
-                ahead.any(|other| other.name.requester_hash == entry.name.requester_hash);
+            let is_reentrant = entry.name.before.is_some()
+                || ahead.any(|other| other.name.requester_hash == entry.name.requester_hash);
             if sequence > SEQUENCE_LAST || !is_reentrant {
-                session.mark_exhausted(&self.container);
+                session.containers.mark_exhausted(&self.container);
                 return Err(AttemptError::Retry);
             }
         }
-        Ok(changed)
-    }
-
-    async fn create_node(&mut self, session: &Session) -> Result<i64, AttemptError> {
-        let _permit = session.request_permit().await;
-        let client = &session.client;
-        let container = self.container.clone();
-        let reader = session.queue_reads.reader(&container);
-        // The first request pipelines its read with the create. Other requests in this process
-        // share one read instead.
-        let reads_queue = reader.is_first;
-        self.reader = Some(reader);
-        let prefix = self.prefix(None);
-        for _ in 0..CONTAINER_TRIES {
-            self.may_exist = true;
-            let sent = Instant::now();
-            let acls = self.server.acls();
-            let resource = self.resource.as_str().as_bytes();
-            let container_options = CreateMode::Container.with_acls(acls);
-            let creating_container = (!session.has_container(&container))
-                .then(|| client.create(&container, resource, &container_options));
-            let node_options = CreateMode::EphemeralSequential.with_acls(acls);
-            let creating = client.create(&prefix, &self.data, &node_options);
-            let reading = reads_queue.then(|| client.get_children(&container));
-            let mut is_forbidden = false;
-            if let Some(creating) = creating_container {
-                match creating.await {
-                    Ok(_) | Err(Error::NodeExists) => session.add_container(&container),
-                    Err(error) => is_forbidden = error == Error::NoAuth,
-                }
-            }
-            match creating.await {
-                Ok((stat, sequence)) => {
-                    session.record_contact(sent);
-                    self.set_node(format!("{prefix}{sequence}"), stat.czxid);
-                }
-                Err(Error::NoNode) => {
-                    self.may_exist = false;
-                    session.remove_container(&container);
-                    self.create_root(client).await?;
-                    if is_forbidden {
-                        return Err(AttemptError::Refused(Error::NoAuth));
-                    }
-                    continue;
-                }
-                Err(error) if ErrorKind::of(&error) == ErrorKind::Transient => {
-                    if !self.find_by_tag(session).await? {
-                        continue;
-                    }
-                }
-                Err(error) => {
-                    self.may_exist = false;
-                    return Err(attempt_error(error));
-                }
-            }
-            if let Some(reading) = reading {
-                match reading.await {
-                    Ok((children, stat)) => {
-                        self.set_queue(children);
-                        return Ok(stat.pzxid);
-                    }
-                    Err(error) => unless_transient(error)?,
-                }
-            }
-            self.read_queue(session).await?;
-            return Ok(0);
+        self.is_granted = index < self.queue.granted();
+        if self.is_granted {
+            self.reader = None;
         }
-        Err(AttemptError::Retry)
+        Ok(())
     }
 
-    fn prefix(&self, before: Option<u32>) -> String {
-        let name = ChildName::prefix(self.mode, &self.requester_hash, &self.tag, before);
-        format!("{}/{name}", self.container)
+    pub(super) fn prefix(&self, before: Option<u32>) -> String {
+        self.child_path(&ChildName::prefix(self.mode, &self.requester_hash, &self.tag, before))
     }
 
-    fn set_node(&mut self, path: String, czxid: i64) {
-        let child = path.rsplit('/').next().unwrap_or_default().to_owned();
-        self.node = Some(CreatedNode { child, path, czxid });
-        self.may_exist = false;
+    /// A companion that is created with its ephemeral node follows that directly. A later one names
+    /// the position of that node.
+    pub(super) fn companion_prefix(&self) -> String {
+        let name = self.path.as_ref().and_then(|path| ChildName::parse(child_of(path)));
+        let position = name.map(|name| name.before.unwrap_or(name.sequence));
+        let tag = persistent_tag(&self.tag);
+        self.child_path(&ChildName::prefix(self.mode, &self.requester_hash, &tag, position))
     }
 
-    /// Creates the lock root and its ancestors. An ancestor may already exist and belong to a user
-    /// who does not allow us to create nodes there.
-    async fn create_root(&self, client: &Client) -> Result<(), AttemptError> {
-        let options = CreateMode::Persistent.with_acls(self.server.acls());
-        let root = &self.server.root;
-        let ends = root.match_indices('/').map(|(at, _)| at).skip(1).chain([root.len()]);
-        let mut refused = None;
-        for end in ends {
-            match client.create(&root[..end], b"", &options).await {
-                Ok(_) | Err(Error::NodeExists) => refused = None,
-                Err(Error::NoAuth) => refused = Some(Error::NoAuth),
-                // Expected below a node that could not be created.
-                Err(Error::NoNode) if refused.is_some() => {}
-                Err(error) => unless_transient(error)?,
-            }
-        }
-        match refused {
-            Some(error) if client.check_stat(root).await == Ok(None) => {
-                Err(AttemptError::Refused(error))
-            }
-            _ => Ok(()),
-        }
+    pub(super) fn set_queue(&mut self, session: &Session, queue: Arc<Queue>) {
+        session.containers.set_length(&self.container, queue.entries().len());
+        self.queue = queue;
     }
 
-    /// Looks for a node whose create request got no response. Returns whether it exists.
-    async fn find_by_tag(&mut self, session: &Session) -> Result<bool, AttemptError> {
-        loop {
-            let Some(reader) = &self.reader else { return Err(AttemptError::Retry) };
-            // Sync first: another server may have created the node without this one knowing yet.
-            let listed = match session.client.sync(&self.container).await {
-                Ok(()) => reader.queue(&session.client, Duration::ZERO).await,
-                Err(error) => Err(error),
-            };
-            match listed {
-                Ok(queue) => {
-                    self.may_exist = false;
-                    let found = queue.tagged(&self.tag).map(|entry| entry.child.clone());
-                    if let Some(child) = &found {
-                        self.set_node(self.child_path(child), 0);
-                    }
-                    return Ok(found.is_some());
-                }
-                Err(Error::NoNode) => {
-                    self.may_exist = false;
-                    return Ok(false);
-                }
-                Err(error) => unless_transient(error)?,
-            }
-        }
-    }
-
-    pub(super) fn set_queue(&mut self, children: Vec<String>) {
-        self.queue = Arc::new(Queue::of(children));
+    pub(super) fn reader(&mut self, session: &Session) -> &mut QueueReader {
+        self.reader.get_or_insert_with(|| session.queue_reads.reader(&self.container))
     }
 
     /// Reads the queue, sharing the read with other requests in this process.
@@ -279,11 +200,10 @@ impl LockNode {
         session: &Session,
         age: Duration,
     ) -> Result<(), AttemptError> {
-        let Some(reader) = &self.reader else { return Err(AttemptError::Retry) };
         loop {
-            match reader.queue(&session.client, age).await {
+            match self.reader(session).queue(&session.client, age).await {
                 Ok(queue) => {
-                    self.queue = queue;
+                    self.set_queue(session, queue);
                     return Ok(());
                 }
                 Err(error) => unless_transient(error)?,
@@ -305,92 +225,53 @@ impl LockNode {
             .add_check_version(&self.child_path(&to.first), -1)
             .and_then(|()| writer.add_check_version(&self.child_path(&to.guard), -1))
             .and_then(|()| writer.add_create(&prefix, &self.data, &options))
-            .and_then(|()| writer.add_delete(&self.path(), None));
+            .and_then(|()| writer.add_delete(self.path.as_deref().unwrap_or_default(), None));
         added.map_err(attempt_error)?;
-        self.may_exist = true;
-        match writer.commit().await {
+        self.is_in_doubt = true;
+        let moved = writer.commit().await;
+        if let Err(MultiWriteError::RequestFailed { source }) = moved {
+            unless_transient(source)?;
+            return rediscover(session, std::slice::from_mut(self)).await;
+        }
+        self.is_in_doubt = false;
+        match moved {
             Ok(results) => {
-                let created = results.into_iter().find_map(|result| match result {
-                    MultiWriteResult::Create { path, .. } => Some(path),
-                    _ => None,
-                });
-                if let Some(path) = created {
-                    self.set_node(path, 0);
-                    let name = self.node.as_ref().and_then(|node| ChildName::parse(&node.child));
-                    if name.is_none_or(|name| name.sequence > SEQUENCE_LAST) {
-                        session.mark_exhausted(&self.container);
-                        return Err(AttemptError::Retry);
+                for result in results {
+                    if let MultiWriteResult::Create { path, .. } = result {
+                        self.path = Some(path);
                     }
                 }
+                Ok(())
             }
             // One of the two nodes is gone, so the queue has changed.
-            Err(MultiWriteError::OperationFailed { source: Error::NoNode, .. }) => {
-                self.may_exist = false;
-            }
-            Err(MultiWriteError::OperationFailed { source, .. }) => {
-                self.may_exist = false;
-                return Err(attempt_error(source));
-            }
-            Err(MultiWriteError::RequestFailed { source }) => {
-                unless_transient(source)?;
-                self.find_by_tag(session).await?;
-            }
+            Err(MultiWriteError::OperationFailed { source: Error::NoNode, .. }) => Ok(()),
+            Err(error) => Err(attempt_error(error.into())),
         }
-        Ok(())
     }
 
-    /// Creates a persistent companion for the granted node, so that the coordination keeps the lock
-    /// if the session ends.
-    pub(super) async fn create_persistent(
-        &mut self,
-        session: &Session,
-        in_flight: InFlight,
-    ) -> Result<(), AttemptError> {
-        let name = self.node.as_ref().and_then(|node| ChildName::parse(&node.child));
-        let Some(ChildName { before, sequence, .. }) = name else {
-            return Err(AttemptError::Retry);
+    /// The paths of the companions that ended sessions have left to the same requester. A resumed
+    /// coordination also owns those of live sessions, because their processes were replaced.
+    pub(super) fn earlier_companions(&self) -> Vec<String> {
+        let is_earlier = |(index, name): &(usize, &ChildName)| {
+            name.requester_hash == self.requester_hash
+                && name.companion_of().is_some_and(|tag| tag != self.tag)
+                && (self.details.is_protected || self.queue.is_orphaned(*index))
         };
-        let tag = persistent_tag(&self.tag);
-        let place = Some(before.unwrap_or(sequence));
-        let name = ChildName::prefix(self.mode, &self.requester_hash, &tag, place);
-        let prefix = format!("{}/{name}", self.container);
-        let options = CreateMode::PersistentSequential.with_acls(self.server.acls());
-        self.in_flight = Some(in_flight);
-        while self.persistent.is_none() {
-            match session.client.create(&prefix, &self.data, &options).await {
-                Ok((_, sequence)) => self.persistent = Some(format!("{prefix}{sequence}")),
-                Err(error) => {
-                    unless_transient(error)?;
-                    self.find_persistent(session).await?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Looks for a companion whose create request got no response.
-    async fn find_persistent(&mut self, session: &Session) -> Result<(), AttemptError> {
-        self.read_queue(session).await?;
-        let found = self.queue.tagged(&persistent_tag(&self.tag));
-        self.persistent = found.map(|entry| self.child_path(&entry.child));
-        Ok(())
-    }
-
-    /// The paths of the companions that ended sessions have left to the same requester.
-    pub(super) fn orphaned_companions(&self) -> Vec<String> {
-        let entries = self.queue.entries().iter().enumerate();
-        let own = entries.filter(|(_, entry)| entry.name.requester_hash == self.requester_hash);
-        let orphaned = own.filter(|(index, _)| self.queue.is_orphaned(*index));
-        orphaned.map(|(_, entry)| self.child_path(&entry.child)).collect()
+        let names = self.queue.entries().iter().map(|entry| &entry.name).enumerate();
+        let path = |(index, _): (usize, _)| self.child_path(&self.queue.entries()[index].child);
+        names.filter(is_earlier).map(path).collect()
     }
 
     /// Fetches the names of the blocking requesters from their nodes, for an error message.
-    pub(super) async fn name_blockers(&self, session: &Session, most: usize) -> String {
-        let Some(index) = self.position() else { return "other requesters".to_owned() };
+    pub(super) async fn name_blockers(&self, most: usize) -> String {
+        let (Some(index), Some(room)) = (self.position(), &self.room) else {
+            return "other requesters".to_owned();
+        };
         let mut names = Vec::new();
-        for blocker in self.queue.blockers(index).take(most) {
+        let blockers = self.queue.blockers(index).filter(|at| !self.queue.is_doubled(*at));
+        for blocker in blockers.take(most) {
             let path = self.child_path(&self.queue.entries()[blocker].child);
-            if let Ok((data, _)) = session.client.get_data(&path).await
+            if let Ok((data, _)) = room.session.client.get_data(&path).await
                 && let Some(details) = Details::from_bytes(&data)
             {
                 names.push(format!("'{}'", details.requester));
@@ -398,28 +279,60 @@ impl LockNode {
         }
         if names.is_empty() { "other requesters".to_owned() } else { names.join(", ") }
     }
+}
 
-    /// Deletes the node after a failed attempt. Returns once the server has confirmed the deletion
-    /// or the node's session has ended.
-    pub(super) async fn delete(mut self, session: &Session) {
-        let is_in_doubt = self.in_flight.is_some() && self.persistent.is_none();
-        if is_in_doubt && let Err(error) = self.find_persistent(session).await {
-            tracing::warn!(?error, path = self.container, "could not look for a lock node");
-        }
-        if let Some(path) = self.persistent.take()
-            && let Err(error) = session.delete(&path).await
-        {
-            tracing::warn!(%error, path, "could not delete a persistent lock node");
-        }
-        if self.may_exist && self.find_by_tag(session).await.is_err() {
-            return;
-        }
-        if let Some(node) = self.node
-            && let Err(error) = session.delete(&node.path).await
-        {
-            tracing::warn!(%error, path = node.path, "could not delete a lock node");
-        }
+fn child_of(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or_default()
+}
+
+/// Looks for the nodes that are in doubt, because the response to a write was lost.
+pub(super) async fn rediscover(
+    session: &Session,
+    nodes: &mut [LockNode],
+) -> Result<(), AttemptError> {
+    let mut doubted: Vec<&mut LockNode> = nodes.iter_mut().filter(|it| it.is_in_doubt).collect();
+    if let [node] = &mut doubted[..] {
+        // Thousands of requests for one lock may be in doubt at once, so they share their reads.
+        node.reader(session);
     }
+    let queues = loop {
+        match read_current(session, &doubted).await {
+            Ok(queues) => break queues,
+            Err(error) => unless_transient(error)?,
+        }
+    };
+    for (node, queue) in doubted.into_iter().zip(queues) {
+        let path = |tag: &str| queue.tagged(tag).map(|entry| node.child_path(&entry.child));
+        let (path, companion) = (path(&node.tag), path(&persistent_tag(&node.tag)));
+        node.is_granted &= path.is_some() && path == node.path;
+        (node.path, node.companion, node.is_in_doubt) = (path, companion, false);
+    }
+    Ok(())
+}
+
+async fn read_current(
+    session: &Session,
+    nodes: &[&mut LockNode],
+) -> Result<Vec<Arc<Queue>>, Error> {
+    let Some(first) = nodes.first() else { return Ok(Vec::new()) };
+    // Another server may have made the write without this one knowing yet.
+    session.client.sync(&first.container).await?;
+    if let ([_], Some(reader)) = (nodes, &first.reader) {
+        return match reader.queue(&session.client, Duration::ZERO).await {
+            Err(Error::NoNode) => Ok(vec![Arc::default()]),
+            queue => Ok(vec![queue?]),
+        };
+    }
+    let mut reader = session.client.new_multi_reader();
+    for node in nodes {
+        reader.add_get_children(&node.container)?;
+    }
+    let queue_of = |result| match result {
+        MultiReadResult::Children { children } => Ok(Arc::new(Queue::of(children))),
+        MultiReadResult::Error { err } if err != Error::NoNode => Err(err),
+        _ => Ok(Arc::default()),
+    };
+    reader.commit().await?.into_iter().map(queue_of).collect()
 }
 
 pub(super) fn attempt_error(error: Error) -> AttemptError {

@@ -1,27 +1,32 @@
 //! Locks in `ZooKeeper`, shared by all processes that use it.
 //!
-//! A request creates an ephemeral sequential node in its resource's container. `queue` determines
+//! A request creates an ephemeral sequential node in each resource's container. `queue` determines
 //! from the node names which nodes hold the lock. `acquisition` drives a request to completion,
-//! `lock_node` manages its node, and `grant` waits until that node is granted. `shared` has the
-//! nodes of this process's locks, and handles their release and loss. `session_manager` opens each
-//! `session` and detects when it ends, and `tunnel` encrypts its connections. `snapshot` reads all
-//! queues for status queries, and `detector` searches them for deadlocks. The driver's lock recipe
-//! is not used, because it leaks nodes when cancelled and has no lock modes.
+//! `batch` creates its `lock_node`s, and `grant` waits for one that is blocked. `containers` has
+//! their parents. `shared` has the nodes of this process's locks, and handles their release and
+//! loss; `orphans` handles those of dead processes. `session_manager` opens each `session` of the
+//! `session_pool` and detects when it ends, and `tunnel` encrypts its connections. `snapshot` reads
+//! all queues for status queries, and `detector` searches them for deadlocks. The driver's lock
+//! recipe is not used, because it leaks nodes when cancelled and has no lock modes.
 //!
 //! Invariants: the nodes are the source of truth for lock ownership. A held lock has a node whose
 //! session is valid by the local clock. The audit deletes this process's nodes that belong to no
 //! request.
 
 mod acquisition;
+mod batch;
+mod containers;
 mod detector;
 mod grant;
 mod lock_node;
 mod node_data;
 mod options;
+mod orphans;
 mod path;
 mod queue;
 mod session;
 mod session_manager;
+mod session_pool;
 mod shared;
 mod snapshot;
 mod tunnel;
@@ -43,33 +48,30 @@ use crate::model::lock::{
 use crate::protocol::lock_client::Standing;
 
 use self::acquisition::Acquisition;
-use self::node_data::as_millis_u64;
+use self::node_data::{Details, as_millis_u64};
 use self::options::Server;
 pub use self::options::{ZooKeeperCredentials, ZooKeeperOptions, ZooKeeperTlsFiles};
 use self::session::{ErrorKind, describe};
+use self::session_manager::SessionManager;
 use self::shared::SharedManager;
 use self::snapshot::QueueSnapshot;
-use super::acquire_many::{AcquireMany, ParallelAttempt, SingleLocks};
+use super::acquire_many::SingleLocks;
 use super::client::{NO_WAIT, Wire};
 use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownGuard, ShutdownSignal};
-use super::{LockListener, LockManager, LockReply, LockRequest, WaitForGraph, WaitId};
+use super::{
+    Acquired, LockListener, LockManager, LockReply, LockRequest, Terms, WaitForGraph, WaitId,
+};
 
 /// The timeout for lock queries.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often closing checks for persistent nodes in flight.
 const RELEASE_PAUSE: Duration = Duration::from_millis(2);
-/// Each node costs the servers two writes, so the parallel attempt is often skipped under
-/// contention.
-const PARALLEL_ATTEMPT: ParallelAttempt =
-    ParallelAttempt { waits_for_server: true, skips_after_failure: 15 };
 
 /// A lock manager backed by `ZooKeeper`.
 pub struct ZooKeeperLockManager {
     shared: Arc<SharedManager>,
-    single: Arc<SingleLockClient>,
-    acquire_many: AcquireMany,
     shutdown: Shutdown,
 }
 
@@ -77,15 +79,16 @@ impl ZooKeeperLockManager {
     /// Creates a manager whose tasks run on `handle`. It connects on first use.
     pub fn new(options: ZooKeeperOptions, handle: Handle) -> Result<Self, LockError> {
         let server = Arc::new(Server::parse(options)?);
-        let shared = SharedManager::new(server, handle)?;
-        let acquire_many = AcquireMany::parallel(PARALLEL_ATTEMPT);
-        let single = Arc::new(SingleLockClient(shared.clone()));
-        Ok(Self { single, shared, acquire_many, shutdown: Shutdown::new() })
+        Ok(Self { shared: SharedManager::new(server, handle)?, shutdown: Shutdown::new() })
     }
 
     /// Completes when the server has closed the session, or immediately if there was no session.
     pub fn shutdown_signal(&self) -> ShutdownSignal {
         self.shutdown.signal().clone()
+    }
+
+    fn single(&self) -> SingleLockClient {
+        SingleLockClient(Arc::clone(&self.shared))
     }
 
     /// Fails all requests and starts closing the session.
@@ -98,7 +101,7 @@ impl ZooKeeperLockManager {
         });
         self.shared.wait_began.notify_one();
         if !self.shared.has_nodes_in_flight() {
-            return self.shared.close_session(guard);
+            return self.shared.close_sessions(guard);
         }
         let shared = self.shared.clone();
         self.shared.handle.spawn_boxed(async move {
@@ -107,7 +110,7 @@ impl ZooKeeperLockManager {
             while shared.has_nodes_in_flight() {
                 sleep(RELEASE_PAUSE).await;
             }
-            shared.close_session(guard);
+            shared.close_sessions(guard);
         });
     }
 
@@ -132,10 +135,16 @@ impl ZooKeeperLockManager {
 }
 
 impl SharedManager {
-    /// Closes the session. The guard is dropped once the server has acknowledged it.
-    fn close_session(&self, guard: ShutdownGuard) {
-        let Some(session) = self.sessions.close() else { return };
-        let sessions = self.sessions.clone();
+    /// Closes the sessions. The guard is dropped once the server has acknowledged it.
+    fn close_sessions(&self, guard: ShutdownGuard) {
+        let guard = Arc::new(guard);
+        for sessions in self.pool.take_all() {
+            self.close_session(sessions, Some(Arc::clone(&guard)));
+        }
+    }
+
+    fn close_session(&self, sessions: Arc<SessionManager>, guard: Option<Arc<ShutdownGuard>>) {
+        let Some(session) = sessions.close() else { return };
         self.handle.spawn_boxed(async move {
             // Keep the session manager alive: the driver needs its thread and tunnel to close the
             // session.
@@ -151,14 +160,14 @@ impl SharedManager {
         });
     }
 
-    /// Starts a request. If there is a session and no stale claim, its first message is sent before
-    /// this returns, so that consecutive requests are queued in order. A task does the rest, and
-    /// its first poll registers the wakers that this poll did not.
-    fn start(&self, acquisition: impl Future<Output = ()> + Send + 'static) {
+    /// Starts a request or a release. If there is a session and no stale claim, its first message
+    /// is sent before this returns, so that consecutive calls reach the server in order. A task
+    /// does the rest, and its first poll registers the wakers that this poll did not.
+    fn start(&self, work: impl Future<Output = ()> + Send + 'static) {
         let _runtime = self.handle.enter();
-        let mut acquisition = Box::pin(acquisition);
-        if acquisition.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-            self.handle.spawn_boxed(acquisition);
+        let mut work = Box::pin(work);
+        if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            self.handle.spawn_boxed(work);
         }
     }
 
@@ -186,25 +195,32 @@ impl SharedManager {
     }
 }
 
-/// Acquires and releases single locks.
-struct SingleLockClient(Arc<SharedManager>);
-
-impl SingleLocks for SingleLockClient {
-    fn has_lost(&self, lock_id: &LockId) -> bool {
-        self.0.state().client.standing(lock_id) != Some(Standing::Held)
-    }
-
-    fn acquire_one(&self, mut request: LockRequest, reply: LockReply<Grant>) -> WaitId {
-        request.working_since.get_or_insert_with(clock::now);
+impl SharedManager {
+    fn acquire(
+        self: &Arc<Self>,
+        mut requests: Vec<LockRequest>,
+        terms: Terms,
+        reply: LockReply<Acquired>,
+    ) -> WaitId {
+        let now = clock::now();
+        for request in &mut requests {
+            request.working_since.get_or_insert(now);
+        }
+        let Some(first) = requests.first() else {
+            reply.send(Ok(Acquired { grants: Vec::new(), is_confirmed: false }));
+            return NO_WAIT;
+        };
+        let lease = requests.iter().filter_map(|request| request.lease).min();
+        let request = LockRequest { lease, ..first.clone() };
         let (cancellation, cancelled) = oneshot::channel();
-        let begun = self.0.step(|state| {
-            let wait = state.client.begin(self.0.now(), request.clone(), reply)?;
+        let begun = self.step(|state| {
+            let wait = state.client.begin(self.now(), request, reply)?;
             state.wire.cancellations.insert(wait, cancellation);
             Some(wait)
         });
         let Some(wait) = begun else { return NO_WAIT };
-        self.0.start_timer();
-        let shared = self.0.clone();
+        self.start_timer();
+        let shared = self.clone();
         // If the task is dropped, this reports a lost response.
         let finish = Reply::new(move |result: Result<(), LockError>| {
             shared.step(|state| {
@@ -215,27 +231,53 @@ impl SingleLocks for SingleLockClient {
                 }
             });
         });
-        let acquisition = Acquisition::new(self.0.clone(), wait, request);
-        self.0.start(async move { finish.send(acquisition.run(cancelled).await) });
+        let acquisition = Acquisition::new(self.clone(), wait, requests, terms);
+        self.start(async move { finish.send(acquisition.run(cancelled).await) });
         wait
     }
 
-    fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
-        let held = shared::take(&mut self.0.state(), lock_id, requester);
-        let Some(held) = held else {
-            return reply.send(Ok(false));
-        };
-        let (release, lock_id) = (self.0.release(held), lock_id.clone());
-        self.0.handle.spawn_boxed(async move {
-            reply.send(match release.await {
-                Ok(true) => Ok(true),
-                Ok(false) => {
-                    let reason = "its session ended before the release was acknowledged".to_owned();
-                    Err(LockError::Lost { lock_id, reason })
+    fn release_many(
+        self: &Arc<Self>,
+        requester: &RequesterId,
+        locks: Vec<(LockId, LockReply<bool>)>,
+    ) {
+        let (mut held, mut replies) = (Vec::new(), Vec::new());
+        for (lock_id, reply) in locks {
+            let taken = shared::take(&mut self.state(), &lock_id, requester);
+            match taken {
+                Some(taken) => {
+                    held.push(taken);
+                    replies.push((lock_id, reply));
                 }
-                Err(error) => Err(error),
-            });
+                None => reply.send(Ok(false)),
+            }
+        }
+        let release = self.release(held);
+        self.start(async move {
+            for ((lock_id, reply), released) in replies.into_iter().zip(release.await) {
+                let reason = || "its session ended before the release was acknowledged".to_owned();
+                reply.send(match released {
+                    Ok(false) => Err(LockError::Lost { lock_id, reason: reason() }),
+                    released => released,
+                });
+            }
         });
+    }
+}
+
+/// Acquires and releases single locks.
+struct SingleLockClient(Arc<SharedManager>);
+
+impl SingleLocks for SingleLockClient {
+    fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
+        let only = |acquired: Result<Acquired, LockError>| {
+            acquired?.grants.pop().ok_or(LockError::Cancelled)
+        };
+        self.0.acquire(vec![request], Terms::default(), reply.from_answer(only))
+    }
+
+    fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
+        self.0.release_many(requester, vec![(lock_id.clone(), reply)]);
     }
 
     fn cancel_one(&self, wait: WaitId) {
@@ -257,21 +299,39 @@ impl LockManager for ZooKeeperLockManager {
     }
 
     fn acquire(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
-        self.single.acquire_one(request, reply)
+        self.single().acquire_one(request, reply)
     }
 
     fn acquire_many(&self, requests: Vec<LockRequest>, reply: LockReply<Vec<Grant>>) -> WaitId {
-        self.acquire_many.acquire(self.single.clone(), requests, reply)
+        let grants = |acquired: Result<Acquired, LockError>| acquired.map(|it| it.grants);
+        self.shared.acquire(requests, Terms::default(), reply.from_answer(grants))
+    }
+
+    fn acquire_on_terms(
+        &self,
+        requests: Vec<LockRequest>,
+        terms: Terms,
+        reply: LockReply<Acquired>,
+    ) -> WaitId {
+        self.shared.acquire(requests, terms, reply)
+    }
+
+    fn is_held(&self, lock_id: &LockId) -> bool {
+        let state = self.shared.state();
+        let held = state.client.lock(lock_id).filter(|held| held.standing == Standing::Held);
+        held.and_then(|held| held.data.as_ref()).is_some_and(|it| it.room.session.is_alive())
     }
 
     fn cancel(&self, wait: WaitId) {
-        if !self.acquire_many.cancel(wait) {
-            self.single.cancel_one(wait);
-        }
+        self.single().cancel_one(wait);
     }
 
     fn release(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
-        self.single.release_one(lock_id, requester, reply);
+        self.single().release_one(lock_id, requester, reply);
+    }
+
+    fn release_many(&self, requester: &RequesterId, locks: Vec<(LockId, LockReply<bool>)>) {
+        self.shared.release_many(requester, locks);
     }
 
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
@@ -283,17 +343,10 @@ impl LockManager for ZooKeeperLockManager {
             locks.iter().filter_map(|id| shared::take(state, id, requester)).collect()
         });
         self.shared.release_orphaned(requester);
-        // Count the releases before returning, so that closing waits for them.
-        let release = |held| self.shared.handle.spawn_boxed(self.shared.release(held));
-        let releases: Vec<_> = held.into_iter().map(release).collect();
-        self.shared.handle.spawn_boxed(async move {
-            let mut answer = Ok(releases.len());
-            for release in releases {
-                if let Ok(Err(error)) = release.await {
-                    answer = Err(error);
-                }
-            }
-            reply.send(answer);
+        let release = self.shared.release(held);
+        self.shared.start(async move {
+            let released: Result<Vec<bool>, LockError> = release.await.into_iter().collect();
+            reply.send(released.map(|all| all.len()));
         });
     }
 
@@ -304,11 +357,12 @@ impl LockManager for ZooKeeperLockManager {
     fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {
         let held = shared::take(&mut self.shared.state(), lock_id, requester);
         let Some(held) = held else { return };
-        self.shared.remember_paths(requester, held.persistent.iter().cloned().collect());
+        self.shared.remember_paths(requester, held.companion.iter().cloned().collect());
         // If the deletion fails, the audit removes the node, whose tag it no longer knows.
         self.shared.state().wire.tags.remove(&held.tag);
         self.shared.handle.spawn_boxed(async move {
-            let _ = held.session.until_ended(held.session.delete(&held.path)).await;
+            let session = &held.room.session;
+            let _ = session.until_ended(session.delete(&held.path)).await;
         });
     }
 
@@ -322,13 +376,14 @@ impl LockManager for ZooKeeperLockManager {
 
     fn renew(&self, lock_id: &LockId, lease: Duration, reply: LockReply<bool>) {
         let renewed = self.shared.step(|state| {
-            state.client.lock(lock_id).filter(|held| held.data.session.is_alive())?;
-            let held = state.client.renewed(lock_id, self.shared.now(), lease)?;
-            held.details.lease_ms = Some(as_millis_u64(lease));
-            Some((held.session.clone(), held.path.clone(), held.details.clone()))
+            let held = state.client.lock(lock_id)?.data.clone();
+            let held = held.filter(|held| held.room.session.is_alive())?;
+            state.client.renewed(lock_id, self.shared.now(), lease)?;
+            Some((held.room.session.clone(), held.path.clone(), held.details.clone()))
         });
-        let Some((session, path, mut details)) = renewed else { return reply.send(Ok(false)) };
-        details.token = LockId::parse(lock_id.as_str()).map(|(_, _, token)| token);
+        let Some((session, path, details)) = renewed else { return reply.send(Ok(false)) };
+        let token = LockId::parse(lock_id.as_str()).map(|(_, _, token)| token);
+        let details = Details { lease_ms: Some(as_millis_u64(lease)), token, ..details };
         let (shared, lock_id) = (self.shared.clone(), lock_id.clone());
         self.shared.handle.spawn_boxed(async move {
             let data = details.to_bytes();
@@ -351,9 +406,7 @@ impl LockManager for ZooKeeperLockManager {
         mode: LockMode,
         reply: LockReply<Option<Grant>>,
     ) {
-        // A multi-op transaction cannot be used, because it does not return the transaction id that
-        // serves as the token.
-        let manager = (&*self.shared, self.single.clone() as _);
+        let manager = (&*self.shared, Arc::new(self.single()) as _);
         downgrade::acquire_then_release(manager, (lock_id, requester), mode, reply);
     }
 
@@ -378,7 +431,8 @@ impl LockManager for ZooKeeperLockManager {
     fn held_here(&self) -> Vec<(Grant, RequesterId)> {
         let state = self.shared.state();
         let held = state.client.locks().filter(|(_, held)| held.standing == Standing::Held);
-        held.map(|(_, held)| (held.data.grant.clone(), held.request.requester.clone())).collect()
+        let held = held.filter_map(|(_, held)| held.data.as_ref());
+        held.map(|held| (held.grant.clone(), held.details.requester.clone())).collect()
     }
 
     fn deadlocks(&self) -> Vec<Deadlock> {

@@ -3,11 +3,13 @@
 //! Invariant: this data, the node's name and its stat contain everything that other processes need
 //! to report the lock status and to choose a deadlock victim.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use zookeeper_client::Stat;
 
+use crate::db::process;
 use crate::locks::LockRequest;
 use crate::model::ids::{ClusterId, CoordinationId};
 use crate::model::lock::{RequesterId, ResourceId};
@@ -33,10 +35,32 @@ pub(super) struct Details {
     /// The coordination's journal. If set, the lock outlives its session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) journal: Option<ClusterId>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) owner: Option<Arc<Owner>>,
+}
+
+/// The process that has created a node.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Owner {
+    machine: String,
+    process: String,
+}
+
+impl Owner {
+    /// This process, or `None` if the machine cannot be identified.
+    pub(super) fn this() -> Option<Arc<Self>> {
+        let machine = process::machine();
+        (!machine.is_empty()).then(|| Arc::new(Self { machine, process: process::process() }))
+    }
+
+    /// Whether `observer` can prove that this process has exited.
+    pub(super) fn has_exited(&self, observer: &Self) -> bool {
+        self.machine == observer.machine && process::has_ended(&self.process)
+    }
 }
 
 impl Details {
-    pub(super) fn of(request: &LockRequest, now: Timestamp) -> Self {
+    pub(super) fn of(request: &LockRequest, now: Timestamp, owner: Option<Arc<Owner>>) -> Self {
         Self {
             resource: request.resource.clone(),
             requester: request.requester.clone(),
@@ -47,6 +71,7 @@ impl Details {
             lease_ms: request.lease.map(as_millis_u64),
             token: None,
             journal: request.journal.clone(),
+            owner,
         }
     }
 

@@ -67,6 +67,8 @@ fn escape(text: &str) -> String {
     name
 }
 
+/// A tag begins with this many digits that identify its lock manager.
+pub(super) const INSTANCE_DIGITS: usize = 16;
 /// The tag suffix of a persistent node, which outlives its session. Other tags are hexadecimal.
 const PERSISTENT_SUFFIX: char = 'k';
 

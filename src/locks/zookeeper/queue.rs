@@ -77,6 +77,12 @@ impl Queue {
         queue
     }
 
+    /// The queue after the deletion of a node.
+    pub(super) fn without(&self, child: &str) -> Self {
+        let children = self.entries.iter().map(|entry| &entry.child);
+        Self::of(children.filter(|other| *other != child).cloned())
+    }
+
     /// The position of a node with this name.
     fn rank(&self, name: &ChildName) -> Rank {
         let from_first = |sequence: u32| sequence.wrapping_sub(self.first);
@@ -109,7 +115,14 @@ impl Queue {
     /// holds the lock.
     pub(super) fn is_orphaned(&self, index: usize) -> bool {
         let beside = self.entries[index].name.companion_of();
-        beside.is_some_and(|tag| self.tagged(tag).is_none())
+        // The two are usually adjacent, which saves a search.
+        let mut near = self.entries[index.saturating_sub(1)..].iter().take(3);
+        beside.is_some_and(|tag| !near.any(|it| it.name.tag == tag) && self.tagged(tag).is_none())
+    }
+
+    /// Whether the entry at `index` is a companion whose ephemeral node is in the queue too.
+    pub(super) fn is_doubled(&self, index: usize) -> bool {
+        self.entries[index].name.companion_of().is_some() && !self.is_orphaned(index)
     }
 
     fn conflicts(&self, index: usize, with: usize) -> bool {
@@ -169,9 +182,15 @@ impl Queue {
             .position(|it| it.name.mode == own.mode && it.name.requester_hash == own.requester_hash)
     }
 
-    /// Whether the entry at `index` will be granted as soon as the current holders leave.
+    /// Whether the entry at `index` is likely to be granted when the node that it watches leaves.
+    /// An exclusive node usually leaves as the only holder.
     pub(super) fn is_next(&self, index: usize) -> bool {
-        self.entries[index].waits_for.is_none_or(|(_, ahead)| ahead < self.granted)
+        self.entries[index].waits_for.is_none_or(|(_, ahead)| {
+            let watched = &self.entries[ahead].name;
+            let mut before = self.entries[..ahead].iter();
+            watched.mode == LockMode::Exclusive
+                || before.all(|it| it.name.requester_hash == watched.requester_hash)
+        })
     }
 
     /// The move for the entry at `index`, if its requester already holds a lock and another

@@ -1,14 +1,18 @@
 //! A session with the server, and the time until which it is guaranteed to be valid.
 //!
 //! **Validity.** The server expires a session that it has not heard from for the negotiated
-//! timeout. A response proves that the server heard from us after the request was sent, so the
-//! session is valid for at least the timeout from that point. We subtract a quarter: in an
+//! timeout. The response to a write proves that the ensemble heard from us after it was sent, so the
+//! session is valid for at least the timeout from that point. A read proves nothing, because a
+//! server that is cut off from the others still responds to it. We subtract a quarter: in an
 //! ensemble, a follower reports its clients to the leader every half tick, a timeout is at least
 //! two ticks, and a follower that crashes loses the last half tick.
 //!
 //! **Flow control.** Responses on a connection arrive in order, so a heartbeat waits behind all
 //! earlier requests. Thousands of concurrent requests would delay it beyond the session timeout.
 //! Only a few requests may therefore be in flight, admitted in FIFO order (`request_permit`).
+//!
+//! **Size.** The server ends a session with one log record that lists its ephemeral nodes, and cannot
+//! restart if that exceeds `jute.maxbuffer`. So each node first reserves its [`Room`].
 //!
 //! Invariants: a session grants nothing after `valid_until` or once it has ended. An ended session
 //! is never revived.
@@ -19,25 +23,40 @@
 //! sent, so no caller sees a result older than its request. A container is forgotten when this
 //! process has no more requests in it.
 
-use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore, SemaphorePermit, watch};
-use tokio::time::sleep;
-use zookeeper_client::{Client, Error};
+use zookeeper_client::{Client, Error, MultiWriteError};
 
+use super::containers::Containers;
 use super::queue::Queue;
 use crate::base::sync::lock;
 
-/// How many existing containers a session caches, to avoid creating them again.
-const CONTAINERS_MAX: usize = 10_000;
 /// How many tasks may have requests in flight. Each task may have a few.
-const CONCURRENT_REQUESTS_MAX: usize = 64;
-/// The delay between attempts to delete an exhausted container.
-const RECREATE_PAUSE: Duration = Duration::from_millis(50);
+const CONCURRENT_REQUESTS_MAX: u32 = 64;
+/// A request for this many nodes counts as another task.
+const NODES_PER_PERMIT: usize = 16;
+/// The maximum size of a write. The server's default limit is 1 MB, and its log record is larger.
+pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
+/// The maximum length of the paths of a session's ephemeral nodes, which is half of that limit.
+const NODE_BYTES_MAX: usize = 512 << 10;
+
+/// A session's reservation for one ephemeral node.
+pub(super) struct Room {
+    pub(super) session: Arc<Session>,
+    bytes: usize,
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        self.session.node_bytes.fetch_sub(self.bytes, Ordering::AcqRel);
+    }
+}
 
 pub(super) struct Session {
     pub(super) client: Client,
@@ -48,10 +67,9 @@ pub(super) struct Session {
     is_suspended: AtomicBool,
     /// Wakes the task that monitors a suspended session.
     wake: Notify,
-    containers: Mutex<HashSet<String>>,
-    /// Containers that must be recreated before they are used again.
-    exhausted: Mutex<HashSet<String>>,
-    recreating: AsyncMutex<()>,
+    pub(super) containers: Containers,
+    node_bytes: AtomicUsize,
+    turn: Mutex<()>,
     pub(super) queue_reads: Arc<QueueReads>,
     request_permits: Semaphore,
 }
@@ -67,11 +85,11 @@ impl Session {
             ended: watch::Sender::new(false),
             is_suspended: AtomicBool::new(false),
             wake: Notify::new(),
-            containers: Mutex::default(),
-            exhausted: Mutex::default(),
-            recreating: AsyncMutex::default(),
+            containers: Containers::default(),
+            node_bytes: AtomicUsize::new(0),
+            turn: Mutex::default(),
             queue_reads: Arc::default(),
-            request_permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
+            request_permits: Semaphore::new(CONCURRENT_REQUESTS_MAX as usize),
         };
         session.record_contact(sent);
         session
@@ -91,6 +109,11 @@ impl Session {
 
     pub(super) fn valid_until(&self) -> Instant {
         self.started + Duration::from_micros(self.valid_until_us.load(Ordering::Acquire))
+    }
+
+    /// When the last acknowledged write was sent.
+    pub(super) fn last_contact(&self) -> Instant {
+        self.valid_until().checked_sub(self.validity()).unwrap_or(self.started)
     }
 
     /// When the session is suspended if the server has not responded. This leaves time for several
@@ -143,57 +166,61 @@ impl Session {
         }
     }
 
-    pub(super) fn has_container(&self, container: &str) -> bool {
-        lock(&self.containers).contains(container)
+    /// Reserves room for a node whose path has this length, unless the session is full.
+    pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Room> {
+        let add = |used: usize| Some(used + bytes).filter(|it| used == 0 || *it <= NODE_BYTES_MAX);
+        self.node_bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
+        Some(Room { session: Arc::clone(self), bytes })
     }
 
-    pub(super) fn add_container(&self, container: &str) {
-        let mut containers = lock(&self.containers);
-        if containers.len() >= CONTAINERS_MAX {
-            containers.clear();
-        }
-        containers.insert(container.to_owned());
+    /// Rejects all further reservations, if there are none. Returns whether it did.
+    pub(super) fn seal_if_unused(&self) -> bool {
+        let bytes = &self.node_bytes;
+        bytes.compare_exchange(0, NODE_BYTES_MAX, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    pub(super) fn remove_container(&self, container: &str) {
-        lock(&self.containers).remove(container);
+    /// Held while sending a write, so that none comes between another one and its pipelined read.
+    pub(super) fn turn(&self) -> MutexGuard<'_, ()> {
+        lock(&self.turn)
     }
 
-    /// Waits for a permit to send requests. A task that holds a permit must not wait for another.
-    pub(super) async fn request_permit(&self) -> Option<SemaphorePermit<'_>> {
-        self.request_permits.acquire().await.ok()
+    /// Waits for a permit to send requests for this many nodes. A task that holds a permit must not
+    /// wait for another.
+    pub(super) async fn request_permit(&self, nodes: usize) -> Option<SemaphorePermit<'_>> {
+        let count = u32::try_from(1 + nodes / NODES_PER_PERMIT).unwrap_or(u32::MAX);
+        self.request_permits.acquire_many(count.min(CONCURRENT_REQUESTS_MAX)).await.ok()
     }
 
-    pub(super) fn is_exhausted(&self, container: &str) -> bool {
-        let exhausted = lock(&self.exhausted);
-        // Avoids hashing in the common case.
-        !exhausted.is_empty() && exhausted.contains(container)
-    }
-
-    /// Marks a container whose sequence counter is exhausted.
-    pub(super) fn mark_exhausted(&self, container: &str) {
-        tracing::info!(
-            container,
-            "the lock's parent node in ZooKeeper has run out of sequence numbers and will be \
-             recreated once it is empty"
-        );
-        lock(&self.exhausted).insert(container.to_owned());
-    }
-
-    /// Deletes an exhausted container once it is empty. The next request recreates it.
-    pub(super) async fn recreate_container(&self, container: &str) -> Result<(), Error> {
-        let _one = self.recreating.lock().await;
-        while self.is_exhausted(container) {
-            match self.client.delete(container, None).await {
-                Ok(()) | Err(Error::NoNode) => {
-                    self.remove_container(container);
-                    lock(&self.exhausted).remove(container);
+    /// Like [`Self::delete`], for several nodes in their order, with as few requests as possible.
+    pub(super) async fn delete_all(&self, paths: &[&str]) -> Result<bool, Error> {
+        let longest = paths.iter().map(|path| path.len() + 20).max().unwrap_or(1);
+        for paths in paths.chunks((REQUEST_BYTES_MAX / longest).max(1)) {
+            if self.delete_together(paths).await.is_ok() {
+                continue;
+            }
+            // One of them is gone, or the response was lost.
+            for deleted in join_all(paths.iter().map(|path| self.delete(path))).await {
+                if !deleted? {
+                    return Ok(false);
                 }
-                Err(Error::NotEmpty) => sleep(RECREATE_PAUSE).await,
-                Err(error) if ErrorKind::of(&error) == ErrorKind::Transient => {}
-                Err(error) => return Err(error),
             }
         }
+        Ok(true)
+    }
+
+    async fn delete_together(&self, paths: &[&str]) -> Result<(), MultiWriteError> {
+        let mut writer = self.client.new_multi_writer();
+        for path in paths {
+            writer.add_delete(path, None)?;
+        }
+        let _permit = self.request_permit(paths.len() / 2).await;
+        let sent = Instant::now();
+        let deleting = {
+            let _turn = self.turn();
+            writer.commit()
+        };
+        deleting.await?;
+        self.record_contact(sent);
         Ok(())
     }
 
@@ -216,7 +243,7 @@ impl Session {
         F: Future<Output = Result<T, Error>>,
     {
         loop {
-            let _permit = self.request_permit().await;
+            let _permit = self.request_permit(1).await;
             let sent = Instant::now();
             match request().await {
                 Ok(_) => {
@@ -291,6 +318,7 @@ struct ContainerReads {
     container: String,
     /// The most recent read. Locked while a read is in flight.
     last: AsyncMutex<Option<QueueRead>>,
+    waiters: AtomicUsize,
 }
 
 struct QueueRead {
@@ -302,27 +330,33 @@ struct QueueRead {
 pub(super) struct QueueReader {
     queue_reads: Arc<QueueReads>,
     reads: Arc<ContainerReads>,
-    /// Whether this was the only local request in the container when it started.
-    pub(super) is_first: bool,
+    is_waiter: bool,
 }
 
 impl QueueReads {
     pub(super) fn reader(self: &Arc<Self>, container: &str) -> QueueReader {
         let mut containers = lock(&self.containers);
-        let is_first = !containers.contains_key(container);
         let reads = containers.entry(container.to_owned()).or_insert_with(|| {
             Arc::new(ContainerReads {
                 container: container.to_owned(),
                 last: AsyncMutex::default(),
+                waiters: AtomicUsize::new(0),
             })
         });
-        QueueReader { queue_reads: Arc::clone(self), reads: Arc::clone(reads), is_first }
+        QueueReader { queue_reads: Arc::clone(self), reads: Arc::clone(reads), is_waiter: false }
+    }
+
+    /// Whether a request of this session is waiting in the container.
+    pub(super) fn has_waiters(&self, container: &str) -> bool {
+        let containers = lock(&self.containers);
+        containers.get(container).is_some_and(|it| it.waiters.load(Ordering::Relaxed) > 0)
     }
 }
 
 impl Drop for QueueReader {
     fn drop(&mut self) {
         let mut containers = lock(&self.queue_reads.containers);
+        self.reads.waiters.fetch_sub(usize::from(self.is_waiter), Ordering::Relaxed);
         // Only the map and this reader still hold a reference.
         if Arc::strong_count(&self.reads) == 2 {
             containers.remove(&self.reads.container);
@@ -331,6 +365,12 @@ impl Drop for QueueReader {
 }
 
 impl QueueReader {
+    pub(super) fn count_as_waiter(&mut self) {
+        if !std::mem::replace(&mut self.is_waiter, true) {
+            self.reads.waiters.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     /// Returns a view of the queue that is at most `age` old.
     pub(super) async fn queue(&self, client: &Client, age: Duration) -> Result<Arc<Queue>, Error> {
         let now = Instant::now();

@@ -9,23 +9,25 @@
 //! The driver and the heartbeats run on a dedicated thread, so that other work in this process
 //! cannot cause the session to expire. Notifications and the audit run on the shared runtime.
 //!
-//! Invariants: at most one session is in use. The listener is notified of a session's end exactly
+//! Invariants: at most one of its sessions is in use. The listener is notified of a session's end exactly
 //! once, after the session has stopped granting locks. A single task suspends and resumes it.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
-use zookeeper_client::{Client, Error, SessionState};
+use zookeeper_client::{Client, Error, MultiWriteError, SessionState};
 
 use crate::base::tasks::SpawnBoxed;
 use crate::locks::heartbeat::{Heartbeats, describe_pause};
+use crate::locks::pace::Pace;
 use crate::model::lock::LockError;
 use crate::protocol::retry::{Backoff, Delays};
 
+use super::containers;
 use super::options::{self, Server};
 use super::session::{ErrorKind, Session, describe};
 use super::shared::SharedManager;
@@ -41,6 +43,8 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 /// After an audit, the next one is delayed by this multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
 
+static SESSION_NUMBERS: AtomicU64 = AtomicU64::new(0);
+
 #[derive(Clone)]
 enum ConnectionState {
     Idle,
@@ -53,12 +57,11 @@ enum ConnectionState {
     Closed,
 }
 
-/// Opens and monitors the sessions of one lock manager.
+/// Opens and monitors one session after another.
 pub(super) struct SessionManager {
     pub(super) server: Arc<Server>,
     handle: Handle,
     state: watch::Sender<ConnectionState>,
-    numbers: AtomicUsize,
     waiters: AtomicUsize,
     listener: Weak<SharedManager>,
     /// Started with the first session.
@@ -90,7 +93,6 @@ impl SessionManager {
             server,
             handle,
             state,
-            numbers: 0.into(),
             waiters: 0.into(),
             listener,
             heartbeats: OnceLock::new(),
@@ -232,7 +234,7 @@ impl SessionManager {
         if let Err(error @ Error::Unimplemented) = client.list_ephemerals(&self.server.root).await {
             return Err(error);
         }
-        let number = self.numbers.fetch_add(1, Ordering::Relaxed) as u64;
+        let number = SESSION_NUMBERS.fetch_add(1, Ordering::Relaxed);
         Ok(Session::new(client, number, sent))
     }
 
@@ -243,6 +245,9 @@ impl SessionManager {
             self.handle.spawn_boxed(async move { watch_session(&manager, &watched).await });
             let kept_alive = session.clone();
             self.heartbeats().handle.spawn_boxed(async move { send_heartbeats(&kept_alive).await });
+            let swept = session.clone();
+            self.handle
+                .spawn_boxed(async move { swept.until_ended(containers::sweep(&swept)).await });
             let listener = self.listener.clone();
             self.handle.spawn_boxed(async move { audit(&listener, &session).await });
         }
@@ -345,15 +350,17 @@ fn suspend(manager: &Weak<SessionManager>, session: &Session, why: &str) {
 fn set_suspended(manager: &Weak<SessionManager>, session: &Session, is_suspended: bool) {
     session.suspend(is_suspended);
     if let Some(listener) = manager.upgrade().and_then(|manager| manager.listener.upgrade()) {
-        listener.suspension_changed(session);
+        listener.suspension_changed();
     }
 }
 
-/// Waits for any response from the server. A permission error counts as a response.
+/// Waits for a write that changes nothing. The ensemble also agrees on one that it rejects.
 async fn ping(client: &Client) -> Result<(), Error> {
-    match client.check_stat("/").await {
-        Ok(_) | Err(Error::NoAuth) => Ok(()),
-        Err(error) => Err(error),
+    let mut writer = client.new_multi_writer();
+    writer.add_check_version("/", -1)?;
+    match writer.commit().await {
+        Ok(_) | Err(MultiWriteError::OperationFailed { source: Error::NoAuth, .. }) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -364,6 +371,9 @@ async fn send_heartbeats(session: &Session) {
         loop {
             sleep(interval).await;
             let sent = Instant::now();
+            if !session.is_suspended() && sent < session.last_contact() + interval / 2 {
+                continue;
+            }
             match ping(&session.client).await {
                 Ok(()) => session.record_contact(sent),
                 Err(error) if ErrorKind::of(&error) == ErrorKind::SessionEnded => return,
@@ -379,19 +389,23 @@ fn heartbeat_interval(session: &Session) -> Duration {
     interval.clamp(Duration::from_millis(10), Duration::from_secs(2))
 }
 
-/// Runs the listener's audit periodically.
+/// Runs the listener's audit periodically, and when it asks for one.
 async fn audit(listener: &Weak<SharedManager>, session: &Arc<Session>) {
-    let mut pause = heartbeat_interval(session).max(AUDIT_INTERVAL);
+    let Some(is_due) = listener.upgrade().map(|it| Arc::clone(&it.orphans.audit_due)) else {
+        return;
+    };
+    let interval = heartbeat_interval(session).max(AUDIT_INTERVAL);
+    let (mut pace, mut pause) = (Pace::new(PAUSE_FACTOR), Duration::ZERO);
     let audits = async {
         loop {
+            // The duration grows with the number of held locks, so limit audits to a small fraction
+            // of the time.
             sleep(pause).await;
+            let _ = timeout(interval.saturating_sub(pause), is_due.notified()).await;
             let Some(listener) = listener.upgrade() else { return };
             let began = Instant::now();
             listener.audit(session).await;
-            // The duration grows with the number of held locks, so limit audits to a small fraction
-            // of the time.
-            pause =
-                heartbeat_interval(session).max(AUDIT_INTERVAL).max(began.elapsed() * PAUSE_FACTOR);
+            pause = pace.pause_after(began.elapsed());
         }
     };
     session.until_ended(audits).await;

@@ -12,42 +12,43 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Instant;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use zookeeper_client::EventType;
 
-use super::path::ChildName;
+use super::path::{ChildName, INSTANCE_DIGITS};
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
-use crate::locks::WaitId;
 use crate::locks::client::{Driver, State, Wire, run_timer};
-use crate::model::ids::ClusterId;
+use crate::locks::{Acquired, WaitId};
 use crate::model::lock::{Grant, LockError, LockId, RequesterId, ResourceId};
 use crate::model::time::Timestamp;
 use crate::protocol::lock_client::{Command, Standing, Timeouts, Validity, Verdict};
 
 use super::detector;
 use super::grant::Watch;
-use super::lock_node::{AttemptError, unless_transient};
-use super::node_data::Details;
+use super::lock_node::{AttemptError, LockNode, unless_transient};
+use super::node_data::{Details, Owner};
 use super::options::Server;
-use super::session::{Session, describe};
+use super::orphans::Orphans;
+use super::session::{Room, Session, describe};
 use super::session_manager::SessionManager;
-use super::snapshot;
+use super::session_pool::SessionPool;
 
 pub(super) struct SharedManager {
+    /// The main session, which also serves queries.
     pub(super) sessions: Arc<SessionManager>,
+    pub(super) pool: SessionPool,
     driver: Driver<Self>,
     itself: Weak<Self>,
     pub(super) handle: Handle,
     pub(super) wait_began: Arc<Notify>,
     /// The prefix of all of this manager's tags.
-    instance: String,
+    pub(super) instance: String,
+    pub(super) owner: Option<Arc<Owner>>,
     tags: AtomicU64,
-    /// The orphaned persistent nodes that this manager has seen, by requester.
-    left: Mutex<HashMap<RequesterId, HashSet<String>>>,
+    pub(super) orphans: Orphans,
     pub(super) in_flight: InFlight,
     has_detector: AtomicBool,
     has_timer: AtomicBool,
@@ -70,19 +71,26 @@ impl SharedManager {
             server: server.label(),
             message: format!("could not generate a random id for the lock manager: {error}"),
         })?;
-        Ok(Arc::new_cyclic(|weak: &Weak<Self>| Self {
-            driver: Driver::new(server.label(), Timeouts::Adapter, WaitId(1), Table::default()),
-            itself: weak.clone(),
-            sessions: Arc::new(SessionManager::new(server, handle.clone(), weak.clone())),
-            handle,
-            wait_began: Arc::default(),
-            instance: format!("{instance:016x}"),
-            tags: AtomicU64::new(0),
-            left: Mutex::default(),
-            in_flight: InFlight::default(),
-            has_detector: AtomicBool::new(false),
-            has_timer: AtomicBool::new(false),
-            token_space: Mutex::default(),
+        Ok(Arc::new_cyclic(|weak: &Weak<Self>| {
+            let driver =
+                Driver::new(server.label(), Timeouts::Adapter, WaitId(1), Table::default());
+            let sessions = Arc::new(SessionManager::new(server, handle.clone(), weak.clone()));
+            Self {
+                driver,
+                itself: weak.clone(),
+                pool: SessionPool::new(Arc::clone(&sessions), handle.clone(), weak.clone()),
+                sessions,
+                handle,
+                wait_began: Arc::default(),
+                instance: format!("{instance:0INSTANCE_DIGITS$x}"),
+                owner: Owner::this(),
+                tags: AtomicU64::new(0),
+                orphans: Orphans::default(),
+                in_flight: InFlight::default(),
+                has_detector: AtomicBool::new(false),
+                has_timer: AtomicBool::new(false),
+                token_space: Mutex::default(),
+            }
         }))
     }
 
@@ -109,17 +117,6 @@ impl SharedManager {
         Ok(())
     }
 
-    /// Looks for orphaned locks now. The audits of the session continue to do so.
-    pub(super) fn find_orphaned(self: &Arc<Self>) {
-        let shared = Arc::clone(self);
-        let until = Instant::now() + self.sessions.server.options.session_timeout;
-        self.handle.spawn_boxed(async move {
-            if let Ok(session) = shared.sessions.session(until).await {
-                session.until_ended(shared.notify_orphaned(&session)).await;
-            }
-        });
-    }
-
     pub(super) fn next_tag(&self) -> String {
         format!("{}{:x}", self.instance, self.tags.fetch_add(1, Ordering::Relaxed))
     }
@@ -131,107 +128,66 @@ impl SharedManager {
         }
     }
 
-    /// Records that a request is blocked. If its requester holds a lock in this process, it may
-    /// have completed a cycle, so the detector is woken. Cycles through other processes are found
-    /// periodically.
-    pub(super) fn note_waiting(self: &Arc<Self>, wait: WaitId, tag: &str) {
+    /// Records that a request is blocked. If its requester holds a lock in this process, or it
+    /// `has_earlier` locks, it may have completed a cycle, so the detector is woken. Cycles through
+    /// other processes are found periodically.
+    pub(super) fn note_waiting(self: &Arc<Self>, wait: WaitId, node: &LockNode, has_earlier: bool) {
         let options = &self.sessions.server.options;
         if options.detects && !self.has_detector.swap(true, Ordering::AcqRel) {
             let interval = options.detection_interval;
             self.handle.spawn_boxed(detector::run(Arc::downgrade(self), interval));
         }
         let State { client, wire, .. } = &mut *self.state();
-        wire.blocked.insert(wait, tag.to_owned());
-        if client.wait(wait).is_some_and(|it| !client.locks_of(&it.request.requester).is_empty()) {
+        wire.blocked.insert(wait, (node.resource().clone(), node.tag.clone()));
+        if has_earlier || !client.locks_of(&node.details.requester).is_empty() {
             self.wait_began.notify_one();
         }
     }
 
-    /// Deletes the node of a released lock. Returns true once the server has acknowledged it, or
-    /// false if the session ended first.
-    pub(super) async fn delete_node(&self, held: &HeldLock) -> Result<bool, LockError> {
-        let deleting = async {
-            if let Some(persistent) = &held.persistent {
-                held.session.delete(persistent).await?;
-            }
-            held.session.delete(&held.path).await
-        };
-        let deleted = held.session.until_ended(deleting).await.unwrap_or(Ok(false));
+    /// Deletes the nodes of released locks that are in one session. Returns true once the server
+    /// has acknowledged it, or false if the session ended first.
+    async fn delete_nodes(&self, locks: &[Arc<HeldLock>]) -> Result<bool, LockError> {
+        let Some(session) = locks.first().map(|held| &held.room.session) else { return Ok(true) };
+        let paths = locks.iter().flat_map(|it| it.companion.iter().chain([&it.path]));
+        let paths: Vec<&str> = paths.map(String::as_str).collect();
+        let deleted = session.until_ended(session.delete_all(&paths)).await.unwrap_or(Ok(false));
         if deleted == Ok(false) {
-            self.remember_orphaned(held);
-            self.release_orphaned(&held.details.requester);
+            self.delete_companions(locks.iter().filter_map(|it| it.companion.clone()).collect());
         }
-        self.state().wire.tags.remove(&held.tag);
+        let mut state = self.state();
+        for held in locks {
+            state.wire.tags.remove(&held.tag);
+            // The container's time starts when it may have become empty.
+            session.containers.touch(held.path.rsplit_once('/').unwrap_or_default().0);
+        }
         deleted.map_err(|error| self.sessions.server.unavailable(&describe(&error)))
     }
 
-    /// Like [`Self::delete_node`], but counts a persistent node's release as in flight from now on.
+    /// Deletes the nodes of released locks, and returns the result for each. The release of a
+    /// companion counts as in flight from now on.
     pub(super) fn release(
         self: &Arc<Self>,
-        held: HeldLock,
-    ) -> impl Future<Output = Result<bool, LockError>> + use<> {
-        let in_flight = held.persistent.is_some().then(|| self.in_flight.clone());
-        let shared = self.clone();
+        locks: Vec<Arc<HeldLock>>,
+    ) -> impl Future<Output = Vec<Result<bool, LockError>>> + use<> {
+        let has_companions = locks.iter().any(|held| held.companion.is_some());
+        let (shared, in_flight) = (self.clone(), has_companions.then(|| self.in_flight.clone()));
         async move {
-            let deleted = shared.delete_node(&held).await;
-            drop(in_flight);
-            deleted
-        }
-    }
-
-    fn remember_orphaned(&self, held: &HeldLock) {
-        self.remember_paths(&held.details.requester, held.persistent.iter().cloned().collect());
-    }
-
-    /// Notes persistent nodes for [`Self::release_orphaned`].
-    pub(super) fn remember_paths(&self, requester: &RequesterId, paths: Vec<String>) {
-        if !paths.is_empty() {
-            lock(&self.left).entry(requester.clone()).or_default().extend(paths);
-        }
-    }
-
-    /// Deletes a requester's orphaned persistent nodes.
-    pub(super) fn release_orphaned(&self, requester: &RequesterId) {
-        let Some(paths) = lock(&self.left).remove(requester) else { return };
-        let (sessions, in_flight) = (Arc::clone(&self.sessions), self.in_flight.clone());
-        let until = Instant::now() + sessions.server.options.session_timeout;
-        self.handle.spawn_boxed(async move {
-            // Anything that fails here is found again by the next audit.
-            let Ok(session) = sessions.session(until).await else { return };
-            for path in paths {
-                if let Some(Err(error)) = session.until_ended(session.delete(&path)).await {
-                    tracing::warn!(%error, path, "could not release an orphaned lock");
-                }
+            let mut results = Vec::with_capacity(locks.len());
+            for group in locks.chunk_by(|one, other| one.is_in(&other.room.session)) {
+                results.extend(std::iter::repeat_n(shared.delete_nodes(group).await, group.len()));
             }
             drop(in_flight);
-        });
-    }
-
-    /// Notifies the engines of the coordinations in their journals that hold orphaned locks.
-    async fn notify_orphaned(&self, session: &Session) {
-        let Ok(found) = snapshot::read_orphaned(session, &self.sessions.server).await else {
-            return;
-        };
-        let mut by_journal: HashMap<ClusterId, HashSet<RequesterId>> = HashMap::new();
-        for (details, path) in found {
-            let Some(journal) = details.journal else { continue };
-            by_journal.entry(journal).or_default().insert(details.requester.clone());
-            lock(&self.left).entry(details.requester).or_default().insert(path);
-        }
-        for listener in self.driver.listeners() {
-            if let Some(left) = listener.journal().and_then(|journal| by_journal.get(&journal)) {
-                listener.left(&left.iter().cloned().collect::<Vec<_>>());
-            }
+            results
         }
     }
 
     /// Reports a lock whose node is gone. One whose lease has expired is being released already.
     fn lose(&self, state: &mut State<Self>, id: &LockId, reason: &str) {
         if state.client.standing(id) == Some(Standing::Held)
-            && let Some(held) = state.client.lose(id, reason)
+            && let Some(held) = state.client.lose(id, reason).and_then(|held| held.data)
         {
-            self.remember_orphaned(&held.data);
-            state.wire.tags.remove(&held.data.tag);
+            self.remember_paths(&held.details.requester, held.companion.iter().cloned().collect());
+            state.wire.tags.remove(&held.tag);
         }
     }
 
@@ -261,42 +217,64 @@ impl SharedManager {
         resource: &ResourceId,
     ) -> Vec<(WaitId, String)> {
         let State { client, wire, .. } = &*self.state();
-        let is_for =
-            |id: &WaitId| client.wait(*id).is_some_and(|it| it.request.resource == *resource);
-        let waits = client.waits_of(requester).into_iter().filter(is_for);
-        waits.filter_map(|wait| Some((wait, wire.blocked.get(&wait)?.clone()))).collect()
+        let tag_of = |wait: WaitId| {
+            let (_, tag) = wire.blocked.get(&wait).filter(|(blocked, _)| blocked == resource)?;
+            Some((wait, tag.clone()))
+        };
+        client.waits_of(requester).into_iter().filter_map(tag_of).collect()
     }
 
-    /// Turns a request into a held lock, unless it was cancelled or the session is no longer valid.
-    /// The reply is sent by the next step.
-    pub(super) fn grant(&self, wait: WaitId, held: HeldLock) -> bool {
+    /// Turns a request into held locks, unless it was cancelled or a session is no longer valid.
+    /// `grants` belong to `nodes`, which are taken on success. The reply is sent by the next step.
+    pub(super) fn grant(
+        &self,
+        wait: WaitId,
+        acquired: Acquired,
+        nodes: &mut Vec<LockNode>,
+        grants: Vec<Grant>,
+    ) -> bool {
         let (state, now) = (&mut *self.state(), self.now());
-        if !state.wire.cancellations.contains_key(&wait) || !held.session.is_alive() {
+        let is_alive = |node: &LockNode| node.room.as_ref().is_some_and(|it| it.session.is_alive());
+        if !state.wire.cancellations.contains_key(&wait) || !nodes.iter().all(is_alive) {
             return false;
         }
-        self.update_validity(state, &held.session);
-        let verdict = state.client.granted(now, wait, (held.grant.clone(), held), now);
-        verdict == Verdict::Accepted && state.wire.cancellations.remove(&wait).is_some()
+        self.update_validity(state);
+        if !matches!(state.client.granted(now, wait, (acquired, None), now), Verdict::Accepted) {
+            return false;
+        }
+        state.wire.cancellations.remove(&wait);
+        for (node, grant) in nodes.drain(..).zip(grants) {
+            let LockNode { details, tag, room, path, companion, .. } = node;
+            let lock_id = grant.lock_id.clone();
+            let held = |(room, path)| HeldLock { grant, details, path, companion, tag, room };
+            state.client.set_data(&lock_id, room.zip(path).map(held).map(Arc::new));
+        }
+        true
     }
 
-    /// `session_manager` decides when a session is suspended, and when it ends.
-    fn update_validity(&self, state: &mut State<Self>, session: &Session) {
-        let suspend_at = if session.is_suspended() { Timestamp::PAST } else { Timestamp::NEVER };
-        let until = self.driver().time_of(session.valid_until());
-        state.client.renew_session(Validity { suspend_at, until });
+    /// `session_manager` decides when a session is suspended, and when it ends. All holders are
+    /// notified of a suspension, whichever session has their locks.
+    fn update_validity(&self, state: &mut State<Self>) {
+        let sessions = self.pool.live();
+        let Some(until) = sessions.iter().map(|it| it.valid_until()).min() else { return };
+        let is_suspended = sessions.iter().any(|it| it.is_suspended());
+        let suspend_at = if is_suspended { Timestamp::PAST } else { Timestamp::NEVER };
+        state.client.renew_session(Validity { suspend_at, until: self.driver().time_of(until) });
     }
 
     /// The ids and node paths of the locks that a session holds.
     fn held_paths(&self, session: &Session) -> Vec<(LockId, String)> {
         let state = self.state();
-        let held = state.client.locks().filter(|(_, it)| it.data.session.number == session.number);
-        held.map(|(id, held)| (id.clone(), held.data.path.clone())).collect()
+        let held = state.client.locks().filter_map(|(id, held)| Some((id, held.data.as_ref()?)));
+        let own = held.filter(|(_, held)| held.is_in(session));
+        own.map(|(id, held)| (id.clone(), held.path.clone())).collect()
     }
 }
 
 impl Wire for SharedManager {
-    type Granted = Grant;
-    type Data = HeldLock;
+    type Granted = Acquired;
+    /// `None` only while a grant is being recorded.
+    type Data = Option<Arc<HeldLock>>;
     type State = Table;
 
     /// A lock can be granted while the session is suspended, and its holder must get it first.
@@ -309,10 +287,10 @@ impl Wire for SharedManager {
     /// The task of a request sends and withdraws it, so this only releases expired leases.
     fn send(&self, _: &ResourceId, command: Command) {
         let Command::Release(id, requester) = command else { return };
-        let held = self.state().client.lock(&id).map(|held| held.data.clone());
+        let held = self.state().client.lock(&id).and_then(|held| held.data.clone());
         let (Some(held), Some(shared)) = (held, self.itself.upgrade()) else { return };
         self.handle.spawn_boxed(async move {
-            if let Err(error) = shared.delete_node(&held).await {
+            if let Err(error) = shared.delete_nodes(&[held]).await {
                 tracing::warn!(
                     %error,
                     "could not delete the ZooKeeper node of a lock whose lease expired"
@@ -328,21 +306,27 @@ impl SharedManager {
     pub(super) fn session_ended(&self, session: &Session, reason: &str) {
         let lost = self.held_paths(session);
         self.step(|state| lost.iter().for_each(|(id, _)| self.lose(state, id, reason)));
+        // The other sessions may have been suspended only with this one.
+        self.suspension_changed();
     }
 
-    /// The session was suspended, or is valid again.
-    pub(super) fn suspension_changed(&self, session: &Session) {
+    /// A session was suspended, or is valid again.
+    pub(super) fn suspension_changed(&self) {
         self.step(|state| {
-            self.update_validity(state, session);
+            self.update_validity(state);
             state.client.notify_suspension(self.now());
         });
     }
 
     /// Compares the session's nodes on the server with the expected ones.
     pub(super) async fn audit(&self, session: &Arc<Session>) {
+        if let Some(unused) = self.pool.take_unused(session) {
+            return self.close_session(unused, None);
+        }
         // A key may never be requested again, so an engine looks even if nothing is waiting.
         let has_engine = self.driver.listeners().iter().any(|it| it.journal().is_some());
-        if has_engine || self.has_waits() {
+        let is_main = self.sessions.live().is_some_and(|main| main.number == session.number);
+        if is_main && (has_engine || self.has_waits()) {
             self.notify_orphaned(session).await;
         }
         let held = self.held_paths(session);
@@ -368,23 +352,28 @@ impl SharedManager {
     }
 }
 
-#[derive(Clone)]
 pub(super) struct HeldLock {
     pub(super) grant: Grant,
     pub(super) details: Details,
     pub(super) path: String,
-    /// The path of the persistent companion node, which outlives the session.
-    pub(super) persistent: Option<String>,
+    /// The path of the persistent node, which outlives the session.
+    pub(super) companion: Option<String>,
     pub(super) tag: String,
-    pub(super) session: Arc<Session>,
+    pub(super) room: Room,
+}
+
+impl HeldLock {
+    fn is_in(&self, session: &Session) -> bool {
+        self.room.session.number == session.number
+    }
 }
 
 #[derive(Default)]
 pub(super) struct Table {
     /// Sends an error to the task of each request that has been neither granted nor cancelled.
     pub(super) cancellations: HashMap<WaitId, oneshot::Sender<LockError>>,
-    /// The tag of the node of each request that is blocked.
-    pub(super) blocked: HashMap<WaitId, String>,
+    /// The resource and the tag of the node at which each request is blocked.
+    pub(super) blocked: HashMap<WaitId, (ResourceId, String)>,
     pub(super) tags: HashSet<String>,
 }
 
@@ -400,7 +389,7 @@ pub(super) fn take(
     state: &mut State<SharedManager>,
     id: &LockId,
     requester: &RequesterId,
-) -> Option<HeldLock> {
+) -> Option<Arc<HeldLock>> {
     state.client.standing(id).filter(|standing| *standing == Standing::Held)?;
-    state.client.forget(id, requester).map(|held| held.data)
+    state.client.forget(id, requester)?.data
 }

@@ -24,7 +24,7 @@ use super::options::Server;
 use super::session::{ErrorKind, Session};
 
 /// The maximum number of nodes read by one request.
-const READS_MAX: usize = 200;
+pub(super) const READS_MAX: usize = 200;
 
 /// A resource's queue, with the data of its relevant nodes.
 pub(super) struct QueueSnapshot {
@@ -76,12 +76,12 @@ pub(super) async fn read_deadlock_candidates(
     .await
 }
 
-/// Reads the orphaned locks, each with the path of its node.
+/// Reads the data of the orphaned locks in these queues, each with the path of its node.
 pub(super) async fn read_orphaned(
     session: &Session,
     server: &Server,
+    queues: Vec<(String, Queue)>,
 ) -> Result<Vec<(Details, String)>, Error> {
-    let queues = read_queues(session, server, None, false).await?;
     let snapshots = read_details(session, server, queues, Queue::is_orphaned).await?;
     let left = snapshots.into_iter().flat_map(|QueueSnapshot { resource, queue, details }| {
         let container = server.path(&container_name(&resource));
@@ -118,7 +118,8 @@ fn deadlock_candidates<'a>(queues: impl Iterator<Item = &'a Queue>) -> HashSet<S
     candidates.map(|(requester_hash, _)| requester_hash.to_owned()).collect()
 }
 
-async fn read_queues(
+/// Reads the queues that have nodes, each with the name of its container.
+pub(super) async fn read_queues(
     session: &Session,
     server: &Server,
     resource: Option<&ResourceId>,
@@ -256,7 +257,9 @@ impl QueueSnapshot {
 
     /// All (waiter, blocker) pairs among the entries whose data is known.
     fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + '_ {
-        let waiters = self.details.range(self.queue.granted()..).map(|(at, _)| *at);
+        let waiting = self.details.range(self.queue.granted()..);
+        // A request without time, and a tentative node, are about to leave.
+        let waiters = waiting.filter(|(_, (it, _))| it.timeout_ms != Some(0)).map(|(at, _)| *at);
         // A repeated request waits only for what blocks the first one.
         waiters.filter(|at| self.queue.repeated(*at).is_none()).flat_map(move |waiter| {
             let ahead = self.details.range(..waiter).map(|(at, _)| *at);

@@ -12,19 +12,22 @@ use std::time::Duration;
 
 /// The opcode of a create that returns a stat.
 pub(crate) const CREATE: i32 = 15;
-/// The opcode of a transaction.
-pub(crate) const MULTI: i32 = 14;
+/// The opcode of a version check, with which the move of an upgrade begins.
+pub(crate) const CHECK: i32 = 13;
 /// The opcode of a data write.
 pub(crate) const SET_DATA: i32 = 5;
 /// The opcode of a delete.
 pub(crate) const DELETE: i32 = 2;
 
+/// The opcode of a transaction.
+const MULTI: i32 = 14;
 /// The opcode for listing children. The request's last byte is the watch flag.
 const GET_CHILDREN: i32 = 8;
 const GET_CHILDREN_AND_STAT: i32 = 12;
+const PING: i32 = 11;
 /// The manager's keep-alive requests: pings, and checks of a single node and of the session's
 /// nodes.
-const SIGNS_OF_LIFE: [i32; 3] = [11, 3, 103];
+const SIGNS_OF_LIFE: [i32; 3] = [PING, 3, 103];
 /// The request id that the server uses for event notifications.
 const EVENT: i32 = -1;
 
@@ -161,14 +164,14 @@ fn connect(faults: &Arc<Faults>, client: TcpStream, server: TcpStream) {
         let mut is_first = true;
         while let Some(frame) = read_frame(&mut from) {
             let wanted = shared.lose_reply_of.load(Ordering::SeqCst);
-            if !is_first && wanted != 0 && number(&frame, 8) == wanted {
+            if !is_first && wanted != 0 && operation(&frame) == wanted {
                 mark.store(number(&frame, 4), Ordering::SeqCst);
                 shared.lose_reply_of.store(0, Ordering::SeqCst);
             }
             if !is_first && number(&frame, 8) == GET_CHILDREN && frame.last() == Some(&1) {
                 watching.lock().unwrap().push(number(&frame, 4));
             }
-            if !is_first && !SIGNS_OF_LIFE.contains(&number(&frame, 8)) {
+            if !is_first && !SIGNS_OF_LIFE.contains(&operation(&frame)) {
                 let is_list = [GET_CHILDREN, GET_CHILDREN_AND_STAT].contains(&number(&frame, 8));
                 shared.requests.fetch_add(1, Ordering::SeqCst);
                 let counts = u32::from(is_list && frame.last() == Some(&0));
@@ -217,6 +220,15 @@ fn read_frame(from: &mut TcpStream) -> Option<Vec<u8>> {
     frame.resize(4 + length, 0);
     from.read_exact(&mut frame[4..]).ok()?;
     Some(frame)
+}
+
+/// The opcode of a request, or of a transaction's first operation. A check of "/" is a ping.
+fn operation(frame: &[u8]) -> i32 {
+    match (number(frame, 8), number(frame, 12)) {
+        (MULTI, CHECK) if number(frame, 21) == 1 => PING,
+        (MULTI, first) => first,
+        (opcode, _) => opcode,
+    }
 }
 
 fn number(frame: &[u8], at: usize) -> i32 {

@@ -7,20 +7,22 @@ from servers.lock_backends import fresh, lock_ensemble
 from unanimity import CoordinationService, MemoryStore, ZooKeeperLockManager
 from waiting import until
 
-DELETE, CREATES = 2, (1, 15)
-PERSISTENT_SEQUENTIAL = 2
+DELETE, MULTI, CREATE = 2, 14, 15
 
 
 @asynccontextmanager
 async def delaying(hosts, is_slow):
-    """Yield a proxy that delays the first request for which `is_slow(opcode, flags)` is true."""
+    """Yield a proxy that delays the first request for which `is_slow(opcode)` is true.
+
+    The opcode of a transaction is that of its first operation.
+    """
     delayed, links = [], []
 
     async def requests(reader, writer):
         with suppress(OSError, asyncio.IncompleteReadError):
             while head := await reader.readexactly(4):
                 body = await reader.readexactly(int.from_bytes(head, "big"))
-                if not delayed and is_slow(body[7], body[-1]):
+                if not delayed and is_slow(body[11 if body[7] == MULTI else 7]):
                     delayed.append(body)
                     await asyncio.sleep(1.5)
                 writer.write(head + body)
@@ -59,12 +61,8 @@ async def locks_after_a_transaction(request, is_slow, keys):
 
 
 async def test_closing_waits_for_slow_releases(request):
-    # Not all of these releases can be sent at once.
-    assert not await locks_after_a_transaction(request, lambda opcode, _: opcode == DELETE, 80)
+    assert not await locks_after_a_transaction(request, lambda opcode: opcode == DELETE, 80)
 
 
 async def test_an_attempt_that_times_out_deletes_its_persistent_node(request):
-    def is_slow(opcode, flags):
-        return opcode in CREATES and flags == PERSISTENT_SEQUENTIAL
-
-    assert not await locks_after_a_transaction(request, is_slow, 1)
+    assert not await locks_after_a_transaction(request, lambda opcode: opcode == CREATE, 1)

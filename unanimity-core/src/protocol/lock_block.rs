@@ -7,7 +7,7 @@
 //! whose intent locks outlive their session. Just before its begin record, a request
 //!
 //! 1. locks the guard twice: under its id, and under a *ticket* that names this one submission;
-//! 2. asks the lock server whether the block still holds its lock;
+//! 2. asks the lock server whether the block still holds its lock, if possible in the same request;
 //! 3. writes the begin record, which names the ticket, and then releases the ticket.
 //!
 //! The next holder lists the guard's holders, and so finds every request that has passed step 2.
@@ -108,6 +108,8 @@ pub fn revocation(ticket: CoordinationId) -> CoordinationRequest {
 pub struct Origin {
     /// The locks of the open blocks around it.
     pub locks: Vec<LockId>,
+    /// The locks under which its transaction has read. They must last until it has its own.
+    pub read_locks: Vec<LockId>,
     /// Why it must not begin, if the caller has asked another lock manager about a lock.
     pub problem: Option<String>,
     /// Whether a projection is waiting for it, so that it must not wait for projections.
@@ -122,9 +124,13 @@ impl Origin {
             return Self::default();
         };
         let (_, note) = notes.remove(index);
-        let locks = note.get("locks").and_then(Value::as_list).unwrap_or_default();
+        let ids = |field| {
+            let ids = note.get(field).and_then(Value::as_list).unwrap_or_default();
+            ids.iter().filter_map(Value::as_text).map(LockId::from_text).collect()
+        };
         Self {
-            locks: locks.iter().filter_map(Value::as_text).map(LockId::from_text).collect(),
+            locks: ids("locks"),
+            read_locks: ids("read_locks"),
             problem: note.get("problem").and_then(Value::as_text).map(str::to_owned),
             is_projection: note.get("is_projection") == Some(&Value::Bool(true)),
         }

@@ -119,6 +119,20 @@ class RedisReader:
         return parts[0].upper()
 
 
+class ZooKeeperReader:
+    """ZooKeeper's length-prefixed requests, after the first one, which opens the session."""
+
+    def __init__(self) -> None:
+        self._data, self._has_begun = b"", False
+
+    def read(self, data: bytes) -> Iterator[tuple[int, int]]:
+        self._data += data
+        while len(self._data) >= (end := int.from_bytes(self._data[:4], "big") + 4):
+            self._data = self._data[end:]
+            yield int(self._has_begun), 0
+            self._has_begun = True
+
+
 class Counter:
     """Adds up what all connections to one server send."""
 

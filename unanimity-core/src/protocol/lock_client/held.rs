@@ -120,6 +120,22 @@ impl<R, G, D> LockClient<R, G, D> {
         self.held.get(lock_id).map(|held| held.standing)
     }
 
+    /// Whether a lock may be used at this moment. A loss is reported only by the next tick, which
+    /// other work can overtake after a pause of this process.
+    pub fn is_held(&self, now: Timestamp, lock_id: &LockId) -> bool {
+        let is_usable = |held: &Held<D>| {
+            held.standing == Standing::Held && held.lease_until.is_none_or(|until| now < until)
+        };
+        self.is_session_valid(now) && self.held.get(lock_id).is_some_and(is_usable)
+    }
+
+    /// Replaces the adapter's data for a listed lock.
+    pub fn set_data(&mut self, lock_id: &LockId, data: D) {
+        if let Some(held) = self.held.get_mut(lock_id) {
+            held.data = data;
+        }
+    }
+
     /// All listed locks.
     pub fn locks(&self) -> impl Iterator<Item = (&LockId, &Held<D>)> {
         self.held.iter()

@@ -1,0 +1,192 @@
+//! The commands that wait for a worker, in the order in which they were issued.
+//!
+//! Commands that arrive during a round trip are batched into the next one, so a busy manager spends
+//! less time per lock and an idle one sends immediately. Invariant: a command leaves the queue only
+//! after all earlier ones, and only while no other worker has a command for its resource in flight.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+
+use super::command::{Command, Query};
+use crate::base::sync::lock;
+use crate::locks::ResourceId;
+
+/// The maximum number of resources in a batch. Each uses an entry in the server's lock table, which
+/// has 64 entries per connection by default.
+pub(super) const RESOURCES_MAX: usize = 64;
+const COMMANDS_MAX: usize = 512;
+/// How long a command that is not urgent waits for a batch that it can join.
+const LAZY_WAIT: Duration = Duration::from_millis(20);
+
+pub(super) struct CommandQueue {
+    state: Mutex<QueueState>,
+    /// One for each worker.
+    wakes: Vec<Notify>,
+}
+
+struct QueueState {
+    queued: VecDeque<Queued>,
+    /// What each worker has sent.
+    in_flight: Vec<Option<Scope>>,
+    /// The number of callers that are adding commands which belong together.
+    pauses: usize,
+}
+
+struct Queued {
+    /// `None` if the command may concern any resource.
+    resource: Option<ResourceId>,
+    command: Command,
+    /// When to send it if no other command follows. `None` means immediately.
+    lazy_until: Option<Instant>,
+}
+
+#[derive(Default)]
+struct Scope {
+    resources: HashSet<ResourceId>,
+    is_unlimited: bool,
+}
+
+pub(super) enum Next {
+    Batch(Vec<Command>),
+    Query(Query),
+}
+
+impl CommandQueue {
+    pub(super) fn new(workers: usize) -> Self {
+        let in_flight = (0..workers).map(|_| None).collect();
+        let state = Mutex::new(QueueState { queued: VecDeque::new(), in_flight, pauses: 0 });
+        Self { state, wakes: (0..workers).map(|_| Notify::new()).collect() }
+    }
+
+    pub(super) fn push(&self, resource: Option<ResourceId>, command: Command, is_lazy: bool) {
+        let lazy_until = is_lazy.then(|| Instant::now() + LAZY_WAIT);
+        let mut state = lock(&self.state);
+        state.queued.push_back(Queued { resource, command, lazy_until });
+        self.wake(&state);
+    }
+
+    /// Keeps the workers from taking only some of the commands that `work` adds.
+    pub(super) fn together(&self, work: impl FnOnce()) {
+        struct Pause<'a>(&'a CommandQueue);
+        impl Drop for Pause<'_> {
+            fn drop(&mut self) {
+                let mut state = lock(&self.0.state);
+                state.pauses -= 1;
+                self.0.wake(&state);
+            }
+        }
+        lock(&self.state).pauses += 1;
+        let _pause = Pause(self);
+        work();
+    }
+
+    /// Wakes the first idle worker, so that a light load uses one connection.
+    fn wake(&self, state: &QueueState) {
+        let idle = state.in_flight.iter().position(Option::is_none);
+        if let Some(worker) = idle.filter(|_| state.can_send()) {
+            self.wakes[worker].notify_one();
+        }
+    }
+
+    /// Completes when there may be a command for this worker.
+    pub(super) async fn due(&self, worker: usize) {
+        loop {
+            let lazy_until = {
+                let state = lock(&self.state);
+                let is_urgent = |it: &Queued| it.lazy_until.is_none();
+                let first = state.queued.front().filter(|_| state.can_send());
+                if first.is_some() && state.queued.iter().any(is_urgent) {
+                    return;
+                }
+                first.and_then(|first| first.lazy_until)
+            };
+            let woken = self.wakes[worker].notified();
+            match lazy_until {
+                Some(until) if until <= Instant::now() => return,
+                Some(until) => drop(tokio::time::timeout_at(until.into(), woken).await),
+                None => woken.await,
+            }
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        lock(&self.state).queued.is_empty()
+    }
+
+    pub(super) fn take_all(&self, is_taken: impl Fn(&Command) -> bool) -> Vec<Command> {
+        let mut state = lock(&self.state);
+        let (taken, kept): (VecDeque<Queued>, VecDeque<Queued>) =
+            state.queued.drain(..).partition(|queued| is_taken(&queued.command));
+        state.queued = kept;
+        self.wake(&state);
+        taken.into_iter().map(|queued| queued.command).collect()
+    }
+
+    /// Takes the commands of one round trip. The worker must call [`Self::done`] afterwards.
+    pub(super) fn next(&self, worker: usize) -> Option<Next> {
+        let mut state = lock(&self.state);
+        let (mut scope, mut commands) = (Scope::default(), Vec::new());
+        // The response lists the released locks, so it cannot distinguish two releases of the same
+        // lock.
+        let mut released = HashSet::new();
+        while state.can_send() && commands.len() < COMMANDS_MAX {
+            let Queued { resource, command, .. } = &state.queued[0];
+            let has_room = scope.resources.len() < RESOURCES_MAX
+                || resource.as_ref().is_some_and(|it| scope.resources.contains(it));
+            let fits = match command {
+                Command::Query(_) => commands.is_empty(),
+                Command::Release(release) => released.insert(release.lock_id.clone()),
+                Command::Acquire(_) | Command::Cancel(_) | Command::Confirm(_) => true,
+            };
+            // A repeated command has no resource. Its batch has already fitted once.
+            let is_alike = commands.is_empty() || resource.is_none() == scope.is_unlimited;
+            if !(fits && has_room && is_alike) {
+                break;
+            }
+            let Queued { resource, command, .. } = state.queued.pop_front()?;
+            scope.is_unlimited = resource.is_none();
+            scope.resources.extend(resource);
+            if let Command::Query(query) = command {
+                state.in_flight[worker] = Some(scope);
+                self.wake(&state);
+                return Some(Next::Query(query));
+            }
+            commands.push(command);
+        }
+        if commands.is_empty() {
+            return None;
+        }
+        state.in_flight[worker] = Some(scope);
+        self.wake(&state);
+        Some(Next::Batch(commands))
+    }
+
+    /// Ends a round trip. `repeated` are its commands if it has failed.
+    pub(super) fn done(&self, worker: usize, repeated: Vec<Command>) {
+        let mut state = lock(&self.state);
+        for command in repeated.into_iter().rev() {
+            state.queued.push_front(Queued { resource: None, command, lazy_until: None });
+        }
+        state.in_flight[worker] = None;
+        // The worker looks for more commands by itself.
+    }
+
+    /// Forgets the round trips of workers that were stopped.
+    pub(super) fn reset(&self) {
+        lock(&self.state).in_flight.fill_with(|| None);
+    }
+}
+
+impl QueueState {
+    /// Whether the first command may be sent now.
+    fn can_send(&self) -> bool {
+        let Some(first) = self.queued.front().filter(|_| self.pauses == 0) else { return false };
+        self.in_flight.iter().flatten().all(|scope| {
+            !scope.is_unlimited
+                && first.resource.as_ref().is_some_and(|it| !scope.resources.contains(it))
+        })
+    }
+}

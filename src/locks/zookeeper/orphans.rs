@@ -1,0 +1,182 @@
+//! The nodes of other sessions: those of exited processes, and the companions that they leave.
+//!
+//! Invariants: another session's ephemeral node is deleted only if this machine's kernel shows that
+//! its process has exited. A frozen process could still write to a store, so neither a takeover nor
+//! a lost connection is proof. A companion is deleted only when an engine says that its
+//! coordination is over.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+use zookeeper_client::Error;
+
+use super::node_data::{Details, Owner};
+use super::path::{INSTANCE_DIGITS, persistent_tag};
+use super::queue::Queue;
+use super::session::Session;
+use super::shared::SharedManager;
+use super::snapshot;
+use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
+use crate::locks::client::Wire;
+use crate::model::ids::ClusterId;
+use crate::model::lock::RequesterId;
+
+/// A transaction's block may hold the same lock, through a node that never has a companion.
+const HOLDERS_READ_MAX: usize = 8;
+
+#[derive(Default)]
+pub(super) struct Orphans {
+    /// The companions of other sessions that this manager has seen, by requester.
+    companions: Mutex<HashMap<RequesterId, HashSet<String>>>,
+    /// The process of each manager that had nodes at the last audit. Older releases name none.
+    owners: Mutex<HashMap<String, Option<Arc<Owner>>>>,
+    pub(super) audit_due: Arc<Notify>,
+}
+
+impl SharedManager {
+    /// Looks for orphaned locks now. The audits of the session continue to do so.
+    pub(super) fn find_orphaned(self: &Arc<Self>) {
+        let shared = Arc::clone(self);
+        let until = Instant::now() + self.sessions.server.options.session_timeout;
+        self.handle.spawn_boxed(async move {
+            if let Ok(session) = shared.sessions.session(until).await {
+                session.until_ended(shared.notify_orphaned(&session)).await;
+            }
+        });
+    }
+
+    /// Notes companions for [`Self::release_orphaned`].
+    pub(super) fn remember_paths(&self, requester: &RequesterId, paths: Vec<String>) {
+        if !paths.is_empty() {
+            lock(&self.orphans.companions).entry(requester.clone()).or_default().extend(paths);
+        }
+    }
+
+    /// Deletes the companions that other sessions have left to a requester.
+    pub(super) fn release_orphaned(&self, requester: &RequesterId) {
+        let Some(paths) = lock(&self.orphans.companions).remove(requester) else { return };
+        self.delete_companions(paths.into_iter().collect());
+        // Their process may have exited, and still have its ephemeral nodes.
+        self.orphans.audit_due.notify_one();
+    }
+
+    /// Deletes companions in the background, through any session.
+    pub(super) fn delete_companions(&self, paths: Vec<String>) {
+        if paths.is_empty() {
+            return;
+        }
+        let (sessions, in_flight) = (Arc::clone(&self.sessions), self.in_flight.clone());
+        let until = Instant::now() + sessions.server.options.session_timeout;
+        self.handle.spawn_boxed(async move {
+            // Anything that fails here is found again by the next audit.
+            let Ok(session) = sessions.session(until).await else { return };
+            let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
+            if let Some(Err(error)) = session.until_ended(session.delete_all(&paths)).await {
+                tracing::warn!(%error, ?paths, "could not release an orphaned lock");
+            }
+            drop(in_flight);
+        });
+    }
+
+    /// Notifies the engines of the coordinations in their journals that hold orphaned locks.
+    pub(super) async fn notify_orphaned(&self, session: &Session) {
+        let Ok(found) = self.read_orphaned(session).await else { return };
+        let mut by_journal: HashMap<ClusterId, HashSet<RequesterId>> = HashMap::new();
+        for (details, path) in found {
+            let Some(journal) = details.journal else { continue };
+            self.remember_paths(&details.requester, vec![path]);
+            by_journal.entry(journal).or_default().insert(details.requester);
+        }
+        for listener in self.driver().listeners() {
+            if let Some(left) = listener.journal().and_then(|journal| by_journal.get(&journal)) {
+                listener.left(&left.iter().cloned().collect::<Vec<_>>());
+            }
+        }
+    }
+
+    async fn read_orphaned(&self, session: &Session) -> Result<Vec<(Details, String)>, Error> {
+        let server = &self.sessions.server;
+        let mut queues = snapshot::read_queues(session, server, None, false).await?;
+        let exited = self.nodes_of_exited(session, &queues).await?;
+        if !exited.is_empty() {
+            tracing::info!(count = exited.len(), "deleting the lock nodes of an exited process");
+            session.delete_all(&exited.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+            queues = snapshot::read_queues(session, server, None, false).await?;
+        }
+        snapshot::read_orphaned(session, server, queues).await
+    }
+
+    /// The paths of the ephemeral nodes whose processes are known to have exited.
+    async fn nodes_of_exited(
+        &self,
+        session: &Session,
+        queues: &[(String, Queue)],
+    ) -> Result<Vec<String>, Error> {
+        let Some(this) = &self.owner else { return Ok(Vec::new()) };
+        let mut by_instance: HashMap<&str, Vec<(&str, &str)>> = HashMap::new();
+        for (container, queue) in queues {
+            for entry in queue.entries().iter().filter(|it| it.name.companion_of().is_none()) {
+                let instance = entry.name.tag.get(..INSTANCE_DIGITS);
+                if let Some(instance) = instance.filter(|it| *it != self.instance) {
+                    by_instance.entry(instance).or_default().push((container, &entry.child));
+                }
+            }
+        }
+        let path = |(container, child): &(&str, &str)| {
+            format!("{}/{child}", self.sessions.server.path(container))
+        };
+        let mut known = lock(&self.orphans.owners).clone();
+        known.retain(|instance, _| by_instance.contains_key(instance.as_str()));
+        let mut exited = Vec::new();
+        for (instance, nodes) in &by_instance {
+            if !known.contains_key(*instance) {
+                let data = match session.client.get_data(&path(&nodes[0])).await {
+                    // Its process is busy, so it is alive.
+                    Err(Error::NoNode) => continue,
+                    read => read?.0,
+                };
+                let owner = Details::from_bytes(&data).and_then(|details| details.owner);
+                known.insert((*instance).to_owned(), owner);
+            }
+            if known[*instance].as_ref().is_some_and(|owner| owner.has_exited(this)) {
+                exited.extend(nodes.iter().map(path));
+            }
+        }
+        *lock(&self.orphans.owners) = known;
+        Ok(exited)
+    }
+}
+
+/// Whether the waiting node with this tag is blocked by a coordination that another process has
+/// finished. Its companion is gone then, and only its session has yet to expire.
+pub(super) async fn is_behind_finished(session: &Session, container: &str, tag: &str) -> bool {
+    let Some(holder) = holder_without_companion(session, container, tag).await else {
+        return false;
+    };
+    // A live process needs a moment to create the companion of a node that has waited.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    holder_without_companion(session, container, tag).await == Some(holder)
+}
+
+async fn holder_without_companion(session: &Session, container: &str, tag: &str) -> Option<String> {
+    let reader = session.queue_reads.reader(container);
+    let queue = reader.queue(&session.client, Duration::ZERO).await.ok()?;
+    let index = queue.index_of(&queue.tagged(tag)?.child)?;
+    let holders = queue.blockers(index).take_while(|at| *at < queue.granted());
+    let alone = holders.map(|at| &queue.entries()[at]).filter(|entry| {
+        entry.name.companion_of().is_none()
+            && queue.tagged(&persistent_tag(&entry.name.tag)).is_none()
+    });
+    let paths: Vec<String> =
+        alone.take(HOLDERS_READ_MAX).map(|entry| format!("{container}/{}", entry.child)).collect();
+    for path in paths {
+        let (data, _) = session.client.get_data(&path).await.ok()?;
+        if Details::from_bytes(&data).is_some_and(|details| details.journal.is_some()) {
+            return Some(path);
+        }
+    }
+    None
+}

@@ -1,0 +1,157 @@
+"""What locks cost on the wire. The counts do not depend on the number of keys."""
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager
+from contextvars import Context
+from types import SimpleNamespace
+
+import pytest
+
+from faulty.wire_counts import Counts, PostgresReader, ZooKeeperReader, counted
+from servers.journal_databases import journal_database
+from servers.lock_backends import fresh, lock_ensemble
+from servers.server_places import free_ports
+from unanimity import (
+    CoordinationRequest,
+    CoordinationService,
+    CoordinationType,
+    MemoryStore,
+    PostgresLockManager,
+    RaftConsensusService,
+    ZooKeeperLockManager,
+)
+from waiting import until
+
+MANAGERS = ["postgres", "zookeeper"]
+SAGA = CoordinationType.SAGA_ORCHESTRATION
+STORES = ["facts", "index"]
+# PostgreSQL: one statement to acquire, and one to release. ZooKeeper: also a read that is sent with
+# the write.
+LOCK_REQUESTS = {"postgres": 2, "zookeeper": 3}
+
+
+@pytest.fixture
+def deployment(request, postgres):
+    """Services whose journal and lock manager each have a counting proxy."""
+
+    def counted_dsn(stack, database):
+        port, counter = stack.enter_context(counted(postgres.port, PostgresReader))
+        dsn = postgres.dsn(database).replace(f":{postgres.port}/", f":{port}/")
+        return f"{dsn}?sslmode=disable", counter
+
+    @asynccontextmanager
+    async def deploy(manager, **options):
+        async with AsyncExitStack() as stack:
+            database = journal_database(postgres)
+            journal, journal_counter = counted_dsn(stack, database)
+            if manager == "postgres":
+                address, lock_counter = counted_dsn(stack, database)
+                locks = PostgresLockManager(address, session_timeout_ms=60_000)
+            else:
+                server = int(lock_ensemble(request).partition(":")[2])
+                port, lock_counter = stack.enter_context(counted(server, ZooKeeperReader))
+                locks = ZooKeeperLockManager(f"127.0.0.1:{port}", f"/test/{fresh()}", 60_000)
+            await stack.enter_async_context(locks)
+            stores = {name: MemoryStore() for name in STORES}
+            service = CoordinationService(stores, journal=journal, lock_manager=locks, **options)
+            await stack.enter_async_context(service)
+            yield SimpleNamespace(
+                service=service,
+                locks=locks,
+                journal=journal_counter,
+                server=lock_counter,
+                database=database,
+            )
+
+    return deploy
+
+
+async def commit(service, keys, kind=CoordinationType.TWO_PHASE_COMMIT):
+    operations = [
+        {"store": store, "type": "put", "key": key, "value": 1}
+        | ({"compensation": {"type": "delete", "key": key}} if kind is SAGA else {})
+        for store in STORES
+        for key in keys
+    ]
+    result = await service.coordinate_transaction(
+        CoordinationRequest(fresh(), kind, STORES, operations)
+    )
+    assert result.success, result
+
+
+async def cost_of(work, *counters):
+    """The mean counts of the cheapest of several series, which has no periodic work."""
+    series, length = [], 10
+    for _ in range(4):
+        before = [it.counts for it in counters]
+        for _ in range(length):
+            await work()
+        series.append([it.counts.since(then) for it, then in zip(counters, before, strict=True)])
+    return [
+        Counts(*(round(min(field) / length) for field in zip(*counts, strict=True)))
+        for counts in zip(*series, strict=True)
+    ]
+
+
+@pytest.mark.parametrize("manager", MANAGERS)
+async def test_free_keys_are_locked_and_released_together(manager, deployment):
+    keys = [f"key-{number}" for number in range(12)]
+
+    async def many():
+        await it.locks.acquire_many([(key, "exclusive") for key in keys], "ann")
+        await it.locks.release_all("ann")
+
+    async with deployment(manager) as it:
+        for kind in (CoordinationType.TWO_PHASE_COMMIT, SAGA):
+            [cost] = await cost_of(lambda kind=kind: commit(it.service, keys, kind), it.server)
+            assert cost.statements <= LOCK_REQUESTS[manager], kind
+        [cost] = await cost_of(many, it.server)
+        assert cost.statements <= LOCK_REQUESTS[manager]
+
+
+@pytest.mark.parametrize("manager", MANAGERS)
+async def test_a_conflict_costs_other_keys_nothing(manager, deployment):
+    async def after_a_conflict():
+        async with it.service.lock("facts/hot"):
+            # A task of its own context cannot borrow the block's lock.
+            waiting = empty.run(asyncio.ensure_future, commit(it.service, ["hot"]))
+            await until(is_waiting)
+        await waiting
+        before = it.server.counts
+        for _ in range(10):
+            await commit(it.service, ["a", "b", "c"])
+        return it.server.counts.since(before).statements
+
+    async def is_waiting():
+        return len(await it.locks.check_lock_status("facts/hot")) == 2
+
+    empty = Context()
+    async with deployment(manager) as it:
+        await commit(it.service, ["a", "b", "c"])
+        counts = [await after_a_conflict() for _ in range(3)]
+    assert round(min(counts) / 10) <= LOCK_REQUESTS[manager]
+
+
+@pytest.mark.parametrize("manager", MANAGERS)
+async def test_a_request_in_a_block_confirms_the_lock_with_its_guard(manager, deployment):
+    async with deployment(manager) as it, it.service.lock("job"):
+        [cost] = await cost_of(lambda: commit(it.service, ["a"]), it.server)
+    assert cost.statements <= {"postgres": 3, "zookeeper": 9}[manager]
+
+
+async def test_the_original_deployment_waits_for_four_round_trips(deployment, postgres, tmp_path):
+    """They are the locks, the begin record, the cluster's decision and the journal's copy."""
+    peers = [f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)]
+    nodes = [RaftConsensusService(it, peers, data_dir=tmp_path / it) for it in "abc"]
+    await asyncio.gather(*(node.start() for node in nodes))
+    try:
+        async with deployment("zookeeper", consensus_service=nodes[0]) as it:
+            journal, keeper = await cost_of(
+                lambda: commit(it.service, ["a", "b"]), it.journal, it.server
+            )
+    finally:
+        await asyncio.gather(*(node.close() for node in nodes))
+    # The caller waits neither for the release nor for the end record.
+    assert keeper.statements <= 3
+    assert journal.statements <= 3
+    assert postgres.query(it.database, "SELECT count(*) FROM consensus_log") == [["40"]]
