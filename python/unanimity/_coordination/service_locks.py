@@ -11,7 +11,7 @@ import asyncio
 import warnings
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from time import monotonic
 from types import TracebackType
@@ -30,10 +30,11 @@ from .._exceptions import (
     LockError,
     LockLost,
     LockTimeout,
+    UnanimityError,
 )
 from .._runtime.attempt import join_threads
-from .._runtime.cleanup import run_to_completion
-from .._types import LockType
+from .._runtime.cleanup import run_later, run_to_completion
+from .._types import CoordinationRequest, LockType
 from .block_requests import Guard, wanting
 from .lock_holders import Hold, holds_in, name_blockers, note_hold, showing_wait
 
@@ -267,6 +268,27 @@ class KeyLocks:
             )
             error.lock_id = held.lock_id
             raise error
+
+    def named_in(self, request: CoordinationRequest) -> CoordinationRequest:
+        """Return a request that the engine rejects if a lock ends before the request has begun."""
+        ids = [it.lock_id for it in self._held if it.lock_type not in _INTENTS]
+        if not ids or not isinstance(self._manager, NativeLockManager):
+            return request
+        notes = {_engine.ORIGIN_KEY: {"read_locks": ids}}
+        return replace(request, metadata={**request.metadata, **notes})
+
+    def outlast_request(self) -> None:
+        """Keep the locks until the submitted request has finished, as it may not have its own yet."""
+        held, self._held = self._held, []
+
+        async def release_afterwards() -> None:
+            try:
+                with suppress(UnanimityError):
+                    await self._service._end_of(self._requester_id)
+            finally:
+                await run_to_completion(self._release(held))
+
+        run_later(release_afterwards())
 
     async def release(self) -> None:
         """Release the locks, even if the task is cancelled. A failure is only logged."""

@@ -253,19 +253,20 @@ def annotated(
     problem: str | None,
 ) -> CoordinationRequest:
     """Return a request that names the locks which it has borrowed, and its origin."""
+    given: object = {} if request.metadata is None else request.metadata
+    if not isinstance(given, dict):
+        return request
     notes: dict[str, Any] = {}
     if borrowed:
         notes[HELD_LOCKS_KEY] = [it.resource_id for it in borrowed]
     if guarded or problem or is_in_projection():
         notes[ORIGIN_KEY] = {
+            **given.get(ORIGIN_KEY, {}),
             "locks": [it.held.lock_id for it in guarded],
             "problem": problem,
             "is_projection": is_in_projection(),
         }
-    given: object = {} if request.metadata is None else request.metadata
-    return (
-        replace(request, metadata=given | notes) if notes and isinstance(given, dict) else request
-    )
+    return replace(request, metadata=given | notes) if notes else request
 
 
 def cover(locks: set[LentLock]) -> Future[None] | None:

@@ -19,7 +19,14 @@ from ..._base.forks import cached_property
 from ..._base.log import logger
 from ..._base.module_names import keep_module_name
 from ..._engine import READ_LOCKS_KEY, resource_of_key
-from ..._exceptions import InvalidUse, LockError, LockTimeout, TransactionError, UnanimityError
+from ..._exceptions import (
+    InvalidUse,
+    LockError,
+    LockLost,
+    LockTimeout,
+    TransactionError,
+    UnanimityError,
+)
 from ..._runtime.cleanup import run_to_completion
 from ..._runtime.noted_calls import noted_by
 from ..._stores.names import name_in, offered_by
@@ -328,8 +335,7 @@ class Transaction:
             elif self._request.operations or self._request.participating_stores:
                 if self._has_starts:
                     await self._check_starts()
-                request = with_packing(self._request, self._service._vector_stores)
-                self.result = await self._service.coordinate_transaction(request)
+                self.result = await self._coordinate_alone()
                 if not self.result.success:
                     self.result.raise_for_state()
             else:
@@ -337,9 +343,27 @@ class Transaction:
                 self.result = CoordinationResult(
                     self.coordination_id, True, TransactionState.COMMITTED, None, 0, [], 0, 0
                 )
+        except LockLost:
+            if self._locks is not None and self.result is not None:
+                # If it was one of these locks, the error says that a retry is safe.
+                await self._locks.check()
+            raise
         finally:
             if self._locks is not None:
                 await self._locks.release()
+
+    def _submission(self) -> CoordinationRequest:
+        request = with_packing(self._request, self._service._vector_stores)
+        return request if self._locks is None else self._locks.named_in(request)
+
+    async def _coordinate_alone(self) -> CoordinationResult:
+        """Run the transaction without an enlisted connection. A cancellation does not stop it."""
+        try:
+            return await self._service.coordinate_transaction(self._submission())
+        except asyncio.CancelledError:
+            if self._locks is not None and self._request.consistency_level == "strong":
+                self._locks.outlast_request()
+            raise
 
     async def _check_starts(self) -> None:
         """Check the starts of an eventual request, which has no vote. A repeat keeps its result."""
@@ -388,8 +412,9 @@ class Transaction:
         if not self._is_new and await self._has_run_before():
             # This run waits for the first one, which may need the locks that this connection holds.
             await enlisted.leave()
-        request = with_packing(self._request, self._service._vector_stores)
-        return await self._service._coordinate(request, (enlisted.store, enlisted.decide))
+        return await self._service._coordinate(
+            self._submission(), (enlisted.store, enlisted.decide)
+        )
 
     async def _has_run_before(self) -> bool:
         try:
