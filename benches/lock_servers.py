@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
 
@@ -83,3 +84,26 @@ class LockEnsemble:
 
     def check(self) -> None:
         """Do nothing: the case itself checks that every lock was granted and released."""
+
+
+class DatabaseAndEnsemble:
+    """Both servers. Only the database's CPU time is counted."""
+
+    def __enter__(self) -> DatabaseAndEnsemble:
+        """Start them."""
+        with ExitStack() as stack:
+            self._database = stack.enter_context(LockDatabase())
+            self._ensemble = stack.enter_context(LockEnsemble())
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        """Stop them and remove their files."""
+        self._stack.close()
+
+    def prepared_anew(self) -> list[str]:
+        """Create a database, and return the arguments that tell a case where both are."""
+        return [*self._database.prepared_anew(), *self._ensemble.prepared_anew()[:2]]
+
+    def check(self) -> None:
+        """Do nothing: the case itself checks that no update was lost."""

@@ -121,7 +121,33 @@ def _at_scale(setups: dict[str, str]) -> tuple[Subject, ...]:
     )
 
 
+def _deployment(layout: str, servers: str, goals: dict[int, float], *, is_hot: bool) -> Workload:
+    is_full, suffix = layout == "full", ", one key" if is_hot else ""
+    locks = "kazoo's `Lock`" if is_full else "advisory locks"
+    setups = {
+        _OURS: "the service's node leads three Raft nodes" if is_full else "",
+        _BY_HAND: f"asyncpg runs three statements on a pool of 20 connections, under {locks}",
+    }
+    if is_full:
+        setups["tuned"] = "group commit on one connection, and one request for all locks"
+    return Workload(
+        f"deployment-{layout}{'-hot' if is_hot else ''}",
+        f"`coordinate_transaction` on {servers}, {'one key' if is_hot else 'a key per caller'}",
+        tuple(Subject(name + suffix, "cases.deployment", how) for name, how in setups.items()),
+        callers=tuple(goals),
+        server="database and zookeeper" if is_full else "database",
+        relative_goals={_BY_HAND + suffix: goals},
+        warm_up=2,
+        note="A transaction increments a key in two Python stores. The locks of the scripts end "
+        "with their process, and have no fencing tokens.",
+    )
+
+
 WORKLOADS = (
+    _deployment("full", "PostgreSQL, ZooKeeper and Raft", {1: 2, 64: 5}, is_hot=False),
+    _deployment("full", "PostgreSQL, ZooKeeper and Raft", {64: 1.5}, is_hot=True),
+    _deployment("postgres", "PostgreSQL", {1: 0.8, 64: 2}, is_hot=False),
+    _deployment("postgres", "PostgreSQL", {64: 0.6}, is_hot=True),
     Workload(
         "order",
         "Workflows with typical values, on a journal in a file",

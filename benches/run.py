@@ -27,7 +27,7 @@ from typing import Any
 
 from etcd_servers import EtcdCluster
 from facts import machine_facts
-from lock_servers import LockDatabase, LockEnsemble
+from lock_servers import DatabaseAndEnsemble, LockDatabase, LockEnsemble
 from plan import WORKLOADS, Subject, Workload
 from published import PUBLISHED
 from report import screen_table
@@ -39,13 +39,14 @@ RESULTS = ROOT / "target" / "bench" / "results.jsonl"
 _CASE_SECONDS_MAX = 1_200
 _ERROR = re.compile(r"[\w.]+(Error|Exception|Closed): ")
 Row = dict[str, Any]
-AnyServer = Server | LockDatabase | LockEnsemble | RestateServer | EtcdCluster
+AnyServer = Server | LockDatabase | LockEnsemble | DatabaseAndEnsemble | RestateServer | EtcdCluster
 _SERVERS: dict[str, Callable[[], contextlib.AbstractContextManager[AnyServer]]] = {
     "accounts": Server,
     "accounts, 1 ms away": DistantServer,
     "account": lambda: Server(changed=1),
     "database": LockDatabase,
     "zookeeper": LockEnsemble,
+    "database and zookeeper": DatabaseAndEnsemble,
     "restate": RestateServer,
     "etcd": EtcdCluster,
 }
