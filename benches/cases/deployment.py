@@ -15,11 +15,11 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any
 
-from cases.deployment_scripts import PlainScript, TunedScript
 from cluster import cluster
 from measure import Case, Row, main, run_callers
 from plain_stores import coordination_id
 
+from cases.deployment_scripts import PlainScript, TunedScript
 from unanimity import (
     AbortResult,
     CommitResult,

@@ -278,7 +278,7 @@ class KeyLocks:
         return replace(request, metadata={**request.metadata, **notes})
 
     def outlast_request(self) -> None:
-        """Keep the locks until the submitted request has finished, as it may not have its own yet."""
+        """Keep the locks until the request has finished. It may not have its own yet."""
         held, self._held = self._held, []
 
         async def release_afterwards() -> None:
