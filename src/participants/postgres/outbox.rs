@@ -88,6 +88,8 @@ const DELETE: &str = "DELETE FROM unanimity_outbox WHERE position = ANY ($1)";
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 /// Replans each execution, because an empty table may soon have many rows.
 const REPLAN: &str = "SET plan_cache_mode = force_custom_plan";
+/// Frees the rows of a frozen process for other services. A batch normally takes much less time.
+const LIMIT_IDLE_TIME: &str = "SET idle_in_transaction_session_timeout = '30s'";
 const SETTING: &str = "the PostgresStore that has serves_outbox=True";
 const OPTIONS: ConnectionOptions = ConnectionOptions {
     answer_timeout: Duration::from_secs(15),
@@ -141,7 +143,7 @@ struct Prepared {
 
 impl Prepared {
     async fn new(client: &Client, scope: &Scope) -> Result<Self, Error> {
-        client.batch_execute(REPLAN).await?;
+        client.batch_execute(&format!("{REPLAN};{LIMIT_IDLE_TIME}")).await?;
         // The positions of rows repeat in other schemas.
         let scoped = |sql: &str| sql.replace("{lock}", &scope.name("unanimity_outbox"));
         let batch = scoped(LOCK_BATCH).replace("{open}", OPEN).replace("{columns}", COLUMNS);

@@ -479,7 +479,7 @@ async def test_a_failed_attempt_cancels_only_its_own_tasks(cell, tmp_path, monke
 )
 async def test_waiting_items_share_their_backoff(cell):
     """They share a back-off, and all proceed soon after the outage has ended."""
-    count, calls, done, is_down = 400, Counter(), set(), True
+    count, calls, done, is_down = 200, Counter(), set(), True
 
     async def call(item):
         calls[item] += 1

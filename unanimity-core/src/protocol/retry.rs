@@ -28,7 +28,7 @@ const UNSHARED_ITEMS: usize = 100;
 /// An item keeps its own delay after its first failure, which may have had another cause.
 const UNSHARED_FAILURES: u32 = 1;
 /// What each waiting item adds to the upper bound of a shared delay.
-const SHARE_PER_ITEM: Duration = Duration::from_millis(50);
+const SHARE_PER_ITEM: Duration = Duration::from_millis(100);
 const SHARED_CAP: Duration = Duration::from_secs(300);
 
 /// The delay of an item that has met an outage `failures` times in a row, while `waiting` items wait
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn a_shared_delay_grows_with_the_waiting_items_and_is_capped() {
         assert_eq!([shared_delay(1, 5_000, 1), shared_delay(9, 100, 1)], [None, None]);
-        for (waiting, seconds) in [(200, 10), (1_000, 50), (usize::MAX, 300)] {
+        for (waiting, seconds) in [(200, 20), (1_000, 100), (usize::MAX, 300)] {
             let bound = Duration::from_secs(seconds);
             for seed in 0..100 {
                 assert!((bound / 2..=bound).contains(&shared_delay(3, waiting, seed).unwrap()));
