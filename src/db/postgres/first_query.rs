@@ -1,9 +1,9 @@
 //! Lets a component's new connections reach a pooler one at a time.
 //!
-//! `PgBouncer` does not read from a client that waits for a server connection, so such a client keeps
-//! its slot even after it has disconnected. Invariant: a new connection is never abandoned before
-//! its first query has ended, and no other is opened meanwhile. However long the pooler stalls, a
-//! component therefore has at most one client more than it had before.
+//! `PgBouncer` does not read from a client that waits for a server connection, so such a client
+//! keeps its slot even after it has disconnected. Invariant: a new connection is never abandoned
+//! before its first query has ended, and no other is opened meanwhile. However long the pooler
+//! stalls, a component therefore has at most one client more than it had before.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -130,9 +130,9 @@ pub(crate) struct Session {
     pub(super) prepared: Prepared,
 }
 
-/// The `lock_timeout`, `statement_timeout` and `idle_in_transaction_session_timeout` of this role in
-/// this database, in milliseconds, where 0 means no limit. Settings made in a pooler's session are
-/// ignored.
+/// The `lock_timeout`, `statement_timeout` and `idle_in_transaction_session_timeout` of this role
+/// in this database, in milliseconds, where 0 means no limit. Settings made in a pooler's session
+/// are ignored.
 #[derive(Clone, Copy, Debug, Default)]
 struct Limits {
     lock: u128,

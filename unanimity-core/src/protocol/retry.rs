@@ -31,8 +31,8 @@ const UNSHARED_FAILURES: u32 = 1;
 const SHARE_PER_ITEM: Duration = Duration::from_millis(100);
 const SHARED_CAP: Duration = Duration::from_secs(300);
 
-/// The delay of an item that has met an outage `failures` times in a row, while `waiting` items wait
-/// for the same store or step. `None` if the item keeps its own delay.
+/// The delay of an item that has met an outage `failures` times in a row, while `waiting` items
+/// wait for the same store or step. `None` if the item keeps its own delay.
 pub fn shared_delay(failures: u32, waiting: usize, seed: u64) -> Option<Duration> {
     if failures <= UNSHARED_FAILURES || waiting <= UNSHARED_ITEMS {
         return None;

@@ -575,8 +575,8 @@ impl Progress {
         self
     }
 
-    /// Delays a step's retry after an outage. Each of the `waiting` coordinations is assumed to have
-    /// as many retries as this one.
+    /// Delays a step's retry after an outage. Each of the `waiting` coordinations is assumed to
+    /// have as many retries as this one.
     pub(super) fn postpone_retry(
         &mut self,
         now: Timestamp,

@@ -279,8 +279,12 @@ fn tasks_are_spawned_only_by_the_engine_and_by_adapters() {
         let depth = source.path.matches('/').count();
         let is_port = source.path.ends_with("/mod.rs") && module != "engine" && depth == 2;
         // The driver, requests and notifications of a connection, which end when it closes.
-        let owners =
-            ["src/db/postgres/link.rs", "src/db/postgres/client.rs", "src/db/postgres/session.rs"];
+        let owners = [
+            "src/db/postgres/link.rs",
+            "src/db/postgres/client.rs",
+            "src/db/postgres/first_query.rs",
+            "src/db/postgres/session.rs",
+        ];
         let is_connection = owners.contains(&source.path.as_str());
         let is_adapter = adapters.contains(&module.as_str()) && !is_port;
         let is_wrapper = source.path == "src/base/tasks.rs";
