@@ -478,7 +478,7 @@ class Attempt:
 
     def _warn_of_threads(self) -> None:
         if not self.is_over:
-            what = "the tasks of its gather" if self._left_tasks() else "its threads"
+            what = "its threads" if self._awaited_threads() else "the tasks of its gather"
             _LOG.warning(
                 "%s: a call has finished, but its work cannot continue until %s have too; give "
                 "blocking calls a timeout, and use threading.Thread for background work",
