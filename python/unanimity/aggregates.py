@@ -24,7 +24,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from copy import deepcopy
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 from weakref import WeakKeyDictionary
@@ -111,6 +112,8 @@ class _Changes:
         self.snapshot_version = 0
         self.events: list[tuple[str, dict[str, Any]]] = []
         self.is_applying = False
+        self.construction: _Construction | None = None
+        """Present while a load is running an undecorated `__init__`."""
         self.saving: asyncio.Event | None = None
         """Present while `save` is appending events, and set when it has finished."""
 
@@ -163,6 +166,8 @@ def event(event_type: str) -> Callable[[_Method], _Method]:
                 # A nested call is part of the event that is already being applied.
                 return method(aggregate, *args, **named)
             data = effect.record(args, named)
+            if changes.construction is not None:
+                return changes.construction.call(aggregate, effect, data)
             result = _apply(aggregate, changes, method, effect.arguments(data))
             changes.events.append((event_type, data))
             return result
@@ -179,6 +184,59 @@ def _apply(aggregate: Any, changes: _Changes, method: Callable[..., Any], argume
         return method(aggregate, **arguments)
     finally:
         changes.is_applying = False
+
+
+class _Construction:
+    """Runs an undecorated `__init__` for a load, with the stored events in place of its own."""
+
+    def __init__(self, stored: Sequence[Event], apply: Callable[[Any, Event], Any]) -> None:
+        self._stored, self._apply = stored, apply
+        self._used = 0
+        # What the events have assigned, from the first that differs from the constructor's call.
+        self._assigned: dict[str, Any] | None = None
+
+    def run(self, aggregate: Any) -> int:
+        """Call the constructor, and return the number of stored events that it has applied."""
+        changes = _changes_of(aggregate)
+        changes.construction = self
+        try:
+            aggregate.__init__()
+        finally:
+            changes.construction = None
+        # The constructor had default arguments, which must not replace the stored values.
+        vars(aggregate).update(self._assigned or {})
+        return self._used
+
+    def call(self, aggregate: Any, effect: _Effect, data: dict[str, Any]) -> Any:
+        """Handle the constructor's call of an `@event` method."""
+        found = self._stored[self._used] if self._used < len(self._stored) else None
+        if found is None or found.event_type != effect.event_type:
+            return self._initialize(aggregate, effect, data)
+        self._used += 1
+        if self._assigned is None and not is_same(data, tagged_data(found)):
+            self._assigned = {}
+        before = dict(vars(aggregate))
+        result = self._apply(aggregate, found)
+        if self._assigned is not None:
+            after = vars(aggregate).items()
+            self._assigned |= {k: it for k, it in after if k not in before or before[k] is not it}
+        return result
+
+    def _initialize(self, aggregate: Any, effect: _Effect, data: dict[str, Any]) -> Any:
+        """For an event that the stream lacks, only add the attributes that it would create."""
+        kind: Any = type(aggregate)
+        scratch = kind.__new__(kind)
+        for name, value in vars(aggregate).items():
+            if name != _CHANGES:
+                try:
+                    vars(scratch)[name] = deepcopy(value, {id(aggregate): aggregate})
+                except TypeError:
+                    # A lock or a connection is no state.
+                    vars(scratch)[name] = value
+        result = _apply(scratch, _changes_of(scratch), effect.method, effect.arguments(data))
+        created = {k: it for k, it in vars(scratch).items() if not hasattr(aggregate, k)}
+        vars(aggregate).update(created)
+        return result
 
 
 def new_events(aggregate: object) -> list[tuple[str, dict[str, Any]]]:
@@ -311,21 +369,19 @@ class Aggregates(Generic[_Aggregate]):
             LookupError: The stream has no events, or belongs to an unrelated class of the service.
         """
         aggregate, version = await self._from_snapshot(stream_id)
-        changes = _changes_of(aggregate)
-        if version:
-            await self._check_class(stream_id)
-        # An undecorated `__init__` has just reapplied its events, which begin the stream.
-        applied, changes.events = dict(enumerate(changes.events, 1)), []
-        while page := await self._service.read_stream(stream_id, version + 1, _EVENTS_PER_PAGE):
-            if not version:
-                await self._check_class(stream_id)
-            for found in page:
-                again = applied.get(found.version)
-                if again is None or not is_same(again, (found.event_type, tagged_data(found))):
-                    self._apply_stored(aggregate, changes, found)
-            version = page[-1].version
-        if version == 0:
+        page = await self._service.read_stream(stream_id, version + 1, _EVENTS_PER_PAGE)
+        if not (version or page):
             raise LookupError(f"{self._kind.__name__} {stream_id!r} does not exist")
+        await self._check_class(stream_id)
+        if not version and not hasattr(self._kind.__init__, _EFFECT):
+            version = _Construction(page, self._apply_stored).run(aggregate)
+        while page:
+            for found in page:
+                if found.version > version:
+                    self._apply_stored(aggregate, found)
+            version = page[-1].version
+            page = await self._service.read_stream(stream_id, version + 1, _EVENTS_PER_PAGE)
+        changes = _changes_of(aggregate)
         changes.stream, changes.version = stream_id, version
         return aggregate
 
@@ -442,7 +498,7 @@ class Aggregates(Generic[_Aggregate]):
 
         return await retry(attempt, recover)
 
-    def _apply_stored(self, aggregate: _Aggregate, changes: _Changes, found: Event) -> None:
+    def _apply_stored(self, aggregate: _Aggregate, found: Event) -> Any:
         effect = self._effects.get(found.event_type)
         if effect is None:
             raise LookupError(
@@ -455,7 +511,7 @@ class Aggregates(Generic[_Aggregate]):
             raise InvalidRequest(
                 f"cannot read event {found.version} of stream {found.stream_id!r}: {problem}"
             ) from problem.__cause__
-        _apply(aggregate, changes, effect.method, arguments)
+        return _apply(aggregate, _changes_of(aggregate), effect.method, arguments)
 
     async def _from_snapshot(self, stream_id: str) -> tuple[_Aggregate, int]:
         """Return the aggregate from the latest snapshot, or an empty one, with its version."""
@@ -472,8 +528,6 @@ class Aggregates(Generic[_Aggregate]):
                 vars(aggregate).update(attributes)
                 _changes_of(aggregate).snapshot_version = snapshot.version
                 return aggregate, snapshot.version
-        if not hasattr(self._kind.__init__, _EFFECT):
-            aggregate.__init__()  # type: ignore[misc]
         return aggregate, 0
 
     async def _save_snapshot(self, saved: _Aggregate, count: int) -> None:

@@ -95,3 +95,78 @@ async def test_a_class_reads_the_streams_that_it_declares_and_is_never_saved(kin
 def test_a_declaration_must_name_classes() -> None:
     with pytest.raises(ConfigError):
         Aggregates(new_service(), type("R", (Initials,), {"reads_streams_of": "User"}), "audit")
+
+
+class Wallet:
+    @event("deposited")
+    def deposit(self, amount: int) -> None:
+        self.balance += amount
+        self.log.append(amount)
+
+    @event("opened")
+    def opened(self, owner: str) -> None:
+        self.owner, self.balance, self.log = owner, 0, []
+
+
+class WithCredit(Wallet):
+    def __init__(self, credit: int = 10) -> None:
+        self.balance, self.log = 0, []
+        self.deposit(credit)
+        self.limit = 2 * self.balance
+
+
+class WithOptionalCredit(Wallet):
+    def __init__(self, credit: int = 10) -> None:
+        self.opened("bank")
+        if credit:
+            self.deposit(credit)
+
+
+class WithBonus(Wallet):
+    def __init__(self, credit: int = 10) -> None:
+        self.opened(str(credit))
+        self.deposit(5)
+
+
+class WithRepeatedAssignment(Wallet):
+    def __init__(self, credit: int = 10) -> None:
+        self.opened(str(credit))
+        self.owner = str(credit)
+
+
+class WithEmptyForm(Wallet):
+    def __init__(self, credit: int | None = None) -> None:
+        if credit is not None:
+            self.opened("bank")
+            self.deposit(credit)
+
+
+def state_of(aggregate: object) -> dict:
+    return {name: it for name, it in vars(aggregate).items() if not name.startswith("_")}
+
+
+@pytest.mark.parametrize("every", [None, 2])
+@pytest.mark.parametrize(
+    "kind", [WithCredit, WithOptionalCredit, WithBonus, WithRepeatedAssignment, WithEmptyForm]
+)
+async def test_a_plain_constructor_adds_no_event_to_a_load(kind, every) -> None:
+    async with new_service() as service:
+        wallets = Aggregates(service, kind, "audit", snapshot_every=every)
+        for credit in (0, 10, 50):
+            await wallets.add(str(credit), saved := kind(credit))
+            for amount in (10, 7, 1):
+                assert state_of(await wallets.get(str(credit))) == state_of(saved)
+                saved.deposit(amount)
+                await wallets.save(saved)
+
+
+async def test_an_event_that_was_added_to_a_constructor_still_creates_its_attributes() -> None:
+    class Later(Wallet):
+        def __init__(self) -> None:
+            self.opened("bank")
+
+    async with new_service() as service:
+        async with service.transaction(coordination_type=CoordinationType.EVENT_SOURCING) as tx:
+            tx.add("audit", "deposited", stream="old", data={"amount": 3})
+        loaded = await Aggregates(service, Later, "audit").get("old")
+        assert state_of(loaded) == {"owner": "bank", "balance": 3, "log": [3]}
