@@ -28,9 +28,10 @@ pub(in crate::participants) const SCAN_INTERVAL: Duration = Duration::from_secs(
 /// The prefix of the reason in a row that is still being retried.
 pub(in crate::participants) const WAITING: &str = "waits: ";
 
-/// Selects the ids and reasons of rows that are waiting, in every dialect.
+/// Selects the ids and reasons of rows that are waiting, then of rejected ones, in every dialect.
 pub(in crate::participants) const SELECT_WAITING: &str = "SELECT id, refused \
-     FROM unanimity_outbox WHERE refused LIKE 'waits: %' ORDER BY position LIMIT 100";
+     FROM unanimity_outbox WHERE refused IS NOT NULL \
+     ORDER BY refused LIKE 'waits: %' DESC, position LIMIT 100";
 
 /// A session for claiming rows. Its claims are released when it ends.
 pub(in crate::participants) trait OutboxSession:

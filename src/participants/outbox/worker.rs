@@ -39,6 +39,9 @@ use super::{Acceptance, OutboxSink};
 const UNCLAIMED_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a wait stays listed. It is noted again with each of those scans.
 const WAIT_VALIDITY: Duration = Duration::from_secs(8);
+/// The remedy for a rejected row, whose writer has committed and will never get the error.
+const REJECTED: &str = "in the table unanimity_outbox, fix the row or give it a new id, and set \
+    its column `refused` to NULL; or delete the row";
 /// The maximum number of slow rows that may be pending alongside the batches.
 const SLOW_MAX: usize = 1_000;
 /// The minimum delay before postponed rows are resubmitted.
@@ -279,8 +282,13 @@ impl<S: OutboxSession> Scanner<'_, S> {
             self.scan.unclaimed_at = Some(Instant::now());
             self.explain_unclaimed().await?;
             for (id, reason) in self.session.waiting().await? {
-                let cause = format!("it is in the outbox, and {reason}");
-                self.worker.sink.waits().note(&id, &cause, RETRIED, WAIT_VALIDITY);
+                let (cause, remedy) = if reason.starts_with(WAITING) {
+                    (format!("it is in the outbox, and {reason}"), RETRIED)
+                } else {
+                    let store = &self.worker.store;
+                    (format!("it was rejected in the outbox of '{store}': {reason}"), REJECTED)
+                };
+                self.worker.sink.waits().note(&id, &cause, remedy, WAIT_VALIDITY);
             }
         }
         if self.scan.slow.len() >= SLOW_MAX {
