@@ -553,8 +553,8 @@ pub trait Participant: Send + Sync {
     }
 
     /// Returns a snapshot of the committed rows, which [`RowSnapshot::take`] pins to a point in
-    /// time. `None` if the store has no rows.
-    fn snapshot(&self) -> Option<Box<dyn RowSnapshot>> {
+    /// time. `None` if the store has no rows. A brief one may occupy a connection of the pool.
+    fn snapshot(&self, _is_brief: bool) -> Option<Box<dyn RowSnapshot>> {
         None
     }
 

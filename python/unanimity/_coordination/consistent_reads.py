@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, cast
 from .. import _engine
 from .._backends.locks.held import HeldLocks, acquire_locks
 from .._base.arguments import checked_seconds, checked_text
-from .._exceptions import InvalidRequest, LockError, LockTimeout
+from .._exceptions import InvalidRequest, LockError, LockTimeout, StoreError
 from .._stores.names import name_in
+from .._stores.sql.row_reads import pinned
 from .._types import LockType
 from .snapshots import Snapshots
 
@@ -48,6 +49,28 @@ _TRIES_WITHOUT_LOCKS = 3
 _LOCK_SECONDS = (0.25, 5.0)
 _BACKOFF_FACTOR = 10
 _POLL_SECONDS = (0.0005, 0.02)
+# How long reads begin with snapshots after a writer without a key has invalidated one.
+_SNAPSHOT_SECONDS = 30.0
+
+
+class SnapshotPolicy:
+    """Decides when reads take snapshots, which writers without keys cannot invalidate.
+
+    A snapshot costs a round trip, and occupies a connection for the entire read.
+    """
+
+    def __init__(self, stores: Mapping[str, Any]) -> None:
+        """The reads query these stores only through their `fetch`."""
+        self.stores = stores
+        self._until = 0.0
+
+    def note_writer(self) -> None:
+        """Note that one of the stores has a writer without a key."""
+        self._until = monotonic() + _SNAPSHOT_SECONDS
+
+    def due(self) -> list[str]:
+        """Return the stores that the next attempt reads from snapshots."""
+        return list(self.stores) if monotonic() < self._until else []
 
 
 class Reading:
@@ -59,12 +82,19 @@ class Reading:
         timeout_seconds: float,
         tries_without_locks: int = _TRIES_WITHOUT_LOCKS,
         exclusive: Collection[str] = (),
+        policy: SnapshotPolicy | None = None,
     ) -> None:
         """Set how long to wait for transactions whose commits are being delivered.
 
         The `exclusive` keys are those that writers lock in shared mode.
         """
         self._exclusive = exclusive
+        self.policy = policy
+        self.in_snapshots: list[str] = []
+        """The stores that the current attempt reads from one snapshot each."""
+        # The stores to lock entirely, because strong writers without keys change them.
+        self._entire: set[str] = set()
+        self._locked_at = 0.0
         self._service = service
         self._timeout = checked_seconds(timeout_seconds, "timeout_seconds")
         self._until = monotonic() + self._timeout
@@ -92,6 +122,13 @@ class Reading:
         if not found:
             return True
         self._tries += 1
+        if self._entire and self._locks is not None:
+            # The lock has not helped, so the writers get as much time as it has taken from them.
+            self._backoff_until = 2 * monotonic() - self._locked_at
+            self._unlock()
+        if await self._handle_unkeyed(named):
+            self._check_deadline(found)
+            return False
         # Another attempt would fail too until the commit has been delivered.
         pause, (id, _, is_over) = _POLL_SECONDS[0], found
         while not is_over:
@@ -109,11 +146,33 @@ class Reading:
             await self._lock(named)
         return False
 
+    async def _handle_unkeyed(self, named: Named) -> bool:
+        """Prepare for writers without keys. Returns whether snapshots now make them harmless."""
+        may_lock = self._tries >= self._tries_without_locks
+        if not (may_lock or self.policy) or all(keys is None for _, keys in named):
+            return False
+        # Without keys, only such writers conflict.
+        if not (found := await self._check([(store, []) for store, _ in named])):
+            return False
+        id, store, _ = found
+        if self.policy is not None and store in self.policy.stores and not self.in_snapshots:
+            self.policy.note_writer()
+            return True
+        is_locked = store in self._entire or (store, None) in named
+        if may_lock and id is not None and not is_locked:
+            writer = await self._service._describe(id)
+            # No other writer takes a lock on the store.
+            is_strong = writer is not None and writer.consistency_level == "strong"
+            if writer and is_strong and any(it.get("store") == store for it in writer.operations):
+                self._entire.add(store)
+                self._unlock()
+        return False
+
     async def _check(self, named: Named) -> _Conflict | Literal[False]:
         assert self._read is not None, "begin() is called before the read is checked"
         future: asyncio.Future[_Conflict | Literal[False]]
         future = asyncio.get_running_loop().create_future()
-        found = self._read.check(named, future)
+        found = self._read.check(named, future, self.in_snapshots)
         return await future if found is None else found
 
     def named(self, keys: Keys | None) -> Named:
@@ -127,7 +186,7 @@ class Reading:
         """Acquire shared locks, so that transactions with strong consistency cannot interfere."""
         requests = []
         for store, keys in named:
-            if keys is None:
+            if keys is None or store in self._entire:
                 requests.append((store, LockType.SHARED))
             elif keys:
                 requests.append((store, LockType.INTENT_SHARED))
@@ -141,6 +200,7 @@ class Reading:
         patience = min(self._lock_timeout, max(0.0, self._until - began))
         try:
             self._locks = await acquire_locks(await self._service._locks(), requests, patience)
+            self._locked_at = monotonic()
         except LockError:
             # The caller's own transaction may hold the locks, or a deadlock was detected. Back off.
             self._backoff_until = monotonic() + _BACKOFF_FACTOR * (monotonic() - began)
@@ -167,6 +227,9 @@ class Reading:
     def end(self) -> None:
         """Release the read's marker and locks."""
         self._read = None
+        self._unlock()
+
+    def _unlock(self) -> None:
         if self._locks is not None:
             self._locks.release_soon()
             self._locks = None
@@ -256,17 +319,25 @@ async def read_whole(
     keys: Keys | Callable[[Any], Named] | None,
     timeout_seconds: float,
     exclusive: Collection[str] = (),
+    policy: SnapshotPolicy | None = None,
 ) -> Any:
     """Call `read` until its result is consistent. `keys` may be a function of the result."""
-    reading = Reading(service, timeout_seconds, exclusive=exclusive)
+    reading = Reading(service, timeout_seconds, exclusive=exclusive, policy=policy)
     try:
         while True:
             await reading.begin()
+            reading.in_snapshots = reading.policy.due() if reading.policy else []
             try:
-                answer = read()
-                if isawaitable(answer):
+                if policy is not None and reading.in_snapshots:
+                    async with pinned(policy.stores.values()):
+                        answer = await read()
+                elif isawaitable(answer := read()):
                     answer = await answer
-            except Exception:
+            except Exception as error:
+                if reading.in_snapshots and isinstance(error, StoreError):
+                    # A plain query gets a new connection, and tells an outage from a rejection.
+                    reading.policy = None
+                    continue
                 # A partial commit may have caused the error. Only the package's own reads derive
                 # their keys from the result, and those raise only if a store fails.
                 if callable(keys) or await reading.is_whole(keys):

@@ -50,7 +50,10 @@ class Snapshots:
         # Imported here to avoid a circular import.
         from .consistent_reads import Reading
 
-        reading = Reading(self._service, self._timeout, tries_without_locks=1)
+        # One snapshot cannot be torn. It is only repeated to include a commit that is under way.
+        is_single = len(set(self._names)) == 1
+        reading = Reading(self._service, self._timeout, tries_without_locks=1 + is_single)
+        is_final = False
         keys = dict.fromkeys(self._names)
         try:
             await self._service.start()
@@ -62,8 +65,9 @@ class Snapshots:
                 for error in await asyncio.gather(*taking, return_exceptions=True):
                     if error is not None:
                         raise error
-                if await reading.is_whole(keys):
+                if is_final or await reading.is_whole(keys):
                     return self
+                is_final = is_single
         except BaseException:
             self._close()
             raise

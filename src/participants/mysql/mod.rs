@@ -234,8 +234,12 @@ impl Dialect for MySql {
 
     async fn begin_snapshot(lease: &mut Lease) -> Result<(), String> {
         let session = lease.session();
-        let text = format!("ROLLBACK;{}{BEGIN_SNAPSHOT}", session.settings(FETCH_LOCK_WAIT, true));
+        let text = format!("{}{BEGIN_SNAPSHOT}", session.settings(FETCH_LOCK_WAIT, true));
         text::run(&mut session.conn, &text).await.map(drop).map_err(String::from)
+    }
+
+    async fn end_snapshot(lease: &mut Lease) -> Result<(), String> {
+        text::run(&mut lease.session().conn, "ROLLBACK").await.map(drop).map_err(String::from)
     }
 
     async fn fetch_in(

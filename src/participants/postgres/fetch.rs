@@ -52,14 +52,21 @@ pub(super) const IN_SAVEPOINT: QueryWrapper = QueryWrapper {
 
 /// PostgreSQL takes the snapshot at the first statement that reads.
 const BEGIN_SNAPSHOT: &str =
-    "ROLLBACK;BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;SELECT txid_current_snapshot()";
+    "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;SELECT txid_current_snapshot()";
 
-/// Replaces the current transaction with one that reads from a snapshot taken now.
+/// Begins a transaction that reads from a snapshot taken now.
 pub(super) async fn begin_snapshot(lease: &mut Lease) -> Result<(), String> {
     let session = lease.session();
     let forget = if session.forgets_ids(std::iter::empty()) { FORGET_IDS } else { "" };
     let begun = session.client.batch_execute(&format!("{BEGIN_SNAPSHOT};{forget}")).await;
     begun.map_err(|error| describe(&error))
+}
+
+/// Ends the transaction of a snapshot.
+pub(super) async fn end_snapshot(lease: &mut Lease) -> Result<(), String> {
+    lease.session().clean_up(ROLLBACK_AND_UNLOCK).await.map_err(|error| describe(&error))?;
+    lease.mark_clean();
+    Ok(())
 }
 
 /// Runs a query.

@@ -278,6 +278,10 @@ impl Dialect for Postgres {
         fetch::begin_snapshot(lease).await
     }
 
+    async fn end_snapshot(lease: &mut Lease) -> Result<(), String> {
+        fetch::end_snapshot(lease).await
+    }
+
     async fn fetch_in(
         lease: &mut Lease,
         statement: &str,

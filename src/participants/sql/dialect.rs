@@ -87,8 +87,11 @@ pub(crate) trait Dialect:
         parameters: &[Value],
     ) -> impl Future<Output = Result<Rows, QueryError>> + Send;
 
-    /// Replaces the current transaction with one that reads from a snapshot taken now.
+    /// Begins a transaction that reads from a snapshot taken now.
     fn begin_snapshot(lease: &mut Lease<Self>) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Ends that transaction, and marks the lease as clean if the pool can reuse it.
+    fn end_snapshot(lease: &mut Lease<Self>) -> impl Future<Output = Result<(), String>> + Send;
 
     /// Reads rows in the current transaction, which stays open even if the statement fails.
     fn fetch_in(

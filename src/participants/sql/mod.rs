@@ -389,8 +389,8 @@ impl<S: SqlParticipant> Participant for S {
         });
     }
 
-    fn snapshot(&self) -> Option<Box<dyn RowSnapshot>> {
-        Some(Box::new(SqlSnapshot { store: Arc::clone(self.store()), open: Arc::default() }))
+    fn snapshot(&self, is_brief: bool) -> Option<Box<dyn RowSnapshot>> {
+        Some(Box::new(SqlSnapshot::new(Arc::clone(self.store()), is_brief)))
     }
 
     /// Prepared transactions stay prepared, and can be finished on any connection.

@@ -380,7 +380,7 @@ impl Participant for SqliteStore {
         });
     }
 
-    fn snapshot(&self) -> Option<Box<dyn RowSnapshot>> {
+    fn snapshot(&self, _is_brief: bool) -> Option<Box<dyn RowSnapshot>> {
         let file = lock(&self.attached).as_ref().map(|attached| attached.file);
         Some(Box::new(SqliteSnapshot::new(self.path.clone(), file, Arc::clone(&self.readers))))
     }

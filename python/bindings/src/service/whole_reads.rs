@@ -60,18 +60,24 @@ impl WholeRead {
     /// Returns False if the data read from these stores is consistent, a transaction that the read
     /// may have seen only part of, or None if the result will be delivered through the future.
     /// `keys` lists each store with the keys that were read (None for all). The transaction is a
-    /// tuple of its id (if known), a store, and whether it has finished.
+    /// tuple of its id (if known), a store, and whether it has finished. The stores in
+    /// `snapshots` were each read from one snapshot.
+    #[pyo3(signature = (keys, future, snapshots = None))]
     fn check(
         &self,
         py: Python<'_>,
         keys: Vec<(String, Option<Vec<String>>)>,
         future: Py<PyAny>,
+        snapshots: Option<Vec<String>>,
     ) -> PyResult<Py<PyAny>> {
-        let mut read = ReadSet::default();
+        let (mut read, snapshots) = (ReadSet::default(), snapshots.unwrap_or_default());
         for (store, keys) in keys {
             let store = StoreName::new(&store).map_err(|error| {
                 PyValueError::new_err(format!("invalid store name {store:?}: {error}"))
             })?;
+            if snapshots.iter().any(|it| it == store.as_str()) {
+                read.note_snapshot(&store);
+            }
             match keys {
                 Some(keys) => read.add_keys(&store, keys.iter().map(String::as_str)),
                 None => read.add_store(&store),

@@ -227,9 +227,10 @@ impl NativeStore {
         *lock(&self.attached) = true;
     }
 
-    fn snapshot(&self, py: Python<'_>) -> PyResult<RowSnapshot> {
+    #[pyo3(signature = (is_brief = false))]
+    fn snapshot(&self, py: Python<'_>, is_brief: bool) -> PyResult<RowSnapshot> {
         self.open(py)?;
-        let snapshot = self.store.snapshot().ok_or_else(|| {
+        let snapshot = self.store.snapshot(is_brief).ok_or_else(|| {
             errors::of_store(
                 py,
                 &self.name,

@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
-from ..._coordination.consistent_reads import Named, read_whole
+from ..._coordination.consistent_reads import Named, SnapshotPolicy, read_whole
 from ..._coordination.internals import TransactionInternals
 from ..._engine import READ_LOCKS_KEY
 from ..._governance.facts.marks import mark_of_replacements
+from ...stores import PostgresStore, SqliteStore
 
 if TYPE_CHECKING:
     from .stores import MemoryStores
@@ -28,6 +29,10 @@ class ConsistentFactReader:
     def __init__(self, stores: MemoryStores) -> None:
         """Read the stores of a memory."""
         self._stores, self._names, self._table = stores, stores.names, stores.rows.table.name
+        known, kinds = stores.service.stores, (PostgresStore, SqliteStore)
+        self._snapshots = SnapshotPolicy(
+            {it: known[it] for it in sorted(self._names.values()) if isinstance(known[it], kinds)}
+        )
 
     async def read(
         self,
@@ -50,7 +55,9 @@ class ConsistentFactReader:
 
         if patience is None:
             patience = self._stores.patience
-        answer: _Answer = await read_whole(self._stores.service, read, keys, patience, marks)
+        answer: _Answer = await read_whole(
+            self._stores.service, read, keys, patience, marks, self._snapshots
+        )
         return answer
 
     async def search(

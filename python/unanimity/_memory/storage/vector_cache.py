@@ -13,6 +13,7 @@ from typing import Any
 
 from ..._base.batches import batches
 from ..._runtime.bridge import in_thread
+from ..._stores.sql.row_reads import is_pinned
 from ..._tables import Operation, Table
 
 _BYTES_MAX = 512 << 20
@@ -69,8 +70,7 @@ class LoadedVectors:
     ) -> list[tuple[str, float]] | None:
         """Return the ids with the highest cosine similarity, or None if the cache is unusable."""
         async with self._lock:
-            await self._refresh()
-            if not self._is_loadable or len(embedding) != self._length:
+            if not await self._refresh() or not self._is_loadable or len(embedding) != self._length:
                 return None
             if len(self._ids) * self._length > _NUMBERS_MAX:
                 found: list[tuple[str, float]]
@@ -105,11 +105,14 @@ class LoadedVectors:
 
     # ---- syncing with the table -----------------------------------------------------------------
 
-    async def _refresh(self) -> None:
+    async def _refresh(self) -> bool:
+        """Apply the changes. Returns False if the cache is newer than the caller's snapshot."""
         fetch = self._table.store.fetch
         # Unlike the log, which `erase` empties, the sequence never decreases.
         sequence = await fetch("SELECT seq FROM sqlite_sequence WHERE name = ?", [self.name])
         last = sequence[0]["seq"] if sequence else 0
+        if self._seen is not None and last < self._seen and is_pinned(self._table.store):
+            return False
         if self._seen is None or last < self._seen:
             await self._load()
         elif last > self._seen:
@@ -121,6 +124,7 @@ class LoadedVectors:
                 for ids in batches(list(dict.fromkeys(changed)), _IDS_PER_QUERY):
                     await self._read(ids)
         self._seen = last
+        return True
 
     async def _load(self) -> None:
         """Read all embeddings."""

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 from ... import _engine
+from ..._base.contexts import asynccontextmanager
 from ..._runtime.bridge import call_engine
 from .values import typed_rows
+
+# The snapshot that the current task's queries use, by the `id` of its store.
+_PINNED: ContextVar[Mapping[int, RowSnapshot]] = ContextVar("unanimity_pinned")
 
 
 class ReadsRows:
@@ -41,8 +46,9 @@ class ReadsRows:
         parameters: Sequence[Any],
         make: Callable[[list[dict[str, Any]], dict[str, str]], list[dict[str, Any]]],
     ) -> list[dict[str, Any]]:
+        source = _PINNED.get({}).get(id(self), self)
         found: tuple[list[dict[str, Any]], dict[str, str]] | _engine.ManyRows = await call_engine(
-            self._native.fetch, statement, parameters
+            source._native.fetch, statement, parameters
         )
         if isinstance(found, tuple):
             return make(*found)
@@ -65,3 +71,25 @@ class RowSnapshot(ReadsRows):
 
     def _close(self) -> None:
         self._native.close()
+
+
+@asynccontextmanager
+async def pinned(stores: Iterable[Any]) -> AsyncIterator[None]:
+    """Answer the block's queries to each of these SQL stores from one brief snapshot."""
+    snapshots: dict[int, RowSnapshot] = {}
+    token = _PINNED.set(snapshots)
+    try:
+        for store in stores:
+            snapshots[id(store)] = RowSnapshot(store._native.snapshot(is_brief=True))
+            await snapshots[id(store)]._take()
+        yield
+    finally:
+        _PINNED.reset(token)
+        # A task that outlives the block reads from the stores again.
+        while snapshots:
+            snapshots.popitem()[1]._close()
+
+
+def is_pinned(store: object) -> bool:
+    """Whether the current task reads this store from a snapshot."""
+    return id(store) in _PINNED.get({})

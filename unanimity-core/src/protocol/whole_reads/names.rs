@@ -2,6 +2,9 @@
 //!
 //! Invariant: if a transaction changes something that a reader reads, their sets share a digest. A
 //! hash collision only causes an unnecessary retry.
+//!
+//! A store commits its part of a transaction atomically. So a reader of one snapshot of a store
+//! ignores changes to unknown keys there, unless the transaction also changes another of its stores.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -78,12 +81,17 @@ pub fn names_of<'a>(
 #[derive(Clone, Debug, Default)]
 pub struct ReadSet {
     stores: BTreeMap<u64, StoreName>,
+    /// The digest of any change to each of the stores.
+    any_change: BTreeMap<u64, StoreName>,
+    /// The digests of unknown keys in the stores that were read from one snapshot.
+    in_snapshots: Vec<u64>,
 }
 
 impl ReadSet {
     /// Adds keys in a store.
     pub fn add_keys<'a>(&mut self, store: &StoreName, keys: impl IntoIterator<Item = &'a str>) {
         let name = store.as_str();
+        self.any_change.insert(Name::Any(name).digest(), store.clone());
         self.stores.insert(Name::UnknownKeys(name).digest(), store.clone());
         for key in keys {
             self.stores.insert(Name::Key(name, key).digest(), store.clone());
@@ -92,12 +100,25 @@ impl ReadSet {
 
     /// Adds an entire store.
     pub fn add_store(&mut self, store: &StoreName) {
-        self.stores.insert(Name::Any(store.as_str()).digest(), store.clone());
+        let digest = Name::Any(store.as_str()).digest();
+        self.stores.insert(digest, store.clone());
+        self.any_change.insert(digest, store.clone());
+    }
+
+    /// Notes that all reads of a store came from one snapshot.
+    pub fn note_snapshot(&mut self, store: &StoreName) {
+        self.in_snapshots.push(Name::UnknownKeys(store.as_str()).digest());
     }
 
     /// A store in which this read set overlaps the write set `changed`, if any.
     pub fn overlap_with(&self, changed: &[u64]) -> Option<&StoreName> {
-        changed.iter().find_map(|name| self.stores.get(name))
+        let changes_another = |store: &StoreName| {
+            changed.iter().filter_map(|name| self.any_change.get(name)).any(|it| it != store)
+        };
+        changed.iter().find_map(|name| {
+            let store = self.stores.get(name)?;
+            (!self.in_snapshots.contains(name) || changes_another(store)).then_some(store)
+        })
     }
 
     /// The stores, possibly with duplicates.
@@ -154,6 +175,22 @@ mod tests {
         let only_read = names(&[&[("store", "a"), ("key", "k"), ("access", "read")], &read]);
         assert_eq!(of_key("k").overlap_with(&only_read), None);
         assert_eq!(whole.overlap_with(&only_read), None);
+    }
+
+    #[test]
+    fn a_snapshot_hides_unknown_keys_unless_another_store_of_the_reader_changes() {
+        let mut set = ReadSet::default();
+        set.add_keys(&store("a"), ["k"]);
+        set.note_snapshot(&store("a"));
+        let read = [("store", "b"), ("key", "j"), ("access", "read")];
+        let local = names(&[&[("store", "a")], &read]);
+        let both = names(&[&[("store", "a")], &[("store", "b"), ("key", "j")]]);
+        let keyed = names(&[&[("store", "a"), ("key", "k")], &read]);
+        assert_eq!(set.overlap_with(&both), None);
+        assert_eq!(set.overlap_with(&keyed), Some(&store("a")));
+        set.add_keys(&store("b"), ["k"]);
+        assert_eq!(set.overlap_with(&local), None);
+        assert_eq!(set.overlap_with(&both), Some(&store("a")));
     }
 
     #[test]
