@@ -22,8 +22,10 @@ from ..._runtime.bridge import in_thread
 from ..._tables import Table
 from ...stores import SqliteStore, SqlStore
 from ..facts.marks import LANGGRAPH_ITEM
-from ..keys.store_keys import as_text, encoding_of
+from ..keys.embedding_tables import EmbeddingTables
+from ..keys.store_keys import TableKeys, as_text, encoding_of
 from .leftovers import Location
+from .own_tables import to_search
 from .person import CERTAIN, POSSIBLE, IdMentions, Scope
 
 progress: ContextVar[Callable[[str], None] | None] = ContextVar("unanimity_search", default=None)
@@ -34,7 +36,9 @@ _ROWS_PER_PAGE = 1000
 # The schema (unless it is the default), the table and the name of each column.
 _COLUMNS = {
     "sqlite": "SELECT '' AS s, own.name AS t, it.name AS c FROM sqlite_master AS own, "
-    "pragma_table_info(own.name) AS it WHERE own.type = 'table' AND own.rootpage > 0",
+    "pragma_table_info(own.name) AS it WHERE own.type = 'table' AND own.rootpage > 0 "
+    # SQLite reserves this prefix.
+    "AND substr(own.name, 1, 7) <> 'sqlite_'",
     "postgresql": "SELECT CASE WHEN pg_table_is_visible(own.oid) THEN '' ELSE nspname::text END "
     "AS s, relname::text AS t, attname::text AS c FROM pg_class own JOIN pg_namespace space ON "
     "space.oid = relnamespace JOIN pg_attribute ON attrelid = own.oid WHERE attnum > 0 AND NOT "
@@ -44,9 +48,6 @@ _COLUMNS = {
     "JOIN information_schema.tables USING (table_schema, table_name) "
     "WHERE table_schema = database() AND table_type <> 'VIEW'",
 }
-# The package's tables, which other parts of an erasure cover. Another memory's log is searched.
-_OURS = re.compile(r"unanimity_(?!.*_changes$).*|sqlite_.*|memory_(vectors.*|erasures)")
-_JOURNAL = re.compile(r"coordination_.*|workflow_(records|runs|labels)|bus_(events|parked)")
 _HIDES_ROWS = "SELECT 1 WHERE row_security_active(to_regclass(?))"
 _IDENTITY = {
     "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'",
@@ -62,6 +63,7 @@ class TableSearch:
         """Start without matches."""
         person, first = scope.person, scope.table
         self._person, self._first, self._column, self._ids = person, first, scope.column, ids
+        self._keys = scope.stores
         self._forms = {form for it in person.spellings for form in (it, json.dumps(it)[1:-1])}
         self._bytes = [it.encode() for it in self._forms]
         self._bytes += [UUID(person.text).bytes] if len(person.spellings) > 1 else []
@@ -92,15 +94,11 @@ class TableSearch:
             first = self._first._table.store
             is_first = store is first or await _identity(store) == await _identity(first)
             for row in await sql.fetch(_COLUMNS[store._dialects[0]]):
-                if not row["s"].startswith("unanimity"):
-                    tables.setdefault((*filter(None, [row["s"]]), row["t"]), []).append(row["c"])
+                tables.setdefault((*filter(None, [row["s"]]), row["t"]), []).append(row["c"])
+            tables = to_search(tables, await self._cleaned_tables(), is_first=is_first)
         except UnanimityError:
             self.found.add(Location("unread", name, "tables"))
-        # An application may have tables with the names of the journal's.
-        journals = {it[:-1] for it in tables if it[-1] == "coordination_transactions"}
-        for it in [*tables]:
-            if _OURS.fullmatch(it[-1]) or (it[:-1] in journals and _JOURNAL.fullmatch(it[-1])):
-                del tables[it]
+            return
         for number, (table, columns) in enumerate(sorted(tables.items()), 1):
             location = Location("match", name, ".".join(table), table)
             if self._person.is_checked("store", name, location.name):
@@ -116,6 +114,13 @@ class TableSearch:
             except (UnanimityError, sqlite3.Error):
                 self.found.add(location._replace(kind="unread"))
 
+    async def _cleaned_tables(self) -> set[str]:
+        """Return the tables from which the erasure deletes the person's ids."""
+        keys = [it for it in self._keys if isinstance(it, TableKeys)]
+        if keys:
+            keys += await EmbeddingTables(self._first._table).keys(self._first.name)
+        return {it._table.bare_name for it in keys}
+
     async def _has_match(
         self,
         sql: Table,
@@ -126,9 +131,7 @@ class TableSearch:
     ) -> bool:
         first, name = self._first._table, location.table[-1]
         scan = partial(self._scan, sql, location.table, columns)
-        if is_first and name.startswith("memory_checkpoint"):
-            return False
-        if is_first and name == self._log:
+        if is_first and location.table == (self._log,) and "old_fact" in columns:
             return bool(await self._list_rows(await self.in_log()))
         is_history = name == f"{first.bare_name}_history" and await first.has_column(
             self._log, "id"
