@@ -32,10 +32,11 @@ from ._governance.drafts.recording import is_recording
 from ._governance.facts.change_log import missing_owners
 from ._governance.facts.links import NO_LINKS, Relation
 from ._governance.facts.marks import commit_private
-from ._memory.changes.documents import Chunk, Document, DocumentChanges, facts_of, sources_of
+from ._governance.facts.write_order import place_of_erasure
+from ._memory.changes.documents import Chunk, DocumentChanges, facts_of, sources_of
 from ._memory.changes.editor import Editor, missing
 from ._memory.changes.in_draft import MemoryDrafts
-from ._memory.changes.reverts import MemoryChange, list_changes, log_of, revert
+from ._memory.changes.reverts import MemoryChange, list_changes, log_of
 from ._memory.core import MemoryCore
 from ._memory.search.searcher import Found, Query, Search
 from ._memory.storage.arguments import (
@@ -325,7 +326,7 @@ class Memory(AsyncResource):
             revised = await self._revised(old, text, embedding, metadata, since)
             return Edit(*revised, links, renews=derived_from is not None)
 
-        await self._editor.change(id, make, tx, derives=bool(links.derived_from))
+        await self._editor.change(id, make, tx, sources=links.derived_from or ())
 
     async def _revised(
         self,
@@ -394,7 +395,7 @@ class Memory(AsyncResource):
                 "chunks; pass one to Memory(embed=...)"
             )
         facts = facts_of(source, chunks, metadata, subject)
-        return await self._editor.within(tx, Document(self._stores, source, subject, facts).replace)
+        return await self._editor.put_document(source, subject, facts, tx)
 
     async def documents(self) -> list[str]:
         """Return the sources of all documents, sorted by name."""
@@ -404,7 +405,8 @@ class Memory(AsyncResource):
     async def _checked_links(self, entities: Any, relations: Any, sources: Any) -> LinkArguments:
         links = checked_links(entities, relations, sources)
         for name, value in vars(links).items():
-            if value:
+            # The start may find the links of another memory. An `await` would lose the call's turn.
+            if value and self._stores.links is None:
                 await self.start()
                 self._stores.required_links(f"{name}=")
         return links
@@ -541,7 +543,7 @@ class Memory(AsyncResource):
     async def revert(self, change: MemoryChange | str, *, tx: Transaction | None = None) -> None:
         """Undo a change in all stores, or raise `RevertConflict`. For `tx`, see `remember`."""
         id = change.id if isinstance(change, MemoryChange) else checked_text(change, "change")
-        await self._editor.within(tx, lambda joined: revert(joined, id))
+        await self._editor.revert(id, tx)
 
     async def prune_changes(self, *, before: datetime) -> int:
         """Delete the records of older changes, with their forgotten facts, and count them."""
@@ -594,16 +596,17 @@ class Memory(AsyncResource):
         """
         name: Any = str(subject) if isinstance(subject, UUID) or type(subject) is int else subject
         check_subject(name)
-        await self.start()
-        if self._stores.subject_column is None:
-            raise no_column("subject")
-        receipt = await self.service.erase(
-            subject,
-            self.keys,
-            column=self._stores.subject_column,
-            checked=checked,
-            confirmed=confirmed,
-        )
+        with place_of_erasure(self.service, self._stores.names["rows"], name or ""):
+            await self.start()
+            if self._stores.subject_column is None:
+                raise no_column("subject")
+            receipt = await self.service.erase(
+                subject,
+                self.keys,
+                column=self._stores.subject_column,
+                checked=checked,
+                confirmed=confirmed,
+            )
         if self._stores.vectors is not None:
             from ._memory.adoption import unowned_embeddings
 

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.batches import batches
 from .._base.log import logger
-from .._coordination.protection.catalog import describe
 from .._exceptions import InvalidRequest
 from .._governance.keys.store_keys import keys_of
 from .._views.model import Facts, Table, View
@@ -103,16 +102,12 @@ async def adopt(
 
 
 async def _warn_without_unique_index(core: MemoryCore) -> None:
-    """Only warn, because such a table works as long as the application never repeats an id."""
+    """Only warn, because the memory itself checks the ids that it inserts."""
     table = core.stores.rows.table
-    facts = await describe(table.store, table.name if table.is_postgres else table.bare_name)
-    if facts is None:
-        return
-    keys = [facts.primary_key or [], *facts.unique]
-    columns = (it[0] for it in keys if len(it) == 1 and it[0])
-    if table.bare_id.lower() not in map(str.lower, columns):
+    await core.stores.rows.find_unique_index()
+    if not core.stores.rows.has_unique_ids and await table.exists():
         logger("unanimity.memory").warning(
-            "the ids of the facts have no unique index, so remember() would duplicate an existing "
+            "the ids of the facts have no unique index, so other programs can duplicate an "
             "id; run CREATE UNIQUE INDEX %s ON %s (%s)",
             table.quoted(f"{table.bare_name}_fact_id"),
             table.name,

@@ -6,6 +6,7 @@ stores belong to.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -27,6 +28,7 @@ class EitherMemory:
         self.memory: Memory = async_of(memory)
         """The async memory."""
         self._has_own_loop = isinstance(memory, BlockingMemory)
+        self._latest_call: threading.Event | None = None
         if isinstance(memory, BlockingMemory):
             self._blocking = memory
         elif isinstance(memory, Memory):
@@ -45,7 +47,26 @@ class EitherMemory:
 
     async def run(self, name: str, work: Callable[[], Coroutine[Any, Any, _Answer]]) -> _Answer:
         """Run async work on the memory's event loop."""
-        if self._has_own_loop:
-            answer: _Answer = await in_thread(self.wait, name, work)
-            return answer
-        return await work()
+        if not self._has_own_loop:
+            return await work()
+        # Threads may overtake each other, but writes must reach the memory in call order.
+        earlier, has_begun = self._latest_call, threading.Event()
+        self._latest_call = has_begun
+
+        async def begin() -> _Answer:
+            has_begun.set()
+            return await work()
+
+        def call() -> _Answer:
+            try:
+                if earlier is not None:
+                    earlier.wait()
+                return self.wait(name, begin)
+            finally:
+                has_begun.set()
+
+        try:
+            answer: _Answer = await in_thread(call)
+        finally:
+            has_begun.set()
+        return answer

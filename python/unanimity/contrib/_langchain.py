@@ -22,6 +22,7 @@ from langchain_core.vectorstores import VectorStore
 
 from .._base.arguments import check_synchronous
 from .._exceptions import InvalidRequest
+from .._memory.changes.turns import Turn
 from .._memory.search.ranking import FUSED_SCORE_MAX
 from .._memory.search.searcher import Query
 from .._memory.storage.arguments import (
@@ -129,7 +130,11 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
             )
             return names
 
-        return partial(editor.atomically, put)
+        async def add() -> list[str]:
+            with Turn(self._core.stores, facts, [subject]) as turn:
+                return await editor.atomically(put, turn)
+
+        return add
 
     def delete(self, ids: list[str] | None = None, **kwargs: Any) -> bool:
         """Delete documents atomically. Unknown ids are ignored."""
@@ -151,7 +156,8 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
         async def forget(tx: Any) -> None:
             await asyncio.gather(*[self._memory.forget(id, tx=tx) for id in sorted(set(ids))])
 
-        await self._core.editor.atomically(forget)
+        with Turn(self._core.stores, ids) as turn:
+            await self._core.editor.atomically(forget, turn)
         return True
 
     def get_by_ids(self, ids: Sequence[str], /) -> list[Document]:

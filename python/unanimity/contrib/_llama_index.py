@@ -32,8 +32,10 @@ from llama_index.core.vector_stores.utils import (
 )
 
 from .._exceptions import InvalidRequest
+from .._memory.changes.turns import Turn
 from .._memory.search.searcher import Query
 from .._memory.storage.arguments import captured_embedding, checked_limit, plain_metadata
+from .._types import LockType
 from ._either_memory import EitherMemory
 
 if TYPE_CHECKING:
@@ -101,7 +103,8 @@ class LlamaIndexStore(BasePydanticVectorStore):  # type: ignore[misc, unused-ign
         async def put(tx: Any) -> None:
             await asyncio.gather(*[self.client.put(*by_id[id], tx=tx) for id in sorted(by_id)])
 
-        await self._either.core.editor.atomically(put)
+        with self._turn(by_id, LockType.SHARED) as turn:
+            await self._either.core.editor.atomically(put, turn)
         return [parts[0] for parts in nodes]
 
     def delete(self, ref_doc_id: str, **delete_kwargs: Any) -> None:
@@ -152,12 +155,17 @@ class LlamaIndexStore(BasePydanticVectorStore):  # type: ignore[misc, unused-ign
         filters: MetadataFilters | None = None,
         documents: Collection[str] | None = None,
     ) -> None:
-        found = await self._matching(ids, filters, documents)
-
         async def forget(tx: Any) -> None:
+            found = await self._matching(ids, filters, documents)
             await asyncio.gather(*[self.client.forget(id, tx=tx) for id in sorted(found)])
 
-        await self._either.core.editor.atomically(forget)
+        with self._turn((), LockType.EXCLUSIVE) as turn:
+            await self._either.core.editor.atomically(forget, turn)
+
+    def _turn(self, ids: Collection[str], mode: LockType) -> Turn:
+        """A deletion finds its nodes by their metadata, so it is ordered with all additions."""
+        stores = self._either.core.stores
+        return Turn(stores, ids, others=[(stores.locks.name("nodes", ""), mode)])
 
     # ---- reading --------------------------------------------------------------------------------
 

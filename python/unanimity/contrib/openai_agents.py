@@ -16,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import checked_text
+from .._memory.changes.turns import Turn, meanwhile
 from .._memory.storage.edits import check_subject_kept
 from .._types import LockType
 from ._either_memory import EitherMemory
@@ -92,14 +93,24 @@ class MemorySession:
         """Delete all items."""
         await self._either.run("clear_session", partial(self._change, self._clear))
 
+    def _turn(self) -> Turn:
+        """Serialize writers to this conversation, so that each item gets a unique number."""
+        return Turn(self._stores, (), [self._subject], others=[self._lock()])
+
+    def _lock(self) -> tuple[str, LockType]:
+        return self._stores.locks.name("session", self.session_id), LockType.EXCLUSIVE
+
     async def _change(self, work: Any) -> Any:
+        with self._turn() as turn:
+            return await self._change_in(turn, work)
+
+    async def _change_in(self, turn: Turn, work: Any) -> Any:
         async def locked(tx: Transaction) -> Any:
-            # Serialize writers to this conversation, so that each item gets a unique number.
-            lock = self._stores.locks.name("session", self.session_id)
-            await self._editor.part_of(tx).lock([(lock, LockType.EXCLUSIVE)])
+            # Unlike the turn's lock, the transaction's outlives this process.
+            await self._editor.part_of(tx).lock([self._lock()])
             return await work(tx, await self._stored())
 
-        return await self._editor.atomically(locked)
+        return await self._editor.atomically(locked, turn)
 
     async def _stored(self) -> dict[str, dict[str, Any]]:
         await self._stores.start()
@@ -118,9 +129,10 @@ class MemorySession:
     async def _add_all(self, facts: list[dict[str, Any]]) -> None:
         embed = self._stores.embeddings.try_prefix
         self._editor.checked_embedding(self._prefix, None)
-        await self._stores.start()
-        # Embed concurrently, so that the items share a model call, and before locking the session.
-        embeddings = await asyncio.gather(*[embed(fact["text"]) for fact in facts])
+
+        async def embed_all() -> list[Any]:
+            await self._stores.start()
+            return await asyncio.gather(*[embed(fact["text"]) for fact in facts])
 
         async def add(tx: Transaction, stored: Mapping[str, Any]) -> None:
             last = max((int(id.removeprefix(self._prefix)) for id in stored), default=0)
@@ -130,7 +142,10 @@ class MemorySession:
                 id = f"{self._prefix}{number:0{_DIGITS}}"
                 await self._editor.put(id, fact, embedding, tx, embed)
 
-        await self._change(add)
+        with self._turn() as turn, meanwhile(embed_all()) as embedding:
+            await turn.take_with_subjects()
+            embeddings = await embedding
+            await self._change_in(turn, add)
 
     def _fact_of(self, item: Any) -> dict[str, Any]:
         stored = {_ITEM: item}

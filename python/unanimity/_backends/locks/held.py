@@ -6,6 +6,7 @@ so they cannot deadlock.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -27,19 +28,22 @@ class HeldLocks:
     def __init__(self, manager: IDistributedLockManager, requester: str) -> None:
         """Create an empty set of locks."""
         self._manager = manager
-        self._requester = requester
+        self.requester = requester
+        self.is_lent = False
+        """Whether a transaction has the same requester id, and so may have further locks."""
         self._lock_ids: list[str] = []
 
     async def acquire(self, requests: Sequence[tuple[str, LockType]], timeout: float) -> None:
         """Wait until all the locks are granted."""
         manager = self._manager
         if isinstance(manager, NativeLockManager):
-            await manager.acquire_many(requests, self._requester, timeout)
+            held = await manager.acquire_many(requests, self.requester, timeout)
+            self._lock_ids += [it.lock_id for it in held]
             return
         for resource, lock_type in sorted(requests):
             # The interface for custom managers takes whole seconds.
             seconds = max(1, round(timeout))
-            granted = await manager.acquire_lock(resource, lock_type, self._requester, seconds)
+            granted = await manager.acquire_lock(resource, lock_type, self.requester, seconds)
             if not granted.acquired or granted.lock_id is None:
                 raise LockTimeout(
                     granted.error_message or (f"could not acquire the lock on '{resource}'")
@@ -51,13 +55,17 @@ class HeldLocks:
         run_later(self._release())
 
     async def _release(self) -> None:
-        manager, requester = self._manager, self._requester
+        manager, requester = self._manager, self.requester
         releases: list[Release] = [
             partial(manager.release_lock, it, requester) for it in self._lock_ids
         ]
-        if isinstance(manager, NativeLockManager):
-            releases.append(partial(manager.release_all, requester))
-        await release_or_retry(f"the locks of {requester}", *releases)
+        what = f"the locks of {requester}"
+        if not isinstance(manager, NativeLockManager):
+            await release_or_retry(what, *releases)
+        elif self.is_lent:
+            await asyncio.gather(*(release_or_retry(what, it) for it in releases))
+        else:
+            await release_or_retry(what, partial(manager.release_all, requester))
 
 
 async def acquire_locks(

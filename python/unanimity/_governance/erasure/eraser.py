@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from glob import escape
@@ -19,18 +18,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..._backends.events.buses import InProcessEventBus, JournalEventBus
-from ..._backends.locks.held import acquire_locks
 from ..._base import erasures
 from ..._base.batches import batches
 from ..._base.contexts import contextmanager
 from ..._base.formatting import count_of
 from ..._base.module_names import keep_module_name
 from ..._base.paths import exists
+from ..._base.workflow_names import INBOX_STORE
 from ..._coordination.internals import Internals
 from ..._coordination.protection.recovery import without_blocks
 from ..._coordination.protection.storage import Storage
 from ..._engine import Coordinator, changes_in
-from ..._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
+from ..._exceptions import InvalidRequest, LockTimeout, StoreError, UnanimityError
 from ..._runtime.bridge import in_thread
 from ..._stores.sql.outbox import delete_intent, read_intents
 from ..._stores.staged.duties import StagedDuties
@@ -38,8 +37,9 @@ from ..._types import LockType
 from ..._views.model import Facts, Table, View
 from ..._views.viewed import Printed
 from ...stores import FileStore, SqlStore
-from ..facts.marks import ERASING, ERASURE_KEY, NOTED_IDS, commit_private, lock_of_subject
+from ..facts.marks import ERASING, ERASURE_KEY, NOTED_IDS, commit_private
 from ..facts.provenance import document_of
+from ..facts.write_order import Place, locks_of_erasure, place_of_erasure
 from ..keys.open_coordinations import OpenCoordinations
 from ..keys.store_keys import NoRows, StoreKeys, TableKeys, keys_of, syntaxes_of
 from .conversations import Conversations
@@ -146,8 +146,9 @@ class Erasure(Printed):
 class Eraser:
     """One erasure run."""
 
-    def __init__(self, scope: Scope) -> None:
+    def __init__(self, scope: Scope, place: Place) -> None:
         """Prepare the parts of the erasure."""
+        self._place = place
         self._scope, self._service, self._person = scope, scope.service, scope.person
         self._stores, self._table, self._column = scope.stores, scope.table, scope.column
         self._deleted = {store.name: 0 for store in scope.stores}
@@ -176,7 +177,7 @@ class Eraser:
                 f"nothing was deleted, because a row of another subject in '{self._table.name}' "
                 "has one of the person's ids; in keys=, name a column whose values are not shared"
             )
-        locks = await self._lock_subject(receipt)
+        await self._lock_subject(receipt)
         try:
             receipt.left += await self._drafts.find_tables()
             await self._facts.complete_owners()
@@ -188,7 +189,7 @@ class Eraser:
             ]
             open_at_erasure = await self._open_coordinations.all_ids()
         finally:
-            locks.close()
+            self._place.leave()
         await self._drafts.notify_runs()
         await self._clean_history(receipt, open_at_erasure)
         await self._count_parked_events(receipt)
@@ -229,19 +230,12 @@ class Eraser:
             )
             receipt.locations += drafts
 
-    async def _lock_subject(self, receipt: Erasure) -> ExitStack:
-        """Block new writes for the subject until the returned stack is closed."""
-        names = [f"{store}/{ERASURE_KEY}" for store in self._drafts.stores]
-        names.append(lock_of_subject(self._table.name, self._person.text))
-        requests = [(name, LockType.EXCLUSIVE) for name in names]
-        locks = ExitStack()
+    async def _lock_subject(self, receipt: Erasure) -> None:
+        """Wait for the earlier writes for the subject, and block new ones."""
+        requests = {(f"{store}/{ERASURE_KEY}", LockType.EXCLUSIVE) for store in self._drafts.stores}
+        requests.update(locks_of_erasure(self._table.name, self._person.text))
         try:
-            manager = await Internals(self._service).lock_manager()
-            held = await acquire_locks(manager, requests, self._scope.patience)
-            locks.callback(held.release_soon)
-        except DeadlockDetected:
-            # The writer that held one of the locks can proceed now.
-            return await self._lock_subject(receipt)
+            await self._place.acquire([sorted(requests)], self._scope.patience)
         except LockTimeout:
             receipt.left.append(
                 "data from writes that were still in progress after "
@@ -249,7 +243,7 @@ class Eraser:
                 "run `unanimity stuck` to see what is blocking them, and erase again once they "
                 "finish"
             )
-        return locks
+            self._place.leave()
 
     async def _delete_all(self) -> None:
         """Repeat the deletion until a read of all stores finds nothing."""
@@ -345,6 +339,9 @@ class Eraser:
             receipt.locations += uncertain
             receipt.left += uncertain.values()
         rewrites = await self._plan_rewrite()
+        # Once the runs are removed, only the note leads to the outbox rows that are meant for them.
+        runs = leftovers.of_kind("recipient") | {it.id for it in journal.traces if it.is_run}
+        leftovers.keep_only("recipient", runs)
         if journal.has_work:
             await leftovers.write_note(with_ids=True)
         run_ids = [it.id for it in finished if it.is_run]
@@ -352,10 +349,12 @@ class Eraser:
         await journal.remove(receipt, open_at_erasure)
         removed = self._facts.runs - {*await journal.runs_among(self._facts.runs)}
         await commit_private(self._service, self._table.name, self._facts.owners.delete(removed))
+        recipients = set[str]()
         for name, store in self._service.stores.items():
             if isinstance(store, SqlStore):
-                await self._clean_outbox(name, store, receipt)
+                recipients |= await self._clean_outbox(name, store, runs, receipt)
                 await self._search.run(name, store, self._deleted_ids)
+        leftovers.keep_only("recipient", recipients)
         # Ids may be personal data too, so they stay only if something must be found by them again.
         needs_ids = (
             len(receipt.left) > reported or journal.is_uncertain_by_id or self._search.has_ids
@@ -456,16 +455,21 @@ class Eraser:
 
     # ---- outboxes and the bus -------------------------------------------------------------------
 
-    async def _clean_outbox(self, name: str, store: SqlStore, receipt: Erasure) -> None:
-        """Delete rejected requests that mention the subject. The others will run soon."""
+    async def _clean_outbox(
+        self, name: str, store: SqlStore, runs: set[str], receipt: Erasure
+    ) -> set[str]:
+        """Delete rejected requests that mention the subject. The others will run soon.
+
+        Returns those of the person's `runs` for which the outbox may still have a request.
+        """
         try:
-            waiting, uncertain = await self._delete_rejected(name, store)
+            waiting, uncertain, recipients = await self._delete_rejected(name, store, runs)
         except (UnanimityError, ValueError) as error:
             receipt.left.append(
                 f"the outbox of '{name}', if it has one: {error}; erase again once the store is "
                 "available"
             )
-            return
+            return runs
         if waiting:
             receipt.left.append(
                 f"{count_of(waiting, 'request')} in the outbox of '{name}'; erase again once a "
@@ -478,26 +482,43 @@ class Eraser:
                 f"about the person; delete the person's rows, and add {location!r} to checked="
             )
             receipt.locations.append(location)
+        elif not waiting:
+            return set()
+        return recipients
 
-    async def _delete_rejected(self, name: str, store: SqlStore) -> tuple[int, int]:
-        """Delete the person's rejected requests. Count the pending ones, and the uncertain ones."""
+    async def _delete_rejected(
+        self, name: str, store: SqlStore, runs: set[str]
+    ) -> tuple[int, int, set[str]]:
+        """Delete the person's rejected requests.
+
+        Returns the numbers of pending and of uncertain ones, and the `runs` that they are for.
+        """
         waiting = uncertain = 0
+        recipients = set[str]()
         person, syntaxes = self._person, syntaxes_of(self._service.stores)
         rows = await read_intents(store)
         async with self._service.transaction() as transaction:
             for row in rows:
                 values = [row["operations"], row["metadata"]]
                 mention = max(person.mention_in(values), POSSIBLE * person.has_id_in(values))
-                for change in changes_in(row["operations"], syntaxes):
+                if person.mention_in([row["id"], row["refused"]]):
+                    mention = max(mention, POSSIBLE)
+                changes = changes_in(row["operations"], syntaxes)
+                # The request may also have the data of others, or be for an earlier run.
+                targets = runs.intersection(it.run for it in changes if it.store == INBOX_STORE)
+                mention = max(mention, POSSIBLE * bool(targets))
+                for change in changes:
                     by_id = await self._id_mentions.in_change(change, self._leftovers.journal_ids)
                     mention = max(mention, by_id)
-                if not row["is_refused"]:
+                if row["refused"] is None:
                     waiting += bool(mention)
                 elif mention == CERTAIN:
                     transaction.add(name, "execute", **delete_intent(store, row["position"]))
+                    continue
                 else:
                     uncertain += bool(mention)
-        return waiting, uncertain
+                recipients |= targets
+        return waiting, uncertain, recipients
 
     async def _count_parked_events(self, receipt: Erasure) -> None:
         """Count parked events that mention the subject. The bus delivers and removes all others."""
@@ -566,8 +587,15 @@ async def erase(
         )
     person = Person(service, subject, _fields_of(table, column), checked, confirmed)
     try:
-        async with without_blocks(service, patience):
-            return await Eraser(Scope(service, person, stores, table, column, patience)).run()
+        with place_of_erasure(service, table.name, person.text) as place:
+            await service.start()
+            storage = Storage.at(Internals(service).journal_location())
+            if storage is not None and storage.slots():
+                # The erasure waits for protected blocks, so their writes must not wait for it.
+                place.stand_aside()
+            async with without_blocks(service, patience):
+                scope = Scope(service, person, stores, table, column, patience)
+                return await Eraser(scope, place).run()
     finally:
         erasures.count += 1
 

@@ -70,8 +70,8 @@ class Location(NamedTuple):
     kind: str
     """In a store: "table", "key", "id" (under `keys`), "row" (of the first table), "unknown",
     "projection" or "deleted" (a key that may have older versions). Elsewhere: "stream", "run",
-    "draft", "bus" or "space" (in the journal's file). Each erasure finds these again: "match" and
-    "unread" (tables), and "shared" (a fact).
+    "recipient" (a run that an outbox row is for), "draft", "bus" or "space" (in the journal's
+    file). Each erasure finds these again: "match" and "unread" (tables), and "shared" (a fact).
     """
     store: str
     name: str

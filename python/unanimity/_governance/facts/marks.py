@@ -58,6 +58,14 @@ def lock_of_subject(store: str, subject: str) -> str:
     return f"{store}/subject/{sha256(subject.encode()).hexdigest()}"
 
 
+def lock_of_calls(store: str, subject: str) -> str:
+    """Return the name of the lock that a write for a subject takes first, and `erase` too.
+
+    The write takes the subject's own lock last, so it may still be waiting for a fact by then.
+    """
+    return f"{store}/{OWN_PREFIX}calls/{sha256(subject.encode()).hexdigest()}"
+
+
 def mark_of_replacements(table: str, subject: object) -> str:
     """Return the name that is listed while a subject's facts are replaced. None means anyone's."""
     scope = table if subject is None else f"{table} {subject}"

@@ -69,7 +69,7 @@ class Document:
 
     async def replace(self, joined: JoinedTransaction) -> DocumentChanges:
         """Add the operations that replace the source's chunks."""
-        # The model may be slow, so compute most embeddings before taking any lock.
+        # The caller has locked the document. The model may be slow, so the chunks are locked later.
         committed = await self._committed()
         self._check_subject({id: it for id, it in committed.items() if id not in joined.after})
         await self._embed(committed)
@@ -117,10 +117,7 @@ class Document:
 
     async def _committed(self) -> dict[str, dict[str, Any]]:
         """Read the source's stored chunks."""
-        found = await self._stores.rows.find({}, None, None, f"{self._source}{CHUNK_MARK}")
-        # The name of another source may start with the same prefix.
-        own = {id: fact for id, fact in found.items() if document_of(id) == self._source}
-        return await self._stores.with_texts(own)
+        return await self._stores.with_texts(await stored_chunks(self._stores.rows, self._source))
 
     async def _embed(self, stored: Mapping[str, Mapping[str, Any]]) -> None:
         """Compute the embeddings of the new chunks."""
@@ -142,6 +139,13 @@ def _is_same(old: Mapping[str, Any] | None, new: Mapping[str, Any] | None) -> bo
     if old is None or new is None:
         return False
     return all(is_unchanged(old[name], new[name]) for name in COLUMNS)
+
+
+async def stored_chunks(rows: Rows, source: str) -> dict[str, dict[str, Any]]:
+    """Read the rows of a source's chunks."""
+    found = await rows.find({}, None, None, f"{source}{CHUNK_MARK}")
+    # The name of another source may start with the same prefix.
+    return {id: fact for id, fact in found.items() if document_of(id) == source}
 
 
 async def sources_of(rows: Rows) -> list[str]:

@@ -1,26 +1,29 @@
 """Changes one fact: locks and reads it, and commits its edit alone or in a transaction.
 
 An edit that cannot affect other facts shares a coordination with those of other callers. Any other
-edit needs locks that are not known in advance, and gets a transaction of its own.
+edit needs locks that are not known in advance, and gets a transaction of its own. Each method
+that writes takes its `Turn` before its first `await`.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ..._coordination.internals import TransactionInternals
 from ..._coordination.transactions.retry_loop import Conflicts, retry
 from ..._exceptions import InvalidRequest, TransactionAborted
 from ..._governance.facts.links import FACT
-from ..._governance.facts.marks import NOTED_IDS, OWNERS
+from ..._governance.facts.marks import ERASURE_KEY, NOTED_IDS, OWNERS
 from ..._governance.facts.owners import recorded
 from ..._governance.facts.provenance import document_of
+from ..._types import LockType
 from ..storage.arguments import check_id, check_subject, check_text, embedded, plain_metadata
 from ..storage.edits import (
     DELETE,
@@ -34,9 +37,12 @@ from ..storage.edits import (
 from ..storage.history import checked_since
 from ..storage.stores import PAUSE_SECONDS, TRIES_MAX
 from .change_record import ChangeRecord
+from .documents import Document, DocumentChanges
 from .group_commit import Change, GroupedChanges
 from .in_draft import part_of
 from .plan import apply_edits
+from .reverts import log_of, revert
+from .turns import Turn, meanwhile, turn_in
 
 if TYPE_CHECKING:
     from ..._coordination.transactions.block import Transaction
@@ -108,23 +114,61 @@ class Editor:
         await self._stores.start()
         return joined
 
-    async def atomically(self, work: Callable[[Transaction], Awaitable[_Answer]]) -> _Answer:
+    async def atomically(
+        self, work: Callable[[Transaction], Awaitable[_Answer]], turn: Turn | None = None
+    ) -> _Answer:
         """Change several facts atomically with `work(tx)`, which is retried after a conflict."""
 
         async def attempt() -> _Answer:
-            async with self._stores.service.transaction() as tx:
-                return await work(tx)
+            transaction = self._stores.service.transaction()
+            if turn is not None:
+                await turn.take_with_subjects()
+                TransactionInternals(transaction).request.coordination_id = turn.place.lend()
+                self.part_of(transaction).has_turn = True
+            try:
+                async with transaction as tx:
+                    return await work(tx)
+            except Exception:
+                if turn is not None:
+                    turn.place.give_back()
+                raise
 
         # A program that bypasses this journal may have changed a fact.
         return await retry(attempt, Conflicts(self._stores.patience, TRIES_MAX, [_VOTE]).recover)
 
-    async def within(
-        self, tx: Transaction | None, work: Callable[[JoinedTransaction], Awaitable[_Answer]]
+    async def _in_turn(
+        self, turn: Turn, work: Callable[[JoinedTransaction], Awaitable[_Answer]]
     ) -> _Answer:
-        """Run `work` in the caller's transaction, or else in a separate one."""
-        if (joined := await self.join(tx)) is not None:
-            return await work(joined)
-        return await self.atomically(lambda own: work(self.part_of(own)))
+        return await self.atomically(lambda tx: work(self.part_of(tx)), turn)
+
+    # ---- changing several facts -----------------------------------------------------------------
+
+    async def put_document(
+        self,
+        source: str,
+        subject: str | None,
+        facts: dict[str, dict[str, Any]],
+        tx: Transaction | None,
+    ) -> DocumentChanges:
+        """Replace the chunks of a source."""
+        document = Document(self._stores, source, subject, facts)
+        if tx is not None:
+            async with turn_in(joined := self.part_of(tx), (), [subject], documents=[source]):
+                return await document.replace(joined)
+        with Turn(self._stores, (), [subject], documents=[source]) as turn:
+            return await self._in_turn(turn, document.replace)
+
+    async def revert(self, change: str, tx: Transaction | None) -> None:
+        """Undo a change in the log."""
+        if tx is not None:
+            joined = self.part_of(tx)
+            await self._stores.start()
+            return await revert(joined, change)
+        log, erasure = log_of(self._stores), f"{self._stores.names['rows']}/{ERASURE_KEY}"
+        with Turn(self._stores, None, others=[(erasure, LockType.SHARED)]) as turn:
+            await self._stores.start()
+            turn.ids = sorted({it["id"] for it in await log.read([change], with_saved=False)})
+            await self._in_turn(turn, lambda own: revert(own, change))
 
     # ---- changing one fact ----------------------------------------------------------------------
 
@@ -136,6 +180,7 @@ class Editor:
         tx: Transaction | None,
         embed: Callable[[str], Awaitable[Any]],
         links: LinkArguments = _NO_LINKS,
+        turn: Turn | None = None,
     ) -> None:
         """Store a validated fact. If `embedding` is None and the text is new, `embed` is called."""
 
@@ -148,7 +193,7 @@ class Editor:
             is_replaced = fact["subject"] is not None and (not old or old["text"] != fact["text"])
             return Edit(fact, made, links, renews=is_replaced or bool(links.derived_from))
 
-        await self.change(id, make, tx, (fact["subject"],), derives=bool(links.derived_from))
+        await self.change(id, make, tx, [fact["subject"]], links.derived_from or (), turn)
 
     async def embed_again(self, id: str, embed: Callable[[str], Any]) -> None:
         """Replace the embedding of a fact, if that exists."""
@@ -165,21 +210,41 @@ class Editor:
 
     async def insert(self, id: str, edit: Edit, tx: Transaction | None) -> None:
         """Store a new fact. Its embedding is computed if the edit has none."""
-        stores, joined = self._stores, await self.join(tx)
-        if edit.embedding is None and edit.fact is not None:
-            edit = replace(edit, embedding=await stores.embeddings.of_text(edit.fact["text"]))
-        if joined is not None:
-            return await self._insert_in(joined, id, edit)
-        if edit.links.derived_from or self._may_change_document(id):
-            return await self.within(None, partial(self._insert_in, id=id, edit=edit))
-        # Lock before any other await, so that changes are applied in the order of their calls.
-        with await stores.locks.acquire(id, subjects_of(edit.fact)) as locks:
-            await stores.embeddings.check_comparable(edit.embedding)
-            change = await self._change_of(id, None, edit, locks)
+        stores, subjects, sources = self._stores, subjects_of(edit.fact), edit.links.derived_from
+        joined = None if tx is None else self.part_of(tx)
+        embeds = edit.embedding is None and stores.embeddings.embedder is not None
+
+        async def with_embedding() -> Edit:
+            assert edit.fact is not None, "an insert has a fact"
+            await stores.start()
+            return replace(edit, embedding=await stores.embeddings.of_text(edit.fact["text"]))
+
+        with meanwhile(with_embedding()) if embeds else nullcontext() as embedding:
+            if joined is not None:
+                async with turn_in(joined, [id], subjects, sources=sources or ()):
+                    return await self._insert_in(joined, id, await embedding if embedding else edit)
+            with self._turn(id, subjects, sources or ()) as turn:
+                await turn.take()
+                # Otherwise an erasure would have to wait for the model, whoever the subject is.
+                if embeds or turn.place.may_follow_erasure or not stores.rows.has_unique_ids:
+                    stored = await turn.read(stores.read_for_change)
+                    if stored and not stores.rows.has_unique_ids:
+                        raise _exists(id)
+                complete = await embedding if embedding else edit
+                if sources or self._may_change_document(id):
+                    return await self._in_turn(turn, partial(self._insert_in, id=id, edit=complete))
+                await self._insert_in_group(id, complete, turn)
+
+    def _turn(self, id: str, subjects: Collection[str | None], sources: Collection[str]) -> Turn:
+        is_grouped = not (sources or self._may_change_document(id))
+        return Turn(self._stores, [id], subjects, sources=sources, is_grouped=is_grouped)
+
+    async def _insert_in_group(self, id: str, edit: Edit, turn: Turn) -> None:
+        await self._stores.embeddings.check_comparable(edit.embedding)
         try:
-            await self._groups.run(change)
+            await self._groups.run(await self._change_of(id, None, edit, turn))
         except TransactionAborted as error:
-            if error.code in _TRANSIENT_CODES and await stores.rows.read([id]):
+            if error.code in _TRANSIENT_CODES and await self._stores.rows.read([id]):
                 raise _exists(id, error.result) from error
             raise
 
@@ -195,17 +260,18 @@ class Editor:
             joined.before[id] = None
         await apply_edits(joined, {id: edit})
 
-    async def delete(self, id: str, tx: Transaction | None) -> None:
-        """Delete a fact, if it exists."""
-        if (joined := await self.join(tx)) is not None:
-            return await self._change_in(joined, id, _deletion, ())
-        if self._stores.uses_old_state or recorded(
-            old := (await self._stores.rows.read([id])).get(id)
-        ):
-            return await self.change(id, _deletion, None)
-        subjects = subjects_of(old)
-        locks = await self._stores.locks.acquire(id, subjects)
-        await self._groups.run(Change(id, subjects, self._stores.writer.delete(id), locks))
+    async def delete(self, id: str, tx: Transaction | None, turn: Turn | None = None) -> None:
+        """Delete a fact, if it exists. Pass a `turn` if the caller has taken one for the fact."""
+        if tx is not None:
+            return await self.change(id, _deletion, tx)
+        stores = self._stores
+        with nullcontext(turn) if turn else self._turn(id, (), ()) as own:
+            await stores.start()
+            if stores.uses_old_state or recorded(old := (await own.read(stores.rows.read)).get(id)):
+                return await self.change(id, _deletion, None, turn=own)
+            await self._groups.run(
+                Change(id, subjects_of(old), stores.writer.delete(id), own.kept())
+            )
 
     async def change(
         self,
@@ -213,16 +279,19 @@ class Editor:
         make: Make,
         tx: Transaction | None,
         new_subjects: Collection[str | None] = (),
-        *,
-        derives: bool = False,
+        sources: Collection[str] = (),
+        turn: Turn | None = None,
     ) -> None:
-        """Apply the edit that `make` returns. `derives` tells whether that names sources."""
+        """Apply the edit that `make` returns, which derives the fact from `sources`."""
         change_in = partial(self._change_in, id=id, make=make, subjects=new_subjects)
-        if (joined := await self.join(tx)) is not None:
-            return await change_in(joined)
-        involves_others = derives or self._may_change_document(id)
-        if involves_others or not await self._change_in_group(id, make, new_subjects):
-            await self.within(None, change_in)
+        if tx is not None:
+            async with turn_in(joined := self.part_of(tx), [id], new_subjects, sources=sources):
+                return await change_in(joined)
+        with nullcontext(turn) if turn else self._turn(id, new_subjects, sources) as own:
+            await self._stores.start()
+            involves_others = sources or self._may_change_document(id)
+            if involves_others or not await self._change_in_group(id, make, own):
+                await self._in_turn(own, change_in)
 
     def _may_change_document(self, id: str) -> bool:
         return self._stores.uses_old_state and document_of(id) is not None
@@ -235,26 +304,19 @@ class Editor:
         if (edit := await make(old)) is not None:
             await apply_edits(joined, {id: edit}, revised=[id] * bool(old and edit.fact))
 
-    async def _change_in_group(
-        self, id: str, make: Make, new_subjects: Collection[str | None]
-    ) -> bool:
+    async def _change_in_group(self, id: str, make: Make, turn: Turn) -> bool:
         """Commit the edit. Returns False instead if the fact has sources, or is one."""
         stores = self._stores
         deadline, refusals = monotonic() + stores.patience, 0
         while True:
-            # Read once to find the subject, then again while holding the locks.
-            subject = await self._subject_of(id)
-            with await stores.locks.acquire(id, {subject, *new_subjects}) as locks:
-                old = (await stores.read_for_change([id])).get(id)
-                if subjects_of(old) != (subject,):
-                    continue
-                if stores.links is not None and (
-                    links_of(old).sources or await stores.links.derived_from(FACT, [id])
-                ):
-                    return False
-                if (edit := await make(old)) is None:
-                    return True
-                change = await self._change_of(id, old, edit, locks)
+            old = (await turn.read(stores.read_for_change)).get(id)
+            if stores.links is not None and (
+                links_of(old).sources or await stores.links.derived_from(FACT, [id])
+            ):
+                return False
+            if (edit := await make(old)) is None:
+                return True
+            change = await self._change_of(id, old, edit, turn)
             try:
                 await self._groups.run(change)
                 return True
@@ -277,7 +339,7 @@ class Editor:
                     ) from error
             await asyncio.sleep(PAUSE_SECONDS * refusals)
 
-    async def _change_of(self, id: str, old: State, edit: Edit, locks: ExitStack) -> Change:
+    async def _change_of(self, id: str, old: State, edit: Edit, turn: Turn) -> Change:
         stores = self._stores
         if stores.links is not None or recorded(old):
             edit = edit.resolved(old)
@@ -286,10 +348,7 @@ class Editor:
         operations["rows"] += stores.writer.own_run([edit])
         if stores.log is not None:
             operations["rows"] += await ChangeRecord(stores).operations({id: old}, {id: edit})
-        return Change(id, subjects_of(old, edit.fact), operations, locks.pop_all(), recorded(old))
-
-    async def _subject_of(self, id: str) -> str | None:
-        return subjects_of((await self._stores.rows.read([id])).get(id))[0]
+        return Change(id, subjects_of(old, edit.fact), operations, turn.kept(), recorded(old))
 
     async def _coordinate(self, changes: Sequence[Change]) -> None:
         """Run one coordination for a group of changes."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from ..._coordination.internals import TransactionInternals
 from ..._coordination.transactions.block import Transaction
 from ..._exceptions import InvalidRequest
-from ..._governance.facts.marks import ERASURE_KEY, NOTED_IDS, OWNERS
+from ..._governance.facts.marks import ERASURE_KEY, NOTED_IDS, OWNERS, lock_of_subject
 from ..._governance.facts.owners import recorded, with_owners
 from ..._governance.facts.provenance import SourceKey, chunks_of, document_of
 from ..._service import CoordinationService
@@ -49,6 +49,10 @@ class JoinedTransaction:
         """The changed chunks of each document."""
         self.planning = asyncio.Lock()
         """Serializes concurrent calls, each of which must see the effects of the others."""
+        self.has_turn = False
+        """Whether the transaction belongs to one write, which has already locked its facts."""
+        self.calls: dict[str, asyncio.Event] = {}
+        """For each fact or document, an event that is set when the latest call for it has ended."""
         self._written: set[str] = set()
         # The subjects of the changed facts, and those whose replacement has been marked.
         self._subjects: dict[object, None] = {None: None}
@@ -85,6 +89,13 @@ class JoinedTransaction:
                 is_shared = mode is LockType.SHARED
                 await self._tx.lock(store, key, shared=is_shared, timeout_seconds=patience)
                 self._locked.add((resource, mode))
+
+    def unlocked(self, subjects: Iterable[str | None]) -> list[str]:
+        """Return the subjects that the transaction has not locked yet."""
+        store, known = self.stores.names["rows"], (it for it in subjects if it is not None)
+        return [
+            it for it in known if (lock_of_subject(store, it), LockType.SHARED) not in self._locked
+        ]
 
     async def exclude_erasures(self) -> None:
         """Prevent the erasure of any subject until the transaction ends."""

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from contextlib import ExitStack
+from collections.abc import Iterable
 from hashlib import sha256
 
-from ..._backends.locks.held import acquire_locks
-from ..._coordination.internals import Internals
-from ..._exceptions import LockError, LockTimeout, TransactionAborted
 from ..._governance.facts.marks import ERASURE_KEY, lock_of_subject
-from ..._service import CoordinationService
 from ..._types import LockType
 from .rows import Rows
 
@@ -18,9 +13,9 @@ from .rows import Rows
 class FactLocks:
     """Names the locks, all of which are in the rows store."""
 
-    def __init__(self, service: CoordinationService, store: str, location: str, rows: Rows) -> None:
+    def __init__(self, store: str, location: str, rows: Rows) -> None:
         """`store` is the name of the rows store, and `location` that of its ids."""
-        self._service, self._store, self._location, self._rows = service, store, location, rows
+        self._store, self._location, self._rows = store, location, rows
 
     def name(self, kind: str, id: str) -> str:
         """Return the name of a lock. The name does not reveal the id."""
@@ -39,29 +34,3 @@ class FactLocks:
         requests += [(self.name("fact", id), mode) for id in ids]
         known = sorted(subject for subject in subjects if subject is not None)
         return requests + [(lock_of_subject(store, subject), LockType.SHARED) for subject in known]
-
-    async def acquire(self, id: str, subjects: Collection[str | None]) -> ExitStack:
-        """Outside a transaction, lock a fact against changes, and its subjects against `erase`."""
-        service = Internals(self._service)
-        try:
-            held = await acquire_locks(
-                await service.lock_manager(), self.requests([id], subjects), service.default_timeout
-            )
-        except LockError as error:
-            # This raises if the service was closed while we were waiting.
-            await self._service.start()
-            is_late = isinstance(error, LockTimeout)
-            raise TransactionAborted(
-                f"the fact {id!r} was not changed: "
-                + (
-                    f"timed out after {service.default_timeout:g} seconds waiting for another "
-                    "change to it, or an erasure of its subject, to finish"
-                    if is_late
-                    else f"cannot acquire its locks: {error}"
-                ),
-                code=f"transaction.aborted.{'lock_timeout' if is_late else 'locks_unavailable'}",
-                hint="try again",
-            ) from error
-        locks = ExitStack()
-        locks.callback(held.release_soon)
-        return locks

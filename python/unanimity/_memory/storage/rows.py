@@ -13,6 +13,7 @@ from datetime import datetime, timezone
 from decimal import Decimal
 from typing import Any
 
+from ..._coordination.protection.catalog import describe
 from ..._exceptions import InvalidRequest
 from ..._governance.facts.links import Links, LinkTable
 from ..._governance.facts.owners import OwnerTable
@@ -76,6 +77,16 @@ class Rows:
         self.links: LinkTable | None = None
         """If it is set, complete facts are read with their "links"."""
         self.owners: OwnerTable | None = None
+        self.has_unique_ids = False
+        """Whether the database is known to reject a second row with the same id."""
+
+    async def find_unique_index(self) -> None:
+        """Set `has_unique_ids`."""
+        table = self.table
+        facts = await describe(table.store, table.name if table.is_postgres else table.bare_name)
+        keys = [facts.primary_key or [], *facts.unique] if facts else []
+        columns = (it[0] for it in keys if len(it) == 1 and it[0])
+        self.has_unique_ids = table.bare_id.lower() in map(str.lower, columns)
 
     def column(self, name: str) -> str:
         """Return the quoted column name for a fact field."""
@@ -116,14 +127,18 @@ class Rows:
 
     def insert(
         self, id: str, fact: Mapping[str, Any], further: Sequence[tuple[str, str, Any]] = ()
-    ) -> Operation:
-        """Return the operation that inserts a row. `further` is from `FurtherColumns`."""
+    ) -> list[Operation]:
+        """Return the operations that insert a row with a new id. See `FurtherColumns`."""
         table = self.table
         columns = ", ".join([table.id, *self.columns.values(), *(it[0] for it in further)])
         marks = ", ".join([*"?" * (1 + len(self.columns)), *(it[1] for it in further)])
         identity = " OVERRIDING SYSTEM VALUE" if further and table.is_postgres else ""
         insert = f"INSERT INTO {table.name} ({columns}){identity} VALUES ({marks})"
-        return table.execute(insert, id, *self._values(fact), *(it[2] for it in further))
+        operation = table.execute(insert, id, *self._values(fact), *(it[2] for it in further))
+        if self.has_unique_ids:
+            return [operation]
+        check = table.execute(f"SELECT 1 FROM {table.name} WHERE {table.id} = ?", id)
+        return [{**check, "expect_rows": 0}, operation]
 
     def update(self, id: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> Operation:
         """Return the operation that updates a row, provided it has not changed since `read`.

@@ -128,8 +128,8 @@ class MemoryStores:
         self.file_keys = KeyPattern(chosen["files"], "the keys of files", self.files)
         self.cache_keys = KeyPattern(chosen["cache"], "the keys of cache")
         self.writer, self.whole = FactWriter(self), ConsistentFactReader(self)
-        self.locks = FactLocks(service, self.names["rows"], chosen["rows"], self.rows)
-        self._is_ready = False
+        self.locks = FactLocks(self.names["rows"], chosen["rows"], self.rows)
+        self.is_ready = False
 
     @property
     def links(self) -> LinkTable | None:
@@ -161,7 +161,7 @@ class MemoryStores:
 
     async def start(self) -> None:
         """Start the service, and create the memory's tables if necessary. Idempotent."""
-        if self._is_ready:
+        if self.is_ready:
             return
         await self.service.start()
         await self._check_last_resources()
@@ -170,6 +170,7 @@ class MemoryStores:
             await in_thread(load_numpy)
         if self._has_own_table:
             await self._create_table("rows", self.rows.table.bare_name, self.rows.create())
+        await self.rows.find_unique_index()
         if isinstance(self.vectors, VectorTable) and _OWN_VECTOR_TABLE.fullmatch(
             self.vectors.location
         ):
@@ -199,7 +200,7 @@ class MemoryStores:
         if self.graph is not None:
             await self.graph.create()
         await self.embeddings.refresh()
-        self._is_ready = True
+        self.is_ready = True
 
     async def _check_last_resources(self) -> None:
         """Reject a new memory whose rows and vectors can never commit together."""
@@ -259,7 +260,8 @@ class MemoryStores:
     async def read_for_change(self, ids: list[str]) -> Facts:
         """Read facts whose locks the caller holds."""
         # A killed process loses its locks before its last change has reached all stores.
-        return await self.read(ids, consistently=self.uses_old_state)
+        is_relied_on = self.uses_old_state or not self.rows.has_unique_ids
+        return await self.read(ids, consistently=is_relied_on)
 
     async def with_texts(self, facts: Facts) -> Facts:
         """Read the text of each fact, if it is stored in files.

@@ -136,12 +136,12 @@ async def refusal_of(store: SqlStore, coordination_id: str) -> tuple[bool, str |
 
 
 async def read_intents(store: SqlStore) -> list[dict[str, Any]]:
-    """Return the position, rejection flag and JSON of each row in a store's outbox, if any."""
+    """Return the position, id, rejection and JSON of each row in a store's outbox, if any."""
     if not await has_outbox(store):
         return []
     text = "::text" if "postgresql" in store._dialects else ""
     return await store.fetch(
-        f"SELECT position, refused IS NOT NULL AS is_refused, operations{text} AS operations, "
+        f"SELECT position, id, refused, operations{text} AS operations, "
         f"metadata{text} AS metadata FROM unanimity_outbox"
     )
 

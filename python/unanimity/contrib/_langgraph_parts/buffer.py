@@ -8,22 +8,27 @@ reader in the process sees buffered writes, except those of failed attempts.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack
+from bisect import insort
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import count, takewhile
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from langgraph.config import get_config
 
-from ..._base.contexts import asynccontextmanager, contextmanager
+from ..._base.contexts import contextmanager
 from ..._governance.erasure.conversations import BUFFERS, erasure_mark
+from ..._memory.changes.turns import Turn
 from .attempts import TRACKER, Attempt, Outcome, checkpointer_in, is_stored_by_step
 
 if TYPE_CHECKING:
     from ..._coordination.transactions.block import Transaction
     from ..._memory.core import MemoryCore
+
+_SEQUENCE = attrgetter("sequence")
 
 
 @dataclass(frozen=True)
@@ -70,7 +75,7 @@ class WriteBuffer:
         self._by_id: dict[str, list[_Write]] = {}
         self._by_thread: dict[str, dict[_Write, None]] = {}
         self._sequence = count()
-        self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         BUFFERS.add(self)
 
     @classmethod
@@ -104,7 +109,7 @@ class WriteBuffer:
                 return None
         return Writer(attempt, str(place["thread_id"]), place["checkpoint_map"])
 
-    def add(self, writer: Writer, items: Mapping[str, PreparedItem | None]) -> bool:
+    def add(self, writer: Writer, items: Mapping[str, PreparedItem | None], sequence: int) -> bool:
         """Buffer items. Returns False if the attempt has succeeded since the call started."""
         with TRACKER.lock:
             owners = list(writer.attempt.owners())
@@ -122,8 +127,8 @@ class WriteBuffer:
                         if one.namespace in writer.checkpoints
                     }
             for id, item in items.items():
-                write = _Write(self, writer.attempt, writer.thread, id, item, next(self._sequence))
-                self._by_id.setdefault(id, []).append(write)
+                write = _Write(self, writer.attempt, writer.thread, id, item, sequence)
+                insort(self._by_id.setdefault(id, []), write, key=_SEQUENCE)
                 self._by_thread.setdefault(writer.thread, {})[write] = None
                 for owner in owners:
                     owner.writes.append(write)
@@ -139,16 +144,34 @@ class WriteBuffer:
                 if all(one.outcome is not Outcome.FAILED for one in write.attempt.owners())
             }
 
-    async def write_through(self, items: Mapping[str, PreparedItem | None]) -> None:
-        """Commit items atomically, superseding their buffered writes."""
-        async with self._locked("item", items):
-            with TRACKER.lock:
-                sequence = next(self._sequence)
-            if len(items) == 1:
-                # Without an explicit transaction, the write is batched with those of other callers.
-                await self._store(items, None)
-            else:
-                await self._editor.atomically(lambda tx: self._store(items, tx))
+    def next_sequence(self) -> int:
+        """Return the number of a call, which orders its writes among the buffered ones."""
+        with TRACKER.lock:
+            return next(self._sequence)
+
+    def turn_for(self, ids: Collection[str], subjects: Collection[str | None]) -> Turn:
+        """Take the place of a call that commits items."""
+        return Turn(self._stores, ids, subjects, is_grouped=len(ids) == 1)
+
+    async def write_through(
+        self, items: Mapping[str, PreparedItem | None], sequence: int, turn: Turn
+    ) -> None:
+        """Commit items atomically, superseding their earlier buffered writes."""
+        if len(items) == 1:
+            # Without an explicit transaction, the write is batched with those of other callers.
+            await self._store(items, None, turn)
+        else:
+            await self._editor.atomically(lambda tx: self._store(items, tx), turn)
+        self._drop_through(dict.fromkeys(items, sequence))
+
+    async def write_late(self, items: Mapping[str, PreparedItem | None], sequence: int) -> None:
+        """Commit the items of a call that has outlasted its node."""
+
+        async def work(tx: Transaction) -> None:
+            await self._store(await self._without_erased(items, tx), tx)
+
+        with Turn(self._stores, items, _subjects_of(items.values())) as turn:
+            await self._editor.atomically(work, turn)
             self._drop_through(dict.fromkeys(items, sequence))
 
     # ---- for the checkpointer -------------------------------------------------------------------
@@ -178,7 +201,7 @@ class WriteBuffer:
         """Commit a task's result, which `change` adds to the transaction."""
         if not claimed:
             return await self._commit([], change)
-        async with self._locked("thread", [thread]):
+        async with self._lock_of(thread):
             await self._commit(self._ready(thread, claimed, {}), change)
             self._note_committed(claimed)
 
@@ -191,7 +214,7 @@ class WriteBuffer:
         change: Callable[[Transaction], None],
     ) -> None:
         """Commit a checkpoint, which has the results of the tasks that ran from `completed`."""
-        async with self._locked("thread", [thread]):
+        async with self._lock_of(thread):
             with TRACKER.lock:
                 # LangGraph does not wait for task results to be stored before it stores the
                 # checkpoint.
@@ -250,18 +273,21 @@ class WriteBuffer:
                 for write in attempt.writes
                 if not _has_failed_below(write.attempt, attempt)
             ]
-        async with self._locked("item", {write.id for write in writes}):
+        latest: dict[str, _Write] = {}
+
+        async def work(tx: Transaction) -> None:
             with TRACKER.lock:
                 # A later write may have been committed while we waited for the locks.
                 current = [one for one in writes if one in self._by_id.get(one.id, ())]
-            latest = {one.id: one for one in sorted(current, key=lambda one: one.sequence)}
+            latest.clear()
+            latest.update((one.id, one) for one in sorted(current, key=_SEQUENCE))
+            items = {id: write.item for id, write in latest.items()}
+            await self._store(await self._without_erased(items, tx), tx)
+            change(tx)
 
-            async def work(tx: Transaction) -> None:
-                items = {id: write.item for id, write in latest.items()}
-                await self._store(await self._without_erased(items, tx), tx)
-                change(tx)
-
-            await self._editor.atomically(work)
+        ids, subjects = {it.id for it in writes}, _subjects_of(it.item for it in writes)
+        with Turn(self._stores, ids, subjects) if writes else nullcontext() as turn:
+            await self._editor.atomically(work, turn)
             self._drop_through({id: write.sequence for id, write in latest.items()})
         with TRACKER.lock:
             for attempt in attempts:
@@ -271,7 +297,7 @@ class WriteBuffer:
         self, items: Mapping[str, PreparedItem | None], tx: Transaction
     ) -> dict[str, PreparedItem | None]:
         """Omit the items whose subject has been erased, by any process, since they were written."""
-        subjects = {item.fact["subject"] for item in items.values() if item is not None} - {None}
+        subjects = _subjects_of(items.values())
         if not subjects:
             return dict(items)
         # With these locks held, an erasure has either left its marker already, or will wait and
@@ -285,15 +311,18 @@ class WriteBuffer:
         }
 
     async def _store(
-        self, items: Mapping[str, PreparedItem | None], tx: Transaction | None
+        self,
+        items: Mapping[str, PreparedItem | None],
+        tx: Transaction | None,
+        turn: Turn | None = None,
     ) -> None:
         # Go in id order, so that two transactions cannot deadlock.
         for id in sorted(items):
             if (item := items[id]) is None:
-                await self._editor.delete(id, tx)
+                await self._editor.delete(id, tx, turn)
             else:
                 embed = self._stores.embeddings.try_prefix
-                await self._editor.put(id, item.fact, item.embedding, tx, embed)
+                await self._editor.put(id, item.fact, item.embedding, tx, embed, turn=turn)
 
     # ---- removing -------------------------------------------------------------------------------
 
@@ -324,12 +353,12 @@ class WriteBuffer:
                 if write.item is not None and write.item.fact["subject"] == subject:
                     self.remove(write)
 
-    @asynccontextmanager
-    async def _locked(self, kind: str, names: Iterable[str]) -> AsyncIterator[None]:
-        async with AsyncExitStack() as held:
-            for name in sorted(names):
-                await held.enter_async_context(self._locks.setdefault((kind, name), asyncio.Lock()))
-            yield
+    def _lock_of(self, thread: str) -> asyncio.Lock:
+        return self._locks.setdefault(thread, asyncio.Lock())
+
+
+def _subjects_of(items: Iterable[PreparedItem | None]) -> set[str]:
+    return {item.fact["subject"] for item in items if item is not None} - {None}
 
 
 def _has_failed_below(attempt: Attempt, owner: Attempt) -> bool:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from copy import deepcopy
 from datetime import datetime, timedelta, timezone
 from functools import partial
@@ -40,8 +41,9 @@ from ..._base.arguments import check_synchronous
 from ..._base.module_names import keep_module_name
 from ..._exceptions import InvalidRequest
 from ..._governance.erasure.conversations import erasure_mark
+from ..._memory.changes.turns import Turn
 from ..._memory.search.ranking import by_similarity
-from ..._memory.storage.arguments import check_id
+from ..._memory.storage.arguments import check_id, check_subject
 from ..._memory.storage.edits import DELETE, NO_EMBEDDING, Edit, check_subject_kept
 from ..._memory.storage.metadata_filter import ORDERS, is_scalar
 from ..._memory.storage.unindexed import ITEM_KEY, is_unindexed
@@ -61,6 +63,7 @@ _REFRESH_FRACTION = 0.05
 _Fact = Mapping[str, Any]
 # The uncommitted writes of running nodes, by id. None is a deletion.
 _BufferedItems = Mapping[str, PreparedItem | None]
+_Renewals = dict[str, _Fact]
 _OPERATORS = ("$eq", "$ne", *ORDERS, "$in", "$nin")
 _LOGICAL = ("$and", "$or", "$not", "$nor")
 
@@ -138,28 +141,43 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         for op in ops:
             if isinstance(op, (GetOp, PutOp, SearchOp)):
                 _check_labels(op.namespace_prefix if isinstance(op, SearchOp) else op.namespace)
-        await self._stores.start()
-        # Snapshot the buffer before reading the stores, so that a write committed in between is
-        # found in the stores.
-        waiting = self._buffer.visible()
-        answers: list[Result] = await asyncio.gather(*[self._answer(op, waiting) for op in ops])
         # The last write to an item wins.
         puts = {_id_of(op.namespace, op.key): op for op in ops if isinstance(op, PutOp)}
-        if puts:
+        sequence = self._buffer.next_sequence()
+        to_renew: _Renewals = {}
+        with self._turn_for(puts) if puts and writer is None else nullcontext() as turn:
+            await (self._stores.start() if turn is None else turn.take_with_subjects())
+            # Snapshot the buffer before reading the stores, so that a write committed in between is
+            # found in the stores.
+            waiting = self._buffer.visible()
+            answers: list[Result] = await asyncio.gather(
+                *[self._answer(op, waiting, to_renew) for op in ops]
+            )
             now = datetime.now(timezone.utc)
             prepared = await asyncio.gather(
                 *[self._prepare(id, op, now, waiting, writer) for id, op in puts.items()]
             )
             items = dict(zip(puts, prepared, strict=True))
-            if writer is None or not self._buffer.add(writer, items):
-                await self._buffer.write_through(items)
+            if turn is not None:
+                await self._buffer.write_through(items, sequence, turn)
+            elif writer is not None and items and not self._buffer.add(writer, items, sequence):
+                await self._buffer.write_late(items, sequence)
+        # A renewal is another write, which must not wait for this call's locks.
+        await self._renew(to_renew)
         return answers
 
-    async def _answer(self, op: Op, waiting: _BufferedItems) -> Result:
+    def _turn_for(self, puts: Mapping[str, PutOp]) -> Turn:
+        stored = (op for op in puts.values() if op.value is not None)
+        subjects = [self._subject_of(tuple(op.namespace)) for op in stored]
+        for subject in subjects:
+            check_subject(subject)
+        return self._buffer.turn_for(puts, subjects)
+
+    async def _answer(self, op: Op, waiting: _BufferedItems, to_renew: _Renewals) -> Result:
         if isinstance(op, GetOp):
-            return await self._get(op, waiting)
+            return await self._get(op, waiting, to_renew)
         if isinstance(op, SearchOp):
-            return await self._search(op, waiting)
+            return await self._search(op, waiting, to_renew)
         if isinstance(op, ListNamespacesOp):
             return await self._list_namespaces(op, waiting)
         if isinstance(op, PutOp):
@@ -228,17 +246,20 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
             return None if item is None else item.fact
         return (await self._stores.read([id], consistently=True)).get(id)
 
-    async def _get(self, op: GetOp, waiting: _BufferedItems) -> Item | None:
+    async def _get(self, op: GetOp, waiting: _BufferedItems, to_renew: _Renewals) -> Item | None:
         id = _id_of(op.namespace, op.key)
         fact = await self._read(id, waiting)
         if fact is None or _OWN not in fact["metadata"] or _is_expired(fact):
             return None
         if _namespace(fact) != tuple(op.namespace):
             return None
-        await self._renew({id: fact}, op.refresh_ttl)
+        if op.refresh_ttl:
+            to_renew[id] = fact
         return Item(**_item(fact))
 
-    async def _search(self, op: SearchOp, waiting: _BufferedItems) -> list[SearchItem]:
+    async def _search(
+        self, op: SearchOp, waiting: _BufferedItems, to_renew: _Renewals
+    ) -> list[SearchItem]:
         check_filter(op.filter or {})
         embeddings, embedding = self._stores.embeddings, None
         # The search may be repeated, and may then hold locks, so the model is called before it.
@@ -246,8 +267,8 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
             embedding = embeddings.checked(await embeddings.embedder.of_query(op.query))
             await embeddings.check_comparable(embedding)
         scored = await self._stores.whole.search(partial(self._find, op, embedding, waiting), list)
-        facts = {id: fact for id, (fact, _) in scored.items()}
-        await self._renew(facts, op.refresh_ttl)
+        if op.refresh_ttl:
+            to_renew.update((id, fact) for id, (fact, _) in scored.items())
         return [SearchItem(**_item(fact), score=score) for fact, score in scored.values()]
 
     async def _find(
@@ -343,10 +364,10 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
             if _OWN in fact["metadata"] and _namespace(fact)[: len(namespace)] == tuple(namespace)
         }
 
-    async def _renew(self, facts: Mapping[str, _Fact], is_wanted: bool) -> None:
+    async def _renew(self, facts: Mapping[str, _Fact]) -> None:
         """Refresh the TTL of items that were just read."""
         now = datetime.now(timezone.utc)
-        for id, fact in facts.items() if is_wanted else ():
+        for id, fact in facts.items():
             ttl = _own(fact).get("ttl")
             if ttl is None or _own(fact)["expires_at"] > _later(now, ttl * (1 - _REFRESH_FRACTION)):
                 continue
