@@ -4,7 +4,7 @@
 //! hash collision only causes an unnecessary retry.
 //!
 //! A store commits its part of a transaction atomically. So a reader of one snapshot of a store
-//! ignores changes to unknown keys there, unless the transaction also changes another of its stores.
+//! ignores changes to unknown keys there, unless the transaction changes another of its stores.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
