@@ -92,21 +92,18 @@ _HEADLINES = (
     _Headline(
         "order",
         "order",
-        "a workflow of three steps with an order as a pydantic model, journal in a file",
+        "a workflow of three steps, journal in a file",
         "Restate, order",
         "Restate",
     ),
-    _Headline("order-postgres", "order", "the same, journal in PostgreSQL", "DBOS, order", "DBOS"),
-    _Headline("order-postgres", "order", "the same", "absurd, order", "Absurd"),
-    _Headline("w1", "saga", "a saga of three steps with a number, journal in a file"),
-    _Headline("w1", "transaction", "a transaction over two stores in memory, journal in a file"),
     _Headline(
-        "w1-postgres",
-        "transaction",
-        "the same, journal in PostgreSQL",
-        "3 inserts",
-        "three inserts by asyncpg",
+        "order-postgres",
+        "order",
+        "a workflow of three steps, journal in PostgreSQL",
+        "DBOS, order",
+        "DBOS",
     ),
+    _Headline("w1", "transaction", "a transaction over two stores in memory, journal in a file"),
     _Headline(
         "w2",
         "unanimity",
@@ -122,11 +119,6 @@ _HEADLINES = (
         "two plain writes, which a crash can separate",
     ),
 )
-_LARGE_HEADLINES = {
-    "agent": "an agent's conversation of 30 steps, journal in PostgreSQL",
-    "ingestion": "a workflow with 100 embeddings",
-    "upload": "a workflow with an argument of 1 MB",
-}
 
 
 def screen_table(workload: Workload, rows: list[dict[str, Any]]) -> str:
@@ -239,12 +231,8 @@ def _condensed(header: list[str], lines: list[list[str]]) -> list[list[str]]:
 
 
 def readme_table(rows: list[dict[str, Any]]) -> str:
-    """The headlines: rates with small values, and processor time with large ones."""
-    tables = (_rate_headlines(rows), _large_headlines(rows))
-    return "\n\n".join("\n".join(map(_markdown_row, table)) for table in tables)
+    """The README's table of rates."""
 
-
-def _rate_headlines(rows: list[dict[str, Any]]) -> list[list[str]]:
     def rates(workload: str, subject: str) -> list[str]:
         cells = (it for it in _cells(rows, workload) if it.subject == subject)
         return [f"{it.figures['rate'].median:,.0f}" for it in cells] if subject else ["", ""]
@@ -254,26 +242,7 @@ def _rate_headlines(rows: list[dict[str, Any]]) -> list[list[str]]:
     for it in _HEADLINES:
         ours = rates(it.workload, it.subject)
         table.append([it.title, *ours, it.peer_title, *rates(it.workload, it.peer)])
-    return table
-
-
-def _large_headlines(rows: list[dict[str, Any]]) -> list[list[str]]:
-    def time(workload: str, subject: str) -> str:
-        figures = next(it.figures for it in _cells(rows, workload) if it.subject == subject)
-        total = sum(figures[it].median for it in ("cpu_us", "server_cpu_us") if it in figures)
-        return f"{total / 1000:,.0f}"
-
-    table = [
-        ["processor ms, client and server (lower is better)", "unanimity", "compared with"],
-        ["---", "---:", "---"],
-    ]
-    for name, title in _LARGE_HEADLINES.items():
-        default = time("large-values", f"DBOS, {name}")
-        lz4 = time("large-values", f"DBOS with lz4, {name}")
-        table.append([title, time("large-values", name), f"DBOS: {default}, or {lz4} with lz4"])
-    alone = f"Chroma alone: {time('vectors', 'Chroma alone')}"
-    title = "a transaction with 400 vectors, journal in a file"
-    return [*table, [title, time("vectors", "unanimity"), alone]]
+    return "\n".join(map(_markdown_row, table))
 
 
 def readme_with(text: str, table: str) -> str:
@@ -312,7 +281,7 @@ def main() -> None:
         facts, rows = read_results(_KEPT)
     _PAGE.write_text(page(facts, rows))
     _README.write_text(readme_with(_README.read_text(), readme_table(rows)))
-    print(f"wrote {_PAGE.relative_to(_ROOT)}, its results, and the README's tables")
+    print(f"wrote {_PAGE.relative_to(_ROOT)}, its results, and the README's table")
 
 
 if __name__ == "__main__":

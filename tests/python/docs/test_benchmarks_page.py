@@ -54,7 +54,8 @@ def test_the_page_and_the_readme_are_those_of_the_results(tmp_path: Path) -> Non
 def test_other_results_give_other_tables(tmp_path: Path, figure: str) -> None:
     lines = [it | {figure: 2 * it[figure]} if figure in it else it for it in kept_lines()]
     assert report(tmp_path, lines) == ""
-    assert changed(tmp_path) == list(GENERATED)
+    # The README shows only rates.
+    assert changed(tmp_path) == list(GENERATED if figure == "rate" else [PAGE])
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,9 @@ def test_every_program_runs_and_prints_what_is_shown(index: int, tmp_path: Path)
 def test_there_is_something_to_check() -> None:
     assert PROGRAMS
     assert all(shown for _, shown in PROGRAMS)
-    assert [it.partition("#")[0].strip() for it in COMMANDS] == ["make demo", "make test"]
+    commands = [it.partition("#")[0].strip() for it in COMMANDS]
+    assert commands == ["pip install .", "make demo", "make test"]
+    assert "result.raise_for_state()" in PROGRAMS[0][0]
     assert "await service.coordinate_transaction(" in PROGRAMS[0][0]
 
 
@@ -57,7 +59,7 @@ def test_every_command_exists(command: str) -> None:
     elif tool == "python":
         assert (ROOT / word).is_file()
     else:
-        assert command == "pip install ."
+        assert command.partition("#")[0].strip() == "pip install ."
 
 
 @pytest.mark.parametrize("link", sorted(set(re.findall(r"\]\(([^)]+)\)", TEXT))))
