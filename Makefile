@@ -407,6 +407,7 @@ scenarios:
 
 # make docs             rewrites what is printed from the code: protocols.md, configuration.md, metrics.md, the matrices
 docs: python
+	$(BIN)/python website/api_pages.py
 	UPDATE_DOCS=1 $(NEXTEST) $(ENGINE) -E 'test(/^(protocols|metrics)_page::/)'
 	UPDATE_DOCS=1 UNANIMITY_TEST_LONG=1 UNANIMITY_TEST_ALL=1 $(BIN)/pytest --part=all $(addprefix tests/python/,crashes/test_crash_matrix.py \
 		crashes/test_crash_steps.py stores/test_refusals.py docs/test_killed.py docs/test_configuration_page.py \

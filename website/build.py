@@ -1,9 +1,9 @@
 """Builds the documentation's site into `target/site`: `make site`.
 
-The generator reads a copy of `docs/` with pages that only the site has: one for each example, the
-reference of all public names, and an index of the decisions. For LLMs it adds `llms.txt`, and
-every page as Markdown. The build fails if a link is broken, or if a page would load anything from
-another host.
+The generator reads a copy of `docs/` with pages that only the site has: one for each example,
+an API reference with cross-references, and an index of the decisions. For LLMs it adds `llms.txt`,
+and every page as Markdown. The build fails if a link is broken, or if a page would load anything
+from another host.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from reference import PAGES
+from reference import BEGINNING, PAGES
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -48,16 +48,6 @@ _OF_STORES = """
         - "!^_"
         - "!^(for_service|is_volatile|prepared_list_is_exclusive)$"
         - "!^compensa(ble|tion)_"
-"""
-_BEGINNING = """\
-The examples are lines for `python -m asyncio`, Python's interactive mode with `await`. They begin
-with:
-
-```python
-from unanimity import *
-from unanimity.stores import *
-from unanimity.testing import memory_service
-```
 """
 
 
@@ -100,7 +90,8 @@ def menu() -> str:
         if folder == "reference":
             names = ["README", *(page.name for page in PAGES)]
             own = ", ".join(f'"reference/api/{name}.md"' for name in names)
-            entries.insert(0, f'{{ "Classes and methods" = [{own}] }}')
+            entries.remove('"reference/api/README.md"')
+            entries.insert(0, f'{{ "API reference" = [{own}] }}')
         if folder == "internals":
             entries.append('{ "Decisions" = "internals/decisions/README.md" }')
         parts.append(f'{{ "{title}" = [{", ".join(entries)}] }}')
@@ -142,9 +133,9 @@ def examples() -> dict[str, str]:
 
 
 def api() -> dict[str, str]:
-    """A page for each subject, which the docstrings fill, and their index."""
+    """The pages that replace those of `api_pages.py` on the site, where types become links."""
     pages = {}
-    index = ["# Classes and methods", "", _BEGINNING, "| subject | names |", "| --- | --- |"]
+    index = ["# API reference", "", BEGINNING, "| subject | names |", "| --- | --- |"]
     for page in PAGES:
         parts = [f"# {page.title}", page.about]
         for name in page.names:

@@ -8,6 +8,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+BEGINNING = """\
+The examples are lines for `python -m asyncio`, Python's interactive mode with `await`. They begin
+with:
+
+```python
+from unanimity import *
+from unanimity.stores import *
+from unanimity.testing import memory_service
+```
+"""
+
 
 @dataclass(frozen=True)
 class Page:
@@ -169,7 +180,7 @@ PAGES = (
     Page(
         "errors",
         "Exceptions",
-        "All are a `UnanimityError`; [error codes](../errors.md) lists what its `code` can be.",
+        "Each exception is a `UnanimityError`, whose `code` is an [error code](../errors.md).",
         _names(
             "unanimity",
             "UnanimityError TransactionError TransactionAborted TransactionFailed "

@@ -29,6 +29,16 @@ if TYPE_CHECKING:
 class CoordinationType(Enum):
     """The protocol that a coordination uses, such as two-phase commit or a saga.
 
+    Attributes:
+        TWO_PHASE_COMMIT: All stores prepare their changes, and then all commit or all roll back.
+        SAGA_ORCHESTRATION: One service runs the operations as steps. If a step fails, the service
+            compensates the earlier ones.
+        SAGA_CHOREOGRAPHY: Each service runs its own step, and passes the saga on over an event bus.
+        EVENT_SOURCING: The operations are appended to streams as events, which the stores then
+            apply in order.
+        EVENTUAL_CONSISTENCY: The request is recorded, and each operation is retried until its store
+            has applied it, or it is parked for an operator. Nothing is undone.
+
     Examples:
         >>> [kind.name for kind in CoordinationType]
         ['TWO_PHASE_COMMIT', 'SAGA_ORCHESTRATION', 'SAGA_CHOREOGRAPHY', 'EVENT_SOURCING',
@@ -44,6 +54,17 @@ class CoordinationType(Enum):
 
 class TransactionState(Enum):
     """The state of a coordination.
+
+    Attributes:
+        INITIATED: The request has arrived, and no store has been called yet.
+        PREPARING: The stores are preparing their changes.
+        PREPARED: All stores have voted to commit, and the decision is not confirmed yet.
+        COMMITTING: The decision is to commit, and some stores have not acknowledged it yet.
+        COMMITTED: All stores have applied their changes.
+        ABORTING: The decision is to abort, and some changes are not rolled back or compensated yet.
+        ABORTED: All changes were rolled back or compensated.
+        FAILED: The request was rejected, or the coordination needs an operator. The result's
+            `outcome` tells these cases apart.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -66,6 +87,14 @@ class TransactionState(Enum):
 
 class LockType(Enum):
     """The mode of a lock, which determines which other locks it is compatible with.
+
+    Attributes:
+        EXCLUSIVE: For writing a resource. It excludes every other lock.
+        SHARED: For reading a resource. It allows other `SHARED` and `INTENT_SHARED` locks.
+        INTENT_EXCLUSIVE: For a parent, such as a store, before you write one of its parts. It
+            allows only other intent locks.
+        INTENT_SHARED: For a parent, before you read one of its parts. It allows every lock except
+            `EXCLUSIVE`.
 
     Examples:
         >>> async with LocalLockManager() as locks:
@@ -146,6 +175,21 @@ def _allow_required_fields(kind: type) -> None:
 class CoordinationRequest:
     """A request to run operations on several stores as a single unit.
 
+    Attributes:
+        coordination_id: Identifies the request, in at most 128 characters. Repeating a request
+            returns its first result. A different request with the same id is rejected.
+        coordination_type: The protocol to use.
+        participating_stores: The names of the stores that take part, as in the service's `stores`.
+        operations: The changes to make. Each is a dict whose "store" names a participating store.
+            The other keys depend on that store, such as "type", "key" and "value".
+        timeout_seconds: How long the coordination may take. A two-phase commit that is still
+            undecided after this time is aborted.
+        consistency_level: With "strong", a two-phase commit or an orchestrated saga locks its keys,
+            and the call returns when all changes are visible. "session" waits in the same way, but
+            takes no locks. "eventual" takes no locks, and returns as soon as the outcome is on
+            disk.
+        metadata: Your own data, which the journal stores with the request.
+
     Examples:
         >>> request = CoordinationRequest(
         ...     coordination_id="lamp-1",
@@ -178,6 +222,18 @@ class CoordinationResult(Viewed):
     A result is truthy only if `success` is true. The exception is a result from
     `get_coordination_status`, which is always truthy, so that `if status:` tests whether the id is
     known.
+
+    Attributes:
+        coordination_id: The id of the request.
+        success: Whether the coordination has committed. It can be true while a store has yet to
+            apply its change; `final_state` is then `COMMITTING`.
+        final_state: The state when the result was made. A rejected request has the state `FAILED`.
+        error_message: What went wrong and what to do, or None. Its wording can change, so test
+            `code` instead.
+        execution_duration_ms: How long the coordination took, in milliseconds.
+        participating_stores: The names of the request's stores.
+        operations_completed: The number of operations that are certain to take effect.
+        operations_failed: The number of operations that had no effect, or contradict the decision.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -330,6 +386,15 @@ _ERRORS = {
 class CoordinationContext:
     """Describes a running coordination.
 
+    Attributes:
+        coordination_id: The id of the request.
+        coordination_type: The request's protocol.
+        participating_stores: The names of the request's stores.
+        operations: The request's operations.
+        timeout_seconds: The request's timeout.
+        started_at: When the coordination started, in UTC.
+        state: The state of the coordination when this object was made.
+
     Examples:
         >>> from unanimity.testing import faults
         >>> service = memory_service(["stock"])
@@ -354,6 +419,16 @@ class CoordinationContext:
 @dataclass
 class Event:
     """One event in a stream.
+
+    Attributes:
+        stream_id: The stream that the event belongs to, such as an account.
+        version: The event's number within its stream, starting at 1.
+        event_type: The "type" of the operation that appended it.
+        data: The "data" of that operation.
+        metadata: The "metadata" of that operation.
+        global_position: The event's number across all streams. It is never reused, so a projection
+            can save it to recognize a repeated event.
+        recorded_at: When the event was appended, in UTC.
 
     Examples:
         >>> class Balances:

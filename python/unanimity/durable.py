@@ -184,14 +184,23 @@ def workflow(
     effects, and may depend only on the arguments, the results of steps and the functions of this
     module.
 
-    Runs wait for a slot in `queue`. `key` names the parameter that identifies a tenant or a
-    subject. With `debounce_seconds`, the starts of one key become one run, which begins when none
-    has arrived for that long, or `debounce_max_seconds` after the first. With `replace`, a start
-    cancels the open run of its key. With `join`, its handle and its messages go to that run, and a
-    function that returns with an unread message on a topic that it has waited for is called again.
-
-    A run that is still open `timeout_seconds` after its start, or after its `start_at`, is
-    cancelled, and fails with `WorkflowTimedOut`.
+    Args:
+        function: The function to decorate.
+        name: The name under which runs are recorded. Set it to keep the old name when you rename
+            the function.
+        queue: The queue in which each run waits for a slot.
+        key: The name of the parameter that identifies a tenant or a subject. Runs with the same
+            value for it have the same key.
+        debounce_seconds: Merges the starts of one key into one run, which begins when no start has
+            arrived for this long.
+        debounce_max_seconds: The longest time by which debouncing delays a run after the first
+            start.
+        replace: Whether a new start cancels the open run of its key.
+        join: Whether a new start joins the open run of its key. The new handle and its messages
+            then go to that run. If the function returns with an unread message on a topic that it
+            has waited for, it is called again.
+        timeout_seconds: A run that is still open this long after its start, or after its
+            `start_at`, is cancelled, and fails with `WorkflowTimedOut`.
 
     Examples:
         >>> from unanimity import durable
@@ -265,16 +274,26 @@ def step(
     server do not count. A step can run again after a crash, so pass `idempotency_key()` to services
     such as payments.
 
-    `compensation` undoes the step if the workflow fails. It receives those arguments of the step
-    for which it has parameters, and `result`, which is None if the outcome is unknown. Nothing is
-    compensated after a `pivot` has succeeded. A `read_only` step, such as a call to a model, may be
-    called with different arguments on replay.
-
-    `in_doubt` names further errors that may follow a pivot's effect, usually `(Exception,)`. A
-    pivot that fails with one waits for an operator. `permanent` takes precedence.
-
-    Each attempt waits for a slot in `queue`. `key` names a parameter; without it, the step has the
-    key of its run.
+    Args:
+        function: The function to decorate.
+        compensation: Undoes the step if the workflow fails. It receives those arguments of the step
+            for which it has parameters, and `result`, which is None if the outcome is unknown.
+        pivot: Whether the step is the point of no return. Nothing is compensated after a pivot has
+            succeeded.
+        read_only: Whether the step changes nothing, like a call to a model. Such a step may be
+            called with different arguments on replay.
+        max_retries: How often a failed step is retried.
+        timeout_seconds: How long each attempt may take.
+        permanent: The exception classes that are not retried.
+        name: The name under which calls are recorded. Set it to keep the old name when you rename
+            the function.
+        backoff: The delays between attempts.
+        queue: The queue in which each attempt waits for a slot.
+        key: The name of the parameter whose value is the step's key in its queue. Without it, the
+            step has the key of its run.
+        in_doubt: Further exception classes that a pivot may raise after it has taken effect,
+            usually `(Exception,)`. A pivot that fails with one of them waits for an operator.
+            `permanent` takes precedence.
 
     Examples:
         >>> from unanimity import durable
@@ -486,6 +505,10 @@ def publish(stream: str, value: Any) -> Awaitable[None]:
     Any process can read it with `WorkflowRun.follow` or `latest` once it is on disk. The caller
     does not wait for that. In a synchronous function, omit the `await`.
 
+    Args:
+        stream: The name that readers pass to `follow` or `latest`.
+        value: Any value that the journal can store.
+
     Examples:
         >>> from unanimity import durable
         >>> @durable.workflow
@@ -531,6 +554,12 @@ def transaction(
     block, add its operations to `tx.compensation`. For a function, `compensation` receives the
     transaction first, and then the same arguments as the compensation of a `step`. `pivot` and
     `name` work as for a step.
+
+    Args:
+        function: The function to decorate. Omit it in `async with durable.transaction() as tx`.
+        compensation: A function that adds the operations that undo this transaction.
+        pivot: Whether the transaction is the point of no return.
+        name: The name under which the step is recorded.
 
     Examples:
         >>> from unanimity import durable
@@ -637,6 +666,11 @@ def receive(
     Messages that arrived earlier are buffered. With `kind`, such as a dataclass, the value is
     converted to that type, and a message that does not match is skipped with a warning. Raises
     `TimeoutError` after `timeout_seconds`.
+
+    Args:
+        topic: The name that the sender passes to `service.send`.
+        kind: The type of the value. By default, any value is accepted.
+        timeout_seconds: How long to wait, or None to wait indefinitely.
 
     Examples:
         >>> from unanimity import durable

@@ -529,6 +529,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
         Invalid requests and store errors are reported in the result rather than raised. Cancelling
         this call does not stop the coordination. Call `wait_for` with its id to resume waiting.
+
+        Args:
+            request: The operations, their stores and the protocol. If the journal already has this
+                request, its first result is returned, and no store is called.
         """
         if not isinstance(request, CoordinationRequest):
             request = converted_request(request)  # type: ignore[unreachable]
@@ -642,7 +646,17 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         consistency_level: str = "strong",
         metadata: dict[str, Any] | None = None,
     ) -> Transaction:
-        """Collect operations in an `async with` block, and run them when the block exits."""
+        """Collect operations in an `async with` block, and run them when the block exits.
+
+        Args:
+            coordination_id: Identifies the transaction. Repeating a block with the same id and
+                operations changes nothing, and gives the first result. Defaults to a new id.
+            coordination_type: The protocol to use.
+            timeout_seconds: How long the transaction may take. Defaults to the setting
+                `timeouts.default_transaction_timeout_seconds`.
+            consistency_level: "strong", "session" or "eventual", as in `CoordinationRequest`.
+            metadata: Your own data, which the journal stores with the transaction.
+        """
         if timeout_seconds is None:
             timeout_seconds = self._default_timeout
         return Transaction(
@@ -726,6 +740,12 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
         The message is in the journal when this call returns. Messages with the same `id` are
         delivered only once. Returns False if the run has already finished.
+
+        Args:
+            run_id: The id of the run.
+            topic: The name that the workflow passes to `durable.receive`.
+            value: The message, which `durable.receive` returns.
+            id: Identifies the message, so that you can safely repeat the call.
         """
         return await self._runs().send(run_id, topic, value, id)
 
@@ -751,6 +771,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         process dies, but not for workflow runs or eventual deliveries. Entering the block can raise
         `LockTimeout`, `DeadlockDetected` or `LockError`.
 
+        Args:
+            name: The name to lock, of at most 256 characters.
+            shared: Whether other shared holders may have the lock at the same time.
+            timeout_seconds: How long to wait for the lock. With 0, the call does not wait.
+
         Examples:
             >>> service = memory_service(["stock"])
             >>> async with service.lock("report/7"):
@@ -767,6 +792,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
         The request may still be in the outbox of one of the stores. If the id is being retried by
         `retry`, the result is that of the last attempt.
+
+        Args:
+            coordination_id: The id of a request or a workflow run.
+            timeout: The number of seconds to wait, or None to wait indefinitely. The coordination
+                continues after a timeout.
         """
         checked_text(coordination_id, "coordination_id")
         if is_in_projection():
@@ -779,7 +809,12 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         return await self._call_coordinator(Coordinator.wait_for, coordination_id)
 
     async def abort_coordination(self, coordination_id: str, reason: str) -> bool:
-        """Abort a coordination that is not decided yet. Returns whether it is aborted."""
+        """Abort a coordination that is not decided yet. Returns whether it is aborted.
+
+        Args:
+            coordination_id: The id of the request.
+            reason: Why it is aborted. The result's error message includes this text.
+        """
         checked_text(coordination_id, "coordination_id")
         checked_text(reason, "reason")
         return await self._call_coordinator(Coordinator.abort, coordination_id, reason)
@@ -912,6 +947,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Return a coordination's current state or final result, or None if it is unknown.
 
         If `retry` has made several attempts for the id, this is the status of the latest one.
+
+        Args:
+            coordination_id: The id of a running or finished request.
         """
         checked_text(coordination_id, "coordination_id")
         return await status_for_caller(self, coordination_id)

@@ -45,13 +45,25 @@ class IMetricsCollector(ABC):  # noqa: B024
         def increment_counter(
             self, name: str, value: float = 1, labels: dict[str, str] | None = None
         ) -> None:
-            """Add `value` to a counter."""
+            """Add `value` to a counter.
+
+            Args:
+                name: The counter's name.
+                value: The amount to add.
+                labels: The label values that select one series of the counter.
+            """
 
         @abstractmethod
         def record_histogram(
             self, name: str, value: float, labels: dict[str, str] | None = None
         ) -> None:
-            """Record one observation in a histogram."""
+            """Record one observation in a histogram.
+
+            Args:
+                name: The histogram's name.
+                value: The observation, such as a duration in seconds.
+                labels: The label values that select one series of the histogram.
+            """
 
     # Not abstract, so that a collector can implement only the first two methods.
     def set_gauge(  # noqa: B027
@@ -75,7 +87,14 @@ class IAlertingService(ABC):
     async def send_alert(
         self, severity: str, title: str, message: str, details: dict[str, Any]
     ) -> None:
-        """Send one alert."""
+        """Send one alert.
+
+        Args:
+            severity: "high" (act now), "medium" (investigate) or "info" (resolved).
+            title: A short name for the problem.
+            message: What is wrong, and how to fix it.
+            details: Machine-readable values, such as the ids of the affected coordinations.
+        """
 
 
 keep_module_name(__name__)

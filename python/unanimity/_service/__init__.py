@@ -142,15 +142,31 @@ class CoordinationService(AuditedService, ICoordinationService):
 
     The service starts on first use. Use it in `async with`, or call `close()`, to close it.
 
-    `stores` maps the names used in requests to store objects. A store is one of the classes in
-    `unanimity.stores`, or any object with the methods of `IStorageStore`, sync or async.
-
-    `journal` is where decisions are made durable: a file path, the address of a PostgreSQL
-    database, or "memory:" if they need not survive the process.
-
     If you pass a `RaftConsensusService` and no `journal`, the cluster stores the journal. Should
     this process die, a service with the same stores on another node finishes its transactions. If
     you pass both, the cluster stores only the decisions.
+
+    Args:
+        stores: Maps the names that requests use to store objects. A store is one of the classes in
+            `unanimity.stores`, or any object with the methods of `IStorageStore`, sync or async.
+        consensus_service: Makes each decision final before a store receives it. Without one, the
+            journal decides alone.
+        lock_manager: Grants the locks of `strong` transactions and of `lock`. By default, the
+            services that use one journal share their locks.
+        event_bus: Receives the service's events, such as `COORDINATION_COMPLETED`. Any object with
+            a `publish_event` method will do.
+        metrics_collector: Receives the service's metrics, through `increment_counter` and
+            `record_histogram`. Defaults to a `PrometheusMetrics`.
+        journal: Where requests and decisions are made durable: a file path, the address of a
+            PostgreSQL database, or "memory:" if they need not survive the process. The journal
+            remembers each id, so a repeated request gets its first result.
+        alerting_service: Receives alerts through `send_alert`. By default, they are logged.
+        config: Settings such as timeouts and retention, as a `CoordinationConfig` or a dict. To
+            load a YAML file, use `from_config`.
+        node_id: If the configuration describes a cluster, the node that this process runs. Alerts
+            also include this name.
+        workflows: The workflows that this service executes. Pass an empty list if it only starts
+            runs that other services execute.
 
     Examples:
         >>> stock, search = MemoryStore("stock"), MemoryStore("search")
@@ -266,6 +282,11 @@ class CoordinationService(AuditedService, ICoordinationService):
 
         The components that the configuration describes are created, started and closed along with
         the service.
+
+        Args:
+            config: The path of the YAML file, or the configuration itself.
+            stores: Maps the names that requests use to store objects, as in the constructor.
+            **overrides: Configuration keys and constructor arguments.
         """
         objects = {
             name: overrides.pop(name)
@@ -301,6 +322,13 @@ class CoordinationService(AuditedService, ICoordinationService):
         Calling this again with the same `id` returns the same run, even after a crash or from
         another process. The run is executed by a service that has the workflow in its
         `workflows=[...]`, which need not be this one.
+
+        Args:
+            workflow: A function with `@durable.workflow`, the result of its `options(...)`, or a
+                `durable.remote(name)`.
+            *args: The workflow's positional arguments, which are recorded in the journal.
+            id: Identifies the run. Defaults to a new id.
+            **kwargs: The workflow's keyword arguments.
         """
         return await self._runs().start_run(workflow, args, kwargs, id)
 

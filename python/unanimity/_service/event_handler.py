@@ -36,6 +36,11 @@ class CoordinationEventHandler:
     service, so that nothing is counted twice. To count the events of other services in that
     collector, pass None as the service.
 
+    Args:
+        coordination_service: The service whose events the handler receives, or None.
+        metrics_collector: Receives the counters and durations.
+        alerting_service: Receives the alerts for failures, deadlocks and partitions.
+
     Examples:
         >>> bus, metrics = InProcessEventBus(), PrometheusMetrics()
         >>> handler = CoordinationEventHandler(None, metrics, LogAlerting())

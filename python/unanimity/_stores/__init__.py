@@ -57,6 +57,13 @@ class PrepareRequest:
     `tracestate`), for stores in other processes. In this process, the span is already the current
     span.
 
+    Attributes:
+        transaction_id: The coordination's id. The commit or abort has the same id.
+        operations: The request's operations for this store, in their order.
+        timeout_seconds: The time that remains for the store to vote.
+        fencing_tokens: The token of each locked resource, as described above.
+        metadata: The trace headers. It does not contain the request's `metadata`.
+
     Examples:
         >>> request = PrepareRequest("lamp-1", [{"type": "put", "key": "lamp", "value": 2}], 30)
         >>> (await MemoryStore("stock").prepare_transaction(request)).vote
@@ -74,6 +81,12 @@ class PrepareRequest:
 class PrepareResult:
     """A store's vote: "COMMIT", "ABORT", or "READ_ONLY" if it has nothing to commit.
 
+    Attributes:
+        store_name: The name of the store that votes.
+        vote: "COMMIT" promises that the store can commit, even after a crash. "ABORT" aborts the
+            whole transaction.
+        reason: Why the store votes "ABORT". The caller finds it in the error message.
+
     Examples:
         >>> PrepareResult("stock", "ABORT", "out of stock")
         PrepareResult(store_name='stock', vote='ABORT', reason='out of stock')
@@ -90,6 +103,12 @@ class PrepareResult:
 @dataclass
 class CommitResult:
     """The response to a commit: "SUCCESS", or "FAILED" if the store can never commit.
+
+    Attributes:
+        store_name: The name of the store that responds.
+        status: "SUCCESS" or "FAILED". After "FAILED", the transaction needs an operator. To have
+            the commit retried, raise an exception instead.
+        error_message: Why the store cannot commit.
 
     Examples:
         >>> CommitResult("stock", "SUCCESS")
@@ -124,6 +143,11 @@ class PartialCommitResult(CommitResult):
 class AbortResult:
     """The response to an abort: "SUCCESS", or "FAILED" if the store can never roll back.
 
+    Attributes:
+        store_name: The name of the store that responds.
+        status: "SUCCESS" or "FAILED". To have the abort retried, raise an exception instead.
+        error_message: Why the store cannot roll back.
+
     Examples:
         >>> AbortResult("stock", "SUCCESS")
         AbortResult(store_name='stock', status='SUCCESS', error_message=None)
@@ -141,7 +165,15 @@ class AbortResult:
 class OperationRequest:
     """Asks a store to execute or compensate one step.
 
-    `context` contains the results of earlier steps. `metadata` is the same as in `PrepareRequest`.
+    Attributes:
+        transaction_id: The coordination's id.
+        operation_id: The step's id. Together with `transaction_id`, it is the same in every
+            attempt, so use the pair as an idempotency key.
+        operation: The operation's dict, with its "type" and its other fields.
+        attempt: The number of this attempt.
+        context: The results of earlier steps, by their ids.
+        timeout_seconds: How long this attempt may take.
+        metadata: The trace headers, as in `PrepareRequest`.
 
     Examples:
         >>> operation = {"type": "charge", "amount": 5}
@@ -186,6 +218,14 @@ class OperationRequest:
 @dataclass
 class OperationResult:
     """The response to a step: "SUCCESS" or "FAILED".
+
+    Attributes:
+        store_name: The name of the store that responds.
+        status: "SUCCESS", or "FAILED" if the step had no effect. If you cannot tell whether it had,
+            raise an exception instead.
+        result: A value that later steps and compensations find in their `context`.
+        error_message: Why the step failed.
+        retryable: Whether a step that has "FAILED" is tried again.
 
     Examples:
         >>> OperationResult("payments", "FAILED", error_message="timed out", retryable=True)

@@ -13,7 +13,7 @@ def test_every_page_is_in_the_index_once() -> None:
     links = re.findall(r"\]\(([^)]+\.md)\)", (DOCS / "README.md").read_text(encoding="utf-8"))
     # The folder of decisions is linked as a whole.
     pages = [path.relative_to(DOCS).as_posix() for path in DOCS.glob("*/*.md")]
-    assert sorted(links) == sorted(pages)
+    assert sorted(links) == sorted([*pages, "reference/api/README.md"])
 
 
 def test_programs_are_shown_the_program_of_the_readme() -> None:

@@ -35,7 +35,13 @@ class IConsensusService(ABC):
     async def propose_coordination_decision(
         self, coordination_id: str, decision: str, evidence: dict[str, Any]
     ) -> bool:
-        """Propose "COMMIT" or "ABORT", and return True if it is the final decision."""
+        """Propose "COMMIT" or "ABORT", and return True if it is the final decision.
+
+        Args:
+            coordination_id: The coordination to decide. Its first decision is final.
+            decision: "COMMIT" or "ABORT".
+            evidence: Data to store with the decision.
+        """
 
     @abstractmethod
     async def get_consensus_status(self, coordination_id: str) -> dict[str, Any] | None:

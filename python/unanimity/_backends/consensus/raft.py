@@ -46,6 +46,14 @@ _OF_INTERFACE = (
 class LogEntry:
     """A decision in the cluster's log.
 
+    Attributes:
+        term: The term of the leader that wrote the entry.
+        index: The entry's position in the log.
+        coordination_id: The coordination that was decided.
+        decision: "COMMIT" or "ABORT".
+        evidence: The data that was proposed with the decision.
+        timestamp: When the decision was made, in UTC.
+
     Examples:
         >>> nodes = ["localhost:7801", "localhost:7802", "localhost:7803"]
         >>> RaftConsensusService("localhost:7801", nodes).log_entries
@@ -222,6 +230,11 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
         Returns False if the opposite decision is already final, or if no majority responds in time.
         In that case, use `get_consensus_status` to read the final decision.
+
+        Args:
+            coordination_id: The coordination to decide. Its first decision is final.
+            decision: "COMMIT" or "ABORT".
+            evidence: Data to store with the decision, which `get_consensus_status` returns.
         """
         return await self._call(self._native.propose, coordination_id, decision, evidence)
 

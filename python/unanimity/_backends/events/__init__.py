@@ -35,10 +35,19 @@ class IEventBus(ABC):
 
     @abstractmethod
     async def publish_event(self, event: dict[str, Any]) -> None:
-        """Publish an event, which is a dict with the key "type"."""
+        """Publish an event, which is a dict with the key "type".
+
+        Args:
+            event: The event. Its "type" selects the subscribers, and its other keys are your data.
+        """
 
     async def subscribe(self, event_type: str, handler: EventHandler) -> Subscription:
-        """Call `handler` for every event of one type, or of all types ("*")."""
+        """Call `handler` for every event of one type, or of all types ("*").
+
+        Args:
+            event_type: The "type" of the events to receive, or "*".
+            handler: A function that takes the event's dict.
+        """
         raise NotImplementedError(f"{type(self).__name__} does not implement subscribe()")
 
 

@@ -53,6 +53,16 @@ class LockAcquisitionResult:
     `result.success` and `bool(result)` are true only if the lock was granted. To create such a
     result, call `LockAcquisitionResult.success(lock_id, acquired_at)`.
 
+    Attributes:
+        acquired: Whether the lock was granted.
+        lock_id: The id to pass to `release_lock`, or None if the lock was not granted.
+        acquired_at: When the lock was granted, in UTC.
+        error_message: Why the lock was not granted.
+        fencing_token: A number that increases with each grant. A store can use it to reject a
+            writer that has lost its lock.
+        deadlock_cycle: If the request was rejected to break a deadlock, the requesters that were
+            waiting for each other.
+
     Examples:
         >>> async with LocalLockManager() as locks:
         ...     result = await locks.acquire_lock("invoices/7", LockType.EXCLUSIVE, "worker-1", 10)
@@ -87,6 +97,17 @@ class LockAcquisitionResult:
 class LockInfo:
     """A holder of a lock, or a request that is waiting for it.
 
+    Attributes:
+        resource_id: The name that is locked.
+        lock_type: The mode that is held or requested.
+        requester_id: The owner of the lock or request.
+        state: "held" or "waiting".
+        lock_id: The id of a held lock, or None for a waiting request.
+        position: The position among the holders, or among the waiting requests, starting at 0.
+        since: When the lock was granted, or when the request began to wait.
+        expires_at: When the lease or the wait expires, or None if it does not.
+        fencing_token: The token of a held lock.
+
     Examples:
         >>> async with LocalLockManager() as locks:
         ...     async with locks.lock("invoices/7", LockType.EXCLUSIVE, "worker-1"):
@@ -109,6 +130,16 @@ class LockInfo:
 @dataclass
 class ActiveLock:
     """A lock that was granted.
+
+    Attributes:
+        lock_id: The id to pass to `release_lock` or `renew`.
+        resource_id: The name that is locked.
+        lock_type: The lock's mode.
+        requester_id: The lock's owner.
+        acquired_at: When the lock was granted, in UTC.
+        fencing_token: A number that increases with each grant. A store can use it to reject a
+            writer that has lost its lock.
+        zk_path: The path of the lock's ZooKeeper node, or None with another manager.
 
     Examples:
         >>> async with LocalLockManager() as locks:
@@ -170,11 +201,23 @@ class IDistributedLockManager(ABC):
         requester_id: str,
         timeout_seconds: int = 300,
     ) -> LockAcquisitionResult:
-        """Request a lock, and wait until it is granted or the request fails."""
+        """Request a lock, and wait until it is granted or the request fails.
+
+        Args:
+            resource_id: The name to lock.
+            lock_type: The lock's mode.
+            requester_id: The owner of the lock.
+            timeout_seconds: How long to wait for the lock.
+        """
 
     @abstractmethod
     async def release_lock(self, lock_id: str, requester_id: str) -> bool:
-        """Release a lock. Returns False if the requester does not hold it."""
+        """Release a lock. Returns False if the requester does not hold it.
+
+        Args:
+            lock_id: The id from the result of `acquire_lock`.
+            requester_id: The owner that was passed to `acquire_lock`.
+        """
 
     @abstractmethod
     async def check_lock_status(self, resource_id: str) -> list[LockInfo]:

@@ -76,12 +76,22 @@ class PostgresLockManager(NativeLockManager):
 class ZooKeeperLockManager(NativeLockManager):
     """Locks stored in ZooKeeper, shared by all processes and released when the session ends.
 
-    `zk_connection_string` has the form "host:port,host:port/chroot". `credentials` is a (user,
-    password) pair for the digest scheme, and restricts the lock nodes to that user. Connections use
-    TLS if the string starts with "tls://" or if you pass a PEM file: `tls_ca` contains the CAs that
-    sign the servers' certificates, and `tls_cert` and `tls_key` contain the client's certificate
-    and private key. Deadlock detection runs when a request starts waiting, and then every
-    `detection_interval_seconds`.
+    Args:
+        zk_connection_string: The servers, as "host:port,host:port/chroot". The chroot is optional.
+            Connections use TLS if the string starts with "tls://", or if you pass a PEM file.
+        lock_root_path: The ZooKeeper node under which the locks are stored.
+        session_timeout_ms: How long the servers keep the locks of a process that no longer
+            responds.
+        credentials: A (user, password) pair for the digest scheme. Only that user can then access
+            the lock nodes.
+        tls_ca: A PEM file with the CAs that sign the servers' certificates.
+        tls_cert: A PEM file with the client's certificate.
+        tls_key: A PEM file with the client's private key.
+        detection_interval_seconds: How often to look for deadlocks. Detection also runs when a
+            request starts waiting.
+        max_wait_time_seconds: The longest time that any request waits. None sets no limit.
+        lease_seconds: The time after which a lock expires unless you renew it. With None, locks do
+            not expire.
 
     Examples:
         >>> locks = ZooKeeperLockManager("localhost:2181", "/shop/locks")

@@ -177,6 +177,14 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
 
         A timeout or a deadlock is reported in the result; an unavailable server raises LockError. A
         lock with a lease is lost when the lease expires, unless you extend it with `renew`.
+
+        Args:
+            resource_id: The name to lock, of at most 256 characters.
+            lock_type: The lock's mode.
+            requester_id: The owner of the lock. Pass the same id to `release_lock`.
+            timeout_seconds: How long to wait. With 0, the call does not wait. With None, it waits
+                indefinitely, unless the manager has `max_wait_time_seconds`.
+            lease_seconds: The time after which the lock expires. Defaults to the manager's lease.
         """
         if not self._is_loop_running() or get_ident() != self._thread:
             self._attach_to_loop()

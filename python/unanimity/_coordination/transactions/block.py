@@ -121,6 +121,11 @@ class Transaction:
         """Add an operation for a store, and return its operation id. Nothing changes yet.
 
         `on` provides the same operations as typed methods, which editors can complete and check.
+
+        Args:
+            store: One of the service's store objects, or its name.
+            type: The kind of operation, such as "put" or "execute". Each store defines its own.
+            **fields: The operation's other fields, such as `key` and `value`.
         """
         name = store if isinstance(store, str) else name_in(self._service.stores, store)
         operation_id = self._add(name, type, fields)
@@ -166,6 +171,13 @@ class Transaction:
 
         Raises `LockTimeout` or `DeadlockDetected` if the lock is not granted. The transaction can
         then be retried with the same id.
+
+        Args:
+            store: The store that has the key.
+            key: The key to lock. For a SQL store, choose a name for the row, and pass the same
+                `key=` to each statement that changes it.
+            shared: Whether other transactions may hold a shared lock on the key at the same time.
+            timeout_seconds: How long to wait for the lock.
 
         Examples:
             >>> stock = MemoryStore("stock")
