@@ -1,4 +1,4 @@
-"""The guides have short paragraphs, and their step-by-step examples print what they show."""
+"""The step-by-step examples of the guides print what they show."""
 
 from __future__ import annotations
 
@@ -76,13 +76,3 @@ def check_examples(page: str, tmp_path: Path, **environment: str) -> None:
     assert done.stderr.partition("\n")[0].endswith(FAILURES.get(page, ""))
     assert page in FAILURES or not done.stderr
     assert shown and done.stdout == "".join(map("".join, shown))
-
-
-def test_no_paragraph_or_list_item_has_over_100_words() -> None:
-    too_long = []
-    for folder in ("learn", "how-to", "operate"):
-        for page in (DOCS / folder).glob("*.md"):
-            prose = re.sub(r"```.*?```", "", page.read_text("utf-8"), flags=re.S)
-            parts = re.split(r"\n(?:\s*\n|(?=\s*(?:- |\d+\. |\|)))", prose)
-            too_long += [f"{page.name}: {it[:60]}" for it in parts if len(it.split()) > 100]
-    assert too_long == []

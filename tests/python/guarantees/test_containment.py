@@ -51,9 +51,7 @@ RULES = []
 
 def rule(failure, *cells, long=False):
     def add(test):
-        RULES.append(
-            f"| {failure} | {' '.join(inspect.getdoc(test).split())} | {', '.join(cells)} |"
-        )
+        RULES.append(f"| {failure} | {' '.join(inspect.getdoc(test).split())} |")
         test = pytest.mark.parametrize("cell", cells, ids=lambda it: it.strip("`"))(test)
         return pytest.mark.long(test) if long else test
 
@@ -634,5 +632,5 @@ def test_a_lock_that_is_entered_without_a_statement_stays_held():
 
 
 def test_the_page_shows_the_rules():
-    table = ["| failure | guarantee | tested with |", "| --- | --- | --- |", *RULES, "\n"]
+    table = ["| failure | guarantee |", "| --- | --- |", *RULES, "\n"]
     assert "\n".join(table) in PAGE.read_text(), "\n".join(table)
