@@ -466,7 +466,7 @@ def test_native_stores_that_share_a_journal_hold_no_key_after_a_refusal(
 
 
 def test_every_row_of_the_page_is_held_by_tests_and_every_test_here_has_a_row() -> None:
-    cases = PAGE.read_text().partition("## The matrix")[0]
+    cases = PAGE.read_text().partition("## Contained failures")[0]
     cells = re.findall(r"^\| (.+?) \| .+ \|$", cases, re.MULTILINE)
     lines = ROWS.read_text().splitlines()
     rows = {line for line in lines if line and not line.startswith(("#", " "))}
