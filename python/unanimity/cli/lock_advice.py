@@ -7,10 +7,10 @@ it, so a command never connects to that address.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from .._backends.locks.services import ServiceRecord, parse
+from .._base.contexts import asynccontextmanager
 from .._coordination.internals import Internals
 from .._engine import Coordinator
 from .._exceptions import InvalidRequest
