@@ -45,6 +45,12 @@ class Zone(Row):
     __tablename__ = "areas"
 
 
+class Node(Row):
+    __tablename__ = "nodes"
+    parent_id: Mapped[str | None] = mapped_column(ForeignKey("nodes.id"))
+    children = relationship("Node")
+
+
 KINDS = (Order, Item, Note, Audit, Zone)
 # Python and a linguistic collation sort these differently.
 IDS = ("a", "B", "c")
@@ -64,6 +70,7 @@ def engine(postgres):
         for id in IDS:
             order = Order(id=id, items=[Item(id=id)], notes=[Note(id=id)])
             session.add_all([order, Audit(id=id), Zone(id=id)])
+        session.add(Node(id="b", children=[Node(id="a")]))
     yield engine
     engine.dispose()
 
@@ -102,6 +109,24 @@ def test_the_locks_follow_the_statements_of_the_flush(engine):
             assert not changed
             session.flush()
         assert locked == changed
+
+
+def test_rows_that_refer_to_their_own_table_are_locked(engine):
+    with Session(engine) as session:
+        parent = session.get(Node, "b")
+        parent.value = parent.children[0].value = 1
+        publish(engine, session)
+        with engine.connect() as other:
+            assert not other.scalars(text("SELECT id FROM nodes FOR UPDATE SKIP LOCKED")).all()
+
+
+def test_the_flush_finds_children_that_were_inserted_after_the_locks(engine):
+    with Session(engine, autoflush=False) as session:
+        session.delete(session.get(Order, "a"))
+        publish(engine, session)
+        session.execute(text("INSERT INTO notes (id, value, order_id) VALUES ('late', 0, 'a')"))
+        session.flush()
+        assert session.scalar(text("SELECT order_id FROM notes WHERE id = 'late'")) is None
 
 
 def test_a_role_that_may_only_delete_still_locks_its_other_rows(engine):

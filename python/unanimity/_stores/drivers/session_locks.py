@@ -39,6 +39,13 @@ def _plan_class() -> Any:
         """A unit of work that is never executed."""
 
         changed: set[Any]
+        loaded: list[tuple[Any, str]]
+
+        def get_attribute_history(self, state: Any, key: str, *args: Any, **kwargs: Any) -> Any:
+            # Expiring an attribute would discard the changes that a backref has queued for it.
+            if state.has_identity and key not in state.dict and key not in state.committed_state:
+                self.loaded.append((state.obj(), key))
+            return super().get_attribute_history(state, key, *args, **kwargs)
 
         def register_object(
             self, state: Any, isdelete: bool = False, listonly: bool = False, **options: Any
@@ -65,7 +72,7 @@ def _in_flush_order(session: Any) -> Iterator[tuple[Any, bool]]:
     ):
         return
     plan = _plan_class()(session)
-    plan.changed = set()
+    plan.changed, plan.loaded = set(), []
     for state in map(sqlalchemy.inspect, [*session.new, *dirty]):
         plan.register_object(state, state.has_identity and state.mapper._is_orphan(state))
     for state in map(sqlalchemy.inspect, deleted):
@@ -74,12 +81,16 @@ def _in_flush_order(session: Any) -> Iterator[tuple[Any, bool]]:
     # Planning adds the rows whose foreign keys follow a relationship.
     plan.changed = set(map(sqlalchemy.inspect, modified))
     actions = sorted(plan._generate_actions(), key=lambda it: it.sort_key)
+    # The flush must load these itself, because the program may still insert related rows.
+    for instance, key in plan.loaded:
+        if instance in session:
+            session.expire(instance, [key])
     topological = import_module("sqlalchemy.util.topological")
     # The flush reports a cycle, unless the program has removed it by then.
     with suppress(sqlalchemy.exc.CircularDependencyError):
         actions = list(topological.sort(plan.dependencies, actions))
     for action in actions:
-        kind = action.sort_key[0]
+        kind = type(action).__name__.lstrip("_")
         is_delete = kind.startswith("Delete")
         if kind in ("SaveUpdateAll", "DeleteAll"):
             states = plan.states_for_mapper_hierarchy(action.mapper, is_delete, False)
