@@ -2,7 +2,8 @@
 
 A class with the same module, qualified name and fields is the same class. Invariant: values are
 rebuilt as the definition that the workflows and steps see, so that `isinstance`, `except` and `==`
-work in them as they did before the reload.
+work in them as they did before the reload. An open run holds instances of the earlier definition,
+so its driver replays it.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from enum import Enum
 from operator import is_
 from typing import Any, TypeVar
 
+from .._base.members import is_built_in
 from .caching import by_class, clear_class_caches
 from .kinds.objects import fields_of
 
@@ -39,26 +41,61 @@ class _Bindings:
         namespaces, names, values = columns
         return not all(map(is_, map(dict.get, namespaces, names), values))
 
+    def update(self) -> bool:
+        """Adopt the current values. Returns whether a class has been defined again unchanged."""
+        is_redefined = False
+        for key, (namespace, name, old) in list(self._known.items()):
+            new = namespace.get(name)
+            self._known[key] = namespace, name, new
+            if old is not new and isinstance(old, type) and isinstance(new, type):
+                is_redefined = is_redefined or is_same_class(old, new)
+        self._columns = tuple(zip(*list(self._known.values()), strict=True))
+        return is_redefined
+
 
 _bindings = _Bindings()
+# The classes that workflows can name. A run may hold instances that it has not recorded yet.
+_visible = _Bindings()
+# The size of each namespace when its classes were added to those.
+_sizes: dict[int, int] = {}
+_redefinitions = 0
 on_reload: list[Callable[[], None]] = [clear_class_caches]
 """The functions that discard what was derived from `latest`."""
 
 
 def note_namespace(function: object) -> None:
     """Remember the globals of a function that receives or returns recorded values."""
-    module = sys.modules.get(getattr(function, "__module__", None) or "")
-    if isinstance(namespace := getattr(module, "__dict__", None), dict):
+    if (namespace := _namespace_of(function)) is not None:
         _namespaces[id(namespace)] = namespace
 
 
 def notice_reloads() -> None:
     """Discard what is known about classes, if one of them has been defined again."""
-    global _bindings
+    global _redefinitions
     if _bindings.have_changed():
-        _bindings = _Bindings()
+        _redefinitions += _bindings.update()
         for discard in on_reload:
             discard()
+
+
+def count_redefinitions(function: object) -> int:
+    """Return a number that grows if a class that a workflow may use is defined again unchanged."""
+    global _redefinitions
+    notice_reloads()
+    if _visible.have_changed():
+        _redefinitions += _visible.update()
+    namespace = _namespace_of(function)
+    if namespace is not None and _sizes.get(id(namespace)) != len(namespace):
+        _sizes[id(namespace)] = len(namespace)
+        for name, value in list(namespace.items()):
+            if issubclass(type(value), type) and _globals_of(value) and not is_built_in(value):
+                _visible.watch(namespace, name)
+    return _redefinitions
+
+
+def _namespace_of(function: object) -> dict[str, Any] | None:
+    module = sys.modules.get(getattr(function, "__module__", None) or "")
+    return namespace if isinstance(namespace := getattr(module, "__dict__", None), dict) else None
 
 
 def latest(kind: type) -> type:

@@ -135,6 +135,38 @@ async def test_a_reload_changes_no_run(how, is_replayed, load, tmp_path):
             await finish(service.get_workflow("open"))
 
 
+HOLDER = """
+@durable.workflow
+async def order(given: Receipt) -> list[bool]:
+    held = [given, await charge(given), await untyped()]
+    await durable.receive("paid")
+    return [it == receipt() and it.tier is Tier.GOLD and isinstance(it, Receipt) for it in held]
+
+@durable.workflow
+async def unrecorded() -> list[bool]:
+    tier = Tier.GOLD
+    await durable.receive("paid")
+    return [tier is Tier.GOLD] * 3
+"""
+
+
+@pytest.mark.parametrize("name", ["order", "unrecorded"])
+@pytest.mark.parametrize("how", ["class cell", "module", "autoreload"])
+async def test_values_from_before_a_reload_equal_those_after_it(how, name, load):
+    shop = load("shop", CLASSES + STEPS + HOLDER)
+    workflow, arguments = getattr(shop, name), [shop.receipt()] * (name == "order")
+
+    async def is_waiting():
+        return (await run.describe()).state == "waiting"
+
+    async with CoordinationService({}, journal="memory:", workflows=[workflow]) as service:
+        run = await service.start_workflow(workflow, *arguments)
+        await until(is_waiting)
+        RELOADS[how](shop)
+        await run.send("paid", None)
+        assert await run.result() == [True] * 3
+
+
 async def test_a_class_with_other_fields_is_another_class(load):
     shop = load("shop", CLASSES + STEPS + WORKFLOW)
     async with CoordinationService({}, journal="memory:", workflows=[shop.order]) as service:

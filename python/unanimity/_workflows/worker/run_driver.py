@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..._engine import CANCEL_TOPIC, Commands
 from ..._exceptions import DraftOutdated, InvalidUse, TransactionFailed, UnanimityError
+from ..._values.reloads import count_redefinitions
 from ..._values.tracebacks import report_of
 from ..._values.type_hints.annotations import signature_of
 from ..declarations.cleanup_detection import task_has_cleanup
@@ -94,7 +95,7 @@ class Driver:
 
     __slots__ = (
         *("_activation", "_commands", "_is_new", "_jobs", "_now"),
-        *("_has_cleanup", "_replaying", "_token", "workflows"),
+        *("_has_cleanup", "_redefinitions", "_replaying", "_token", "workflows"),
         *("parent_id", "reported", "returned", "run", "run_id", "targets", "variables", "workflow"),
     )
 
@@ -124,7 +125,7 @@ class Driver:
         self._commands = Commands(workflows.limits[0])
         self._replaying: Iterator[None] | None = None
         self._is_new = False
-        self._now = 0
+        self._now = self._redefinitions = 0
 
     def note_reported(self, failure: str) -> None:
         """Remember a logged failure, because parked code is tried again every minute."""
@@ -171,6 +172,13 @@ class Driver:
                 self.workflows.runs.wake_function(self._token)
             return
         try:
+            known, self._redefinitions = (
+                self._redefinitions,
+                count_redefinitions(self.workflow.function),
+            )
+            if run is not None and known != self._redefinitions:
+                # Its values would not equal those of the new classes. A replay rebuilds them.
+                return self.evict()
             if run is None:
                 if not self._jobs or self._jobs[0][0] not in ("start", "replay"):
                     return self.evict()
