@@ -159,6 +159,11 @@ def enum_value(given: object) -> str:
     return str(getattr(given, "value", given))
 
 
+def normalized_level(given: object) -> str:
+    """Return a consistency level as the engine spells it. Programs may use any letter case."""
+    return enum_value(given).lower()
+
+
 # ---- shell commands ------------------------------------------------------------------------------
 
 # Formats commands that users copy from messages and paste into a shell. Invariant: the shell passes

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from .._backends.locks.block_locks import DELIVERY_SECONDS, LentLock, is_called_under
 from .._backends.locks.native import NativeLockManager
 from .._base.contexts import contextmanager
-from .._base.formatting import enum_value
+from .._base.formatting import enum_value, normalized_level
 from .._base.ids import mint_requester
 from .._base.timeouts import with_timeout
 from .._engine import TICKET_PREFIX, Coordinator, Streams, guard_of, is_awaited_by_next_holder
@@ -62,7 +62,7 @@ def uncover_later(
 ) -> None:
     """Complete `ending` once a request no longer needs the locks of its blocks."""
     kind = str(enum_value(request.coordination_type))
-    level = enum_value(request.consistency_level).lower()
+    level = normalized_level(request.consistency_level)
     is_projection = is_in_projection()
 
     def accepted(_: object = None) -> None:

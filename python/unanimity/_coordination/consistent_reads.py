@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, cast
 from .. import _engine
 from .._backends.locks.held import HeldLocks, acquire_locks
 from .._base.arguments import checked_seconds, checked_text
+from .._base.formatting import normalized_level
 from .._exceptions import InvalidRequest, LockError, LockTimeout, StoreError
 from .._stores.names import name_in
 from .._stores.sql.row_reads import pinned
@@ -162,7 +163,9 @@ class Reading:
         if may_lock and id is not None and not is_locked:
             writer = await self._service._describe(id)
             # No other writer takes a lock on the store.
-            is_strong = writer is not None and writer.consistency_level == "strong"
+            is_strong = (
+                writer is not None and normalized_level(writer.consistency_level) == "strong"
+            )
             if writer and is_strong and any(it.get("store") == store for it in writer.operations):
                 self._entire.add(store)
                 self._unlock()

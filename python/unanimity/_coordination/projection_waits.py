@@ -17,6 +17,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from .._base.contexts import contextmanager
+from .._base.formatting import normalized_level
 from .._engine import Streams
 from .._exceptions import UnanimityError
 from .._runtime.attempt import CURRENT, HOLDS_UP_PROJECTION, ProjectionCall, held_up_projections
@@ -77,7 +78,8 @@ class ProjectionWaits:
     ) -> CoordinationResult:
         """Wait for those projections of a request that can apply its events in time."""
         holds_up = HOLDS_UP_PROJECTION.get()
-        is_due = request.coordination_type in APPENDS and request.consistency_level != "eventual"
+        level = normalized_level(request.consistency_level)
+        is_due = request.coordination_type in APPENDS and level != "eventual"
         if not is_due or holds_up is None or not (calls := holds_up()):
             return result
         wait = _Wait(holds_up, set(result.participating_stores))

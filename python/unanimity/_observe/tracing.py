@@ -26,7 +26,7 @@ from opentelemetry.trace import Link, Span, SpanKind, set_span_in_context
 
 from .. import _engine
 from .._base.contexts import contextmanager
-from .._base.formatting import enum_value
+from .._base.formatting import enum_value, normalized_level
 from .._base.log import logger
 from .._exceptions import ServiceClosed
 from .._runtime.attempt import CALL_SPAN
@@ -214,7 +214,7 @@ class Tracing:
         attributes = {
             "unanimity.coordination.id": coordination_id,
             "unanimity.coordination.type": kind,
-            "unanimity.consistency_level": enum_value(request.consistency_level).lower(),
+            "unanimity.consistency_level": normalized_level(request.consistency_level),
         }
         span = self._tracer.start_span(name or f"coordinate {kind}", within, attributes=attributes)
         inside = set_span_in_context(span, within)

@@ -19,7 +19,7 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from ..._base.contexts import asynccontextmanager, contextmanager
-from ..._base.formatting import enum_value
+from ..._base.formatting import normalized_level
 from ..._base.log import logger
 from ..._base.timeouts import with_timeout
 from ..._engine import HELD_LOCKS_KEY, ORIGIN_KEY, RUN_KEY, WORKFLOW_KEY, resource_of_key
@@ -283,7 +283,7 @@ def cover(locks: set[LentLock]) -> Future[None] | None:
 
 def _resources_of(request: CoordinationRequest) -> set[str]:
     """Return the names of the locks that a request takes: its stores and its keys."""
-    if enum_value(request.consistency_level).lower() != "strong":
+    if normalized_level(request.consistency_level) != "strong":
         return set()
     needed: set[str] = set()
     for operation in request.operations if isinstance(request.operations, list) else ():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from ..._base.formatting import enum_value
+from ..._base.formatting import normalized_level
 from ..._engine import values_to_json
 from ..._exceptions import ConfigError
 from ..._runtime.trace_context import traced_metadata
@@ -91,7 +91,7 @@ async def write_intent(
         values_to_json(list(request.participating_stores), "participating_stores"),
         values_to_json(list(request.operations), "operations", for_jsonb=is_postgres),
         float(request.timeout_seconds),
-        enum_value(request.consistency_level).lower(),
+        normalized_level(request.consistency_level),
         values_to_json(
             traced_metadata(dict(request.metadata or {})), "metadata", for_jsonb=is_postgres
         ),
