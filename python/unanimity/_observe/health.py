@@ -16,6 +16,7 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from .._base.members import built_in_member
 from .._base.workflow_names import workflows_in
 from .._engine import HOLDS_UP
 from .._exceptions import ServiceClosed, UnanimityError
@@ -34,6 +35,8 @@ _FRESH_SECONDS = 1.0
 Part = Literal[
     "engine", "journal", "majority", "node", "store", "lock_manager", "consensus", "event_bus"
 ]
+# The probes of a service, by the part and the name of their dependency.
+_Probes = dict[tuple[str, str], Callable[[], Awaitable[list["Problem"]]]]
 # These parts are also the names of the service's attributes.
 _NAMES = {
     "lock_manager": "the lock manager",
@@ -161,16 +164,17 @@ async def probed(part: Part, name: str, probe: Callable[[], Awaitable[object]]) 
     try:
         await asyncio.wait_for(probe(), PROBE_SECONDS)
     except asyncio.TimeoutError:
-        # A busy store may have no free connection. Its calls have timeouts of their own.
-        silence = Problem(part, name, f"it did not respond within {PROBE_SECONDS:g} s")
-        return [] if part == "store" else [silence]
+        cause = (
+            "did not respond, or had no free connection," if part == "store" else "did not respond"
+        )
+        return [Problem(part, name, f"it {cause} within {PROBE_SECONDS:g} s")]
     except (UnanimityError, OSError) as error:
         return [Problem(part, name, str(error))]
     return []
 
 
 class Health:
-    """The health of one service. A component that has a server offers a `_probe` method."""
+    """The health of one service. A built-in class that has a server offers a `_probe` method."""
 
     def __init__(self, service: Any, engine_of: Callable[[Any], Coordinator | None]) -> None:
         """Start without a known problem. This does not keep the service alive."""
@@ -218,31 +222,34 @@ class Health:
                 self._probing = Context().run(asyncio.ensure_future, self._probe(self._probes()))
         return self._probing
 
-    def _probes(self) -> list[Callable[[], Awaitable[list[Problem]]]]:
+    def _probes(self) -> _Probes:
         service, coordinator = self._running()
         skipped = dict(coordinator.paused() + coordinator.late_stores())
-        parts = [("store", name, it) for name, it in service.stores.items() if name not in skipped]
-        parts.append(("event_bus", name_of("event_bus", service.event_bus), service.event_bus))
-        probes: list[Any] = [
-            partial(probed, part, name, it._probe)  # type: ignore[arg-type]
-            for part, name, it in parts
-            if hasattr(type(it), "_probe")
+        parts: list[tuple[Part, str, object]] = [
+            ("store", name, it) for name, it in service.stores.items() if name not in skipped
         ]
+        parts.append(("event_bus", name_of("event_bus", service.event_bus), service.event_bus))
+        probes: _Probes = {
+            (part, name): partial(probed, part, name, partial(probe, it))
+            for part, name, it in parts
+            if (probe := built_in_member(type(it), "_probe"))
+        }
         # The default manager uses the journal, which has a separate probe.
-        if hasattr(type(service.lock_manager), "for_service"):
+        if built_in_member(type(service.lock_manager), "for_service"):
             name = name_of("lock_manager", service.lock_manager)
-            probes.append(partial(_probe_locks, coordinator, name))
-        if hasattr(type(service.consensus), "_status_of_all"):
-            probes.append(partial(_probe_nodes, service.consensus))
+            probes["lock_manager", name] = partial(_probe_locks, coordinator, name)
+        if built_in_member(type(service.consensus), "_status_of_all"):
+            probes["node", ""] = partial(_probe_nodes, service.consensus)
         return probes
 
-    async def _probe(self, probes: list[Callable[[], Awaitable[list[Problem]]]]) -> None:
-        results = await asyncio.gather(*(it() for it in probes), return_exceptions=True)
+    async def _probe(self, probes: _Probes) -> None:
+        results = await asyncio.gather(*(it() for it in probes.values()), return_exceptions=True)
         found = [it for result in results if isinstance(result, list) for it in result]
+        answered = {key for key, result in zip(probes, results, strict=True) if result == []}
         with suppress(ServiceClosed):
             met = {it[:2] for it in _met_by_calls(*self._running())}
             had_failed = self._repaired | {it[:2] for it in self._probed}
-            self._repaired = (had_failed & met) - {it[:2] for it in found}
+            self._repaired = had_failed & met & answered
         self._probed, self._probed_at = found, monotonic()
 
 

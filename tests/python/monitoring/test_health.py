@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
+import signal
 from contextlib import AsyncExitStack
 
 import pytest
@@ -29,6 +31,7 @@ from unanimity import (
     RaftConsensusService,
     RedisStore,
 )
+from unanimity._observe import health
 from waiting import until
 
 TOKEN = "a-token-for-this-test"
@@ -195,6 +198,37 @@ async def test_a_configured_server_is_probed_without_a_service(part, tmp_path):
     it.file.write_text(json.dumps({"coordination_service": it.config | config}))
     for shown in await asyncio.gather(it.doctor(), it.inspector()):
         assert ("lock manager" if "lock_manager" in config else "event bus") in shown
+
+
+async def test_only_a_store_that_answers_is_healthy(monkeypatch):
+    async def failing():
+        return [it.name for it in await service._health.check()]
+
+    async def is_repaired():
+        return not await failing()
+
+    with RedisServer() as server:
+        stores = {"cache": RedisStore(server.url())}
+        async with CoordinationService(stores, journal="memory:") as service:
+            assert not await failing()
+            os.kill(server.pid, signal.SIGSTOP)
+            try:
+                with monkeypatch.context() as patch:
+                    patch.setattr(health, "PROBE_SECONDS", 0.1)
+                    await until(failing)
+                    assert await failing() == ["cache"]
+            finally:
+                os.kill(server.pid, signal.SIGCONT)
+            await until(is_repaired)
+
+
+@pytest.mark.parametrize("base", [Ledger, MemoryStore])
+async def test_a_method_of_a_users_store_is_not_a_probe(base):
+    calls = []
+    store = type("Own", (base,), {"_probe": lambda self: calls.append(self)})("notes")
+    async with CoordinationService({"notes": store}, journal="memory:") as service:
+        assert not await service._health.check()
+    assert not calls
 
 
 async def test_an_open_console_is_not_a_process_that_cannot_be_queried(tmp_path):
