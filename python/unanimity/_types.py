@@ -139,6 +139,12 @@ class _RequiredField(Field):  # type: ignore[type-arg]
             return self
         raise AttributeError(f"{owner.__name__!r} object has no attribute {self.name!r}")
 
+    def __setattr__(self, name: str, value: object) -> None:
+        super().__setattr__(name, value)
+        # `dataclass` sets this from its own argument. Such a field may follow defaults.
+        if name == "kw_only" and value is True:
+            self.default_factory = MISSING
+
     def __set_name__(self, owner: type, name: str) -> None:
         def missing() -> NoReturn:
             raise TypeError(f"{owner.__name__}() requires the argument {name!r}; pass it by name")

@@ -52,16 +52,19 @@ def logger(name: str) -> logging.Logger:
     return found
 
 
-def warn_user(message: str) -> None:
+def warn_user(message: str, *, may_raise: bool = False) -> None:
     """Report a likely mistake at the program's line that led to it.
 
     Test runners show warnings, but not the logs of tests that pass. If a filter turns warnings into
-    errors, the message is logged instead, because the call must still return its result.
+    errors, the warning is only shown, because the call must still return its result. A class
+    definition has no result to lose, and passes `may_raise`.
     """
     frame, level = sys._getframe(1), 2
     while frame.f_back and str(frame.f_globals.get("__name__")).startswith(("unanimity.", "abc")):
         frame, level = frame.f_back, level + 1
     try:
         warnings.warn(plain(message), RuntimeWarning, stacklevel=level)
-    except RuntimeWarning:
-        logger("unanimity").warning("%s", message)
+    except RuntimeWarning as warning:
+        if may_raise:
+            raise
+        warnings.showwarning(warning, RuntimeWarning, frame.f_code.co_filename, frame.f_lineno)

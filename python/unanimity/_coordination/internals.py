@@ -56,10 +56,12 @@ class Internals:
     def keep_in_memory(self) -> None:
         """Replace the journal and the configuration's servers, before the start."""
         service = self._service
-        service._journal = "memory:"
+        vars(service)["_journal"] = "memory:"
         replacements = {"consensus": None, "lock_manager": None, "event_bus": InProcessEventBus()}
-        if service.alerting in service._owned_parts:
-            service.alerting = LogAlerting()
+        if (alerting := service._service_alerting) in service._owned_parts:
+            service._service_alerting = LogAlerting()
+            if vars(service).get("alerting") is alerting:
+                service.alerting = service._service_alerting
         for name, replacement in replacements.items():
             if (part := getattr(service, name)) is not None and part in service._owned_parts:
                 service._owned_parts[service._owned_parts.index(part)] = replacement
@@ -222,7 +224,7 @@ class Internals:
     @property
     def health(self) -> Health:
         """The state of the service's dependencies."""
-        return self._service._health
+        return self._service._service_health
 
     def firing_alerts(self) -> dict[str, str]:
         """Return the message of each firing alert, by title."""

@@ -147,6 +147,10 @@ IS_RESTORING = ContextVar("unanimity_is_restoring", default=False)
 class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     """Runs coordinations across stores. `CoordinationService` adds the higher-level features."""
 
+    # The package does not read these two, because a subclass may use their names for its own data.
+    config: CoordinationConfig
+    alerting: AlertSender | None
+
     _workflows: WorkflowHost | None = None
     # The last stage of the start, if dead processes may have left protected blocks.
     _restoring: asyncio.Future[None] | None = None
@@ -175,19 +179,21 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self.consensus: IConsensusService | Any = async_of(consensus_service)
         self.lock_manager: IDistributedLockManager | Any = async_of(lock_manager)
         self.event_bus: IEventBus | Any = async_of(event_bus)
-        self.alerting = alerting_service
+        self._service_alerting = alerting_service
         self._is_journal_given = journal is not DEFAULT_JOURNAL
         self._journal = checked_journal(journal)
-        self.config = as_config(config)
+        self._service_config = as_config(config)
         self._engine_metrics = EngineMetrics()
-        is_measured = self.config.monitoring.metrics_enabled
+        is_measured = self._service_config.monitoring.metrics_enabled
         self.metrics: Any = metrics_collector
         if is_measured and metrics_collector is None:
             self.metrics = PrometheusMetrics()
         if is_measured and reads_engine(self.metrics):
             self.metrics._watch(self._engine_metrics)
         self._collector_calls: CollectorCalls | None = None
-        self._settings = settings_of(self.config, only_given=self.config is not config)
+        self._settings = settings_of(
+            self._service_config, only_given=self._service_config is not config
+        )
         self._owned_parts: list[Any] = []
         self._own_locks: IDistributedLockManager | None = None
         self._journal_locks: IDistributedLockManager | None = None
@@ -203,7 +209,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._started: asyncio.Future[None] | None = None
         self._opened: asyncio.Future[None] | None = None
         self._shutdown: Shutdown | None = None
-        self._health = Health(self, lambda it: it._coordinator)
+        self._service_health = Health(self, lambda it: it._coordinator)
         watched = Watched(
             lambda it: it._coordinator,
             lambda it: it._journal_location(),
@@ -212,10 +218,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             lambda it: it._workflows and it._workflows.check_schedules(),
         )
         self._watch: AlertWatch | None = None
-        if (alerts := self.config.monitoring.alerts).enabled:
+        if (alerts := self._service_config.monitoring.alerts).enabled:
             self._settings["slow_after_ms"] = alerts.high_latency_threshold_ms
             self._watch = AlertWatch(
-                self, watched, alerts, self._settings.get("node_id"), self._health
+                self, watched, alerts, self._settings.get("node_id"), self._service_health
             )
         self._projection_waits = ProjectionWaits()
         self._wanted_by_deliveries: list[str] = []
@@ -227,7 +233,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
     def _build_from_config(self, node_id: str | None) -> None:
         """Build the configured components that were not passed to the constructor."""
-        config = self.config
+        config = self._service_config
         journal = journal_of(config, self.consensus)
         if journal is not None and not self._is_journal_given:
             self._journal, self._is_journal_given = checked_journal(journal), True
@@ -244,9 +250,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         if self.event_bus is None:
             self.event_bus = event_bus_of(config, self._journal)
             self._owned_parts.append(self.event_bus)
-        if self.alerting is None:
+        if self._service_alerting is None:
             webhook = alerting_of(config)
-            self.alerting = LogAlerting() if webhook is None else webhook
+            self._service_alerting = LogAlerting() if webhook is None else webhook
             self._owned_parts.append(webhook)
 
     # ---- start and close -------------------------------------------------------------------------
@@ -289,7 +295,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         seconds = self._drain_seconds if timeout is None or not timeout >= 0 else timeout
         self._shutdown = Shutdown(loop, min(seconds, _DRAIN_SECONDS_MAX))
         self._disable_fast_check()
-        self._health.stop()
+        self._service_health.stop()
         if self._watch is not None:
             self._watch.stop()
         return self._shutdown
@@ -402,8 +408,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         is_default = self.lock_manager is None or self.lock_manager is self._journal_locks
         self._settings["service_record"] = new_record(self._manager(), is_default, self.stores)
         bridge = bridge_for_running_loop(self._settings.get("coordination_worker_threads"))
-        self._tracing = tracing_of(self.config, bridge, self.stores)
-        is_measured = self.config.monitoring.metrics_enabled
+        self._tracing = tracing_of(self._service_config, bridge, self.stores)
+        is_measured = self._service_config.monitoring.metrics_enabled
         if is_measured and self.metrics is not None and not reads_engine(self.metrics):
             self._collector_calls = CollectorCalls(self.metrics)
         if any(getattr(type(it), "_starts_without_stores", False) for it in self.stores.values()):
@@ -420,7 +426,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
                 self.event_bus._native() if isinstance(self.event_bus, NativeEventBus) else None
             ),
             metrics=self._collector_calls,
-            alerting=self.alerting,
+            alerting=self._service_alerting,
             is_measured=is_measured,
             tracer=None if self._tracing is None else self._tracing.native,
             step_threads=group.threads,
@@ -440,6 +446,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
     def _check_given_stores(self) -> None:
         """Warn if the program has changed the dict of stores that it passed."""
+        raise NotImplementedError
+
+    def _check_bound_stores(self, request: CoordinationRequest) -> None:
+        """Raise if a request needs a store that the program has replaced since the start."""
         raise NotImplementedError
 
     def _open_endpoint(self) -> ControlEndpoint | None:
@@ -477,7 +487,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def _choose_locks(self) -> None:
         if self._has_locks():
             return
-        if self.config.lock_manager.backend == "local":
+        if self._service_config.lock_manager.backend == "local":
             chosen: NativeLockManager = LocalLockManager()
         else:
             chosen = await usable(self._locks_of_journal())
@@ -496,7 +506,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         manager = self._journal_locks = locks_of_journal(
             self._journal,
             consensus,
-            detects=self.config.lock_manager.deadlock_detection.enabled,
+            detects=self._service_config.lock_manager.deadlock_detection.enabled,
             workers=self._settings.get("coordination_worker_threads"),
             max_wait=max_wait,
         )
@@ -606,6 +616,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         decider: _Decider | None,
     ) -> tuple[asyncio.Future[CoordinationResult], str | None]:
         """Submit a request. Returns the future for its result, and the key for `_forget`."""
+        self._check_bound_stores(request)
         assert self._loop is not None
         future: asyncio.Future[CoordinationResult] = self._loop.create_future()
         coordination_id = request.coordination_id

@@ -15,7 +15,8 @@ def warn_of_unused(kind: type, base: type, hooks: Mapping[str, str]) -> None:
         if hasattr(kind, name) and not is_inherited:
             warn_user(
                 f"{kind.__qualname__}.{name}() is never called by {base.__name__}, because the "
-                f"engine does that work; {hook}"
+                f"engine does that work; {hook}",
+                may_raise=True,
             )
 
 

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from operator import is_
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
 from weakref import ref
 
@@ -46,8 +47,16 @@ from .._types import (
     TransactionState,
 )
 from .._workflows.client.start_signatures import checks_workflow_arguments
-from .store_table import StoreTable, changed_names, reject_changes
-from .subclasses import construct, keep_members_apart, set_own_attribute
+from .store_table import StoreTable, changed_names, reject_replaced
+from .subclasses import (
+    check_assignment,
+    check_class,
+    check_constructed,
+    construct,
+    mirror,
+    publish,
+    take_arguments,
+)
 
 if TYPE_CHECKING:
     from datetime import datetime, timedelta, tzinfo
@@ -185,11 +194,14 @@ class CoordinationService(AuditedService, ICoordinationService):
     _block_recovery: Recovery | None = None
     # The dict of stores that the program has passed, and a copy of it.
     _given_stores: tuple[dict[str, Any], dict[str, Any]] | None = None
+    # The stores that the engine calls, and those of them that are no longer in `stores`.
+    _bound_stores: Mapping[str, Any] = MappingProxyType({})
+    _replaced_stores: Mapping[str, Any] = MappingProxyType({})
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         warn_of_unused(cls, CoordinationService, _HOOKS)
-        keep_members_apart(cls)
+        check_class(cls)
 
     def __init__(
         self,
@@ -215,43 +227,66 @@ class CoordinationService(AuditedService, ICoordinationService):
             "config": config,
             "workflows": workflows,
         }
-        for name, value in vars(self).pop("_arguments_of_config", {}).items():
+        for name, value in take_arguments(self).items():
             if arguments[name] is None:
                 arguments[name] = value
         workflows = arguments.pop("workflows")
+        own = dict(vars(self))
         super().__init__(stores, journal=journal, node_id=node_id, **arguments)
         vars(self)["stores"] = StoreTable(self.stores, partial(_accept_stores, ref(self)))
+        publish(self)
         if type(stores) is dict:
             self._given_stores = stores, dict(stores)
         if workflows is not None:
             from .._workflows.worker.service_workflows import Workflows
 
             self._workflows = Workflows(self, workflows)
+        if type(self) is not CoordinationService:
+            check_constructed(self, own)
 
     if not TYPE_CHECKING:
 
         def __setattr__(self, name: str, value: Any) -> None:
-            """Keep a subclass's attributes apart, and object to changes that have no effect."""
-            if set_own_attribute(self, name, value):
-                return
+            """Object to names that the service needs, and to changes that have no effect."""
             known = vars(self).get(name)
             if name == "stores" and isinstance(known, StoreTable):
-                known.replace(value)
-                return
+                # The previous table keeps its entries, so that the program can put it back.
+                if not (isinstance(value, StoreTable) and value.accept is known.accept):
+                    value = StoreTable(checked_stores(value), known.accept)
+                self._follow_stores(value)
             if name == "active_coordinations":
                 raise AttributeError(
                     "active_coordinations is a read-only view; in a constructor, call "
                     "super().__init__() instead of setting the service's attributes"
                 )
-            if name in _READ_AT_START and value is not known and self._has_started():
+            check_assignment(self, name, value)
+            is_used = mirror(self, name, value)
+            if (
+                is_used
+                and name in _READ_AT_START
+                and value is not known
+                and self._has_bound_its_parts()
+            ):
                 warn_user(
                     f"service.{name} was replaced after the service had started, and the engine "
                     "keeps using the previous one; set it before the first call"
                 )
             super().__setattr__(name, value)
 
-    def _has_started(self) -> bool:
+    def _has_bound_its_parts(self) -> bool:
         return vars(self).get("_started") is not None and self._is_live()
+
+    def _follow_stores(self, stores: dict[str, Any]) -> None:
+        """Adapt to the new entries of `self.stores`."""
+        if self._has_bound_its_parts():
+            bound = self._bound_stores
+            vars(self)["_replaced_stores"] = {it: bound[it] for it in changed_names(bound, stores)}
+        else:
+            vars(self).update(_vector_stores=vector_stores(stores), _field_check=FieldCheck(stores))
+
+    def _check_bound_stores(self, request: CoordinationRequest) -> None:
+        if self._replaced_stores:
+            reject_replaced(self._replaced_stores, request)
 
     def _check_given_stores(self) -> None:
         if self._given_stores is not None:
@@ -686,19 +721,18 @@ class CoordinationService(AuditedService, ICoordinationService):
         return endpoint_of(self, ConsoleSite())
 
     def _start_has_begun(self, started: asyncio.Future[None]) -> None:
+        vars(self).update(_bound_stores=dict(self.stores), _replaced_stores={})
         open_when_started(self, started)
         if (storage := Storage.at(self._journal_location())) is not None:
             self._block_recovery = Recovery(self, storage)
             self._restoring = self._block_recovery.start(started)
 
 
-def _accept_stores(this: ref[CoordinationService], stores: dict[str, Any]) -> dict[str, Any]:
-    """Validate a change of `service.stores`, and return the entries to keep."""
+def _accept_stores(
+    this: ref[CoordinationService], table: StoreTable, stores: dict[str, Any]
+) -> dict[str, Any]:
+    """Validate a change of a table that is or was `service.stores`, and return its entries."""
     stores = checked_stores(stores)
-    if (service := this()) is not None:
-        if service._has_started():
-            reject_changes(service.stores, stores)
-        else:
-            service._vector_stores = vector_stores(stores)
-            service._field_check = FieldCheck(stores)
+    if (service := this()) is not None and service.stores is table:
+        service._follow_stores(stores)
     return stores

@@ -642,8 +642,8 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         def wrapped() -> dict[str, Any]:
             return {name: self._wrapped_store(store) for name, store in stores.items()}
 
-        def accept(changed: dict[str, Any]) -> dict[str, Any]:
-            self._async.stores = changed
+        def accept(_: StoreTable, changed: dict[str, Any]) -> dict[str, Any]:
+            cast("StoreTable", stores).replace(changed)
             return wrapped()
 
         return StoreTable(wrapped(), accept)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from .._base.module_names import keep_module_name
 from .._base.timeouts import awaited
 from .._config import CoordinationConfig
+from .._runtime.blocking import async_of
 
 if TYPE_CHECKING:
     from .._observe.metrics import IAlertingService, IMetricsCollector
@@ -158,15 +159,15 @@ class CoordinationEventHandler:
         service: Any = self.coordination_service
         if self.metrics is None or getattr(service, "metrics", None) is not self.metrics:
             return self.metrics is not None
-        config = getattr(service, "config", None)
+        config = getattr(async_of(service), "_service_config", None)
         # A custom implementation of the interface is assumed not to record metrics.
         return not (isinstance(config, CoordinationConfig) and config.monitoring.metrics_enabled)
 
     def _service_alerts(self) -> bool:
         """Whether the service sends its failures and deadlocks to the same alerting service."""
-        service: Any = self.coordination_service
-        is_ours = isinstance(getattr(service, "config", None), CoordinationConfig)
-        return is_ours and getattr(service, "alerting", None) is self.alerting
+        service: Any = async_of(self.coordination_service)
+        is_ours = isinstance(getattr(service, "_service_config", None), CoordinationConfig)
+        return is_ours and service._service_alerting is self.alerting
 
     async def _count(self, name: str, labels: dict[str, str] | None = None) -> None:
         if not self._counts():

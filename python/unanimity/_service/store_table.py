@@ -1,21 +1,24 @@
-"""`service.stores`: a dict that rejects the changes that a running service would not follow.
+"""`service.stores`: a dict that reports its changes to the service.
 
 The engine binds each name to its store when it starts, so that a decision reaches the store that
-has prepared.
+has prepared. A later change is accepted, because a test may only be undoing its patch, but a
+request that needs the changed store is rejected.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
+from .._coordination.projection_waits import APPENDS
 from .._exceptions import InvalidUse
+from .._types import CoordinationRequest
 
 _ABSENT = object()
 
 
 def _checked(method: Any) -> Any:
-    """Wrap a method that changes a dict, so that the table can reject the change first."""
+    """Wrap a method that changes a dict, so that the service can validate the change first."""
 
     def change(self: StoreTable, /, *args: Any, **kwargs: Any) -> Any:
         changed = dict(self)
@@ -30,15 +33,15 @@ class StoreTable(dict[str, Any]):
     """The stores of a service by name."""
 
     def __init__(
-        self, stores: Mapping[str, Any], accept: Callable[[dict[str, Any]], dict[str, Any]]
+        self, stores: Mapping[str, Any], accept: Callable[[StoreTable, Any], dict[str, Any]]
     ) -> None:
-        """`accept` gets the entries after a change. It returns those to keep, or raises."""
+        """`accept` gets the table and its new entries. It returns those to keep, or raises."""
         super().__init__(stores)
-        self._accept = accept
+        self.accept = accept
 
     def replace(self, stores: Any) -> None:
         """Replace all entries."""
-        accepted = self._accept(stores)
+        accepted = self.accept(self, stores)
         dict.update(self, accepted)
         for name in self.keys() - accepted.keys():
             dict.__delitem__(self, name)
@@ -61,11 +64,14 @@ def changed_names(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[s
     return [name for name, store in before.items() if after.get(name, _ABSENT) is not store]
 
 
-def reject_changes(before: Mapping[str, Any], after: Mapping[str, Any]) -> None:
-    """Raise `InvalidUse` if a store was replaced or removed."""
-    for name in changed_names(before, after):
-        raise InvalidUse(
-            f"the store '{name}' cannot be replaced or removed in service.stores, because the "
-            "service has started and would keep calling it",
-            hint="reconnect inside the store, or close the service and create another",
-        )
+def reject_replaced(replaced: Mapping[str, Any], request: CoordinationRequest) -> None:
+    """Raise `InvalidUse` if a request would reach a store that is no longer in the table."""
+    names = request.participating_stores
+    for name, store in replaced.items():
+        is_projection = request.coordination_type in APPENDS and hasattr(store, "apply_event")
+        if is_projection or (isinstance(names, Collection) and name in names):
+            raise InvalidUse(
+                f"the store '{name}' was replaced or removed in service.stores after the service "
+                "had started, and the service would keep calling the previous one",
+                hint="put it back and reconnect inside the store, or create another service",
+            )

@@ -1,148 +1,158 @@
 """Lets a program subclass the service as the original interface allows.
 
-That interface has six attributes, so a subclass may use any other name, such as `config` or
-`_started`. Invariant: the package never sees a subclass's attribute in place of its own, nor the
-subclass the package's.
+That interface has six attributes, so a subclass may choose any other name. The package does not
+read `config`, `alerting` and `_health`, which are likely choices, and reports a collision with its
+other names. Invariant: attributes are stored and found as in any Python class.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator
-from inspect import signature
-from types import FrameType
+from asyncio import AbstractEventLoop, Future
+from collections.abc import Callable
+from contextvars import ContextVar
+from inspect import getattr_static, signature
 from typing import Any
 
 from .._base.log import warn_user
+from .._base.members import built_in_member, is_built_in
 from .._config import CoordinationConfig
+from .._engine import Coordinator
+from .._exceptions import InvalidUse
+from .._observe.health import Health
 
-_PACKAGE = __name__.partition(".")[0] + "."
-_OF_INTERFACE = ("stores", "consensus", "lock_manager", "event_bus", "metrics")
-_ABSENT: Any = object()
-
-
-def _is_of_package(module: object) -> bool:
-    return str(module).startswith(_PACKAGE) or module == _PACKAGE[:-1]
-
-
-def _is_package_code(frame: FrameType | None) -> bool:
-    """Whether the package accesses an attribute, perhaps through the hooks of a subclass."""
-    while frame is not None and frame.f_code.co_name in ("__setattr__", "__getattribute__"):
-        frame = frame.f_back
-    return frame is not None and _is_of_package(frame.f_globals.get("__name__"))
-
-
-def _bases(kind: type) -> Iterator[type]:
-    return (it for it in kind.__mro__ if _is_of_package(it.__module__))
-
-
-def _member(kinds: Iterator[type], name: str) -> Any:
-    return next((vars(it)[name] for it in kinds if name in vars(it)), _ABSENT)
-
-
-def _is_taken(kind: type, name: str) -> bool:
-    """Whether the package's classes have this member, or their constructors may set it."""
-    if name in (*_OF_INTERFACE, "active_coordinations") or name.startswith(("__", "_abc_")):
-        return False
-    members = [vars(it) for it in _bases(kind)]
-    constructors = [it["__init__"].__code__ for it in members if "__init__" in it]
-    return any(name in it for it in (*members, *(code.co_names for code in constructors)))
+# The service keeps these under other names. Each function tells whether it can use a value.
+_MIRRORED: dict[str, Callable[[object], bool]] = {
+    "config": lambda it: isinstance(it, CoordinationConfig),
+    "alerting": lambda it: it is None or hasattr(it, "send_alert"),
+    "_health": lambda it: isinstance(it, Health),
+}
+# The types of the plain values that the service assigns after its constructor has returned.
+_PLAIN_STATE: dict[str, Any] = {
+    "_loop": AbstractEventLoop | None,
+    "_pid": int,
+    "_thread": int | None,
+    "_is_loop_running": object,
+    "_has_native_locks": bool,
+    "_default_keys": tuple,
+    "_given_stores": type(None),
+}
+# No request can run if one of these has a foreign value.
+_LIFECYCLE = ("_started", "_shutdown", "_coordinator")
+# The parameters that follow `stores` in the original constructor.
+_OF_INTERFACE = ("consensus_service", "lock_manager", "event_bus", "metrics_collector")
+# The class that `from_config` is creating, and the arguments for its base class.
+_arguments_of_config = ContextVar[tuple[type, dict[str, Any]]]("unanimity_arguments_of_config")
 
 
-def _is_replacement(kind: type, name: str, value: object) -> bool:
-    """Whether a value is meant for the service, because it is what the service has there."""
-    if name == "config":
-        return isinstance(value, CoordinationConfig)
-    if name == "alerting":
-        return hasattr(value, "send_alert")
-    return callable(value) and callable(_member(_bases(kind), name))
+def _name_in_package(name: str) -> str:
+    return f"_service_{name.lstrip('_')}"
 
 
-class _TwoAttributes:
-    """A name that both the package and a subclass use. Each gets its own value."""
-
-    def __init__(self, kind: type, name: str) -> None:
-        self.name, self.own_name = name, f"_of_subclass_{name}"
-        self._inherited = _member(_bases(kind), name)
-        self._declared = _member((it for it in kind.__mro__ if it not in _bases(kind)), name)
-        if isinstance(self._declared, _TwoAttributes):
-            self._declared = self._declared._declared
-
-    def __get__(self, service: Any, kind: type) -> Any:
-        state = {} if service is None else vars(service)
-        sources = [(self.name, self._inherited)]
-        if not _is_package_code(sys._getframe(1)):
-            sources.insert(0, (self.own_name, self._declared))
-        for key, member in sources:
-            if key in state:
-                return state[key]
-            if member is not _ABSENT:
-                is_descriptor = hasattr(type(member), "__get__")
-                return member.__get__(service, kind) if is_descriptor else member
-        raise AttributeError(f"{kind.__name__!r} object has no attribute {self.name!r}")
-
-    def __set__(self, service: Any, value: Any) -> None:
-        vars(service)[self.name] = value
-
-    def __delete__(self, service: Any) -> None:
-        if vars(service).pop(self.own_name, _ABSENT) is _ABSENT:
-            vars(service).pop(self.name, None)
-
-    def set_own(self, service: Any, value: Any) -> None:
-        if hasattr(type(self._declared), "__set__"):
-            self._declared.__set__(service, value)
-        else:
-            vars(service)[self.own_name] = value
+def publish(service: Any) -> None:
+    """Set the mirrored attributes, unless a subclass has something else under those names."""
+    for name, is_usable in _MIRRORED.items():
+        if (own := getattr_static(service, name, None)) is None or is_usable(own):
+            vars(service)[name] = getattr(service, _name_in_package(name))
 
 
-def keep_members_apart(kind: type) -> None:
-    """Separate the class attributes of a new subclass, and warn of private methods that collide."""
-    for name, member in list(vars(kind).items()):
-        if not _is_taken(kind, name):
-            continue
-        inherited = _member(_bases(kind), name)
-        if inherited is _ABSENT or not (callable(member) or hasattr(member, "__get__")):
-            setattr(kind, name, _TwoAttributes(kind, name))
-        elif name.startswith("_"):
-            warn_user(
-                f"{kind.__qualname__}.{name} replaces a private member of CoordinationService, "
-                "which is not a hook; rename it"
-            )
-
-
-def set_own_attribute(service: Any, name: str, value: Any) -> bool:
-    """Store a value apart if a subclass has chosen one of the package's names. Returns whether."""
-    kind = type(service)
-    if _is_of_package(kind.__module__) or _is_package_code(sys._getframe(1).f_back):
-        return False
-    if not _is_taken(kind, name):
-        return False
-    attributes = vars(kind).get(name)
-    if _is_replacement(kind, name, value):
-        vars(service)[name] = value
-        if not isinstance(attributes, _TwoAttributes):
+def mirror(service: Any, name: str, value: object) -> bool:
+    """Pass a mirrored attribute on to the service. Returns False for a subclass's own data."""
+    if name in _MIRRORED:
+        if not _MIRRORED[name](value):
             return False
-    if not isinstance(attributes, _TwoAttributes):
-        setattr(kind, name, attributes := _TwoAttributes(kind, name))
-    attributes.set_own(service, value)
+        vars(service)[_name_in_package(name)] = value
     return True
 
 
-def construct(kind: Any, stores: object, arguments: dict[str, Any]) -> Any:
-    """Create a service, even if its constructor has only the original five arguments."""
-    constructor = signature(kind)
-    try:
-        constructor.bind(stores, **arguments)
-    except TypeError:
-        pass
+def _collision(kind: type, name: str) -> str:
+    return (
+        f"{kind.__qualname__}.{name} collides with CoordinationService's own member of that name, "
+        "which the service needs; rename it"
+    )
+
+
+def _hides_member(kind: type, name: str, value: object) -> bool:
+    """Whether a value hides a method or a property, other than by overriding a public one."""
+    if name.startswith("__") or not hasattr(built_in_member(kind, name), "__get__"):
+        return False
+    return name.startswith("_") or not (callable(value) or hasattr(value, "__get__"))
+
+
+def _is_part(value: object) -> bool:
+    """Whether the service may have assigned this value to one of its attributes."""
+    return value is None or isinstance(value, (Future, Coordinator)) or is_built_in(type(value))
+
+
+def check_class(kind: type) -> None:
+    """Warn of the members that a new subclass or its mixins hide."""
+    checked = {
+        it for base in kind.__bases__ if built_in_member(base, "_ready") for it in base.__mro__
+    }
+    for owner in kind.__mro__:
+        if owner not in checked:
+            for name, member in vars(owner).items():
+                if _hides_member(kind, name, member):
+                    warn_user(_collision(owner, name), may_raise=True)
+
+
+def check_constructed(service: Any, own: dict[str, Any]) -> None:
+    """Warn of collisions in a subclass's instance, which had `own` before the base constructor."""
+    kind, state = type(service), vars(service)
+    of_service = {it for it in state if it not in own or state[it] is not own[it]}
+    for base in filter(is_built_in, kind.__mro__):
+        of_service.update(name for name, it in vars(base).items() if it is None)
+    of_service -= _MIRRORED.keys()
+    private = frozenset(it for it in of_service if it.startswith("_") and not it.startswith("__"))
+    declared = {name for it in kind.__mro__ if not is_built_in(it) for name in vars(it)}
+    for name in sorted(private & (declared | own.keys())):
+        warn_user(_collision(kind, name))
+    state["_private_state_names"] = private
+
+
+def check_assignment(service: Any, name: str, value: object) -> None:
+    """Report an attribute of a subclass that replaces a method or the state of the service."""
+    kind = type(service)
+    if is_built_in(kind):
+        return
+    if name not in vars(service).get("_private_state_names", ()):
+        collides = _hides_member(kind, name, value)
+    elif name in _PLAIN_STATE:
+        collides = not isinstance(value, _PLAIN_STATE[name])
     else:
-        return kind(stores, **arguments)
-    names = ("consensus_service", "lock_manager", "event_bus", "metrics_collector")
-    parameters = constructor.parameters.values()
-    count = sum(it.kind in (it.POSITIONAL_ONLY, it.POSITIONAL_OR_KEYWORD) for it in parameters)
-    given = [arguments.pop(name, None) for name in names[: max(count - 1, 0)]]
-    service = kind.__new__(kind)
-    # The base class's constructor uses these for the arguments that it does not get.
-    service._arguments_of_config = arguments
-    service.__init__(stores, *given)
-    return service
+        collides = not (_is_part(value) and _is_part(getattr(service, name, None)))
+    if collides and name in _LIFECYCLE:
+        raise InvalidUse(_collision(kind, name))
+    if collides:
+        warn_user(_collision(kind, name))
+
+
+def construct(kind: Any, stores: object, arguments: dict[str, Any]) -> Any:
+    """Create a service. The base class gets the arguments that the constructor does not take."""
+    parameters = list(signature(kind).parameters.values())
+    left, given = dict(arguments), []
+    for parameter, name in zip(parameters[1:], _OF_INTERFACE, strict=False):
+        is_positional = parameter.kind in (
+            parameter.POSITIONAL_ONLY,
+            parameter.POSITIONAL_OR_KEYWORD,
+        )
+        if not is_positional or parameter.default is not parameter.empty:
+            break
+        is_named = parameter.name in (*left, *_OF_INTERFACE)
+        given.append(left.pop(parameter.name if is_named else name, None))
+    takes_all = any(it.kind is it.VAR_KEYWORD for it in parameters)
+    names = {it.name for it in parameters if it.kind is not it.POSITIONAL_ONLY}
+    named = {name: left.pop(name) for name in list(left) if takes_all or name in names}
+    # A parameter named `config` may be the subclass's own, which it does not pass on.
+    token = _arguments_of_config.set((kind, left | {"config": arguments["config"]}))
+    try:
+        return kind(stores, *given, **named)
+    finally:
+        _arguments_of_config.reset(token)
+
+
+def take_arguments(service: object) -> dict[str, Any]:
+    """Return what `construct` has kept for the base class of this service, once."""
+    kind, arguments = _arguments_of_config.get((object, {}))
+    if type(service) is not kind:
+        return {}
+    return {name: arguments.pop(name) for name in list(arguments)}

@@ -109,7 +109,9 @@ class _Process:
             configure_logging(settings["log_level"], as_json=settings["json"])
         service, seconds = async_of(loaded), settings["drain_seconds"]
         _choose_workflows(service, settings["service"], settings["queue"])
-        self._drain_seconds = service.config.timeouts.drain_seconds if seconds is None else seconds
+        self._drain_seconds = (
+            service._service_config.timeouts.drain_seconds if seconds is None else seconds
+        )
         self._workflows = Internals(service).workflows
         _handle_stop_signals(self._stop)
         if isinstance(loaded, Blocking):

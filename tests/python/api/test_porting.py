@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 from unittest.mock import AsyncMock, Mock, call, patch
 
+import pydantic
 import pytest
 
 import unanimity
@@ -168,11 +169,15 @@ async def test_a_repeat_warns_if_its_store_was_recreated(kind, tmp_path):
     assert "own.db" in texts[0]
 
 
-async def test_a_warning_that_is_an_error_does_not_hide_the_result(caplog):
-    for _ in range(2):
-        async with CoordinationService({"facts": Store()}) as service:
-            await by_request(service, "a")
-    assert "unanimity.db" in caplog.text
+async def test_a_warning_that_is_an_error_is_shown_and_does_not_hide_the_result():
+    with warnings.catch_warnings(record=True) as shown:
+        warnings.simplefilter("error", RuntimeWarning)
+        for _ in range(2):
+            async with CoordinationService({"facts": Store()}) as service:
+                await by_request(service, "a")
+        with pytest.raises(RuntimeWarning, match="_execute_2pc"):
+            type("Own", (CoordinationService,), {"_execute_2pc": None})
+    assert [(it.filename, "unanimity.db" in str(it.message)) for it in shown] == [(__file__, True)]
 
 
 # ---- stores ----
@@ -238,8 +243,10 @@ async def test_a_store_can_be_replaced_only_before_the_start(change):
     service = CoordinationService({"facts": first}, journal="memory:")
     change(service, second)
     async with service:
-        with pytest.raises(InvalidUse):
-            change(service, third)
+        change(service, third)
+        for kind in CoordinationType:
+            with pytest.raises(InvalidUse):
+                await service.coordinate_transaction(request("b", kind))
         service.stores["facts"] = second
         assert service.stores == {"facts": second}
         await by_request(service, "a")
@@ -247,13 +254,49 @@ async def test_a_store_can_be_replaced_only_before_the_start(change):
     service.stores.clear()
 
 
+PATCHES = {
+    "object": lambda service, stores: patch.object(service, "stores", service.stores | stores),
+    "dict": lambda service, stores: patch.dict(service.stores, stores),
+}
+
+
+@pytest.mark.parametrize("patched", PATCHES.values(), ids=PATCHES)
+async def test_a_patch_of_the_stores_ends_with_its_block(patched):
+    real, fake = Store(), Store()
+    service = CoordinationService({"facts": real}, journal="memory:")
+    with patched(service, {"facts": fake}):
+        pass
+    async with service:
+        await by_request(service, "a")
+    assert (len(real.saved), len(fake.saved)) == (1, 0)
+
+
+@pytest.mark.parametrize("patched", PATCHES.values(), ids=PATCHES)
+async def test_a_patch_around_the_first_request_rejects_only_later_uses_of_its_store(patched):
+    real, fake = Store(), Store()
+    service = CoordinationService({"facts": real, "index": Store()}, journal="memory:")
+    with patched(service, {"facts": fake}):
+        await by_request(service, "a")
+    async with service:
+        assert await service.coordinate_transaction(request("b", stores=["index"]))
+        with pytest.raises(InvalidUse):
+            await by_request(service, "c")
+        with pytest.raises(InvalidUse):
+            await service.coordinate_transaction(
+                request("d", CoordinationType.EVENT_SOURCING, ["index"])
+            )
+    assert (len(real.saved), len(fake.saved)) == (0, 1)
+
+
 def test_the_blocking_service_follows_the_same_rule():
     first, second = sync.MemoryStore(), sync.MemoryStore()
     service = sync.CoordinationService({"facts": first}, journal="memory:")
     service.stores["facts"] = second
     with service:
-        with pytest.raises(InvalidUse):
-            service.stores["facts"] = first
+        service.stores["facts"] = first
+        with pytest.raises(InvalidUse), service.transaction() as tx:
+            tx.on("facts").put("key", 2)
+        service.stores["facts"] = second
         with service.transaction() as tx:
             tx.on("facts").put("key", 1)
         assert (first.get("key"), second.get("key")) == (None, 1)
@@ -295,40 +338,73 @@ def test_an_override_in_a_mixin_warns_too():
         type("Own", (type("Mixin", (), {"_execute_2pc": None}), CoordinationService), {})
 
 
-def names_of_the_service():
-    service = CoordinationService({}, journal="memory:")
-    shared = {"stores", "consensus", "lock_manager", "event_bus", "metrics", "active_coordinations"}
-    used = {"coordinate_transaction", "start", "close"}
-    return [
-        it for it in sorted({*dir(service)} - shared - used) if not it.startswith(("__", "_abc"))
-    ]
-
-
-@pytest.mark.parametrize("place", ["before", "after", "class", "hooked"])
-async def test_a_subclass_may_use_every_name_that_the_interface_lacks(place):
-    own = {name: [name] for name in names_of_the_service()}
-    assert {"config", "alerting", "blocking", "_closed", "_started"} <= own.keys()
-
+def subclass_with(place, name, value):
     def construct(self, stores):
-        for name, value in own.items() if place == "before" else ():
+        if place == "before":
             setattr(self, name, value)
         CoordinationService.__init__(self, stores, journal="memory:")
-        for name, value in own.items() if place in ("after", "hooked") else ():
+        if place == "after":
             setattr(self, name, value)
 
-    class Hooks:
-        def __setattr__(self, name, value):
-            CoordinationService.__setattr__(self, name, value)
+    bases = (type("Mixin", (), {name: value}),) if place == "mixin" else ()
+    members = {name: value} if place == "class" else {}
+    return type("Own", (*bases, CoordinationService), {"__init__": construct, **members})
 
-    members = {"class": own, "hooked": {"__setattr__": Hooks.__setattr__}}.get(place, {})
+
+PLACES = ["before", "after", "class", "mixin"]
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("name", ["config", "alerting", "enabled", "alerts", "_health"])
+async def test_a_subclass_has_ordinary_attributes(place, name):
     store = Store()
-    service = type("Own", (CoordinationService,), {"__init__": construct, **members})(
-        {"facts": store}
-    )
-    async with service:
+    with warned(0):
+        async with subclass_with(place, name, {"own": 1})({"facts": store}) as service:
+            with patch.object(service, name, {"own": 2}):
+                assert vars(service)[name] == {"own": 2}
+                await by_block(service, "a")
+            service.name_keys({"facts": "{}"})
+            await service.recover()
+            assert await service.ready()
+    assert (len(store.saved), getattr(service, name)) == (1, {"own": 1})
+
+
+async def test_config_may_be_a_property():
+    kind = subclass_with("mixin", "config", property(lambda self: "own"))
+    async with kind({"facts": Store()}) as service:
         await by_request(service, "a")
-    assert len(store.saved) == 1
-    assert {name: getattr(service, name) for name in own} == own
+    assert service.config == "own"
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_every_collision_with_a_name_of_the_service_is_reported(place):
+    plain = CoordinationService({}, journal="memory:")
+    free = {"stores", "consensus", "lock_manager", "event_bus", "metrics", "config", "alerting"}
+    free.add("_health")
+    # No subclass would choose these.
+    free |= {"_DISPLAY_NAME", "_bound_stores", "_replaced_stores", "_is_loop_running"}
+    for name in sorted(it for it in {*dir(plain)} - free if not it.startswith(("__", "_abc"))):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            try:
+                subclass_with(place, name, ["own"])({})
+            except Exception as error:
+                reported = [error]
+            else:
+                reported = []
+        assert any(name in str(it) for it in [*reported, *(it.message for it in caught)]), name
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_function_that_hides_a_private_method_is_reported(place):
+    with warned() as texts:
+        subclass_with(place, "_ready", lambda *_: True)({})
+    assert "_ready" in texts[0]
+
+
+def test_a_subclass_cannot_replace_the_state_of_the_start():
+    with pytest.raises(InvalidUse, match="_started"):
+        subclass_with("after", "_started", False)({})
 
 
 async def test_a_subclass_can_still_give_the_service_its_alerting():
@@ -338,7 +414,7 @@ async def test_a_subclass_can_still_give_the_service_its_alerting():
             self.alerting = Mock()
 
     service = Own()
-    assert vars(service)["alerting"] is service.alerting
+    assert service._service_alerting is service.alerting
 
 
 async def test_from_config_calls_the_constructor_of_the_interface(tmp_path):
@@ -354,6 +430,35 @@ async def test_from_config_calls_the_constructor_of_the_interface(tmp_path):
         assert it.config == {"bus": bus}
     assert (tmp_path / "own.db").exists()
     assert not (tmp_path / "unanimity.db").exists()
+
+
+async def test_from_config_leaves_the_optional_parameters_of_a_subclass_alone(tmp_path):
+    class Tenant(CoordinationService):
+        def __init__(self, stores, tenant="acme"):
+            super().__init__(stores)
+            self.tenant = tenant
+
+    class Configured(CoordinationService):
+        def __init__(self, stores, config=None):
+            super().__init__(stores)
+            self.config = {}
+
+    bus = AsyncMock()
+    for kind in (Tenant, Configured):
+        config = {"journal": f"{kind.__name__}.db"}
+        async with kind.from_config(config, {"facts": Store()}, event_bus=bus) as service:
+            await by_request(service, "a")
+        assert (getattr(service, "tenant", "acme"), service.event_bus) == ("acme", bus)
+        assert (tmp_path / config["journal"]).exists()
+
+
+def test_a_keyword_only_field_has_no_default():
+    @dataclass(kw_only=True)
+    class Own(CoordinationRequest):
+        tenant: str
+        secret: str = field(repr=False)
+
+    assert {"tenant", "secret"} <= set(pydantic.TypeAdapter(Own).json_schema()["required"])
 
 
 @dataclass
@@ -415,6 +520,31 @@ async def test_five_arguments_run_all_five_types_in_any_letter_case():
         assert [it["key"] for it in stores["facts"].undone] == ["undone"]
         elsewhere = request("far", CHOREOGRAPHY, ["facts", "other"], compensation=None)
         assert (await service.coordinate_transaction(elsewhere)).code == "request.no_durable_bus"
+
+
+@pytest.mark.parametrize("level", ["eventual", "EVENTUAL"])
+async def test_an_eventual_request_of_a_projection_waits_for_no_other(level):
+    slow, states = Store(), []
+    slow.proceed.clear()
+
+    async def apply_slowly(event):
+        if event.stream_id == "inner":
+            await slow.proceed.wait()
+
+    class Relay:
+        async def apply_event(self, event):
+            if event.stream_id == "outer":
+                inner = request("inner", CoordinationType.EVENT_SOURCING, level=level)
+                states.append((await service.coordinate_transaction(inner)).final_state)
+                slow.proceed.set()
+
+    slow.apply_event = apply_slowly
+    config = {"timeouts": {"commit_phase_timeout_seconds": 600}}
+    stores = {"facts": slow, "relay": Relay()}
+    async with CoordinationService(stores, journal="memory:", config=config) as service:
+        outer = request("outer", CoordinationType.EVENT_SOURCING, ["relay"])
+        assert await asyncio.wait_for(service.coordinate_transaction(outer), 20)
+    assert states == [TransactionState.COMMITTING]
 
 
 async def test_a_lock_block_lends_its_lock_in_any_letter_case():

@@ -41,7 +41,7 @@ class Recovery:
         self.restored: list[str] = []
         """The blocks that were restored at the start, until `recover()` reports them."""
         self._service = ref(service)
-        self._interval = service.config.recovery.recovery_interval_seconds
+        self._interval = service._service_config.recovery.recovery_interval_seconds
         self._sightings: dict[str, int] = {}
 
     def start(self, started: asyncio.Future[None]) -> asyncio.Future[None] | None:
@@ -74,7 +74,7 @@ class Recovery:
         try:
             restored = await self.run(service, backs_off=True)
             self.restored += restored if is_first else []
-            if (days := service.config.retention.finished_days) is not None:
+            if (days := service._service_config.retention.finished_days) is not None:
                 await in_thread(self.storage.remove_replaced, days * _DAY)
         except ServiceClosed:
             return
