@@ -114,7 +114,8 @@ def test_the_locks_follow_the_statements_of_the_flush(engine):
 def test_rows_that_refer_to_their_own_table_are_locked(engine):
     with Session(engine) as session:
         parent = session.get(Node, "b")
-        parent.value = parent.children[0].value = 1
+        (child,) = parent.children
+        parent.value = child.value = 1
         publish(engine, session)
         with engine.connect() as other:
             assert not other.scalars(text("SELECT id FROM nodes FOR UPDATE SKIP LOCKED")).all()
