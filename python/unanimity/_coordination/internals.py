@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
     from .._backends.locks import IDistributedLockManager
+    from .._config import CoordinationConfig
     from .._observe.health import Health
     from .._observe.history.records import CoordinationRecord
     from .._observe.tracing import Tracing
@@ -47,6 +48,11 @@ class Internals:
         self._service = service
 
     # ---- settings ----
+
+    @property
+    def config(self) -> CoordinationConfig:
+        """The configuration. A subclass may keep its own data in `service.config`."""
+        return self._service._service_config
 
     @property
     def journal(self) -> str:

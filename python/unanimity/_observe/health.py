@@ -16,10 +16,10 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from .._base.members import built_in_member
 from .._base.workflow_names import workflows_in
 from .._engine import HOLDS_UP
 from .._exceptions import ServiceClosed, UnanimityError
+from .._values.members import built_in_member
 
 if TYPE_CHECKING:
     from .._engine import Coordinator, _Sample

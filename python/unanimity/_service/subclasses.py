@@ -14,11 +14,11 @@ from inspect import getattr_static, signature
 from typing import Any
 
 from .._base.log import warn_user
-from .._base.members import built_in_member, is_built_in
 from .._config import CoordinationConfig
 from .._engine import Coordinator
 from .._exceptions import InvalidUse
 from .._observe.health import Health
+from .._values.members import built_in_member, is_built_in
 
 # The service keeps these under other names. Each function tells whether it can use a value.
 _MIRRORED: dict[str, Callable[[object], bool]] = {

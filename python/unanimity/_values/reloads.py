@@ -14,9 +14,9 @@ from enum import Enum
 from operator import is_
 from typing import Any, TypeVar
 
-from .._base.members import is_built_in
 from .caching import by_class, clear_class_caches
 from .kinds.objects import fields_of
+from .members import is_built_in
 
 _Value = TypeVar("_Value")
 # The globals of the functions whose values are recorded.

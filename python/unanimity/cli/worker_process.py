@@ -110,7 +110,7 @@ class _Process:
         service, seconds = async_of(loaded), settings["drain_seconds"]
         _choose_workflows(service, settings["service"], settings["queue"])
         self._drain_seconds = (
-            service._service_config.timeouts.drain_seconds if seconds is None else seconds
+            Internals(service).config.timeouts.drain_seconds if seconds is None else seconds
         )
         self._workflows = Internals(service).workflows
         _handle_stop_signals(self._stop)

@@ -279,7 +279,7 @@ def endpoint_of(service: AuditedService, site: Site) -> Endpoint | None:
 
     It listens for HTTP immediately, and on its local socket after `open_when_started`.
     """
-    settings = service._service_config.control
+    settings = Internals(service).config.control
     # gevent runs its threads one at a time, so a thread that waited for the event loop would block
     # it.
     if is_replaced() or (not settings.enabled and settings.listen is None):
@@ -296,13 +296,13 @@ def endpoint_of(service: AuditedService, site: Site) -> Endpoint | None:
     if journal != "memory:" and not is_postgres_journal(journal):
         journal = os.path.realpath(journal)
     return Endpoint(
-        loop, service._service_config, site, make_handler, lambda: service_ref() is None, journal
+        loop, Internals(service).config, site, make_handler, lambda: service_ref() is None, journal
     )
 
 
 def open_when_started(service: AuditedService, started: asyncio.Future[Any]) -> None:
     """Open the local socket once the journal is open, since its name contains the instance id."""
-    if not (service._service_config.control.enabled and local_sockets.IS_SUPPORTED):
+    if not (Internals(service).config.control.enabled and local_sockets.IS_SUPPORTED):
         return
     service_ref, loop = weakref.ref(service), asyncio.get_running_loop()
 
