@@ -149,7 +149,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
     # The package does not read these two, because a subclass may use their names for its own data.
     config: CoordinationConfig
+    """The configuration, with its defaults filled in."""
     alerting: AlertSender | None
+    """The alerting service that receives this service's alerts."""
 
     _workflows: WorkflowHost | None = None
     # The last stage of the start, if dead processes may have left protected blocks.
