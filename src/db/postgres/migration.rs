@@ -1,8 +1,8 @@
 //! Migrates PostgreSQL tables to the latest schema version.
 //!
-//! The tables live in the first schema of the search path. Invariants: a step and its version
-//! number are written in one transaction; if several processes start concurrently, one applies a
-//! step and the others find it done; a newer schema is never modified.
+//! The tables live in the first schema of the role's search path. Invariants: a step and its
+//! version number are written in one transaction; if several processes start concurrently, one
+//! applies a step and the others find it done; a newer schema is never modified.
 //!
 //! An [`Addition`] alters tables that other processes may be using, possibly from an older release.
 //! Such a change waits for every transaction that reads the table, and blocks all later ones. It
@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;
 
 use super::{
-    Client, Connection, ConnectionOptions, Server, ServerError, SynchronousCommit, design_tables,
+    Client, Connection, ConnectionOptions, Server, ServerError, SynchronousCommit,
+    describe_inherited_path, design_tables,
 };
 use crate::db::DbError;
 
@@ -475,6 +476,7 @@ pub async fn migrate_schema(client: &Client, label: &str, schema: &Schema) -> Re
     let found = check(client, label, schema).await?;
     if found.is_none() {
         check_encoding(client, label).await?;
+        check_inherited_path(client, label, table).await?;
         let dropped = design_tables::drop_unused(client, table).await;
         dropped.map_err(|error| open_error(label, &error.message))?;
         // A publication rejects the update of a table without a key.
@@ -525,6 +527,19 @@ async fn warn_if_in_later_schema(client: &Client, label: &str, table: &str) -> R
         );
     }
     Ok(())
+}
+
+/// Rejects new tables if a pooler's own `search_path` has chosen the schema of earlier ones. The
+/// client must be in a transaction.
+async fn check_inherited_path(client: &Client, label: &str, table: &str) -> Result<(), DbError> {
+    let Some(path) = &client.link.facts.inherited_path else { return Ok(()) };
+    let failed = |error: ServerError| open_error(label, &error.message);
+    client.rows("SELECT set_config('search_path', $1, true)", &[path]).await.map_err(failed)?;
+    let there = format!("SELECT to_regclass('{table}') IS NOT NULL");
+    if client.is_true(&there).await.map_err(failed)? {
+        return Err(open_error(label, &describe_inherited_path(table, path)));
+    }
+    client.batch_execute(super::OWN_PATH).await.map_err(failed)
 }
 
 /// Rejects a new database whose encoding cannot represent all of Unicode. A single unsupported name

@@ -14,7 +14,21 @@ const FACTS: &str = "SELECT pg_backend_pid(), pg_is_in_recovery(), \
      current_setting('server_version_num'), \
      (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, \
      bool_or(name = 'default_toast_compression' AND 'lz4' = ANY (enumvals)), \
-     max(reset_val) FILTER (WHERE name = 'synchronous_commit') FROM pg_settings";
+     max(reset_val) FILTER (WHERE name = 'synchronous_commit'), \
+     max(setting) FILTER (WHERE name = 'search_path' AND setting <> reset_val) FROM pg_settings";
+
+/// Gives the rest of a transaction the `search_path` of the role or the address, whatever another
+/// client of a pooler has left in the session. It takes no snapshot.
+pub const OWN_PATH: &str = "SET LOCAL search_path TO DEFAULT";
+
+/// Explains why no second set of tables is created beside those that the session's path finds.
+pub fn describe_inherited_path(table: &str, path: &str) -> String {
+    format!(
+        "the table {table} exists in the search_path {path}, which a pooler or another client has \
+         set, but not in the role's own; to use it, run `ALTER ROLE ... SET search_path = {path}` \
+         and restart the pooler, and otherwise reset the pooler's sessions"
+    )
+}
 
 /// A disabled plan type inflates the estimated cost, which would otherwise start parallel workers.
 const FORCE_INDEXES: [(&str, &str); 6] = [
@@ -41,6 +55,8 @@ pub(super) struct Facts {
     has_lz4: bool,
     /// The default of `synchronous_commit`, if it waits at least as long as `on` for the disk.
     durable_commit: &'static str,
+    /// The `search_path` that the session already had, unless it was the default.
+    pub(super) inherited_path: Option<String>,
 }
 
 impl Facts {
@@ -63,6 +79,7 @@ impl Facts {
             started_at: column(3).parse().unwrap_or_default(),
             has_lz4: column(4) == "t",
             durable_commit: remote.unwrap_or("on"),
+            inherited_path: Some(column(6).to_owned()).filter(|path| !path.is_empty()),
         })
     }
 
@@ -107,6 +124,9 @@ impl Facts {
             SynchronousCommit::Off => "off",
         };
         let mut settings = vec![
+            // These two choose the schema, and a pooler passes them on from its other clients.
+            ("role", None),
+            ("search_path", None),
             ("jit", Some("off")),
             ("lock_timeout", Some(if is_shared { SHARED_LOCK_TIMEOUT } else { "0" })),
             ("idle_in_transaction_session_timeout", Some("0")),

@@ -145,13 +145,17 @@ fn create_index(inner: Arc<Inner>) {
                 return Ok(());
             }
             let connection = inner.connect().await?;
+            // Outside a transaction, a pooler's session may have any search path.
+            let schema = "SELECT relnamespace::regnamespace::text FROM pg_class \
+                          WHERE oid = 'coordination_transactions'::regclass";
+            let schema: String = first(&connection.query(schema, &[]).await?)?;
             if !found.is_empty() {
-                let sql = format!("DROP INDEX CONCURRENTLY IF EXISTS {INDEX}");
+                let sql = format!("DROP INDEX CONCURRENTLY IF EXISTS {schema}.{INDEX}");
                 connection.execute_alone(&sql, INDEX_TIMEOUT).await?;
             }
             let sql = format!(
                 "CREATE INDEX CONCURRENTLY IF NOT EXISTS {INDEX} \
-                 ON coordination_transactions(position)"
+                 ON {schema}.coordination_transactions(position)"
             );
             connection.execute_alone(&sql, INDEX_TIMEOUT).await
         };

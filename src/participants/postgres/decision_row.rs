@@ -47,7 +47,7 @@ pub(super) async fn set_up(client: &Client) -> Result<(), String> {
     if !marker::is_true(client, there).await.map_err(|error| describe(&error))? {
         let lock = "SELECT pg_advisory_xact_lock(hashtext('unanimity_decisions'))";
         let create = format!("BEGIN;{lock};{CREATE}COMMIT");
-        client.batch_execute(&create).await.map_err(|error| {
+        marker::run(client, &create).await.map_err(|error| {
             format!(
                 "cannot create the table unanimity_decisions: {}; grant CREATE on the first \
                  schema in the search_path to the user in the dsn",
@@ -60,5 +60,5 @@ pub(super) async fn set_up(client: &Client) -> Result<(), String> {
         "DELETE FROM unanimity_decisions \
          WHERE decision = 'ABORT' AND decided_at < now() - interval '{days} days'"
     );
-    client.batch_execute(&old).await.map_err(|error| describe(&error))
+    marker::run(client, &old).await.map_err(|error| describe(&error))
 }

@@ -13,7 +13,8 @@ use tokio_postgres::{Client, Error};
 
 use crate::base::tasks::spawn_boxed;
 use crate::db::postgres::{
-    Connection, ConnectionOptions, Server, ServerError, SynchronousCommit, describe, drive, rows_of,
+    Connection, ConnectionOptions, OWN_PATH, Server, ServerError, SynchronousCommit, describe,
+    drive, rows_of,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision};
@@ -96,7 +97,7 @@ impl DeliveryDialect<Self> for Postgres {
     /// Lists the ids that are prepared in this database under this scope.
     async fn list(lease: &mut Lease, scope: &Scope) -> Result<Vec<CoordinationId>, String> {
         let text = format!(
-            "SELECT p.gid, g.coordination_id FROM pg_prepared_xacts p \
+            "{OWN_PATH};SELECT p.gid, g.coordination_id FROM pg_prepared_xacts p \
              LEFT JOIN unanimity_gids g ON g.gid = p.gid \
              WHERE p.database = current_database() AND starts_with(p.gid, '{PREFIX}')"
         );

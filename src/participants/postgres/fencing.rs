@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Error, Row, SimpleQueryMessage};
 
-use crate::db::postgres::{describe, one_sync, rows_of};
+use crate::db::postgres::{OWN_PATH, describe, one_sync, rows_of};
 use crate::model::lock::{Fence, LockMode};
 use crate::participants::sql::AttemptError;
 use crate::participants::sql::fencing::{self, conflicting_keys, end_of, limit_of};
@@ -109,8 +109,8 @@ pub(super) fn raise(fences: &[Fence], flush: Flush, timeout: Duration) -> String
     let values = raise_values(fences).map(|array| literal(&array));
     let insert = raise_statement(values.each_ref().map(String::as_str));
     format!(
-        "{BEGIN_RAISE};SET LOCAL lock_timeout = {ms};SET LOCAL synchronous_commit = {commit};\
-         {insert};COMMIT;"
+        "{BEGIN_RAISE};{OWN_PATH};SET LOCAL lock_timeout = {ms};\
+         SET LOCAL synchronous_commit = {commit};{insert};COMMIT;"
     )
 }
 
@@ -208,7 +208,7 @@ pub(super) fn check_count(count: usize, fences: &[Fence]) -> Result<(), AttemptE
 /// Returns SQL that raises a floor, deletes a batch of old keys, and selects the last of them.
 pub(super) fn forget(floor: &TokenFloor, after: &str) -> String {
     format!(
-        "{BEGIN_RAISE} READ WRITE;SET LOCAL lock_timeout = 5000;\
+        "{BEGIN_RAISE} READ WRITE;{OWN_PATH};SET LOCAL lock_timeout = 5000;\
          INSERT INTO unanimity_fencing_tokens AS f VALUES ({resource}, 'exclusive', {token}) \
          ON CONFLICT (resource, mode) DO UPDATE SET token = greatest(f.token, EXCLUDED.token);\
          WITH batch AS (SELECT resource FROM unanimity_fencing_tokens \

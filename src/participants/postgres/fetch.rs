@@ -11,7 +11,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Error, Row};
 
-use crate::db::postgres::describe;
+use crate::db::postgres::{OWN_PATH, describe};
 use crate::model::value::Value;
 use crate::participants::Rows;
 use crate::participants::parameters::check_count;
@@ -38,8 +38,10 @@ pub(super) struct QueryWrapper {
 /// time.
 pub(super) const STANDALONE: QueryWrapper = QueryWrapper {
     begin: [
-        "BEGIN READ ONLY;SET LOCAL idle_in_transaction_session_timeout = '10s'",
-        "BEGIN READ ONLY;SET LOCAL idle_in_transaction_session_timeout = '10s';DISCARD SEQUENCES",
+        "BEGIN READ ONLY;SET LOCAL search_path TO DEFAULT;\
+         SET LOCAL idle_in_transaction_session_timeout = '10s'",
+        "BEGIN READ ONLY;SET LOCAL search_path TO DEFAULT;\
+         SET LOCAL idle_in_transaction_session_timeout = '10s';DISCARD SEQUENCES",
     ],
     end: ROLLBACK_AND_UNLOCK,
 };
@@ -58,7 +60,8 @@ const BEGIN_SNAPSHOT: &str =
 pub(super) async fn begin_snapshot(lease: &mut Lease) -> Result<(), String> {
     let session = lease.session();
     let forget = if session.forgets_ids(std::iter::empty()) { FORGET_IDS } else { "" };
-    let begun = session.client.batch_execute(&format!("{BEGIN_SNAPSHOT};{forget}")).await;
+    let begin = format!("{BEGIN_SNAPSHOT};{OWN_PATH};{forget}");
+    let begun = session.client.batch_execute(&begin).await;
     begun.map_err(|error| describe(&error))
 }
 
@@ -213,7 +216,8 @@ pub(super) async fn check(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bo
     if !run(attempt, lease).await? {
         return Ok(false);
     }
-    let rows = lease.session().client.simple_query(&fencing::read(fences, false)).await;
+    let read = format!("{OWN_PATH};{}", fencing::read(fences, false));
+    let rows = lease.session().client.simple_query(&read).await;
     fencing::check(&rows.map_err(|error| fencing::describe_failure(&error))?, fences)?;
     Ok(true)
 }

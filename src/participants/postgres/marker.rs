@@ -20,7 +20,7 @@ use super::statement::literal;
 use super::step;
 use super::values::text_array;
 use super::{Scope, Store, fencing};
-use crate::db::postgres::{describe, rows_of};
+use crate::db::postgres::{OWN_PATH, describe, describe_inherited_path, rows_of};
 use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
 use crate::participants::sql::pool::Purpose;
@@ -78,6 +78,7 @@ pub(super) async fn set_up(client: &Client) -> Result<Option<Timestamp>, String>
     }
     if is_there.as_deref() != Some("t") {
         let note = if is_new.as_deref() == Some("t") {
+            check_inherited_path(client).await?;
             // Another process may have created the tables since, and has read its own note.
             format!(
                 "DO $$ BEGIN IF obj_description('unanimity_prepared'::regclass, 'pg_class') \
@@ -88,16 +89,25 @@ pub(super) async fn set_up(client: &Client) -> Result<Option<Timestamp>, String>
             String::new()
         };
         let create = format!("BEGIN;{LOCK}{CREATE}{}{}{note}COMMIT", fencing::CREATE, step::CREATE);
-        client.batch_execute(&create).await.map_err(|error| not_created(&error))?;
+        run(client, &create).await.map_err(|error| not_created(&error))?;
     }
     // An abort marker is only needed while its prepare may be in flight, which is less than a day.
     let old = "DELETE FROM unanimity_prepared \
                WHERE fenced AND prepared_at < now() - interval '1 day'";
-    client.batch_execute(old).await.map_err(|error| describe(&error))?;
+    run(client, old).await.map_err(|error| describe(&error))?;
     step::purge(client).await.map_err(|error| describe(&error))?;
     let note = "SELECT obj_description(to_regclass('unanimity_prepared'), 'pg_class')";
     let note = last_row(client, note).await.map_err(|error| describe(&error))?;
     Ok(note.first().and_then(Option::as_deref).and_then(created_at))
+}
+
+/// Rejects new tables if a pooler's own `search_path` has chosen the schema of earlier ones.
+async fn check_inherited_path(client: &Client) -> Result<(), String> {
+    let text = "SELECT setting FROM pg_settings WHERE name = 'search_path' \
+                AND setting <> reset_val AND to_regclass('unanimity_prepared') IS NOT NULL";
+    let answers = client.simple_query(text).await.map_err(|error| describe(&error))?;
+    let path = rows_of(&answers).next().and_then(|row| row.get(0));
+    path.map_or(Ok(()), |path| Err(describe_inherited_path(TABLE, path)))
 }
 
 /// Runs a query that returns a boolean.
@@ -221,7 +231,7 @@ async fn delete(
         text.extend(["DELETE FROM unanimity_gids WHERE gid = ANY (", &all, "::text[]);"]);
     }
     text.extend([also, "COMMIT"]);
-    client.batch_execute(&text).await
+    run(client, &text).await
 }
 
 fn state_of(row: &[Option<String>]) -> MarkerState {
@@ -232,9 +242,14 @@ fn state_of(row: &[Option<String>]) -> MarkerState {
     }
 }
 
-/// Runs SQL and returns its last row, which is empty if there is none.
+/// Runs SQL that forms one transaction, with the role's own search path.
+pub(super) async fn run(client: &Client, text: &str) -> Result<(), Error> {
+    last_row(client, text).await.map(drop)
+}
+
+/// Like [`run`], but returns the last row, which is empty if there is none.
 pub(super) async fn last_row(client: &Client, text: &str) -> Result<Vec<Option<String>>, Error> {
-    let answers = client.simple_query(text).await?;
+    let answers = client.simple_query(&format!("{OWN_PATH};{text}")).await?;
     let Some(row) = rows_of(&answers).next_back() else { return Ok(Vec::new()) };
     Ok((0..row.len()).map(|index| row.get(index).map(str::to_owned)).collect())
 }

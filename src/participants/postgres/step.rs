@@ -9,7 +9,7 @@
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error};
 
-use crate::db::postgres::{confirm_visible_sql, describe, rows_of};
+use crate::db::postgres::{OWN_PATH, confirm_visible_sql, describe, rows_of};
 use crate::model::step::TransientCause;
 use crate::model::value::Value;
 use crate::participants::barrier::{self, BarrierState, StepAction};
@@ -54,7 +54,7 @@ pub(super) async fn purge(client: &Client) -> Result<(), Error> {
         "DELETE FROM unanimity_barrier WHERE ctid = ANY (ARRAY (SELECT ctid FROM \
          unanimity_barrier WHERE recorded_at < now() - interval '{days} days' LIMIT {most}))"
     );
-    client.batch_execute(&text).await
+    super::marker::run(client, &text).await
 }
 
 impl StepDialect<Self> for Postgres {
@@ -68,7 +68,8 @@ impl StepDialect<Self> for Postgres {
         let session = lease.session();
         let forget = if session.forgets_ids(step.statements()) { FORGET_IDS } else { "" };
         let text = format!(
-            "BEGIN;{forget};{};{}{SHOW};SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
+            "BEGIN;{OWN_PATH};{forget};{};{}{SHOW};\
+             SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
             session.timeouts(step.left),
             session.keeping_timeouts(),
             literal(&lock_name(step)),
@@ -174,7 +175,7 @@ async fn confirm_rows(step: &StepAttempt<'_>, lease: &mut Lease) -> Result<(), S
         "INSERT INTO unanimity_barrier VALUES ('', '', pg_backend_pid(), '', 'execute')",
     );
     let timeouts = lease.session().timeouts(step.left);
-    let text = format!("{DURABLY};{confirm};COMMIT;BEGIN;{timeouts}");
+    let text = format!("{DURABLY};{confirm};COMMIT;BEGIN;{OWN_PATH};{timeouts}");
     let Err(error) = lease.session().client.batch_execute(&text).await else { return Ok(()) };
     roll_back(lease).await;
     let message = describe_failure(step, &error);

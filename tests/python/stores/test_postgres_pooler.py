@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+import psycopg
 import pytest
 
 from servers.pgbouncer_server import PgBouncer, find_pgbouncer
 from servers.postgres_cluster import PostgresCluster
 from servers.sql_databases import ROUTES, Database
 from suite import sized
-from unanimity import CoordinationService, PrepareRequest, TransactionAborted
+from unanimity import CoordinationService, PrepareRequest, Saga, TransactionAborted, UnanimityError
 from unanimity.stores import MemoryStore, PostgresStore
 
 Make = Callable[..., CoordinationService]
@@ -198,3 +199,64 @@ def test_a_snapshot_keeps_its_connection_and_leaves_no_session_state(
         asyncio.run(asyncio.wait_for(scenario(pooler), 60))
         for _ in range(6):
             assert pooler.query(database, LEFT) == before
+
+
+def leave_in_session(dsn: str, statement: str) -> None:
+    with psycopg.connect(dsn, autocommit=True) as other_client:
+        other_client.execute(statement)
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+async def test_a_path_that_another_client_has_left_chooses_no_schema(postgres, is_first):
+    async def work(id):
+        insert = {"statement": "INSERT INTO orders VALUES (1)"}
+        stores = {"rows": PostgresStore(dsn), "cache": MemoryStore("cache")}
+        async with CoordinationService(stores, journal=dsn) as service:
+            async with service.transaction(id) as tx:
+                tx.add("rows", "execute", key="order", **insert)
+                tx.add("cache", "put", key="order", value=1)
+            saga = Saga(f"{id} saga")
+            saga.step("rows", "execute", insert, compensation=None)
+            assert (await saga.run(service)).success
+            return len(await stores["rows"].fetch("SELECT * FROM orders"))
+
+    database = postgres.create_database()
+    table = "CREATE TABLE orders (id int)"
+    postgres.query(database, f"{table}; CREATE SCHEMA acme {table}")
+    with PgBouncer(postgres.port, connections=1) as pooler:
+        dsn = pooler.dsn(database)
+        if not is_first:
+            await work("one")
+        leave_in_session(dsn, "SET search_path = acme")
+        assert [await work("one"), await work("two")] == [2, 4]
+    tables = "SELECT tablename FROM pg_tables WHERE schemaname = 'acme'"
+    assert postgres.query(database, tables) == [["orders"]]
+
+
+async def test_a_role_that_another_client_has_left_chooses_no_journal(postgres):
+    database = postgres.create_database()
+    postgres.query(database, f"CREATE ROLE {database}; CREATE SCHEMA AUTHORIZATION {database}")
+    with PgBouncer(postgres.port, connections=1) as pooler:
+        leave_in_session(dsn := pooler.dsn(database), f"SET ROLE {database}")
+        async with CoordinationService({}, journal=dsn):
+            pass
+    assert not postgres.query(database, f"SELECT 1 FROM pg_tables WHERE schemaname = '{database}'")
+
+
+@pytest.mark.parametrize("what", ["journal", "store"])
+async def test_tables_that_only_a_poolers_path_finds_are_not_created_again(
+    postgres, what, tmp_path
+):
+    async def start(dsn):
+        stores = {"rows": PostgresStore(dsn)} if what == "store" else {}
+        async with CoordinationService(stores, journal=tmp_path / "j.db" if stores else dsn):
+            pass
+
+    database = postgres.create_database()
+    postgres.query(database, "CREATE SCHEMA shop")
+    await start(f"{postgres.dsn(database)}?options=-csearch_path%3Dshop")
+    with PgBouncer(postgres.port, connections=1) as pooler:
+        leave_in_session(pooler.dsn(database), "SET search_path = shop")
+        with pytest.raises(UnanimityError, match="ALTER ROLE"):
+            await start(pooler.dsn(database))
+    assert not postgres.query(database, "SELECT 1 FROM pg_tables WHERE schemaname = 'public'")
