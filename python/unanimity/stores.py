@@ -251,6 +251,9 @@ class NativeStore(IStorageStore):
     async def _raise_token_floor(self, resource: str, token: int, keys: str) -> None:
         await call_engine(self._native.raise_token_floor, resource, token, keys)
 
+    async def _lower_tokens(self, resource: str, token: int, keys: str) -> None:
+        await call_engine(self._native.lower_tokens, resource, token, keys)
+
     async def _step(self, request: OperationRequest, *, undo: bool) -> OperationResult:
         operation = {**request.operation, "operation_id": request.operation_id}
         answer: tuple[str, Any, str | None, bool] = await call_engine(

@@ -532,6 +532,13 @@ pub trait Participant: Send + Sync {
         reply.send(Ok(()));
     }
 
+    /// Lets a new lock manager continue: lowers its floor, and the tokens of the keys, to
+    /// `floor.token`. First raises the other floors to the highest of those, so that the former
+    /// holders of other managers stay rejected. The caller must hold the lock of the entire store.
+    fn lower_tokens(&self, _floor: TokenFloor, reply: StoreReply<()>) {
+        reply.send(Ok(()));
+    }
+
     /// Removes the keys and ids of finished transactions from the store's own log, if it has one.
     fn purge(&self, reply: StoreReply<()>) {
         reply.send(Ok(()));

@@ -26,6 +26,13 @@ const FIRST_WAIT: Duration = Duration::from_secs(10);
 
 type Failure = Box<dyn Error + Send + Sync>;
 
+impl crate::engine::Coordinator {
+    /// Identifies the counter of the lock manager, once it has granted a lock.
+    pub fn token_space(&self) -> Option<String> {
+        self.core.ports.locks.as_ref()?.token_space().map(|space| space.to_string())
+    }
+}
+
 /// Runs until the engine is closed.
 pub(crate) async fn run(core: Weak<Core>, interval: Duration) {
     let mut wait = interval.min(FIRST_WAIT);

@@ -24,7 +24,7 @@ use super::key::{METADATA_FOLDER, hash};
 use super::root_lock::RootLock;
 use crate::base::sync::lock;
 use crate::base::system::{self, FileExt as _, unless_missing};
-use crate::model::lock::{Fence, ResourceId};
+use crate::model::lock::{Fence, LockMode, ResourceId};
 use crate::protocol::fence::{self, HighestTokens};
 use crate::protocol::token_floor::TokenFloor;
 
@@ -100,12 +100,35 @@ impl FenceLog {
 
     /// Raises a floor, and rewrites the log without the tokens of old keys.
     pub(super) fn raise_floor(&self, guard: &RootLock, floor: &TokenFloor) -> io::Result<()> {
+        self.rewrite(guard, |resources| floor.apply(resources))
+    }
+
+    /// Implements `Participant::lower_tokens`.
+    pub(super) fn lower_tokens(&self, guard: &RootLock, floor: &TokenFloor) -> io::Result<()> {
+        self.rewrite(guard, |resources| {
+            let is_key = |resource: &ResourceId| resource.as_str().starts_with(&floor.keys);
+            let keys = resources.iter().filter(|(resource, _)| is_key(resource));
+            let highest = keys.flat_map(|(_, it)| it.tokens()).map(|(_, token)| token).max();
+            let floors = floor.floors();
+            for (resource, memory) in resources {
+                if is_key(resource) || *resource == floor.resource {
+                    for (mode, token) in std::mem::take(memory).tokens() {
+                        memory.raise(mode, token.min(floor.token));
+                    }
+                } else if resource.as_str().starts_with(&floors) {
+                    memory.raise(LockMode::Exclusive, highest.unwrap_or(0));
+                }
+            }
+        })
+    }
+
+    fn rewrite(&self, guard: &RootLock, change: impl FnOnce(&mut RaisedTokens)) -> io::Result<()> {
         let mut cache = lock(&self.cache);
         cache.read(&self.folder.join(NAME), &self.folder)?;
         if cache.file.is_none() {
             return Ok(());
         }
-        floor.apply(&mut cache.resources);
+        change(&mut cache.resources);
         let written = cache.compact(guard, &self.folder);
         written.inspect_err(|_| *cache = CachedLog::default())
     }
@@ -252,7 +275,6 @@ fn decode(line: &[u8]) -> Option<io::Result<RaisedTokens>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::lock::LockMode;
     use crate::participants::files::staging::StagingArea;
     use crate::participants::test_kit::{cluster, store_name};
 

@@ -105,6 +105,23 @@ impl FileStore {
         }
     }
 
+    fn change_tokens(
+        &self,
+        change: fn(&FenceLog, &root_lock::RootLock, &TokenFloor) -> io::Result<()>,
+        floor: TokenFloor,
+        reply: StoreReply<()>,
+    ) {
+        let Some(committer) = self.committer() else {
+            return reply.send(Err(ParticipantError::new(NOT_OPEN)));
+        };
+        self.workers.run(queue_for("clear"), move || {
+            let root = committer.area.root.display();
+            let locked = committer.area.lock();
+            let changed = locked.and_then(|guard| change(&committer.fences, &guard, &floor));
+            reply.send(changed.map_err(|error| ParticipantError::new(format!("{root}: {error}"))));
+        });
+    }
+
     fn open(&self, cluster: &ClusterId, name: &StoreName) -> io::Result<GroupCommitter> {
         let area = StagingArea::open(&self.root, cluster, name)?;
         let barrier = Barrier::open(&area, cluster, name)?;
@@ -230,17 +247,11 @@ impl Participant for FileStore {
     }
 
     fn raise_token_floor(&self, floor: TokenFloor, reply: StoreReply<()>) {
-        let Some(committer) = self.committer() else {
-            return reply.send(Err(ParticipantError::new(NOT_OPEN)));
-        };
-        self.workers.run(queue_for("clear"), move || {
-            let root = committer.area.root.display();
-            let raised = committer
-                .area
-                .lock()
-                .and_then(|guard| committer.fences.raise_floor(&guard, &floor));
-            reply.send(raised.map_err(|error| ParticipantError::new(format!("{root}: {error}"))));
-        });
+        self.change_tokens(FenceLog::raise_floor, floor, reply);
+    }
+
+    fn lower_tokens(&self, floor: TokenFloor, reply: StoreReply<()>) {
+        self.change_tokens(FenceLog::lower_tokens, floor, reply);
     }
 
     fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {

@@ -257,6 +257,14 @@ impl Participant for RedisStore {
         });
     }
 
+    fn lower_tokens(&self, floor: TokenFloor, reply: StoreReply<()>) {
+        let inner = self.inner.clone();
+        self.handle.spawn_boxed(async move {
+            let lowered = token_floor::lower(&inner, &floor).await;
+            reply.send(lowered.map_err(|it| inner.error("reset the fencing tokens of", &it)));
+        });
+    }
+
     fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {
         let inner = self.inner.clone();
         self.handle.spawn_boxed(async move {

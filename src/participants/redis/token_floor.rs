@@ -16,6 +16,9 @@ const RAISE: &str = "if (redis.call('HGET', KEYS[1], ARGV[2]) or '') < ARGV[1] t
 const DELETE: &str = "for index = 2, #ARGV do \
      if (redis.call('HGET', KEYS[1], ARGV[index]) or '') < ARGV[1] then \
      redis.call('HDEL', KEYS[1], ARGV[index]) end end";
+const LOWER: &str = "for index = 2, #ARGV do \
+     if (redis.call('HGET', KEYS[1], ARGV[index]) or '') > ARGV[1] then \
+     redis.call('HSET', KEYS[1], ARGV[index], ARGV[1]) end end";
 
 /// A field of the hash of tokens.
 struct Field {
@@ -24,27 +27,55 @@ struct Field {
     token: u64,
 }
 
+impl Field {
+    fn name(&self) -> String {
+        format!("{}:{}", self.mode, self.resource)
+    }
+}
+
+fn script(source: &str, key: &str, token: u64, fields: Vec<String>) -> redis::Cmd {
+    let mut command = redis::cmd("EVAL");
+    command.arg(source).arg(1).arg(key).arg(format!("{token:020}")).arg(fields);
+    command
+}
+
 pub(super) async fn raise(inner: &Inner, floor: &TokenFloor) -> Result<(), String> {
     let scope = inner.scope().ok_or(NOT_ATTACHED)?;
-    let script = |source: &str, token: u64, fields: Vec<String>| {
-        let mut command = redis::cmd("EVAL");
-        command.arg(source).arg(1).arg(scope.tokens()).arg(format!("{token:020}")).arg(fields);
-        command
-    };
-    inner.ask(&script(RAISE, floor.token, vec![format!("exclusive:{}", floor.resource)])).await?;
-    let mut floors = Vec::new();
+    let (key, own) = (scope.tokens(), format!("exclusive:{}", floor.resource));
+    inner.ask(&script(RAISE, key, floor.token, vec![own])).await?;
+    let floors = scan_all(inner, key, &floor.floors()).await?;
+    let limit = floor.limit(floors.iter().map(|it| (it.resource.as_str(), it.mode, it.token)));
     let mut cursor = Some("0".to_owned());
     while cursor.is_some() {
-        floors.extend(scan(inner, scope.tokens(), &floor.floors(), &mut cursor).await?);
-    }
-    let limit = floor.limit(floors.iter().map(|it| (it.resource.as_str(), it.mode, it.token)));
-    cursor = Some("0".to_owned());
-    while cursor.is_some() {
-        let page = scan(inner, scope.tokens(), &floor.keys, &mut cursor).await?;
-        let names = page.iter().map(|it| format!("{}:{}", it.mode, it.resource)).collect();
-        inner.ask(&script(DELETE, limit, names)).await?;
+        let page = scan(inner, key, &floor.keys, &mut cursor).await?;
+        inner.ask(&script(DELETE, key, limit, page.iter().map(Field::name).collect())).await?;
     }
     Ok(())
+}
+
+/// Implements `Participant::lower_tokens`.
+pub(super) async fn lower(inner: &Inner, floor: &TokenFloor) -> Result<(), String> {
+    let scope = inner.scope().ok_or(NOT_ATTACHED)?;
+    let key = scope.tokens();
+    let keys = scan_all(inner, key, &floor.keys).await?;
+    let highest = keys.iter().map(|it| it.token).max().unwrap_or(0);
+    for found in scan_all(inner, key, &floor.floors()).await? {
+        let field = format!("exclusive:{}", found.resource);
+        inner.ask(&script(RAISE, key, highest, vec![field])).await?;
+    }
+    for some in keys.chunks(1000) {
+        inner.ask(&script(LOWER, key, floor.token, some.iter().map(Field::name).collect())).await?;
+    }
+    let own = format!("exclusive:{}", floor.resource);
+    inner.ask(&script(LOWER, key, floor.token, vec![own])).await.map(drop)
+}
+
+async fn scan_all(inner: &Inner, key: &str, prefix: &str) -> Result<Vec<Field>, String> {
+    let (mut found, mut cursor) = (Vec::new(), Some("0".to_owned()));
+    while cursor.is_some() {
+        found.extend(scan(inner, key, prefix, &mut cursor).await?);
+    }
+    Ok(found)
 }
 
 /// Reads a page of the fields whose resources have a prefix. The cursor is `None` after the last.

@@ -57,6 +57,13 @@ pub(crate) fn limit_of(floor: &TokenFloor, literal: fn(&str) -> String) -> Strin
     )
 }
 
+/// Returns the SQL conditions for the rows of a store's keys, and for those of its floors.
+pub(crate) fn rows_of_store(floor: &TokenFloor, literal: fn(&str) -> String) -> [String; 2] {
+    [floor.keys.clone(), floor.floors()].map(|prefix| {
+        format!("resource >= {} AND resource < {}", literal(&prefix), literal(&end_of(&prefix)))
+    })
+}
+
 /// Explains why the tokens could not be checked. `has_waited` means that a wait for a row lock
 /// ended with the server's timeout, or was cancelled at our deadline.
 pub(crate) fn describe_failure(cause: &str, has_waited: bool) -> String {

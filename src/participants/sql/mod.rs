@@ -356,6 +356,24 @@ impl<S: SqlParticipant> Participant for S {
         });
     }
 
+    fn lower_tokens(&self, floor: TokenFloor, reply: StoreReply<()>) {
+        self.store().answer(reply, |store| async move {
+            let failed = |reason: String| store.error("reset the fencing tokens of", &reason);
+            let literal = <S::Dialect as Dialect>::literal;
+            let [keys, floors] = fencing::rows_of_store(&floor, literal);
+            let (own, token) = (literal(floor.resource.as_str()), floor.token);
+            // MySQL cannot select from the table that it updates, except through a derived one.
+            let text = format!(
+                "UPDATE unanimity_fencing_tokens SET token = greatest(token, (SELECT highest FROM \
+                 (SELECT coalesce(max(token), 0) AS highest FROM unanimity_fencing_tokens \
+                 WHERE {keys}) AS found)) WHERE mode = 'exclusive' AND {floors};\
+                 UPDATE unanimity_fencing_tokens SET token = {token} \
+                 WHERE token > {token} AND ({keys} OR resource = {own});SELECT 1"
+            );
+            S::Dialect::last_row(&store, &text).await.map(drop).map_err(failed)
+        });
+    }
+
     fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {
         self.store().answer(reply, |store| async move {
             let failed = |reason: String| store.error("clear", &reason);

@@ -91,6 +91,34 @@ impl Writer {
         })?;
         Some(raised.map_err(|error| ParticipantError::new(self.describe(&error))))
     }
+
+    /// Implements `Participant::lower_tokens`. Returns `None` if the file is busy.
+    pub(super) fn lower_tokens(
+        &mut self,
+        floor: &TokenFloor,
+    ) -> Option<Result<(), ParticipantError>> {
+        let lowered = self.immediately(|writer| {
+            let connection = &writer.connection;
+            let (keys, floors) = (&floor.keys, floor.floors());
+            connection.execute_batch("BEGIN IMMEDIATE")?;
+            connection.execute(
+                "INSERT INTO unanimity_fencing_tokens (resource, mode, token)
+                 SELECT DISTINCT resource, 'exclusive', (SELECT coalesce(max(token), 0)
+                     FROM unanimity_fencing_tokens WHERE resource >= ? AND resource < ?)
+                 FROM unanimity_fencing_tokens WHERE resource >= ? AND resource < ?
+                 ON CONFLICT (resource, mode) DO UPDATE SET token = max(token, excluded.token)",
+                params![keys, end_of(keys), floors, end_of(&floors)],
+            )?;
+            let token = i64::try_from(floor.token).unwrap_or(i64::MAX);
+            connection.execute(
+                "UPDATE unanimity_fencing_tokens SET token = ?1 WHERE token NOT BETWEEN 0 AND ?1
+                 AND (resource >= ?2 AND resource < ?3 OR resource = ?4)",
+                params![token, keys, end_of(keys), floor.resource.as_str()],
+            )?;
+            connection.execute_batch("COMMIT")
+        })?;
+        Some(lowered.map_err(|error| ParticipantError::new(self.describe(&error))))
+    }
 }
 
 fn read(connection: &Connection, resource: &ResourceId) -> rusqlite::Result<HighestTokens> {

@@ -355,6 +355,10 @@ impl Participant for SqliteStore {
         self.submit(CLEAR_TIMEOUT, Job::RaiseFloor { floor, reply });
     }
 
+    fn lower_tokens(&self, floor: TokenFloor, reply: StoreReply<()>) {
+        self.submit(CLEAR_TIMEOUT, Job::LowerTokens { floor, reply });
+    }
+
     fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {
         self.submit(CLEAR_TIMEOUT, Job::Clear { ended, reply });
     }

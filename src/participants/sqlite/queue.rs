@@ -38,6 +38,7 @@ pub(super) enum Job {
     Deliver { id: CoordinationId, decision: Decision, reply: Reply<Acknowledgement> },
     Clear { ended: Vec<EndedCoordination>, reply: StoreReply<()> },
     RaiseFloor { floor: TokenFloor, reply: StoreReply<()> },
+    LowerTokens { floor: TokenFloor, reply: StoreReply<()> },
 }
 
 impl Job {
@@ -72,7 +73,9 @@ impl QueuedJob {
             Job::Prepare { reply, .. } => reply.send(Vote::Abort { reason: why }),
             Job::Decide { reply, .. } => reply.send(DecideAnswer::Refused { reason: why }),
             Job::Forbid { reply, .. } => reply.send(DecisionStatus::Unknown),
-            Job::Clear { reply, .. } | Job::RaiseFloor { reply, .. } => {
+            Job::Clear { reply, .. }
+            | Job::RaiseFloor { reply, .. }
+            | Job::LowerTokens { reply, .. } => {
                 reply.send(Err(ParticipantError::new(why)));
             }
             Job::Execute { reply, .. } => reply.send(barrier::conflicted(why)),

@@ -342,6 +342,10 @@ impl Writer {
                 let reply = answer(reply, self.raise_floor(&floor))?;
                 Job::RaiseFloor { floor, reply }
             }
+            Job::LowerTokens { floor, reply } => {
+                let reply = answer(reply, self.lower_tokens(&floor))?;
+                Job::LowerTokens { floor, reply }
+            }
             Job::Clear { ended, reply } => {
                 let reply = answer(reply, self.clear(&ended))?;
                 Job::Clear { ended, reply }

@@ -459,6 +459,11 @@ impl Coordinator {
         Ok((journal.to_string(), instance.to_string()))
     }
 
+    /// Identifies the counter of the lock manager, once it has granted a lock.
+    fn token_space(&self, py: Python<'_>) -> PyResult<Option<String>> {
+        Ok(self.engine.get(py)?.token_space())
+    }
+
     /// Pauses a store. Returns false if the service has no such store.
     fn pause(&self, py: Python<'_>, store: &str, reason: String) -> PyResult<bool> {
         let engine = self.engine.get(py)?;
@@ -532,13 +537,20 @@ impl Coordinator {
 
     /// Removes finished coordinations with their parts. Completes the future with their number, and
     /// the ids that remain.
-    fn remove(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
+    #[pyo3(signature = (ids, future, may_run_again = false))]
+    fn remove(
+        &self,
+        py: Python<'_>,
+        ids: Vec<String>,
+        future: Py<PyAny>,
+        may_run_again: bool,
+    ) -> PyResult<()> {
         let ids = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
         let make = |py: Python<'_>, done: (u64, Vec<CoordinationId>)| {
             let kept: Vec<&str> = done.1.iter().map(CoordinationId::as_str).collect();
             Ok((done.0, kept).into_pyobject(py)?.into_any().unbind())
         };
-        self.engine.ask(py, future, make, |engine, reply| engine.remove(ids, reply))
+        self.engine.ask(py, future, make, |engine, reply| engine.remove(ids, may_run_again, reply))
     }
 
     /// Overwrites what the journal's files still have of removed and dropped records.
