@@ -60,6 +60,7 @@ _PURGE_HINT = (
 )
 _INDEX = "deleted vectors in Chroma's index"
 _REBUILD_HINT = "Copy the remaining records to a new Chroma directory, and delete the old one"
+_NOT_FOUND = ("NotFoundError", "InvalidCollectionException")
 _FIELDS = ["embeddings", "metadatas", "documents"]
 
 
@@ -80,6 +81,7 @@ class ChromaStore(PointStore):
     """
 
     _keeps_four_bytes = True
+    _creates_collection = True
 
     def __init__(
         self,
@@ -89,7 +91,7 @@ class ChromaStore(PointStore):
         *,
         staging: str | os.PathLike[str],
     ) -> None:
-        """Create the store. It connects on first use, and creates the collection if necessary.
+        """Create the store. It connects on first use. The first write creates the collection.
 
         Args:
             client: The server's URL, a directory for an embedded database, or an existing client.
@@ -113,8 +115,38 @@ class ChromaStore(PointStore):
 
     @property
     def collection(self) -> Any:
-        """The client's collection object, for queries. Write only in protected blocks."""
+        """The client's collection object, which this creates. Write only in protected blocks."""
         return self._client.get().get_or_create_collection(self._name)
+
+    def _existing(self) -> Any:
+        """Return the collection, or None. A read must not create it with the default metric."""
+        try:
+            return self._client.get().get_collection(self._name)
+        except Exception as error:
+            if type(error).__name__ in _NOT_FOUND and self._name in str(error):
+                return None
+            raise
+
+    def _collection_id(self) -> str | None:
+        return None if (found := self._existing()) is None else str(found.id)
+
+    def _collection_name(self) -> str:
+        return self._name
+
+    def _describe_collection(self, adopts: bool) -> dict[str, str | None]:
+        client, found = self._client.get(), self._existing()
+        settings = client.get_settings()
+        place = settings.chroma_server_host, settings.chroma_server_http_port, client.database
+        return {
+            "id": None if found is None else str(found.id),
+            "address": " ".join(str(it) for it in place if it),
+            "space": _space_of(found),
+        }
+
+    def _recreate_collection(self, described: Mapping[str, Any]) -> None:
+        if described.get("id") and self._existing() is None:
+            index = {"hnsw": {"space": described["space"]}} if described["space"] else None
+            self._client.get().get_or_create_collection(self._name, configuration=index)
 
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
@@ -124,8 +156,8 @@ class ChromaStore(PointStore):
 
     def _read_each(self, keys: list[str]) -> dict[str, Any]:
         """Return the records for several keys, in batched requests."""
-        collection, values = self.collection, {}
-        for some in batches(keys, _RECORDS_PER_REQUEST):
+        collection, values = self._existing(), {}
+        for some in batches([] if collection is None else keys, _RECORDS_PER_REQUEST):
             found = _read(collection.get, ids=some, include=_FIELDS)
             records = zip(*(found[name] for name in ("ids", *_FIELDS)), strict=True)
             for key, vector, payload, document in records:
@@ -167,8 +199,8 @@ class ChromaStore(PointStore):
 
     def _delete_each(self, keys: list[str]) -> None:
         """Delete records in batched requests."""
-        collection = self.collection
-        for some in batches(keys, _RECORDS_PER_REQUEST):
+        collection = self._existing()
+        for some in batches([] if collection is None else keys, _RECORDS_PER_REQUEST):
             collection.delete(ids=some)
 
     def check_many(self, values: dict[str, Any]) -> None:
@@ -268,10 +300,10 @@ class ChromaStore(PointStore):
 
     def read_keys(self, prefix: str) -> Iterator[str]:
         """Yield the keys of all records."""
-        offset = 0
-        while keys := self.collection.get(limit=_RECORDS_PER_REQUEST, offset=offset, include=[])[
-            "ids"
-        ]:
+        offset, collection = 0, self._existing()
+        while collection is not None and (
+            keys := collection.get(limit=_RECORDS_PER_REQUEST, offset=offset, include=[])["ids"]
+        ):
             yield from keys
             offset += len(keys)
 
@@ -287,7 +319,9 @@ class ChromaStore(PointStore):
         self, where: Mapping[str, Any], *, is_exact: bool
     ) -> Iterator[tuple[str, Any]]:
         """Yield keys and points. With `is_exact`, raise ValueError if a put would alter one."""
-        get = partial(self.collection.get, where=_filter(where), limit=_RECORDS_PER_REQUEST)
+        if (collection := self._existing()) is None:
+            return
+        get = partial(collection.get, where=_filter(where), limit=_RECORDS_PER_REQUEST)
         fields = [*_FIELDS, "uris"]
         offset = 0
         while True:
@@ -327,7 +361,9 @@ class ChromaStore(PointStore):
     def _nearest(
         self, vector: Any, limit: int, where: Mapping[str, Any] | None, keys: list[str] | None
     ) -> list[Match]:
-        wanted, filter, collection = plain_json(vector), _filter(where or {}), self.collection
+        wanted, filter, collection = plain_json(vector), _filter(where or {}), self._existing()
+        if collection is None:
+            return []
         if keys is None:
             return _read(_query, collection, wanted, limit, filter)
         found: list[Match] = []
@@ -338,9 +374,7 @@ class ChromaStore(PointStore):
 
     def _cosine_scale(self, using: str | None) -> int | None:
         """Return -1 if the scores of `nearest` are cosine distances."""
-        configuration = self.collection.configuration_json or {}
-        index = configuration.get("hnsw") or configuration.get("spann") or {}
-        return -1 if index.get("space") == "cosine" else None
+        return -1 if _space_of(self._existing()) == "cosine" else None
 
     def _clean_traces(self, keys: list[str]) -> list[str]:
         """Report what remains in Chroma's log and index, which only Chroma itself may modify."""
@@ -360,7 +394,7 @@ class ChromaStore(PointStore):
 
     def _length_for_ever(self) -> int | None:
         """Return the collection's dimensions, which stay fixed even when it is empty."""
-        return _dimensions_of(self.collection)
+        return None if (found := self._existing()) is None else _dimensions_of(found)
 
     def _close_all(self) -> None:
         super()._close_all()
@@ -400,6 +434,12 @@ def _query_among(
     """Search among the given keys. Keys without a record are omitted, since they fail a query."""
     there = collection.get(ids=keys, include=[])["ids"]
     return _query(collection, vector, limit, filter, ids=there) if there else []
+
+
+def _space_of(collection: Any) -> str | None:
+    configuration = (collection is not None and collection.configuration_json) or {}
+    space: str | None = (configuration.get("hnsw") or configuration.get("spann") or {}).get("space")
+    return space
 
 
 def _dimensions_of(collection: Any) -> int | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from hashlib import sha256
 from typing import Any
 
 from ..staged.area import Change
@@ -15,6 +16,7 @@ class PointStore(StagedStore):
 
     _keeps_four_bytes = False
     """Whether the database rounds every number to a 32-bit float."""
+    _creates_collection = False
 
     def read(self, key: str) -> Any:
         """Return the point for a key."""
@@ -32,6 +34,22 @@ class PointStore(StagedStore):
         """Raise if a point is invalid or incompatible with the collection or table."""
         self.check_many({key: value})
 
+    def _collection_id(self) -> str | None:
+        """Return the collection's identity, "" if it has none, or None if it is missing."""
+        return ""
+
+    def _other_identity(self, transaction_id: str) -> str | None:
+        if not (recorded := self._staging.identity_for(transaction_id)):
+            return None
+        found = self._collection_id()
+        # If the store creates none, the commit waits until the collection is back.
+        if _number_of(found) == recorded or (found is None and not self._creates_collection):
+            return None
+        return (
+            "its collection was deleted or replaced after the transaction had been prepared, or "
+            "the store's address leads to another one"
+        )
+
     def _takes_arrays(self) -> bool:
         """Whether only our methods see the values. A user's get them as they were passed."""
         methods = (self.check_many, self.write_many)
@@ -46,7 +64,9 @@ class PointStore(StagedStore):
         """Convert each long vector once, so that it is checked and staged as an array."""
         if self._takes_arrays():
             operations = list(map(self._with_arrays, operations))
-        return super()._changes(operations, note)
+        changes = super()._changes(operations, note)
+        self._staging.adopt(_number_of(self._collection_id()))
+        return changes
 
     def _with_arrays(self, operation: dict[str, Any]) -> dict[str, Any]:
         def convert(vector: Any) -> Any:
@@ -60,3 +80,8 @@ class PointStore(StagedStore):
 
     def _is_same(self, current: Any, expected: Any) -> bool:
         return is_same_point(current, expected)
+
+
+def _number_of(identity: str | None) -> int:
+    """Fit an identity into a staging area. Zero stands for none."""
+    return int(sha256(identity.encode()).hexdigest()[:15], 16) if identity else 0

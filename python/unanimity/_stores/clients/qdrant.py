@@ -18,7 +18,7 @@ import sqlite3
 import threading
 import uuid
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, closing, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from itertools import chain
 from typing import Any
 
@@ -26,8 +26,10 @@ from ..._base.batches import batches, batches_by_size
 from ..._base.extras import needed
 from ..._base.module_names import keep_module_name
 from ..._base.paths import exists
+from ..._engine import without_secrets
 from ..._exceptions import ConfigError, InvalidRequest
 from ..._values.capture import snapshot
+from .. import PrepareRequest, PrepareResult
 from ..lazy_client import Client, checked_text
 from ..operations import AddOperation, VectorOperations
 from ..part import Part
@@ -39,6 +41,8 @@ from .points import PointStore
 from .qdrant_collection import PointRules
 
 _KEY = "unanimity_key"
+# Qdrant gives a collection no id, so the store adds this field to its metadata.
+_IDENTITY = "unanimity_id"
 _POINTS_PER_REQUEST = 256
 # The server accepts requests of up to 32 MiB, unless `max_request_size_mb` is changed.
 _REQUEST_BYTES_MAX = 32 << 20
@@ -128,6 +132,7 @@ class QdrantStore(PointStore):
         )
         self._points_per_request = _POINTS_PER_REQUEST
         self._accepted_bytes = _LARGE_BYTES
+        self._lacks_identity = self._can_add_identity = True
         self.is_volatile = where == {"location": ":memory:"}
         super().__init__(staging, name)
 
@@ -299,6 +304,59 @@ class QdrantStore(PointStore):
     def part(self, *, where: Mapping[str, Any] | None = None) -> Part:
         """Select points for `CoordinationService.protect`, with a dict like that of `nearest`."""
         return Part(self, where={} if where is None else where)
+
+    def _collection_name(self) -> str:
+        return self._collection
+
+    def _collection_id(self) -> str | None:
+        try:
+            with self._client_lock:
+                config = self.client.get_collection(self._collection).config
+        except Exception:
+            with self._client_lock:
+                if self.client.collection_exists(self._collection):
+                    raise
+            return None
+        found = str((getattr(config, "metadata", None) or {}).get(_IDENTITY, ""))
+        self._lacks_identity = not found
+        return found
+
+    def _add_identity(self) -> None:
+        """This needs version 1.16 of the server and of the client, and the right to manage."""
+        if not (
+            self._can_add_identity and "metadata" in self._models.CollectionConfig.__annotations__
+        ):
+            return
+        with self._staging.locked(_IDENTITY):
+            if self._collection_id() != "":
+                return
+            try:
+                with self._client_lock:
+                    self.client.update_collection(
+                        self._collection, metadata={_IDENTITY: uuid.uuid4().hex}
+                    )
+            except Exception as error:
+                if status_of(error) is None:
+                    raise
+            self._can_add_identity = self._collection_id() != ""
+
+    def _prepare(self, request: PrepareRequest) -> PrepareResult:
+        if self._lacks_identity and request.operations:
+            # The prepare itself reports what is wrong with the server.
+            with suppress(Exception):
+                self._add_identity()
+        return super()._prepare(request)
+
+    def _describe_collection(self, adopts: bool) -> dict[str, str | None]:
+        if adopts and self._collection_id() == "":
+            self._add_identity()
+        options = self.client.init_options
+        place = (options.get(it) for it in ("location", "url", "host", "port"))
+        address = "" if self._is_local else " ".join(str(it) for it in place if it)
+        return {"id": self._collection_id(), "address": without_secrets(address)}
+
+    def _recreate_collection(self, described: Mapping[str, Any]) -> None:
+        """Only the application creates collections."""
 
     def _collection_and_folder(self) -> tuple[str, str | None]:
         return self._collection, self.client.init_options.get("path")

@@ -49,6 +49,10 @@ CREATE TABLE IF NOT EXISTS fences (resource TEXT, mode TEXT, token {large} NOT N
     PRIMARY KEY (resource, mode)) {options};
 """
 
+# Rows of `fences` that record the identity of the store's data, and that of one transaction.
+_IDENTITY, _IDENTITY_OF = "unanimity.identity", "unanimity.identity/"
+_UNAPPLIED = "('prepared', 'committing')"
+
 # Gray's compatibility matrix of lock modes.
 _COMPATIBLE_MODES = {
     "exclusive": (),
@@ -355,6 +359,57 @@ class Staging(ABC):
                 "GROUP BY resource ORDER BY 1 LIMIT 1)",
                 (keys, floors),
             )
+
+    def lower_tokens(self, resource: str, token: int, keys: str) -> None:
+        """Let a new lock manager continue. See `Participant::lower_tokens`."""
+        is_key = f"substr(resource, 1, {len(keys)}) = ? AND mode <> 'agreed'"
+        floors = FLOOR_PREFIX + keys
+        with self._transaction() as connection:
+            connection.execute(
+                "INSERT INTO fences (resource, mode, token) SELECT DISTINCT resource, 'exclusive', "
+                f"(SELECT coalesce(max(token), 0) FROM fences WHERE {is_key}) "
+                f"FROM fences WHERE substr(resource, 1, {len(floors)}) = ? "
+                "ON CONFLICT (resource, mode) DO UPDATE SET token = excluded.token "
+                "WHERE excluded.token > fences.token",
+                (keys, floors),
+            )
+            connection.execute(
+                f"UPDATE fences SET token = ? WHERE token > ? AND ({is_key} OR resource = ?)",
+                (token, token, keys, resource),
+            )
+
+    def tokens_of(self, prefix: str) -> list[tuple[str, int]]:
+        """Return the resources that begin with a prefix, each with its token."""
+        select = f"SELECT resource, token FROM fences WHERE substr(resource, 1, {len(prefix)}) = ?"
+        return [(resource, int(token)) for resource, token in self._all(select, prefix)]
+
+    def adopt(self, identity: int) -> None:
+        """Record the identity of the store's data for new work. Unfinished work keeps its own."""
+        if self.identity_for(None) == identity:
+            return
+        with self._transaction() as connection:
+            connection.execute(
+                f"DELETE FROM fences WHERE substr(resource, 1, {len(_IDENTITY_OF)}) = ? AND "
+                f"resource NOT IN (SELECT ? || id FROM transactions WHERE state IN {_UNAPPLIED})",
+                (_IDENTITY_OF, _IDENTITY_OF),
+            )
+            connection.execute(
+                "INSERT INTO fences (resource, mode, token) SELECT ? || id, 'agreed', token "
+                "FROM transactions, fences WHERE resource = ? AND token <> ? "
+                f"AND state IN {_UNAPPLIED} ON CONFLICT DO NOTHING",
+                (_IDENTITY_OF, _IDENTITY, identity),
+            )
+            connection.execute(
+                "INSERT INTO fences (resource, mode, token) VALUES (?, 'agreed', ?) "
+                "ON CONFLICT (resource, mode) DO UPDATE SET token = excluded.token",
+                (_IDENTITY, identity),
+            )
+
+    def identity_for(self, transaction_id: str | None) -> int | None:
+        """Return the identity to which a prepared transaction, or else new work, is bound."""
+        select = "SELECT token FROM fences WHERE resource IN (?, ?) ORDER BY length(resource) DESC"
+        found = self._all(select, _IDENTITY, _IDENTITY_OF + (transaction_id or ""))
+        return int(found[0][0]) if found else None
 
     def agree_on(self, what: str, number: int) -> int:
         """Return a number that concurrent transactions must agree on, such as a vector size.

@@ -135,6 +135,10 @@ class StagedDuties(IStorageStore):
         """Return the store's message if the error is a permanent rejection, otherwise None."""
         return refusal_of(error)
 
+    def _other_identity(self, transaction_id: str) -> str | None:
+        """Say if the store's data is no longer that for which a transaction was prepared."""
+        return None
+
     def _discard_begun(self, changes: list[Change]) -> None:
         """Remove what `_changes` has written to the store."""
 
@@ -174,6 +178,9 @@ class StagedDuties(IStorageStore):
 
     async def _raise_token_floor(self, resource: str, token: int, keys: str) -> None:
         await in_thread(self._staging.raise_token_floor, resource, token, keys)
+
+    async def _lower_tokens(self, resource: str, token: int, keys: str) -> None:
+        await in_thread(self._staging.lower_tokens, resource, token, keys)
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
         """Execute one operation. A repeated call returns the first result."""
@@ -269,7 +276,9 @@ class StagedDuties(IStorageStore):
             if state in ("committing", "held"):
                 changes = self._staging.changes(transaction_id)
                 try:
-                    refused, reason = self._apply_accepted(changes)
+                    # An operator who retries a held change has chosen the present store.
+                    other = self._other_identity(transaction_id) if state == "committing" else None
+                    refused, reason = (changes, other) if other else self._apply_accepted(changes)
                 except StagedDataLost as lost:
                     self._staging.end_commit(transaction_id, "lost")
                     return CommitResult(self.store_name, "FAILED", str(lost))
