@@ -21,6 +21,7 @@ from .._types import CoordinationRequest, CoordinationType
 
 if TYPE_CHECKING:
     from .._runtime.attempt import AttemptGroup
+    from .._stores.projection_check import PositionChecks
 
 _STORE_METHODS = (
     "prepare_transaction",
@@ -84,16 +85,22 @@ def store_for_engine(
     store: object,
     group: AttemptGroup | None = None,
     abort: Callable[[str, str], None] | None = None,
+    positions: PositionChecks | None = None,
 ) -> object:
     """Return the native object of a built-in store, or an adapter for any other object."""
-    if isinstance(store, IStorageStore) and hasattr(store, "_native"):
-        from ..stores import NativeStore
+    if is_native_store(store):
+        if group is not None:
+            _warn_of_patches(store, _STORE_METHODS)
+        return store._native  # type: ignore[attr-defined]
+    return PythonStore.adapt(name, store, group, abort, positions)
 
-        if _is_unchanged(store, NativeStore, _STORE_METHODS):
-            if group is not None:
-                _warn_of_patches(store, _STORE_METHODS)
-            return store._native
-    return PythonStore.adapt(name, store, group, abort)
+
+def is_native_store(store: object) -> bool:
+    """Whether the engine calls a built-in store directly, because nothing is overridden."""
+    from ..stores import NativeStore
+
+    is_built_in = isinstance(store, IStorageStore) and hasattr(store, "_native")
+    return is_built_in and _is_unchanged(store, NativeStore, _STORE_METHODS)
 
 
 def _check_methods(given: object, what: str, methods: Iterable[str]) -> None:

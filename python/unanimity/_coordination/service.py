@@ -59,11 +59,13 @@ from .._runtime.affinity import LoopBound
 from .._runtime.attempt import CURRENT, AttemptGroup, is_in_projection
 from .._runtime.blocking import async_of
 from .._runtime.bridge import bridge_for_running_loop
+from .._runtime.cleanup import run_later
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
 from .._stores import IStorageStore
 from .._stores.leases import take_leases
 from .._stores.operations import FieldCheck
+from .._stores.projection_check import PositionChecks
 from .._stores.vectors import vector_stores
 from .._types import (
     CoordinationContext,
@@ -93,6 +95,7 @@ from .builders import (
     tracing_of,
 )
 from .consistent_reads import ServiceReads
+from .fencing_tokens import explain_rejected_token, reset_tokens
 from .internals import Internals, waits_of
 from .lock_holders import showing_wait, with_blockers_named
 from .outcome_lookup import (
@@ -103,6 +106,7 @@ from .outcome_lookup import (
     warn_of_repeat,
 )
 from .projection_waits import APPENDS, ProjectionWaits
+from .protection.membership import generated_id
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
 from .refusals import Refusals
 from .service_locks import ServiceLock
@@ -122,6 +126,7 @@ if TYPE_CHECKING:
     from .._observe.tracing import Tracing
     from .inspection import Arguments
     from .plan import CoordinationPlan
+    from .protection.gate import Gate
 
 _Answer = TypeVar("_Answer")
 # A store name, and the callback that makes the decision on that store's behalf.
@@ -144,6 +149,15 @@ IS_RESTORING = ContextVar("unanimity_is_restoring", default=False)
 """Set in the task that restores protected blocks, which cannot wait for itself."""
 
 
+async def _look_at_positions(
+    positions: PositionChecks, started: asyncio.Future[None], restoring: asyncio.Future[Any] | None
+) -> None:
+    IS_RESTORING.set(True)
+    await asyncio.wait([started, restoring or started])
+    if not (started.cancelled() or started.exception()):
+        await positions.look_at_start()
+
+
 class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     """Runs coordinations across stores. `CoordinationService` adds the higher-level features."""
 
@@ -154,8 +168,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     """The alerting service that receives this service's alerts."""
 
     _workflows: WorkflowHost | None = None
-    # The last stage of the start, if dead processes may have left protected blocks.
-    _restoring: asyncio.Future[None] | None = None
+    # The last stage of the start, if there are protected blocks or projections to look at.
+    _restoring: asyncio.Future[Any] | None = None
+    _gate: Gate | None = None
     # Set once the start has ended.
     _repairs: Repairs | None = None
 
@@ -395,8 +410,14 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             if (service := this()) is not None and service._coordinator and not group.is_stopped:
                 service._coordinator.fail_step(coordination_id, reason)
 
+        async def last_position() -> int:
+            service = this()
+            return await service._call_coordinator(Streams.last_position) if service else 0
+
+        positions = PositionChecks(last_position)
         native = {
-            name: store_for_engine(name, it, group, abort) for name, it in self.stores.items()
+            name: store_for_engine(name, it, group, abort, positions)
+            for name, it in self.stores.items()
         }
         if self._workflows is not None:
             native |= self._workflows.for_engine()
@@ -438,7 +459,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             self._workflows.attach(self._coordinator)
         started: asyncio.Future[None] = loop.create_future()
         self._started = started
+        self._restoring = None
         self._start_has_begun(started)
+        if positions:
+            self._restoring = run_later(_look_at_positions(positions, started, self._restoring))
         self._opened = loop.create_future()
         # `started` reports a failure.
         self._opened.add_done_callback(lambda it: it.cancelled() or it.exception())
@@ -554,6 +578,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             return await self._coordinate(request, None)
         # Inlined instead of calling another coroutine, because thousands of callers may be waiting.
         coordinator = self._coordinator_if_ready() or await self._ready()
+        if self._gate is not None and self._gate.is_used():
+            return await self._coordinate(request, None)
         future, active_id = self._submit(coordinator, request, None)
         try:
             result = await future
@@ -568,10 +594,22 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         return result
 
     async def _coordinate(
+        self,
+        request: CoordinationRequest,
+        decider: _Decider | None,
+        tables: list[str] | None = None,
+    ) -> CoordinationResult:
+        """Run a request. `tables` are those that the decider has changed, if they are known."""
+        await self._ready()
+        submit = partial(self._coordinate_in_blocks, request, decider)
+        if self._gate is None or not self._gate.is_used():
+            return await submit()
+        return await self._gate.coordinate(request, decider and (decider[0], tables), submit)
+
+    async def _coordinate_in_blocks(
         self, request: CoordinationRequest, decider: _Decider | None
     ) -> CoordinationResult:
         """Run a request under the rule of the lock blocks that the calling task is in."""
-        await self._ready()
         manager = self._manager()
         async with lent_to(request, manager) as held:
             coordinator = await self._ready()
@@ -608,6 +646,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._refusals.note(result)
         if result.code == "transaction.aborted.lock_timeout" and result.error_message:
             result.error_message = await with_blockers_named(self, result.error_message)
+        await explain_rejected_token(self, result)
         await add_recorded_cause(self, result)
         await note_free_id(self, result)
 
@@ -675,7 +714,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         return Transaction(
             self,
             CoordinationRequest(
-                mint() if coordination_id is None else coordination_id,
+                generated_id(mint()) if coordination_id is None else coordination_id,
                 coordination_type,
                 [],
                 [],
@@ -798,6 +837,21 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         mode = LockType.SHARED if shared else LockType.EXCLUSIVE
         return ServiceLock(self, checked_text(name, "name"), mode, timeout_seconds)
 
+    async def reset_fencing_tokens(self, *, timeout_seconds: float = 30) -> list[str]:
+        """Make the stores accept the tokens of a lock manager that is new, empty or restored.
+
+        First stop the processes that still use the previous manager. Each store is locked briefly,
+        which waits up to `timeout_seconds` for its transactions. Returns the names of the stores.
+        A custom store that checks tokens itself must reset its own.
+
+        Examples:
+            >>> service = CoordinationService({"notes": FileStore("notes")})
+            >>> await service.reset_fencing_tokens()
+            ['notes']
+            >>> await service.close()
+        """
+        return await reset_tokens(self, timeout_seconds)
+
     async def wait_for(
         self, coordination_id: str, timeout: float | None = None
     ) -> CoordinationResult:
@@ -812,6 +866,12 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
                 continues after a timeout.
         """
         checked_text(coordination_id, "coordination_id")
+        if self._gate is not None and self._gate.is_used():
+            async with self._gate.awaiting_run(coordination_id):
+                return await self._wait_for(coordination_id, timeout)
+        return await self._wait_for(coordination_id, timeout)
+
+    async def _wait_for(self, coordination_id: str, timeout: float | None) -> CoordinationResult:
         if is_in_projection():
             with self._projection_waits.awaiting(await self._ready(), coordination_id):
                 return await with_timeout(end_for_caller(self, coordination_id), timeout)

@@ -238,9 +238,16 @@ class KeyLocks:
         self._service, self._manager = service, service._manager()
         self._requester_id = requester_id
         self._held: list[ActiveLock] = []
+        self._withdrawals: list[Callable[[], None]] = []
+
+    async def exclude_blocks(self, store: str, key: str | None, timeout: float | None) -> None:
+        """Keep protected blocks away from a key or a database, whose locks a restore may need."""
+        if (gate := self._service._gate) is not None and gate.is_used():
+            self._withdrawals.append(await gate.hold(self._requester_id, store, key, timeout))
 
     async def take(self, store: str, key: str, mode: LockType, timeout: float | None) -> None:
         """Lock a key the way a transaction does, with an intent lock on its store."""
+        await self.exclude_blocks(store, key, timeout)
         intent = LockType.INTENT_SHARED if mode is LockType.SHARED else LockType.INTENT_EXCLUSIVE
         wishes = [(store, intent), (_engine.resource_of_key(store, key), mode)]
         if isinstance(self._manager, NativeLockManager):
@@ -293,6 +300,8 @@ class KeyLocks:
     async def release(self) -> None:
         """Release the locks, even if the task is cancelled. A failure is only logged."""
         held, self._held = self._held, []
+        while self._withdrawals:
+            self._withdrawals.pop()()
         note_hold(Hold(self, self._service, None, None))
         if held:
             try:

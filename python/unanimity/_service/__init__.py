@@ -549,11 +549,12 @@ class CoordinationService(AuditedService, ICoordinationService):
     def protect(
         self, name: str, *parts: Part, timeout_seconds: float | None = 300
     ) -> AbstractAsyncContextManager[None]:
-        """Lock a name, and save parts of stores that the block changes with its own clients.
+        """Lock a name and parts of stores, and save the parts, which the block changes itself.
 
-        If the block raises or its process dies, one transaction restores the parts before another
-        block gets the name. There is no isolation, and every writer of a part must use the same
-        name. The journal must be a file. `timeout_seconds` limits the wait for the name.
+        If the block raises or its process dies, the parts are restored before other blocks or
+        transactions can use them. Readers are not isolated. Open a library's objects inside the
+        block, and close them there. The journal must be a file. `timeout_seconds` limits the wait
+        for the name and the parts.
 
         Entering the block raises `InvalidRequest` if a part could not be restored faithfully. If a
         restore fails, this block and later ones raise `StoreError` until it has succeeded.
@@ -725,6 +726,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         open_when_started(self, started)
         if (storage := Storage.at(self._journal_location())) is not None:
             self._block_recovery = Recovery(self, storage)
+            self._gate = self._block_recovery.gate
             self._restoring = self._block_recovery.start(started)
 
 

@@ -35,7 +35,6 @@ from .._coordination.transactions.block import Transaction as _Transaction
 from .._coordination.transactions.pending_rows import flush
 from .._coordination.transactions.retry_attempts import IdLock, Retry
 from .._exceptions import InvalidUse, UnanimityError
-from .._runtime.attempt import noting_threads
 from .._runtime.blocking import (
     Attribute,
     Blocking,
@@ -662,6 +661,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
     coordinate_transaction = blocking(_CoordinationService.coordinate_transaction)
     lock = plain(_CoordinationService.lock, ServiceLock)
     replaced_by = blocking(_CoordinationService.replaced_by)
+    reset_fencing_tokens = blocking(_CoordinationService.reset_fencing_tokens)
 
     def protect(
         self, name: str, *parts: Part, timeout_seconds: float | None = 300
@@ -679,13 +679,15 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         if run_here() is not None:
             raise InvalidUse("protect() would run again when a workflow resumes; call it in a step")
         block = self._async._block(name, parts, timeout)
-        with (
-            block.keeping_success(),
-            ServiceLock.wrap(block.lock, self._loop_source),
-            BlockingContext.wrap(block, self._loop_source),
-            noting_threads(block.note_thread),
-        ):
-            yield
+        while True:
+            with block.attempt():
+                context = BlockingContext.wrap(block, self._loop_source)
+                if block.is_blocked:
+                    context._wait("await_turn")
+                with ServiceLock.wrap(block.lock, self._loop_source), context, block.inside():
+                    yield
+            if not block.is_blocked:
+                return
 
     def retry(
         self,

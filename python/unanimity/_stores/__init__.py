@@ -19,6 +19,7 @@ from .._types import Event as Event
 
 if TYPE_CHECKING:
     from .._runtime.attempt import AttemptGroup
+    from .projection_check import PositionChecks
 
 _MISSING = "__unanimity_missing__"
 _Method = TypeVar("_Method", bound=Callable[..., Any])
@@ -426,12 +427,12 @@ class PythonStore:
         store: object,
         group: AttemptGroup | None = None,
         abort: Callable[[str, str], None] | None = None,
+        positions: PositionChecks | None = None,
     ) -> PythonStore:
         """Discover the methods that the object implements. Their calls are attempts of `group`."""
         from .._base.barriers import tracking_barriers
         from .._runtime.attempt import AttemptGroup, RecoveryCode, UserCode, as_projection
         from .._runtime.bridge import in_step_thread
-        from .projection_check import with_position_check
         from .running_steps import RunningSteps
         from .upcasting import with_latest_events
 
@@ -443,8 +444,9 @@ class PythonStore:
                 found[own] = partial(in_step_thread, found[own])
             if own != "apply_event":
                 found[own] = tracking_barriers(found[own])
-        if "apply_event" in found and (read := own_method(store, "projected_position")):
-            found["apply_event"] = with_position_check(name, found["apply_event"], read)
+        read = own_method(store, "projected_position")
+        if "apply_event" in found and read and positions is not None:
+            found["apply_event"] = positions.wrap(name, found["apply_event"], read)
         if "apply_event" in found:
             found["apply_event"] = as_projection(name, found["apply_event"])
         if (raise_floor := getattr(type(store), "_raise_token_floor", None)) is not None:

@@ -38,6 +38,7 @@ _COMMAND_MODULES = {
     "rerun-all": "operating",
     "resume": "pause",
     "deadlocks": "locks",
+    "reset-tokens": "tokens",
     "dead-letters": "dead_letters",
     "redrive": "dead_letters",
     "redrive-all": "dead_letters",

@@ -46,6 +46,7 @@ def build_parser() -> argparse.ArgumentParser:
     verbs = parser.add_subparsers(dest="verb", metavar="COMMAND", required=True)
     _add_inspection(verbs)
     _add_locks(verbs)
+    _add_reset_tokens(verbs)
     _add_repair(verbs)
     _add_maintenance(verbs)
     _add_config(verbs)
@@ -783,6 +784,11 @@ def _add_raft(verbs: Verbs) -> None:
         "would be lost",
     )
     verb.set_defaults(journal="")
+
+
+def _add_reset_tokens(verbs: Verbs) -> None:
+    about = "make a service's stores accept the fencing tokens of a new or empty lock manager"
+    _add_service(_add_command(verbs, "reset-tokens", about, "app.main:service"))
 
 
 def _add_worker(verbs: Verbs) -> None:

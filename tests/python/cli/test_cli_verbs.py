@@ -88,9 +88,9 @@ def test_the_verbs_of_the_contract_are_there() -> None:
 
 def test_every_verb_is_called_by_some_test_of_this_file() -> None:
     # These have separate tests: test_control, test_console, test_backup, test_audit,
-    # test_workflows_processes, test_adopt, test_move, test_every_journal, test_cli_worker and
-    # test_cli_operating.
-    own = ("abort", "pause", "resume", "console", "backup", "restore", "compare")
+    # test_workflows_processes, test_adopt, test_move, test_every_journal, test_cli_worker,
+    # test_cli_operating and test_token_floors.
+    own = ("reset-tokens", "abort", "pause", "resume", "console", "backup", "restore", "compare")
     own += ("send", "check-workflows", "adopt", "move", "erase", "worker")
     own += ("queue", "rerun", "cancel-all", "retry-all", "rerun-all")
     ways = {*JOURNAL_VERBS, *OTHERS, *own, "deadlocks", "raft", "node"}

@@ -357,6 +357,23 @@ async def test_an_empty_store_does_not_continue_a_projection(make_service: MakeS
 
 
 @pytest.mark.sampled(every=3)
+@pytest.mark.parametrize("count", [1, 5])
+async def test_a_store_of_another_journal_does_not_continue_a_projection(
+    make_service: MakeService, count: int
+) -> None:
+    balances = CheckedBalances()
+    async with CoordinationService({"balances": balances}, journal="memory:") as lost:
+        await append(lost, "c1", *[deposit("ada", 1)] * 3)
+    async with make_service({"balances": balances}) as service:
+        await append(service, "c2", *[deposit("ada", 10)] * count)
+        assert [it.parked_at_position for it in await service.projections()] == [1]
+        assert balances.sums == {"ada": 3}
+        balances.sums, balances.seen = {}, []
+        await service.rebuild_projection("balances")
+        assert balances.sums == {"ada": 10 * count}
+
+
+@pytest.mark.sampled(every=3)
 def test_a_projection_is_rebuilt_while_events_are_appended(make_service: MakeService) -> None:
     async def run() -> None:
         balances = Balances()

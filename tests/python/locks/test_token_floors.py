@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 
+from operating.cli_journals import run_forked
 from servers.lock_backends import fresh, make_manager
 from unanimity import (
     CoordinationService,
@@ -14,6 +15,7 @@ from unanimity import (
     PostgresLockManager,
     PrepareRequest,
     SqliteStore,
+    TransactionAborted,
 )
 from unanimity.stores import MySqlStore, PostgresStore, RedisStore
 from user_code.staged_folder import Folder
@@ -174,3 +176,73 @@ async def test_tokens_are_removed_despite(obstacle, request, tmp_path):
         tokens.append(max(row["token"] for row in await store.fetch(query)))
         await is_raised.wait()
         assert not await store.fetch(query)
+
+
+async def lock_database_at(postgres, token):
+    """Return a lock database whose counter has passed a token."""
+    database = postgres.create_database()
+    async with PostgresLockManager(postgres.dsn(database)) as manager:
+        await manager.list_locks()
+    postgres.query(database, f"SELECT setval('lock_fencing_token_seq', {token})")
+    return postgres.dsn(database)
+
+
+@pytest.mark.parametrize("kind", ["files", "sqlite", "postgres", "mariadb", "redis", "staged"])
+async def test_a_reset_admits_a_new_manager_but_no_former_holder(kind, request, tmp_path, postgres):
+    base, arguments, operation = make_store(kind, request, tmp_path)
+    name, shown = fresh(), {}
+
+    class Observed(base):
+        async def prepare_transaction(self, request):
+            shown[request.transaction_id] = request.fencing_tokens
+            return await super().prepare_transaction(request)
+
+    async def change(service, id):
+        async with service.transaction(id) as tx:
+            tx.add(name, key="cart", **operation)
+
+    def opened(manager):
+        store = Observed(*arguments)
+        return CoordinationService({name: store}, lock_manager=manager, journal=tmp_path / "j.db")
+
+    async with (
+        PostgresLockManager(await lock_database_at(postgres, 10**6)) as old,
+        opened(old) as service,
+    ):
+        await change(service, "stale")
+        await change(service, "latest")
+    async with (
+        PostgresLockManager(await lock_database_at(postgres, 1)) as new,
+        opened(new) as service,
+    ):
+        with pytest.raises(TransactionAborted, match="reset-tokens"):
+            await change(service, "rejected")
+        assert await service.reset_fencing_tokens() == [name]
+        await change(service, "accepted")
+        for id in ("stale", "rejected"):
+            asked = PrepareRequest(fresh(), [operation | {"key": "cart"}], 30, shown[id])
+            assert (await service.stores[name].prepare_transaction(asked)).vote == "ABORT"
+
+
+SHOP = """
+from unanimity import CoordinationService, FileStore
+service = CoordinationService({{"notes": FileStore("notes")}}, journal={!r})
+"""
+
+
+async def test_the_command_resets_the_tokens_for_a_new_journal(tmp_path, postgres):
+    async def change(journal):
+        stores = {"notes": FileStore(tmp_path / "notes")}
+        async with (
+            CoordinationService(stores, journal=journal) as service,
+            service.transaction() as tx,
+        ):
+            tx.on("notes").put("ann", "text")
+
+    await change(await lock_database_at(postgres, 10**6))
+    with pytest.raises(TransactionAborted, match="reset-tokens"):
+        await change(new := postgres.dsn(postgres.create_database()))
+    (tmp_path / "shop.py").write_text(SHOP.format(new))
+    done = run_forked("reset-tokens", "shop:service", cwd=tmp_path)
+    assert done.returncode == 0, done
+    await change(new)

@@ -313,6 +313,16 @@ async def test_version_1_stays_readable():
         ]
 
 
+async def test_the_facts_and_the_ledger_stay_readable():
+    async with opened() as service, service.transaction("payment") as tx:
+        tx.on("files").put("paid", "yes")
+    Path("unanimity.db-saved").mkdir()
+    for file in (suite.SUPPORT / "samples/block-1-facts").iterdir():
+        shutil.copy(file, "unanimity.db-log" if file.suffix == ".open" else "unanimity.db-saved")
+    async with opened() as service:
+        assert NOTE.read_text() == "saved" and await service.describe("payment") is None
+
+
 async def test_a_block_needs_a_file_journal_and_parts(postgres):
     for journal in ("memory:", postgres.dsn()):
         with pytest.raises(ConfigError, match="journal in a file"):

@@ -1,4 +1,8 @@
-"""A folder of a `FileStore` as a part. Its layout is the mode of each file and folder."""
+"""A folder of a `FileStore` as a part. Its layout is the mode of each file and folder.
+
+Contents are streamed, so they are restored directly instead of by a transaction. The block's record
+makes that repeatable.
+"""
 
 from __future__ import annotations
 
@@ -7,61 +11,58 @@ import stat
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from pathlib import Path, PurePosixPath
-from typing import BinaryIO, Literal
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import zip_longest
+from pathlib import Path
 
-from ..._base.contexts import contextmanager
+from ..._base.log import logger
 from ..._base.paths import is_dir
 from ..._runtime.system import sync_file, sync_folder
 from ..._stores.staged.duties import in_thread
-from .kinds import Budget, Kind, Values
+from .kinds import Budget, Kind, Operation, Values
+from .open_files import SQLITE_HEADER, FileId, OpenFiles, id_of
+from .storage import Content, chunks_of
 
-_OWN_FOLDER = ".unanimity"
-_SQLITE = b"SQLite format 3\0"
-_kept_open: dict[tuple[int, int], list[int]] = {}
-"""The idle descriptors of SQLite's files, by device and inode."""
+OWN_FOLDER = ".unanimity"
+_DRAFT = ".unanimity-restore"
+_LOG = logger("unanimity")
+_RULE = "open the library's objects inside the block, and close them there"
+_deleted_while_open: set[FileId] = set()
 
 
-@contextmanager
-def _opened(path: Path, mode_on_windows: Literal["rb", "r+b"]) -> Iterator[BinaryIO]:
-    """Open a file. SQLite's stay open, since a close drops all of the process's locks on them."""
-    if sys.platform == "win32":
-        with path.open(mode_on_windows, buffering=0) as file:
-            yield file
-        return
-    status = path.stat()
+def identity_of_folder(root: str | Path) -> int | None:
+    """Read the creation time that the store in a folder has recorded."""
     try:
-        descriptor = _kept_open[status.st_dev, status.st_ino].pop()
-    except LookupError:
-        descriptor = os.open(path, os.O_RDONLY)
-    is_kept = False
-    try:
-        status = os.fstat(descriptor)
-        is_kept = path.name.endswith("-shm") or os.pread(descriptor, len(_SQLITE), 0) == _SQLITE
-        with open(descriptor, "rb", buffering=0, closefd=False) as file:
-            file.seek(0)
-            yield file
-    finally:
-        if is_kept:
-            _kept_open.setdefault((status.st_dev, status.st_ino), []).append(descriptor)
-        else:
-            os.close(descriptor)
+        return int(Path(root, OWN_FOLDER, "created").read_text())
+    except (OSError, ValueError):
+        return None
 
 
-def sync_path(path: Path) -> None:
+def sync_path(path: Path, files: OpenFiles) -> None:
     """Write a file to permanent storage, if it exists."""
-    with suppress(FileNotFoundError), _opened(path, "r+b") as file:
+    with suppress(FileNotFoundError), files.opened(path, writes=sys.platform == "win32") as file:
         sync_file(file.fileno())
 
 
-def _folders_of(key: str) -> Iterator[str]:
-    return map(str, PurePosixPath(key).parents)
+@dataclass
+class Difference:
+    """How a folder differs from its copy."""
+
+    changed: dict[str, os.stat_result] = field(default_factory=dict)
+    new: dict[str, os.stat_result] = field(default_factory=dict)
+    missing: list[str] = field(default_factory=list)
+
+    def __bool__(self) -> bool:
+        return bool(self.changed or self.new or self.missing)
 
 
 class FolderPart(Kind):
     """All files in a folder and below it."""
 
     path: Path
+    open_at_start: Collection[FileId] | None = None
+    """The files that the process had open when the block began, if that was in this process."""
 
     async def open(self, journal: Path) -> None:
         """Reject a folder that is outside the store, or contains the journal."""
@@ -72,10 +73,20 @@ class FolderPart(Kind):
         if journal.is_relative_to(self._top):
             raise self.rejection(f"{self._top} contains the journal; keep that in another folder")
 
+    @property
+    def has_root(self) -> bool:
+        """Whether it includes the store's own files, which a library may delete."""
+        return self._top == self.path
+
+    async def identify(self, *, adopts: bool) -> dict[str, str | None]:
+        """Read the identity from the disk, since the folder may have been replaced."""
+        created_at = identity_of_folder(self.path)
+        return {"id": None if created_at is None else str(created_at)}
+
     def _entries(self) -> Iterator[tuple[Path, os.stat_result]]:
         """Yield everything in the part, parents first."""
         waiting = [self._top]
-        own = self.path / _OWN_FOLDER
+        own = self.path / OWN_FOLDER
         while waiting:
             path = waiting.pop()
             try:
@@ -86,42 +97,135 @@ class FolderPart(Kind):
             if stat.S_ISDIR(status.st_mode):
                 waiting += [it for it in path.iterdir() if it != own]
 
-    async def read(self, budget: Budget, keys: Collection[str] | None) -> Values:
-        """Read the files."""
-        return await in_thread(self._read, budget, keys is None)
-
-    def _read(self, budget: Budget, is_saving: bool) -> Values:
-        values = {}
+    def _list(self, budget: Budget | None) -> dict[str, os.stat_result]:
+        """Return the status of each file, and set the layout."""
+        files = {}
         self.layout = {}
         for path, status in self._entries():
             key = path.relative_to(self.path).as_posix()
             self.layout[key] = status.st_mode
-            if _OWN_FOLDER in key.split("/"):
+            if OWN_FOLDER in key.split("/"):
                 raise self.rejection(f"{path} belongs to a FileStore; select another folder")
             if key.encode(errors="replace").decode() != key:
                 raise self.rejection(f"the name {key!r} is not valid UTF-8; rename it")
             if stat.S_ISDIR(status.st_mode):
                 continue
-            if not stat.S_ISREG(status.st_mode) or (is_saving and status.st_nlink > 1):
+            if not stat.S_ISREG(status.st_mode) or (budget is not None and status.st_nlink > 1):
                 raise self.rejection(f"{path} is a link or a special file; move it elsewhere")
-            budget.spend(status.st_size)
-            with _opened(path, "rb") as file:
-                values[key] = file.read()
-            if is_saving and values[key].startswith(_SQLITE):
+            if budget is not None:
+                budget.spend(status.st_size)
+            files[key] = status
+        return files
+
+    def _content(self, key: str, size: int, files: OpenFiles) -> Content:
+        def chunks() -> Iterator[bytes]:
+            with files.opened(self.path / key) as file:
+                yield from chunks_of(file, size, f"{self.path / key} has just been shortened")
+
+        return Content(size, chunks)
+
+    # ---- saving --------------------------------------------------------------------------------
+
+    async def save(self, budget: Budget) -> dict[str, bytes | Content]:
+        """Check the files. They are read when the copy is written."""
+        return await in_thread(self._save, budget)
+
+    def _save(self, budget: Budget) -> dict[str, bytes | Content]:
+        found, files = self._list(budget), OpenFiles()
+        if not self.layout:
+            _LOG.warning("a block protects %s, which does not exist; check its name", self._top)
+        for key, status in found.items():
+            with files.opened(path := self.path / key) as file:
+                is_sqlite = file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
+            if is_sqlite:
                 raise self.rejection(
                     f"{path} is a SQLite database, whose connections would not see a restored "
                     "file; move it elsewhere, and protect its rows"
                 )
-        return values
+            if not all(it.follows_restore() for it in files.handles.get(id_of(status), ())):
+                raise self.rejection(
+                    f"this process has {path} open, and would not see a restored file; {_RULE}"
+                )
+        for id, handles in files.handles.items():
+            for handle in handles:
+                former = handle.former_path()
+                if former is None or not handle.writes or not former.is_relative_to(self._top):
+                    continue
+                if OWN_FOLDER in former.parts:
+                    continue
+                # Any other deleted file is a temporary one.
+                if id in _deleted_while_open or handle.flags & os.O_APPEND or former.exists():
+                    raise self.rejection(
+                        f"this process has {former} open, but that file has been replaced or "
+                        f"deleted, so its writes would be lost; {_RULE}"
+                    )
+        self.open_at_start = set(files.handles)
+        return {key: self._content(key, it.st_size, files) for key, it in found.items()}
 
-    def without_obstacles(self, now: Values, target: Values) -> Values:
-        """A transaction cannot turn a file into a folder, or the reverse."""
-        folders = {it for key in target for it in _folders_of(key)}
-        return {
-            key: value
-            for key, value in now.items()
-            if key not in folders and target.keys().isdisjoint(_folders_of(key))
-        }
+    async def read(self, budget: Budget, keys: Collection[str] | None) -> Values:
+        """Return a value for each file that changes whenever the file is written."""
+        found = await in_thread(self._list, None)
+        stamps = {key: (it.st_ino, it.st_size, it.st_ctime_ns) for key, it in found.items()}
+        return {key: repr(it).encode() for key, it in stamps.items()}
+
+    # ---- restoring -----------------------------------------------------------------------------
+
+    def compare(self, saved: dict[str, Content], budget: Budget) -> Difference:
+        """Find the files that a restore must replace, delete or create."""
+        found, files = self._list(None), OpenFiles()
+        difference = Difference(missing=[it for it in saved if it not in found])
+        for key, status in found.items():
+            if key in saved and saved[key].size == status.st_size:
+                now = self._content(key, status.st_size, files)
+                if all(a == b for a, b in zip_longest(now.chunks(), saved[key].chunks())):
+                    continue
+            budget.spend(status.st_size)
+            (difference.changed if key in saved else difference.new)[key] = status
+        return difference
+
+    def last_write(self, difference: Difference, *, with_root: bool) -> tuple[float, Path] | None:
+        """Return the time and the place of the latest change that a restore would undo."""
+        written = {**difference.changed, **difference.new}
+        times = [(it.st_mtime, self.path / key) for key, it in written.items()]
+        for folder in {(self.path / it).parent for it in difference.missing}:
+            while not is_dir(folder):
+                folder = folder.parent
+            if folder.is_relative_to(self._top) and (with_root or folder != self.path):
+                times.append((folder.stat().st_mtime, folder))
+        return max(times, default=None)
+
+    def reversal(self, difference: Difference) -> list[Operation]:
+        """Return the operations that would reverse a restore."""
+        files, written = OpenFiles(), {**difference.changed, **difference.new}
+        operations = [{"type": "delete", "key": key} for key in difference.missing] + [
+            {"type": "put", "key": key, "value": self._content(key, it.st_size, files)}
+            for key, it in written.items()
+        ]
+        return [{"store": self.name, **it} for it in operations]
+
+    def write_back(self, saved: dict[str, Content], difference: Difference) -> None:
+        """Restore the contents. The caller restores the layout, and syncs."""
+        files = OpenFiles()
+        _deleted_while_open.intersection_update(files.handles)
+        for key, status in difference.new.items():
+            (self.path / key).unlink(missing_ok=True)
+            _deleted_while_open.add(id_of(status))
+        for key in (*difference.changed, *difference.missing):
+            path, now = self.path / key, difference.changed.get(key)
+            if now is not None and self._is_followed(now, files):
+                with files.opened(path, writes=True) as file:
+                    for chunk in saved[key].chunks():
+                        while chunk:
+                            chunk = chunk[file.write(chunk) :]
+                    file.truncate()
+            else:
+                _replace(path, saved[key], now)
+
+    def _is_followed(self, status: os.stat_result, files: OpenFiles) -> bool:
+        """Whether the process keeps the file open between blocks, and must see it restored."""
+        handles = files.handles.get(id := id_of(status))
+        is_kept = self.open_at_start is None or id in self.open_at_start
+        return bool(handles) and is_kept and status.st_nlink == 1
 
     def restore_layout(self, saved: dict[str, int]) -> None:
         """Restore the empty folders and the permissions."""
@@ -133,18 +237,34 @@ class FolderPart(Kind):
             path = self.path / key
             if stat.S_ISDIR(mode):
                 path.mkdir(parents=True, exist_ok=True)
-            # Somebody may have deleted a file since the restore's transaction.
+            # Somebody may have deleted a file since it was restored.
             with suppress(FileNotFoundError):
                 if path.stat().st_mode != mode:
                     path.chmod(stat.S_IMODE(mode))
 
     def sync(self) -> None:
         """Sync everything, since even an unchanged file may have been rewritten."""
+        files = OpenFiles()
         for path, status in self._entries():
             if stat.S_ISDIR(status.st_mode):
                 sync_folder(path)
             elif stat.S_ISREG(status.st_mode):
-                sync_path(path)
+                sync_path(path, files)
         for parent in self._top.parents:
-            if parent.is_relative_to(self.path) and is_dir(parent):
-                sync_folder(parent)
+            if parent.is_relative_to(self.path.parent) and is_dir(parent):
+                with suppress(PermissionError):
+                    sync_folder(parent)
+
+
+def _replace(path: Path, content: Content, now: os.stat_result | None) -> None:
+    """Replace a file atomically. It is private until the layout is restored."""
+    for folder, _, _ in os.walk(path, topdown=False):
+        Path(folder).rmdir()
+    path.parent.mkdir(parents=True, exist_ok=True)
+    draft = path.with_name(_DRAFT)
+    with open(draft, "wb", opener=partial(os.open, mode=0o600)) as file:
+        file.writelines(content.chunks())
+    if hasattr(os, "chown") and os.geteuid() == 0:
+        owner = now or path.parent.stat()
+        os.chown(draft, owner.st_uid, owner.st_gid)
+    draft.replace(path)

@@ -15,6 +15,8 @@ from ..._engine import values_from_json, values_to_json
 from ..._exceptions import InvalidRequest
 from ..._runtime.bridge import in_thread
 from ..._stores.staged.duties import in_thread as in_store_thread
+from .scopes import Scope, scope_of_part
+from .storage import Content
 
 BYTES_MAX = 64 << 20
 ITEMS_MAX = 100_000
@@ -31,11 +33,20 @@ class Budget:
         self._bytes = BYTES_MAX * factor
         self.items = ITEMS_MAX * factor
 
+    @property
+    def used(self) -> float:
+        """The share of the nearer limit that has been spent."""
+        return 1 - min(self._bytes / BYTES_MAX, self.items / ITEMS_MAX) / self._factor
+
     def spend(self, size: int) -> None:
         """Count one value of this size."""
+        self.check(size, 1)
         self._bytes -= size
         self.items -= 1
-        if self._bytes < 0 or self.items < 0:
+
+    def check(self, size: int, items: int) -> None:
+        """Raise if this much would exceed a limit."""
+        if size > self._bytes or items > self.items:
             raise InvalidRequest(
                 f"the parts of the block exceed the limit of {self._factor * BYTES_MAX >> 20} MiB "
                 f"or {self._factor * ITEMS_MAX} items; select less data, or use a transaction"
@@ -74,6 +85,23 @@ class Kind(ABC):
         """Check this part against all parts of its block, which have been opened."""
         return
 
+    @property
+    def scope(self) -> Scope:
+        """What an opened part may have in common with others."""
+        return scope_of_part(self.name, self.store, self.selection)
+
+    async def identify(self, *, adopts: bool) -> dict[str, str | None]:
+        """Return the store's recorded `id`. With `adopts`, record one if it has none."""
+        return {"id": None}
+
+    async def recreate(self, facts: dict[str, Any]) -> None:
+        """Create what the block has deleted, as `identify` has described it."""
+        return
+
+    async def save(self, budget: Budget) -> dict[str, bytes | Content]:
+        """Return the values for the copy."""
+        return {**await self.read(budget, None)}
+
     @abstractmethod
     async def read(self, budget: Budget, keys: Collection[str] | None) -> Values:
         """Read the selection. A restore passes the saved `keys`, which may have left it."""
@@ -89,10 +117,6 @@ class Kind(ABC):
     def sample(self) -> Operation:
         """Return a typical operation, for planning only."""
         return {"type": "delete", "key": "key"}
-
-    def without_obstacles(self, now: Values, target: Values) -> Values:
-        """Omit the values that a separate transaction must delete first."""
-        return now
 
     def deletions(self, now: Values, target: Values) -> list[Operation]:
         """Return the first half of the change from `now` to `target`."""

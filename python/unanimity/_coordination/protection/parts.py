@@ -10,12 +10,19 @@ from typing import Any
 from ..._exceptions import InvalidRequest
 from ..._stores.names import _unwrapped, name_in
 from ..._stores.part import Part
-from ...stores import FileStore, PostgresStore, SqliteStore
 from .files import FolderPart
 from .kinds import CustomPart, Kind, Operation, Values
 from .points import PointsPart
 from .rows import RowsPart
+from .scopes import kind_of
 from .storage import SavedPart
+
+_KINDS: dict[str | None, type[Kind]] = {
+    "custom": CustomPart,
+    "files": FolderPart,
+    "rows": RowsPart,
+    "points": PointsPart,
+}
 
 
 async def open_parts(
@@ -37,14 +44,8 @@ async def open_parts(
 
 
 def _kind_of(name: str, store: object) -> type[Kind]:
-    if hasattr(store, "read_part") and hasattr(store, "get"):
-        return CustomPart
-    if isinstance(store, FileStore):
-        return FolderPart
-    if isinstance(store, (SqliteStore, PostgresStore)):
-        return RowsPart
-    if hasattr(store, "_points_where"):
-        return PointsPart
+    if (kind := _KINDS.get(kind_of(store))) is not None:
+        return kind
     raise InvalidRequest(
         f"the store '{name}' offers no parts; implement read_part() and get(), or use a transaction"
     )

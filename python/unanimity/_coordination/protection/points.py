@@ -28,6 +28,15 @@ class PointsPart(Kind):
         self.identity, folder = await in_thread(self.store._collection_and_folder)
         self.path = Path(folder).resolve() if folder else None
 
+    async def identify(self, *, adopts: bool) -> dict[str, str | None]:
+        """Return the collection's id, and its server's address for one that has none."""
+        found: dict[str, str | None] = await in_thread(self.store._describe_collection, adopts)
+        return found
+
+    async def recreate(self, facts: dict[str, Any]) -> None:
+        """Create a deleted collection with its former metric, if the store creates collections."""
+        await in_thread(self.store._recreate_collection, facts)
+
     async def read(self, budget: Budget, keys: Collection[str] | None) -> Values:
         """Read the points."""
         try:

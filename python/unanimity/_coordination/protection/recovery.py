@@ -21,6 +21,7 @@ from ..._runtime.cleanup import run_later, run_to_completion
 from ..._types import CoordinationResult, TransactionState
 from ..internals import Internals
 from ..service import IS_RESTORING
+from .gate import Gate
 from .storage import Record, Storage
 from .waiting import Patience
 
@@ -38,6 +39,7 @@ class Recovery:
     def __init__(self, service: ServiceCore, storage: Storage) -> None:
         """Start nothing yet."""
         self.storage = storage
+        self.gate = Gate(service, storage)
         self.restored: list[str] = []
         """The blocks that were restored at the start, until `recover()` reports them."""
         self._service = ref(service)
@@ -57,7 +59,7 @@ class Recovery:
             return None
         # The engine reports a journal that cannot be read.
         with suppress(OSError):
-            if self.storage.slots() or self.storage.replaced():
+            if self.storage.has_leftovers():
                 return run_later(self._pass(service, is_first))
         self._schedule()
         return None
@@ -73,7 +75,9 @@ class Recovery:
             return
         try:
             restored = await self.run(service, backs_off=True)
-            self.restored += restored if is_first else []
+            if is_first:
+                self.restored += restored
+                self._log_parked()
             if (days := service._service_config.retention.finished_days) is not None:
                 await in_thread(self.storage.remove_replaced, days * _DAY)
         except ServiceClosed:
@@ -82,9 +86,20 @@ class Recovery:
             _LOG.warning("cannot recover protected blocks: %s", error)
         self._schedule()
 
+    def _log_parked(self) -> None:
+        for record in self.storage.records().values():
+            if record.problem is not None:
+                from .restoring import error_of
+
+                extra = {"coordination_id": record.id, "store": None, "code": "store.not_restored"}
+                _LOG.error("%s", error_of(record), extra=extra)
+
     async def run(self, service: ServiceCore, *, backs_off: bool = False) -> list[str]:
         """Restore the blocks whose stores the service has, and return their ids."""
-        records = self.storage.records()
+        self.gate.entries.remove_dead()
+        self.storage.remove_unused_ledgers()
+        newest_first = sorted(self.storage.records().items(), key=lambda it: -it[1].started_at)
+        records = dict(newest_first)
         for slot in self.storage.slots() - records.keys():
             _discard_unopened(self.storage, slot)
         alive = await Internals(service).processes() if records else {}
@@ -98,7 +113,7 @@ class Recovery:
             if is_paused or not service.stores.keys() >= set(record.stores):
                 continue
             try:
-                if await _restore(service, self.storage, slot, record, _PATIENCE_SECONDS):
+                if await _restore(self.gate, slot, record, _PATIENCE_SECONDS):
                     restored.append(record.id)
             except ServiceClosed:
                 raise
@@ -146,15 +161,21 @@ async def _taken_over(
         yield current()
 
 
-async def _restore(
-    service: ServiceCore, storage: Storage, slot: str, seen: Record, seconds: float
-) -> bool:
+async def _restore(gate: Gate, slot: str, seen: Record, seconds: float) -> bool:
     from .restoring import Restore
 
-    async with _taken_over(service, storage, slot, seen, seconds) as record:
+    async with _taken_over(gate.service, gate.storage, slot, seen, seconds) as record:
         if record is not None:
-            await run_to_completion(Restore(service, storage, slot, record).run())
+            await run_to_completion(Restore(gate, slot, record).run())
     return record is not None
+
+
+async def gate_of(service: ServiceCore) -> Gate:
+    """Start a service whose journal is a file, and return its gate."""
+    await Internals(service).ready()
+    gate = Internals(service).gate
+    assert gate is not None, "the start creates it"
+    return gate
 
 
 async def resolve(
@@ -185,8 +206,8 @@ async def resolve(
             note = {"block": id, "resolved_as": outcome, "reason": reason}
             await internals.call_engine(partial(record_empty, mint(), "unanimity.blocks", note))
             record.is_held = False
-            restore = Restore(service, storage, slot, record)
-            await run_to_completion(in_thread(storage.end, slot) if is_kept else restore.run())
+            restore = Restore(await gate_of(service), slot, record, is_forced=True)
+            await run_to_completion(in_thread(storage.end, slot, id) if is_kept else restore.run())
             state = TransactionState.COMMITTED if is_kept else TransactionState.ABORTED
             return CoordinationResult(id, is_kept, state, None, 0, record.stores, 0, 0)
     raise InvalidRequest(f"{id} is not an open block; `unanimity stuck` lists those")
@@ -210,7 +231,7 @@ async def without_blocks(service: ServiceCore, seconds: float) -> AsyncIterator[
         for slot in storage.slots():
             while not _discard_unopened(storage, slot):
                 record = storage.record(slot)
-                if record and await _restore_if_abandoned(service, storage, slot, record):
+                if record and await restore_if_abandoned(await gate_of(service), slot, record):
                     continue
                 await patience.pause("nothing was deleted, because a protected block")
         yield
@@ -218,14 +239,11 @@ async def without_blocks(service: ServiceCore, seconds: float) -> AsyncIterator[
         erasure.release()
 
 
-async def _restore_if_abandoned(
-    service: ServiceCore, storage: Storage, slot: str, record: Record
-) -> bool:
-    claim = storage.claim(slot)
-    if not claim.take():
+async def restore_if_abandoned(gate: Gate, slot: str, record: Record) -> bool:
+    """Restore a block unless somebody has its claim or its lock. Returns whether it has."""
+    if gate.storage.claim(slot).is_held():
         return False
-    claim.release()
-    # The next block may hold the lock while it waits for the erasure. It then restores this one.
+    # The next block may hold the lock while it waits for an erasure. It then restores this one.
     with suppress(LockTimeout):
-        return await _restore(service, storage, slot, record, 0)
+        return await _restore(gate, slot, record, 0)
     return False

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,8 @@ from ...stores import SqliteStore
 from .catalog import Reference, describe
 from .files import sync_path
 from .kinds import Budget, Kind, Operation, Values
+from .open_files import OpenFiles
+from .scopes import Scope
 
 _KEYS_PER_QUERY = 200
 _to_json = json.JSONEncoder(default=lambda blob: {"hex": blob.hex()}).encode
@@ -73,6 +76,16 @@ class RowsPart(Kind):
                 "outside the filter; protect the whole table, or declare its key AUTOINCREMENT"
             )
         self.layout = {"key": self._key, "columns": [list(it) for it in table.columns.items()]}
+
+    @property
+    def scope(self) -> Scope:
+        """Add the columns, to which a statement may refer by their positions."""
+        return replace(super().scope, columns=[it.lower() for it in self._table.columns])
+
+    async def identify(self, *, adopts: bool) -> dict[str, str | None]:
+        """Return the identity that transactions use too."""
+        created_at = self.store._native.created_at()
+        return {"id": None if created_at is None else str(created_at)}
 
     async def relate(self, parts: Sequence[Kind]) -> None:
         """Order the tables by their foreign keys, and reject cascades that leave the parts."""
@@ -146,7 +159,8 @@ class RowsPart(Kind):
     async def read(self, budget: Budget, keys: Collection[str] | None) -> Values:
         """Read the rows."""
         parameters: list[Any] = []
-        values = await self._select(self._filter(parameters), parameters, budget)
+        await self._check_size(condition := self._filter(parameters), parameters, budget)
+        values = await self._select(condition, parameters, budget)
         for some in batches([it for it in keys or () if it not in values], _KEYS_PER_QUERY):
             condition = " OR ".join(map(self._has_key, range(len(some))))
             parameters = [value for key in some for value in _from_json(key)]
@@ -155,6 +169,24 @@ class RowsPart(Kind):
             # Only the references to rows in the filter were checked.
             self._is_covered &= not (moved and self._table.references)
         return values
+
+    async def _check_size(self, condition: str, parameters: list[Any], budget: Budget) -> None:
+        """Let the database measure the rows. Their encoding is at least as large."""
+        size = (
+            "CASE typeof({0}) WHEN 'blob' THEN 2 * length({0}) ELSE length(CAST({0} AS BLOB)) END"
+            if self._is_sqlite
+            else "octet_length({0}::text)::bigint"
+        )
+        sizes = [f"coalesce({size.format(_quoted(it))}, 0)" for it in self._table.columns]
+        # SQLite limits the depth of an expression.
+        total = " + ".join(f"({' + '.join(some)})" for some in batches(sizes, 100))
+        [found] = await self.store.fetch(
+            "SELECT count(*) AS items, CAST(coalesce(sum(size), 0) AS bigint) AS size "
+            f"FROM (SELECT {total} AS size FROM {self._table.name} WHERE {condition} "
+            f"LIMIT {budget.items + 1}) AS sizes",
+            parameters,
+        )
+        budget.check(found["size"], found["items"])
 
     async def _select(self, condition: str, parameters: list[Any], budget: Budget) -> Values:
         table = self._table
@@ -213,4 +245,4 @@ class RowsPart(Kind):
     def sync(self) -> None:
         """Sync SQLite's log, which a connection with `synchronous=NORMAL` does not."""
         if self.path is not None:
-            sync_path(Path(f"{self.path}-wal"))
+            sync_path(Path(f"{self.path}-wal"), OpenFiles())

@@ -20,6 +20,11 @@ class Patience:
         self._began = monotonic()
         self._backoff = Backoff(*_POLL_SECONDS)
 
+    @property
+    def left(self) -> float | None:
+        """The time until the deadline."""
+        return None if self._seconds is None else max(0, self._seconds - monotonic() + self._began)
+
     async def pause(self, holder: str) -> None:
         """Sleep briefly, or raise LockTimeout after the deadline."""
         if self._seconds is not None and monotonic() - self._began > self._seconds:

@@ -53,6 +53,8 @@ _LOG = logger("unanimity")
 _Offered = TypeVar("_Offered")
 # How long a cancelled caller waits for the outcome.
 _PATIENCE_SECONDS = 5.0
+# How long `enlist` waits for a protected block.
+_BLOCK_SECONDS = 30
 
 
 class Transaction:
@@ -243,6 +245,10 @@ class Transaction:
         await self._service._ready()
         enlisted = EnlistedTransaction(connection)
         name = store_to_enlist(self._service.stores, store, enlisted.database)
+        if enlisted.database.name == "SQLite" and self._has_protected_blocks():
+            # The connection will hold the write lock, and cannot tell which tables it changes.
+            self._locks = self._locks or KeyLocks(self._service, self.coordination_id)
+            await self._locks.exclude_blocks(name, None, _BLOCK_SECONDS)
         await enlisted.begin(name, self._service.stores[name], may_repeat=not self._is_new)
         self._enlisted = enlisted
 
@@ -424,9 +430,12 @@ class Transaction:
         if not self._is_new and await self._has_run_before():
             # This run waits for the first one, which may need the locks that this connection holds.
             await enlisted.leave()
-        return await self._service._coordinate(
-            self._submission(), (enlisted.store, enlisted.decide)
-        )
+        tables = await enlisted.changed_tables() if self._has_protected_blocks() else None
+        request = self._submission()
+        return await self._service._coordinate(request, (enlisted.store, enlisted.decide), tables)
+
+    def _has_protected_blocks(self) -> bool:
+        return (gate := self._service._gate) is not None and gate.is_used()
 
     async def _has_run_before(self) -> bool:
         try:

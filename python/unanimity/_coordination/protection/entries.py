@@ -1,0 +1,147 @@
+"""The running blocks and requests of all processes, as files beside the journal.
+
+An entry need not be durable, because it counts only while its owner holds a file lock. Invariant:
+work publishes its entry before it reads the others, so at least one of two sees the other.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from _thread import RLock
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from ..._base.ids import mint
+from .scopes import Scope
+from .storage import Claim, Storage, files_in, opened_like_folder
+
+WAITING, ACTIVE, CLOSING = "waiting", "active", "closing"
+
+
+@dataclass
+class Entry:
+    """A block or a request."""
+
+    id: str
+    name: str
+    """The name of a block, or the id of a request."""
+    is_block: bool
+    scopes: list[Scope]
+    parents: list[str] = field(default_factory=list)
+    """The entries to which it belongs."""
+    since: float = field(default_factory=time.time)
+    state: str = WAITING
+    waits_for: list[str] = field(default_factory=list)
+    owner: str = ""
+
+    def __str__(self) -> str:
+        return f"the block '{self.name}'" if self.is_block else f"the request {self.name}"
+
+
+class Entries:
+    """Publishes the entries of one service, and reads those of all."""
+
+    def __init__(self, storage: Storage) -> None:
+        """Create nothing yet."""
+        self._storage = storage
+        # Unlike that of `threading`, gevent does not replace it.
+        self._lock = RLock()
+        self._published: dict[Path, Entry] = {}
+        self._owner = ""
+        self._claim: Claim | None = None
+
+    def _path(self, entry: Entry) -> Path:
+        # Requests read only the entries of blocks, so the others are in another folder.
+        folder = self._storage.log if entry.is_block else self._storage.copies
+        return folder / f"{entry.owner}.{entry.id}.entry"
+
+    def _claim_of(self, owner: str) -> Claim:
+        return Claim(self._storage.log / f"{owner}.owner")
+
+    def publish(self, entry: Entry, state: str, waits_for: Iterable[str] = ()) -> None:
+        """Add an entry, or update it."""
+        with self._lock:
+            while self._claim is None:
+                self._owner = mint()
+                claim = self._claim_of(self._owner)
+                self._claim = claim if claim.take() else None
+            entry.owner, entry.state, entry.waits_for = self._owner, state, list(waits_for)
+            self._published[path := self._path(entry)] = entry
+            if not self._storage.copies.exists():
+                self._storage.make_folder()
+            with opened_like_folder(draft := path.with_suffix(".new"), "wb") as file:
+                file.write(json.dumps(entry, default=vars).encode())
+            draft.replace(path)
+
+    def withdraw(self, entry: Entry) -> None:
+        """Remove an entry, if it is published. Works in any thread."""
+        with self._lock:
+            if self._published.pop(path := self._path(entry), None) is not None:
+                path.unlink(missing_ok=True)
+            if not self._published and self._claim is not None:
+                claim, self._claim = self._claim, None
+                claim.release()
+
+    def own(self) -> list[Entry]:
+        """Return the entries of this service."""
+        with self._lock:
+            return list(self._published.values())
+
+    def read(self, *, with_requests: bool) -> list[Entry]:
+        """Return the entries of live services, and remove the others."""
+        folders = [self._storage.log, *[self._storage.copies] * with_requests]
+        found, is_alive = [], {}
+        for path in (it for folder in folders for it in files_in(folder, ".entry", ".new")):
+            if (own := self._published.get(path)) is not None:
+                found.append(own)
+                continue
+            owner = path.name.partition(".")[0]
+            if owner not in is_alive:
+                is_alive[owner] = owner == self._owner or self._claim_of(owner).is_held()
+            if not is_alive[owner]:
+                path.unlink(missing_ok=True)
+            elif path.suffix == ".entry" and (entry := _read(path)) is not None:
+                found.append(entry)
+        return found
+
+    def remove_dead(self) -> None:
+        """Remove all that dead services have left."""
+        self.read(with_requests=True)
+        for path in files_in(self._storage.log, ".owner"):
+            Claim(path).is_held()
+
+
+def _read(path: Path) -> Entry | None:
+    try:
+        fields = json.loads(path.read_bytes())
+    except (FileNotFoundError, ValueError):
+        # Only a power cut damages an entry, and its owner is then dead.
+        return None
+    fields["scopes"] = [Scope(**it) for it in fields["scopes"]]
+    return Entry(**fields)
+
+
+def is_deadlock_victim(entry: Entry, entries: list[Entry]) -> bool:
+    """Whether a waiting entry is the youngest of a cycle of waits."""
+    by_id = {it.id: it for it in entries}
+    older = [
+        it for it in entries if it.state == WAITING and (it.since, it.id) < (entry.since, entry.id)
+    ]
+
+    def holds_up(waiter: Entry, holder: Entry | None) -> bool:
+        if holder is None or holder.state == WAITING:
+            return False
+        is_same_request = not (waiter.is_block or holder.is_block) and waiter.name == holder.name
+        return is_same_request or holder.id in waiter.parents
+
+    reached, seen = [entry], set()
+    while reached:
+        for holder in map(by_id.get, reached.pop().waits_for):
+            if holds_up(entry, holder):
+                return True
+            waiters = [it for it in older if it.id not in seen and holds_up(it, holder)]
+            seen |= {it.id for it in waiters}
+            reached += waiters
+    return False

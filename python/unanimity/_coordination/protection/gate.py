@@ -1,0 +1,458 @@
+"""Keeps a block apart from the other blocks and requests whose scopes overlap its parts.
+
+The service's locks cannot do this: they know names but no scopes, and can be lost. Invariants: a
+block that waits here holds nothing but what its enclosing blocks hold; work never waits for a block
+to which it belongs; the block of a dead process is restored before anything passes it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+from weakref import ref
+
+from ..._base.contexts import asynccontextmanager
+from ..._base.ids import mint
+from ..._engine import RUN_KEY, Coordinator
+from ..._exceptions import DeadlockDetected, LockTimeout, StoreError, UnanimityError
+from ..._runtime.attempt import CURRENT
+from ..._runtime.bridge import in_thread
+from ..._runtime.cleanup import run_later
+from ..._stores.names import _unwrapped
+from ..._types import CoordinationRequest, CoordinationResult, CoordinationType, TransactionState
+from ..adapters import is_native_store
+from ..internals import Internals
+from .entries import ACTIVE, WAITING, Entries, Entry, is_deadlock_victim
+from .ledger import Ledger, refusal_of_undone
+from .membership import Member, members_around, members_waiting
+from .scopes import (
+    OUTSIDE,
+    UNSURE,
+    Scope,
+    Write,
+    kind_of,
+    overlap,
+    scope_of_part,
+    writes_of,
+    writes_to_tables,
+)
+from .storage import RESTORE_PREFIX, Record, Storage
+from .waiting import Patience
+
+if TYPE_CHECKING:
+    from ..._observe.history.records import CoordinationRecord
+    from ..service import ServiceCore
+
+# New work gives way to an older waiter for this long. The waiter's blocker may be waiting for it.
+_COURTESY_SECONDS = 2
+_OPEN_MAX = 100_000
+_SAGAS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY)
+
+
+class Turn:
+    """The attempts of one entry to pass."""
+
+    def __init__(self, gate: Gate, entry: Entry, seconds: float | None) -> None:
+        """Start the clock."""
+        self.entry = entry
+        self.patience = Patience(seconds)
+        self.runs: dict[str, str] = {}
+        """The run through which it belongs to a block, by the block's id."""
+        self.blocks: list[Entry] = []
+        """The open blocks to which it belongs."""
+        self._gate = gate
+        self._courtesy_until = monotonic() + min(_COURTESY_SECONDS, (seconds or 0) / 2)
+        if seconds is None:
+            self._courtesy_until += _COURTESY_SECONDS
+        self._parked: set[str] = set()
+        self.join(members_around(gate.storage.journal))
+
+    def join(self, members: list[Member]) -> None:
+        """Make the entry belong to these blocks, and to those that they belong to."""
+        ids = (id for it in members for id in (*it.parents, it.id))
+        self.entry.parents = list(dict.fromkeys([*self.entry.parents, *ids]))
+
+    async def try_to_pass(self) -> bool:
+        """Become active, unless something is in the way."""
+        self._gate.entries.publish(self.entry, ACTIVE)
+        entries, records, _ = await self._obstacles()
+        if entries or records:
+            self._gate.entries.publish(self.entry, WAITING, (it.id for it in entries))
+        return not (entries or records)
+
+    async def wait(self) -> None:
+        """Wait until nothing is in the way. Raises LockTimeout or DeadlockDetected."""
+        suspicions = 0
+        while True:
+            entries, records, everything = await self._obstacles()
+            if not (entries or records):
+                return
+            if not entries and await self._clear(*records[0]):
+                continue
+            if (ids := [it.id for it in entries]) != self.entry.waits_for:
+                self._gate.entries.publish(self.entry, WAITING, ids)
+            # The entries are not read at one instant, so only a lasting cycle is one.
+            suspicions = suspicions + 1 if is_deadlock_victim(self.entry, everything) else 0
+            if suspicions > 2:
+                raise DeadlockDetected(
+                    f"{self.entry} and {entries[0]} are waiting for each other's parts; declare "
+                    "all parts in the outermost block, or try again"
+                )
+            await self.patience.pause(
+                str(entries[0]) if entries else f"the block '{records[0][1].name}'"
+            )
+
+    async def _obstacles(self) -> tuple[list[Entry], list[tuple[str, Record]], list[Entry]]:
+        """Return the entries in the way, the blocks in the way that lack one, and all entries."""
+        own, gate = self.entry, self._gate
+        everything = gate.entries.read(with_requests=own.is_block or own.state == WAITING)
+        others = [it for it in everything if it.id != own.id and (it.is_block or own.is_block)]
+        met = [it for it in others if overlap(it.scopes, own.scopes)]
+        blocks = (it for it in met if it.is_block and it.state == ACTIVE)
+        if strangers := [it for it in blocks if it.id not in own.parents]:
+            self.join(members_waiting(gate.storage.journal))
+            await self._join_through_runs(strangers)
+        outer = [it for it in everything if it.id in own.parents]
+        running = [it for it in outer if it.state == ACTIVE]
+        # A failed block waits for the nested ones on its parts, which must be able to finish.
+        waiting = {
+            it.id
+            for it in outer
+            if any(it.id in inner.parents and overlap(inner.scopes, it.scopes) for inner in running)
+        }
+        passed = waiting | {it.id for it in running}
+        self.blocks = [it for it in met if it.is_block and it.id in passed]
+        is_courteous = monotonic() < self._courtesy_until and not self._holds_any(everything)
+        entries = [
+            it
+            for it in met
+            if (it.state != WAITING and it.id not in passed)
+            or (it.state == WAITING and is_courteous and it.since < own.since)
+        ]
+        known = {it.id for it in everything} | self._parked
+        records = [
+            (slot, it)
+            for slot, it in gate.storage.records().items()
+            if it.id not in known and overlap(gate.scopes_of(slot, it), own.scopes)
+        ]
+        return entries, records, everything
+
+    def _holds_any(self, entries: list[Entry]) -> bool:
+        own = self.entry
+        held = (it for it in (*entries, *self._gate.entries.own()) if it.state != WAITING)
+        return any(it.id in own.parents or (it.name == own.name and it is not own) for it in held)
+
+    async def _join_through_runs(self, blocks: list[Entry]) -> None:
+        """A run may be executed by any process, so the ledgers say whose it is."""
+        internals = Internals(self._gate.service)
+        run = internals.workflows.current_run() if internals.workflows else None
+        started = {it.id: self._gate.ledger(it.id).runs() for it in blocks} if run else {}
+        while run is not None and any(started.values()):
+            self.runs |= {block: run for block, runs in started.items() if run in runs}
+            record = await internals.describe(run)
+            run = None if record is None else record.metadata.get(RUN_KEY)
+        self.entry.parents = list(dict.fromkeys([*self.entry.parents, *self.runs]))
+
+    async def _clear(self, slot: str, record: Record) -> bool:
+        """Restore a block that nobody is running. Returns whether it is out of the way."""
+        from .recovery import restore_if_abandoned
+        from .restoring import error_of
+
+        has_stores = self._gate.service.stores.keys() >= set(record.stores)
+        try:
+            if has_stores and not record.is_held:
+                return await restore_if_abandoned(self._gate, slot, record)
+            if record.problem is not None:
+                raise error_of(record)
+        except StoreError:
+            if self.entry.is_block:
+                raise
+            # A transaction may be what fixes the cause. The block then waits for an operator.
+            if not record.is_held:
+                await self._gate.ledger(record.id).add_later_work(self.entry.name)
+            self._parked.add(record.id)
+            return True
+        return False
+
+
+class Gate:
+    """The access of one service, which it does not keep alive."""
+
+    def __init__(self, service: ServiceCore, storage: Storage) -> None:
+        """Create nothing yet."""
+        self.storage = storage
+        self.entries = Entries(storage)
+        self.warned: set[str] = set()
+        """The names of the blocks whose size has been logged."""
+        self._service = ref(service)
+        self._has_parts = any(kind_of(_unwrapped(it)) for it in service.stores.values())
+        self._copies = str(storage.copies)
+        self._is_used = False
+        self._scopes: dict[str, tuple[str, list[Scope]]] = {}
+
+    @property
+    def service(self) -> ServiceCore:
+        """The service."""
+        service = self._service()
+        assert service is not None, "only its service uses a gate"
+        return service
+
+    def is_used(self) -> bool:
+        """Whether the journal has ever had a block. Until then, requests need not pass."""
+        if self._has_parts and not self._is_used:
+            self._is_used = os.access(self._copies, os.F_OK)
+        return self._is_used
+
+    def ledger(self, block_id: str) -> Ledger:
+        """Return the ledger of a block."""
+        return Ledger(self.service, self.storage, block_id)
+
+    def scopes_of(self, slot: str, record: Record) -> list[Scope]:
+        """Return the scopes of an open block, or none if its copy is damaged."""
+        if self._scopes.get(slot, ("",))[0] != record.id:
+            head, stores = self.storage.head(slot, record), self.service.stores
+            if "scopes" in head.facts:
+                scopes = [Scope(**it) for it in head.facts["scopes"]]
+            else:
+                known = [(it, _unwrapped(stores.get(it.store))) for it in head.parts]
+                scopes = [scope_of_part(it.store, s, it.selection) for it, s in known if kind_of(s)]
+            if len(self._scopes) > 1000:
+                self._scopes.clear()
+            self._scopes[slot] = record.id, scopes
+        return self._scopes[slot][1]
+
+    # ---- requests ------------------------------------------------------------------------------
+
+    async def _pass(self, id: str, writes: list[Write], seconds: float | None) -> Turn | None:
+        """Wait until no other block is in the way of these writes. The caller must withdraw."""
+        if not (scopes := [it.scope for it in writes if it.scope is not None]):
+            return None
+        turn = Turn(self, Entry(mint(), id, False, scopes), seconds)
+        try:
+            while not await turn.try_to_pass():
+                await turn.wait()
+        except BaseException:
+            self.entries.withdraw(turn.entry)
+            raise
+        return turn
+
+    async def hold(
+        self, id: str, store: str, key: str | None, seconds: float | None
+    ) -> Callable[[], None]:
+        """Pass before a transaction locks a key or a whole database. Returns the withdrawal."""
+        stores = self.service.stores
+        if key is None:
+            writes = writes_to_tables(store, stores[store], None)
+        else:
+            writes = writes_of(stores, [{"store": store, "key": key}])
+        # The key of a lock in a database names no table.
+        turn = await self._pass(id, [it for it in writes if it.is_exact or key is None], seconds)
+        return lambda: None if turn is None else self.entries.withdraw(turn.entry)
+
+    async def coordinate(
+        self,
+        request: CoordinationRequest,
+        enlisted: tuple[str, list[str] | None] | None,
+        submit: Callable[[], Awaitable[CoordinationResult]],
+    ) -> CoordinationResult:
+        """Submit a request once no other block is in its way, and keep new ones out until it ends.
+
+        `enlisted` is a store, and the tables that its connection has changed if they are known.
+        """
+        id, service = request.coordination_id, self.service
+        if not isinstance(id, str) or id.startswith(RESTORE_PREFIX):
+            return await submit()
+        writes = writes_of(service.stores, request.operations)
+        for operation in request.operations if writes else ():
+            if isinstance(operation, dict) and operation.keys() >= {"workflow", "run"}:
+                await self._add_run(str(operation["run"]))
+        if enlisted is not None:
+            writes += writes_to_tables(enlisted[0], service.stores[enlisted[0]], enlisted[1])
+        seconds = request.timeout_seconds
+        try:
+            turn = await self._pass(id, writes, seconds if type(seconds) in (int, float) else 0)
+        except (LockTimeout, DeadlockDetected) as error:
+            return _not_started(request, error)
+        if turn is None:
+            return await submit()
+        is_running = False
+        try:
+            if (refusal := await refusal_of_undone(service, self.storage, id)) is not None:
+                return refusal
+            await self.reopen_folders([it.store for it in writes], creates=False)
+            unsure = await self._add_to_ledgers(turn, writes)
+            member = Member(turn.entry.id, self.storage.journal)
+            member.parents = turn.entry.parents
+            is_running = True
+            with member.entered():
+                result = await submit()
+            is_running = False
+            for block, before in unsure:
+                if result.success and before and before == await _fingerprint(block, service):
+                    await self.ledger(block.id).add_untouched(id)
+            return result
+        finally:
+            if is_running:
+                run_later(self._withdraw_at_end(turn.entry))
+            else:
+                self.entries.withdraw(turn.entry)
+
+    async def _withdraw_at_end(self, entry: Entry) -> None:
+        """A request continues if its caller is cancelled."""
+        try:
+            with suppress(UnanimityError):
+                await Internals(self.service).end_of(entry.name)
+        finally:
+            self.entries.withdraw(entry)
+
+    async def _add_to_ledgers(
+        self, turn: Turn, writes: list[Write]
+    ) -> list[tuple[Member, str | None]]:
+        """Returns the blocks that must find out whether the request changes their parts."""
+        id, service = turn.entry.name, self.service
+        members = {it.id: it for it in members_around(self.storage.journal)}
+        if not turn.blocks or any(id in it.generated_ids for it in members.values()):
+            return []
+        if await Internals(service).status_of(id) is not None:
+            return []
+        unsure = []
+        for block in turn.blocks:
+            effects = [it.effect_on(block.scopes) for it in writes]
+            if any(it != OUTSIDE for it in effects):
+                await self.ledger(block.id).add_request(id, effects, turn.runs.get(block.id))
+            if UNSURE in effects and block.id in members:
+                unsure.append((members[block.id], await _fingerprint(members[block.id], service)))
+        return unsure
+
+    async def confirm(self, id: str, seconds: float | None) -> None:
+        """Before a recorded result is reported again: wait for the block that may still undo it."""
+        service = self.service
+        if (record := await Internals(service).describe(id)) is None:
+            return
+        if turn := await self._pass(id, writes_of(service.stores, record.operations), seconds):
+            self.entries.withdraw(turn.entry)
+        if (refusal := await refusal_of_undone(service, self.storage, id)) is not None:
+            refusal.raise_for_state()
+
+    async def reopen_folders(self, stores: list[str], *, creates: bool) -> None:
+        """Reopen the file stores whose own files a block has deleted, here or elsewhere."""
+        from .files import identity_of_folder
+
+        service = self.service
+        for name in set(stores):
+            if kind_of(store := _unwrapped(service.stores.get(name))) != "files":
+                continue
+            found = identity_of_folder(store._path)
+            is_gone = not os.access(f"{store._path}/.unanimity", os.F_OK)
+            if creates if is_gone else found != store._native.created_at():
+                scope = (await Internals(service).ready()).identity()[0], name
+                is_native = is_native_store(service.stores[name])
+                await in_thread(store._native.reopen, scope if is_native else None)
+
+    # ---- runs ----------------------------------------------------------------------------------
+
+    async def before_run(self, id: str) -> None:
+        """Add a new run to the enclosing blocks. Raises if a restore has undone it in part."""
+        service = self.service
+        if (refusal := await refusal_of_undone(service, self.storage, id)) is not None:
+            refusal.raise_for_state()
+        await self._add_run(id)
+
+    async def _add_run(self, id: str) -> None:
+        service = self.service
+        blocks = [it for it in members_around(self.storage.journal) if it.is_open]
+        if blocks and await Internals(service).status_of(id) is None:
+            for block in blocks:
+                await self.ledger(block.id).add_run(id, may_have_written=False)
+                if id not in block.generated_ids:
+                    block.fingerprints[id] = await _fingerprint(block, service)
+
+    @asynccontextmanager
+    async def awaiting_run(self, id: str) -> AsyncIterator[None]:
+        """Find out whether the steps of a run that a block awaits have changed its parts."""
+        around = members_around(self.storage.journal)
+        blocks = [it for it in around if it.is_open and id in it.fingerprints]
+        for block in blocks:
+            await self.ledger(block.id).add_run(id, may_have_written=True)
+        yield
+        for block in blocks:
+            before = block.fingerprints.pop(id, None)
+            if before and before == await _fingerprint(block, self.service):
+                await self.ledger(block.id).add_run(id, may_have_written=False)
+
+    # ---- requests without an entry -------------------------------------------------------------
+
+    async def await_requests(self, entry: Entry, patience: Patience) -> None:
+        """Wait for the requests on a block's parts that have outlived their caller's entry."""
+        from ..._observe.history.records import CoordinationRecord, history_filter
+
+        internals, stores = Internals(self.service), self.service.stores
+        names = [
+            name
+            for name, it in stores.items()
+            if kind_of(_unwrapped(it)) and self._meets(entry, [{"store": name}])
+        ]
+        while True:
+            requests = self.entries.read(with_requests=bool(entry.parents))
+            own = {it.name for it in requests if it.id in entry.parents and not it.is_block}
+            pending: dict[str, Any] = {
+                it.coordination_id: None
+                for it in internals.requests_in_flight()
+                if not _may_be_calling(it.coordination_type) and self._meets(entry, it.operations)
+            }
+            for name in names:
+                chosen = history_filter(None, None, name, None, _OPEN_MAX, only_open=True)
+                for record in map(
+                    CoordinationRecord.from_engine, await internals.history_rows(chosen)
+                ):
+                    pending.pop(record.coordination_id, None)
+                    if self._meets(entry, _remaining_operations(record)):
+                        pending[record.coordination_id] = record.owner
+            if not (waited := sorted(pending.keys() - own)):
+                return
+            if {pending[it] for it in waited} - {None, *await internals.processes()}:
+                await internals.call_engine(Coordinator.recover)
+            await patience.pause(f"the request {waited[0]}")
+
+    def _meets(self, entry: Entry, operations: object) -> bool:
+        writes = writes_of(self.service.stores, operations)
+        return overlap((it.scope for it in writes if it.scope is not None), entry.scopes)
+
+
+async def _fingerprint(block: Member, service: ServiceCore) -> str | None:
+    return None if block.fingerprint is None else await block.fingerprint(service)
+
+
+def _may_be_calling(kind: CoordinationType) -> bool:
+    """Whether the current code may be a step of such a request, which it must not wait for."""
+    return kind in _SAGAS and CURRENT.get() is not None
+
+
+def _remaining_operations(record: CoordinationRecord) -> list[dict[str, Any]]:
+    """Return the operations that an open request may still execute without an operator."""
+    is_parked = record.state is TransactionState.FAILED or any(
+        it.state == "parked" for it in record.steps
+    )
+    if is_parked or _may_be_calling(record.coordination_type):
+        return []
+    if record.coordination_type is CoordinationType.EVENTUAL_CONSISTENCY:
+        done = {it.operation_id for it in record.steps if it.state == "completed"}
+        return [it for it in record.operations if it.get("operation_id") not in done]
+    if record.coordination_type in _SAGAS:
+        return record.operations
+    finished = {it.store for it in record.stores if it.acknowledged_at is not None}
+    return (
+        []
+        if record.decision == "ABORT"
+        else [it for it in record.operations if it["store"] not in finished]
+    )
+
+
+def _not_started(request: CoordinationRequest, error: Exception) -> CoordinationResult:
+    code = f"transaction.aborted.{'lock_timeout' if isinstance(error, LockTimeout) else 'deadlock'}"
+    id, stores = request.coordination_id, list(request.participating_stores)
+    message = f"not started: {error.args[0]}"
+    return CoordinationResult(id, False, TransactionState.ABORTED, message, 0, stores, 0, 0, code)

@@ -1,0 +1,215 @@
+"""Describes the data that a part selects or an operation changes, so that the two can be compared.
+
+Invariant: two scopes are disjoint only if their descriptions prove it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from ..._engine import Change
+from ..._stores.names import _unwrapped
+from ...stores import FileStore, PostgresStore, SqliteStore
+
+INSIDE, OUTSIDE, UNSURE = "inside", "outside", "unsure"
+_WITHOUT_VALUES = {"delete", "drop", "truncate", "alter"}
+# With any of these words, a statement may change other rows than those that its values name.
+_WIDENING = {"select", "with", "or", "not", "case", "is", "between", "conflict", "replace", "merge"}
+
+
+@dataclass(frozen=True)
+class Scope:
+    """Some data of one store."""
+
+    place: str
+    """The same for all stores that may have the data."""
+    path: list[str] = field(default_factory=list)
+    """The components of a folder or a file, or the name of a table. Empty for everything."""
+    where: dict[str, list[str]] = field(default_factory=dict)
+    """The values that the filter allows, by field."""
+    identity: str | None = None
+    """Tells the stores of one place apart, if both have one."""
+    columns: list[str] = field(default_factory=list)
+    """The columns of a table, in their order."""
+
+    def overlaps(self, other: Scope) -> bool:
+        """Whether the two may have data in common."""
+        if self.place != other.place or len({self.identity, other.identity} - {None}) > 1:
+            return False
+        if any(own != theirs for own, theirs in zip(self.path, other.path, strict=False)):
+            return False
+        fields = self.where.keys() & other.where.keys()
+        return all(self._shares(it, other) for it in fields)
+
+    def _shares(self, name: str, other: Scope) -> bool:
+        own, theirs = ({*map(comparable, it.where[name])} for it in (self, other))
+        if self.place.startswith("custom") and "prefix" in name:
+            pairs = ((a, b) for a in self.where[name] for b in other.where[name])
+            return any(a.startswith(b) or b.startswith(a) for a, b in pairs)
+        return not own.isdisjoint(theirs)
+
+
+def overlap(some: Iterable[Scope], others: list[Scope]) -> bool:
+    """Whether any two of these scopes overlap."""
+    return any(one.overlaps(other) for one in some for other in others)
+
+
+def comparable(text: str) -> str:
+    """Return one spelling for values that a database may take for equal."""
+    try:
+        number = float({"True": "1", "False": "0"}.get(text, text))
+    except ValueError:
+        return text.casefold().rstrip().replace("-", "")
+    # A large integer would be rounded to its neighbours.
+    return text if abs(number) > 1 << 53 else str(number)
+
+
+def kind_of(store: object) -> str | None:
+    """Return the kind of parts that a store offers, if any."""
+    if hasattr(store, "read_part") and hasattr(store, "get"):
+        return "custom"
+    if isinstance(store, FileStore):
+        return "files"
+    if isinstance(store, (SqliteStore, PostgresStore)):
+        return "rows"
+    return "points" if hasattr(store, "_points_where") else None
+
+
+def scope_of_store(name: str, store: Any) -> Scope:
+    """Return the scope of everything in a store that offers parts."""
+    kind = kind_of(store)
+    if kind == "files":
+        return Scope("files", _components(Path(store._path).resolve()))
+    if kind == "rows" and isinstance(store, SqliteStore):
+        return Scope(f"sqlite {Path(store._path).resolve()}")
+    if kind == "rows":
+        created_at = store._native.created_at()
+        return Scope("postgresql", identity=None if created_at is None else str(created_at))
+    return Scope(f"points {store._collection_name()}" if kind == "points" else f"custom {name}")
+
+
+def scope_of_part(name: str, store: Any, selection: Mapping[str, Any]) -> Scope:
+    """Return the scope of a part."""
+    whole, kind = scope_of_store(name, store), kind_of(store)
+    if kind == "files":
+        folder = Path(store._path).resolve() / selection.get("folder", "")
+        return replace(whole, path=_components(folder))
+    given = selection if kind == "custom" else selection.get("where", {})
+    where = {}
+    for column, allowed in given.items():
+        values = allowed if isinstance(allowed, (list, tuple, set, frozenset)) else [allowed]
+        # Other values are conditions in a store's own language.
+        if not any(isinstance(it, (Mapping, list, tuple)) for it in values):
+            where[column.lower() if kind == "rows" else column] = sorted(map(str, values))
+    table = str(selection.get("table", "")).rpartition(".")[2].strip('"').lower()
+    return replace(whole, path=[table] if kind == "rows" else [], where=where)
+
+
+def _components(path: Path) -> list[str]:
+    return [os.path.normcase(it) for it in path.parts]
+
+
+@dataclass(frozen=True)
+class Write:
+    """Something that an operation may change."""
+
+    store: str
+    scope: Scope | None
+    """None in a store without parts."""
+    key: str | None = None
+    statement: Callable[[], Change] | None = None
+    """Reads the statement with its parameters, if it uses no other table."""
+    is_exact: bool = True
+
+    def effect_on(self, parts: list[Scope]) -> str | list[str]:
+        """Say where it lies relative to parts, or return a store and a key that decide this."""
+        met = [it for it in parts if self.scope is not None and it.overlaps(self.scope)]
+        if not met or self.scope is None:
+            return OUTSIDE
+        if not self.is_exact:
+            return UNSURE
+        if self.key is not None:
+            return [self.store, self.key]
+        contains = (it for it in met if len(it.path) <= len(self.scope.path))
+        return INSIDE if any(map(self._keeps_to_filter, contains)) else UNSURE
+
+    def _keeps_to_filter(self, part: Scope) -> bool:
+        if not part.where or self.statement is None:
+            return not part.where
+        try:
+            change = self.statement()
+        except (TypeError, ValueError):
+            return False
+        names, bound = change.names, change.columns
+        positions = {str(at): name for at, name in enumerate(part.columns)}
+        bound = [(positions.get(column, column), value) for column, value in bound]
+        if names[0] == "insert":
+            # Each row must have all of its values.
+            is_plain = len({*Counter(column for column, _ in bound).values()}) == 1
+            is_plain &= all(column for column, _ in bound)
+        else:
+            before = names[: names.index("where")] if "where" in names else names
+            is_plain = part.where.keys().isdisjoint(before)
+        found = {it: {value for column, value in bound if column == it} for it in part.where}
+        is_allowed = all(it and it <= {*part.where[name]} for name, it in found.items())
+        return is_plain and is_allowed and _WIDENING.isdisjoint(names)
+
+
+def writes_of(stores: Mapping[str, Any], operations: object) -> list[Write]:
+    """List what the operations of a request may change. The engine rejects malformed ones."""
+    writes: list[Write] = []
+    wholes: dict[str, Scope] = {}
+    for operation in operations if isinstance(operations, (list, tuple)) else ():
+        if not isinstance(operation, dict) or not isinstance(name := operation.get("store"), str):
+            continue
+        if operation.get("type") in ("check", "note"):
+            continue
+        if kind_of(store := _unwrapped(stores.get(name))) is None:
+            writes.append(Write(str(name), None))
+            continue
+        whole = wholes[name] = wholes.get(name) or scope_of_store(name, store)
+        for body in (operation, operation.get("compensation")):
+            if isinstance(body, dict):
+                writes += _writes_in(str(name), store, whole, body)
+    return writes
+
+
+def writes_to_tables(name: str, store: Any, tables: list[str] | None) -> list[Write]:
+    """List what an enlisted connection may change. None stands for unknown tables."""
+    whole = scope_of_store(name, _unwrapped(store))
+    paths = [[]] if tables is None else [[it.lower()] for it in tables]
+    return [Write(name, replace(whole, path=it), is_exact=False) for it in paths]
+
+
+def _writes_in(name: str, store: Any, whole: Scope, operation: dict[str, Any]) -> Iterator[Write]:
+    kind, key = kind_of(store), operation.get("key")
+    if kind == "rows":
+        yield from _writes_of_statement(name, store, whole, operation.get("statement"), operation)
+    elif not isinstance(key, str):
+        yield Write(name, whole, is_exact=False)
+    elif kind == "files":
+        yield Write(name, replace(whole, path=whole.path + _components(Path(key))))
+    else:
+        yield Write(name, replace(whole, where={"prefix": [key]} if kind == "custom" else {}), key)
+
+
+def _writes_of_statement(
+    name: str, store: Any, whole: Scope, text: object, operation: dict[str, Any]
+) -> Iterator[Write]:
+    syntaxes = {name: store._dialects[0]}
+    change = Change({"store": name, "statement": str(text)}, syntaxes)
+    if not isinstance(text, str) or not change.is_understood:
+        yield Write(name, whole, is_exact=False)
+    elif change.table and (change.tables or "delete" in change.names):
+        read = partial(Change, {**operation, "store": name}, syntaxes)
+        yield Write(name, replace(whole, path=[change.table[-1].lower()]), statement=read)
+    elif _WITHOUT_VALUES.isdisjoint(change.names):
+        yield from (Write(name, replace(whole, path=[it[-1].lower()])) for it in change.tables)
+    else:
+        yield from writes_to_tables(name, store, list(dict.fromkeys(change.names)))

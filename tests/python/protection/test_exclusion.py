@@ -1,0 +1,460 @@
+"""A block excludes other work on its parts, and its own work shares its fate."""
+
+import asyncio
+import sqlite3
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, closing, suppress
+from pathlib import Path
+
+import psycopg
+import pytest
+
+import forked
+from unanimity import (
+    CoordinationService,
+    CoordinationType,
+    DeadlockDetected,
+    InvalidRequest,
+    LockTimeout,
+    OperationResult,
+    Saga,
+    StoreError,
+    TransactionAborted,
+    durable,
+    sync,
+)
+from unanimity._coordination.internals import Internals
+from unanimity.staged import StagedStore
+from unanimity.stores import FileStore, MemoryStore, Part, PostgresStore, SqliteStore
+from waiting import until
+
+TABLES = """
+CREATE TABLE facts (id TEXT PRIMARY KEY, who TEXT, size INT);
+CREATE TABLE other (id TEXT PRIMARY KEY, facts TEXT);
+"""
+
+
+class Failure(Exception):
+    pass
+
+
+class Notes(StagedStore):
+    def __init__(self):
+        self.data = {}
+        super().__init__("notes.db")
+
+    def read(self, key):
+        return self.data.get(key)
+
+    def write(self, key, value):
+        self.data[key] = value
+
+    def delete(self, key):
+        self.data.pop(key, None)
+
+    def read_part(self, prefix):
+        return {key: it for key, it in self.data.items() if key.startswith(prefix)}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("a/x", "ab", "b"):
+        Path("files", name).mkdir(parents=True)
+    with closing(sqlite3.connect("rows.db")) as own:
+        own.executescript(TABLES)
+
+
+def opened(**options):
+    rows = SqliteStore("rows.db", last_resource="auto")
+    stores = {"files": FileStore("files"), "rows": rows, "notes": Notes(), "cache": MemoryStore()}
+    return CoordinationService({**stores, "alias": FileStore("files")}, **options)
+
+
+def files(folder=""):
+    return Part("files", folder=folder)
+
+
+def facts(**where):
+    return Part("rows", table="facts", where=where)
+
+
+def put(key, store="files"):
+    return {"store": store, "type": "put", "key": key, "value": "new"}
+
+
+def sql(statement, *parameters):
+    return {"store": "rows", "type": "execute", "statement": statement, "parameters": parameters}
+
+
+async def commit(service, id, *operations, **options):
+    async with service.transaction(id, **options) as tx:
+        for operation in operations:
+            tx.add(**operation)
+
+
+@asynccontextmanager
+async def held_elsewhere(service, *parts):
+    """Keep a block open in a task of its own, and let it fail at the end."""
+
+    async def hold():
+        with suppress(Failure):
+            async with service.protect("holder", *parts):
+                has_begun.set()
+                await may_fail.wait()
+                raise Failure
+
+    has_begun, may_fail = asyncio.Event(), asyncio.Event()
+    task = asyncio.create_task(hold())
+    await until(lambda: has_begun.is_set() or (task.done() and task.result()))
+    try:
+        yield
+    finally:
+        may_fail.set()
+        await task
+
+
+async def until_waiting(service, count=1):
+    entries = Internals(service).gate.entries
+    await until(lambda: sum(it.state == "waiting" for it in entries.own()) == count)
+
+
+async def test_blocks_exclude_each_other_exactly_if_their_parts_may_overlap():
+    ann, notes = facts(who="ann", size=[1, 2]), Part("notes", prefix="ann/")
+    overlapping = [files(), files("a"), files("a/x"), Part("alias"), facts(), facts(size="2")]
+    overlapping += [facts(who=["bob", "ann"]), facts(id="7"), Part("notes", prefix="")]
+    disjoint = [files("ab"), files("b"), facts(who="bob"), facts(who="ann", size=3)]
+    disjoint += [Part("rows", table="other"), Part("notes", prefix="anna/")]
+    async with (
+        opened() as service,
+        opened() as other,
+        held_elsewhere(other, files("a"), ann, notes),
+    ):
+        for part in overlapping:
+            with pytest.raises(LockTimeout):
+                async with service.protect("second", part, timeout_seconds=0):
+                    pytest.fail(f"{part} was entered")
+        async with service.protect("second", *disjoint, timeout_seconds=0):
+            pass
+
+
+async def test_only_the_transactions_on_its_parts_wait_for_a_block():
+    waiting = [put("a/1"), put("a/x/2", "alias"), put("ann/1", "notes"), sql("DELETE FROM Facts")]
+    waiting += [sql("UPDATE main.facts SET size = 1"), sql("INSERT INTO facts (id) VALUES ('1')")]
+    passing = [put("ab/1"), put("bob/1", "notes"), sql("SELECT * FROM facts"), put("a/1", "cache")]
+    passing += [sql("INSERT INTO other (id, facts) SELECT id, who FROM facts")]
+    async with opened() as service, opened() as other:
+        async with held_elsewhere(other, files("a"), facts(), Part("notes", prefix="ann/")):
+            await commit(service, None, *passing)
+            tasks = [asyncio.create_task(commit(service, None, it)) for it in waiting]
+            await until_waiting(service, len(waiting))
+            with pytest.raises(TransactionAborted) as caught:
+                await commit(service, "late", put("a/late"), timeout_seconds=0.05)
+            assert caught.value.code == "transaction.aborted.lock_timeout"
+        await asyncio.gather(*tasks)
+        await commit(service, "late", put("a/late"))
+        assert {it.name for it in Path("files/a").iterdir()} == {"1", "late", "x"}
+        assert await service.stores["rows"].fetch("SELECT id FROM facts") in ([], [{"id": "1"}])
+
+
+@pytest.mark.parametrize(
+    "kind", [CoordinationType.TWO_PHASE_COMMIT, CoordinationType.EVENTUAL_CONSISTENCY]
+)
+async def test_a_block_waits_for_a_request_that_is_under_way(kind):
+    class Slow(FileStore):
+        async def commit_transaction(self, transaction_id):
+            return await slowly(super().commit_transaction(transaction_id))
+
+        async def execute_operation(self, request):
+            return await slowly(super().execute_operation(request))
+
+    async def slowly(call):
+        has_begun.set()
+        await may_end.wait()
+        return await call
+
+    has_begun, may_end = asyncio.Event(), asyncio.Event()
+    async with CoordinationService({"files": Slow("files")}) as service, opened() as other:
+        task = asyncio.create_task(commit(service, "slow", put("a/1"), coordination_type=kind))
+        await until(lambda: has_begun.is_set() or (task.done() and task.result()))
+        with pytest.raises(LockTimeout):
+            async with other.protect("block", files("a"), timeout_seconds=0.05):
+                pass
+        async with other.protect("block", files("b"), timeout_seconds=0):
+            pass
+        may_end.set()
+        async with other.protect("block", files("a")):
+            assert Path("files/a/1").exists()
+        await task
+
+
+async def test_a_locked_key_is_read_after_the_restore():
+    async def read():
+        async with service.transaction() as tx:
+            await tx.lock("files", "a/1")
+            return await service.stores["files"].get("a/1")
+
+    async with opened() as service:
+        async with held_elsewhere(service, files("a")):
+            Path("files/a/1").write_text("torn")
+            task = asyncio.create_task(read())
+            await until_waiting(service)
+        assert await task is None
+
+
+@pytest.mark.parametrize("database", ["sqlite", "postgres"])
+async def test_an_enlisted_connection_commits_after_the_restore(database, request):
+    async def insert(table):
+        async with service.transaction() as tx:
+            await tx.enlist(own)
+            own.execute(f"INSERT INTO {table} (id) VALUES ('1')")
+
+    if database == "sqlite":
+        rows, own = SqliteStore("rows.db", last_resource="auto"), sqlite3.connect("rows.db")
+    else:
+        dsn = request.getfixturevalue("postgres").database_with(TABLES)
+        rows, own = PostgresStore(dsn), psycopg.connect(dsn)
+    with closing(own):
+        async with CoordinationService({"rows": rows}) as service:
+            async with held_elsewhere(service, facts()):
+                if database == "postgres":
+                    await insert("other")
+                task = asyncio.create_task(insert("facts"))
+                await until_waiting(service)
+            await task
+            assert await rows.fetch("SELECT id FROM facts") == [{"id": "1"}]
+
+
+async def test_a_waiting_block_leaves_its_name_to_a_nested_one():
+    async def request():
+        await has_begun.wait()
+        async with service.protect("ann", files("a")):
+            Path("files/a/request").touch()
+
+    has_begun = asyncio.Event()
+    async with opened() as service:
+        task = asyncio.create_task(request())
+        with suppress(Failure):
+            async with service.protect("import", files()):
+                has_begun.set()
+                await until_waiting(service)
+                async with service.protect("ann", files("a")):
+                    Path("files/a/import").touch()
+                raise Failure
+        await task
+    assert {it.name for it in Path("files/a").iterdir()} == {"request", "x"}
+
+
+async def test_nested_blocks_that_wait_for_each_other_are_a_deadlock():
+    async def nest(own, other):
+        async with service.protect(own, files(own)):
+            inside.append(own)
+            await until(lambda: len(inside) == 2)
+            async with service.protect(f"{other} in {own}", files(other)):
+                pass
+
+    inside = []
+    async with opened() as service:
+        ends = await asyncio.gather(nest("a", "b"), nest("b", "a"), return_exceptions=True)
+    assert {type(it) for it in ends} == {DeadlockDetected, type(None)}
+
+
+def test_the_threads_that_a_block_waits_for_belong_to_it():
+    def write(key):
+        with service.protect(key, files("a")), service.transaction(key) as tx:
+            tx.add(**put(key))
+
+    with sync.CoordinationService({"files": sync.FileStore("files")}) as service:
+        for fails in (True, False):
+            with (
+                suppress(Failure),
+                service.protect("outer", files()),
+                ThreadPoolExecutor(2) as pool,
+            ):
+                list(pool.map(write, ["a/1", "a/2"]))
+                if fails:
+                    raise Failure
+            assert Path("files/a/1").exists() == Path("files/a/2").exists() != fails
+
+
+async def test_a_step_of_a_saga_does_not_wait_for_its_saga():
+    class Library:
+        async def execute_operation(self, request):
+            async with service.protect("index", files("a"), timeout_seconds=30):
+                Path("files/a/2").touch()
+            return OperationResult("library", "SUCCESS")
+
+        async def compensate_operation(self, request):
+            pass
+
+    async with CoordinationService({"files": FileStore("files"), "library": Library()}) as service:
+        for id in ("first block", "later block"):
+            saga = Saga(id)
+            saga.step(
+                "files",
+                "put",
+                {"key": "a/1", "value": ""},
+                compensation={"type": "delete", "key": "a/1"},
+            )
+            saga.step("library", "add", {}, compensation=None)
+            assert (await saga.run(service)).success
+
+
+async def test_a_transaction_on_a_parked_block_leaves_the_restore_to_an_operator():
+    async with opened() as service:
+        with pytest.raises(StoreError):
+            async with service.protect("first", files("a")):
+                Path("files/a/link").symlink_to("x")
+                raise Failure
+        with pytest.raises(StoreError) as caught:
+            async with service.protect("second", files()):
+                pass
+        assert caught.value.code == "store.not_restored"
+        await commit(service, None, put("a/1"))
+        Path("files/a/link").unlink()
+        await service.recover()
+        assert Path("files/a/1").exists() and len(await service.stuck()) == 1
+
+
+NESTED = """
+import os, pathlib, sys
+from unanimity.sync import CoordinationService, FileStore
+files, note = FileStore("files"), pathlib.Path("files/a/note")
+with (service := CoordinationService({"files": files})).protect(sys.argv[1], files.part()):
+    note.write_text("outer")
+    with service.transaction("inside") as tx:
+        tx.on(files).put("b/1", "new")
+    with service.protect(sys.argv[2], files.part("a")):
+        note.write_text("inner")
+        os._exit(7)
+"""
+
+
+@pytest.mark.parametrize("names", ["ab", "ba"])
+async def test_dead_blocks_are_restored_from_the_inside_before_a_transaction(names):
+    Path("killed.py").write_text(NESTED)
+    async with opened(config={"recovery": {"recovery_interval_seconds": 3600}}) as service:
+        done = await asyncio.to_thread(
+            forked.run, [sys.executable, "killed.py", *names], cwd=Path.cwd()
+        )
+        assert done.returncode == 7
+        await commit(service, "inside", put("b/1"))
+        assert Path("files/b/1").exists() and not Path("files/a/note").exists()
+        assert not await service.stuck()
+
+
+INSERT = "INSERT INTO facts VALUES (?, ?, 1)"
+FATES = {
+    "files": ([put("a/1"), put("a/2")], "again"),
+    "two stores": ([put("a/1"), sql(INSERT, "1", "ann"), put("ann/1", "notes")], "again"),
+    "update in the filter": (
+        [sql("UPDATE facts SET size = size + 1 WHERE who = ?", "ann")],
+        "again",
+    ),
+    "other folder": ([put("b/1")], "kept"),
+    "other rows": ([sql(INSERT, "1", "bob")], "kept"),
+    "other keys": ([put("bob/1", "notes")], "kept"),
+    "two folders": ([put("a/1"), put("b/1")], "raises"),
+    "store without parts": ([put("a/1"), put("1", "cache")], "raises"),
+    "update across the filter": ([sql("UPDATE facts SET size = size + 1")], "raises"),
+}
+
+
+@pytest.mark.parametrize("case", FATES)
+async def test_a_repeated_transaction_runs_again_or_raises_if_it_was_undone(case):
+    async def state():
+        rows = await service.stores["rows"].fetch("SELECT * FROM facts ORDER BY id")
+        return rows, sorted(Path("files").glob("[ab]/[12]")), dict(service.stores["notes"].data)
+
+    async def work(tx):
+        for operation in operations:
+            tx.add(**operation)
+
+    operations, fate = FATES[case]
+    parts = files("a"), facts(who="ann"), Part("notes", prefix="ann/")
+    async with opened() as service:
+        await commit(service, "before", sql(INSERT, "a", "ann"), sql(INSERT, "b", "bob"))
+        with suppress(Failure):
+            async with service.protect("job", *parts):
+                await commit(service, "before", sql(INSERT, "a", "ann"), sql(INSERT, "b", "bob"))
+                await service.retry("payment", work)
+                once = await state()
+                raise Failure
+        assert (await state() == once) == (fate == "kept")
+        assert await service.describe("before") is not None
+        if fate != "raises":
+            await service.retry("payment", work)
+            assert await state() == once
+            return
+        for repeat in (service.retry("payment", work), commit(service, "payment", *operations)):
+            with pytest.raises(InvalidRequest) as caught:
+                await repeat
+            assert caught.value.code == "request.undone"
+
+
+@durable.step
+async def write_file(path: str) -> None:
+    Path(path).touch()
+
+
+@durable.workflow
+async def with_step(path: str) -> None:
+    await write_file(f"files/{path}")
+
+
+@durable.workflow
+async def with_transaction(path: str) -> None:
+    async with durable.transaction() as tx:
+        tx.add(**put(path))
+
+
+@pytest.mark.parametrize(
+    ("workflow", "path", "fate"),
+    [(with_transaction, "a/1", "again"), (with_step, "a/1", "raises"), (with_step, "b/1", "kept")],
+)
+async def test_a_repeated_run_runs_again_or_raises_if_it_was_undone(workflow, path, fate):
+    async def run():
+        await (await service.start_workflow(workflow, path, id="run")).result(timeout=30)
+
+    async with opened(workflows=[workflow]) as service:
+        with suppress(Failure):
+            async with service.protect("job", files("a")):
+                await run()
+                raise Failure
+        assert Path("files", path).exists() == (fate == "kept")
+        if fate == "raises":
+            with pytest.raises(InvalidRequest) as caught:
+                await run()
+            assert caught.value.code == "request.undone"
+        else:
+            await run()
+            assert Path("files", path).exists()
+
+
+async def test_a_restore_rewinds_the_checkpoints_of_its_block():
+    @durable.step(backoff=durable.Backoff(first_seconds=0.01))
+    async def index() -> None:
+        seen.append(durable.info().checkpoint)
+        if len(seen) == 3:
+            return
+        durable.heartbeat("before")
+        async with service.protect("outer", files()):
+            async with service.protect("inner", files("a")):
+                await asyncio.to_thread(durable.heartbeat, "inner")
+            with suppress(Failure):
+                async with service.protect("inner", files("a")):
+                    durable.heartbeat("failed")
+                    raise Failure
+            if len(seen) == 1:
+                raise ConnectionError
+        raise ConnectionError
+
+    @durable.workflow
+    async def job() -> None:
+        await index()
+
+    seen = []
+    async with opened(workflows=[job]) as service:
+        await (await service.start_workflow(job)).result(timeout=30)
+    assert seen == [None, "before", "inner"]
