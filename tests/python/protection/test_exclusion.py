@@ -339,7 +339,8 @@ async def test_dead_blocks_are_restored_from_the_inside_before_a_transaction(nam
             forked.run, [sys.executable, "killed.py", *names], cwd=Path.cwd()
         )
         assert done.returncode == 7
-        await commit(service, "inside", put("b/1"))
+        async with service.lock("a"):
+            await commit(service, "inside", put("b/1"))
         assert Path("files/b/1").exists() and not Path("files/a/note").exists()
         assert not await service.stuck()
 

@@ -21,6 +21,7 @@ from ..._runtime.cleanup import run_later, run_to_completion
 from ..._types import CoordinationResult, TransactionState
 from ..internals import Internals
 from ..service import IS_RESTORING
+from ..service_locks import names_held_in
 from .gate import Gate
 from .storage import Record, Storage
 from .waiting import Patience
@@ -149,9 +150,10 @@ async def _taken_over(
         # The lock's holder may restore the block itself, and then keep the lock for a long time.
         while current() is not None:
             try:
-                await stack.enter_async_context(
-                    service.lock(seen.name, timeout_seconds=min(1, seconds))
-                )
+                # A transaction may be inside a plain lock with the block's name.
+                if seen.name not in names_held_in(service):
+                    lock = service.lock(seen.name, timeout_seconds=min(1, seconds))
+                    await stack.enter_async_context(lock)
             except LockTimeout:
                 await patience.pause(holder)
             else:
