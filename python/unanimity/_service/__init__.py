@@ -556,6 +556,9 @@ class CoordinationService(AuditedService, ICoordinationService):
         block, and close them there. The journal must be a file. `timeout_seconds` limits the wait
         for the name and the parts.
 
+        This is safe only under the rules in `docs/how-to/existing-code.md`, because a restore also
+        undoes whatever other code has written to the parts.
+
         Entering the block raises `InvalidRequest` if a part could not be restored faithfully. If a
         restore fails, this block and later ones raise `StoreError` until it has succeeded.
 
