@@ -40,11 +40,12 @@ class Database:
             server = request.getfixturevalue("postgres")
             name = server.create_database()
             self.address = server.dsn(name)
-            self.driver = psycopg.connect(self.address, autocommit=True, prepare_threshold=None)
+            # The pooler may skip the test, so the driver connects last.
             if is_pooled or os.environ.get("UNANIMITY_TEST_POOLED"):
                 self.pooler = PgBouncer(server.port, 4, current=True)
                 request.addfinalizer(self.pooler.close)
                 self.address = self.pooler.dsn(name)
+            self.driver = psycopg.connect(server.dsn(name), autocommit=True, prepare_threshold=None)
         else:
             server = request.getfixturevalue("mariadb")
             name = server.create_database()
