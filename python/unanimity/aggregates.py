@@ -60,6 +60,7 @@ _EFFECT = "_unanimity_event"
 _CHANGES = "_unanimity_changes"
 _VERSION_CONFLICT = "transaction.aborted.version"
 _EVENTS_PER_PAGE = 1000
+_ABSENT = object()
 
 _logger = logger("unanimity.aggregates")
 # The classes for which each service has had an `Aggregates`, by name.
@@ -187,13 +188,23 @@ def _apply(aggregate: Any, changes: _Changes, method: Callable[..., Any], argume
 
 
 class _Construction:
-    """Runs an undecorated `__init__` for a load, with the stored events in place of its own."""
+    """Runs an undecorated `__init__` for a load, with the stored events in place of its own.
 
-    def __init__(self, stored: Sequence[Event], apply: Callable[[Any, Event], Any]) -> None:
-        self._stored, self._apply = stored, apply
-        self._used = 0
-        # What the events have assigned, from the first that differs from the constructor's call.
-        self._assigned: dict[str, Any] | None = None
+    The constructor has default arguments, so its calls may differ from the stored events. A call
+    that no event replaces is provisional: only the rest of the constructor sees its changes.
+    """
+
+    def __init__(
+        self, stored: Sequence[Event], apply: Callable[[Any, Event], Any], *, substitutes: bool
+    ) -> None:
+        """Without `substitutes`, only the leading calls that equal their events are replaced."""
+        self._stored, self._apply, self._substitutes = stored, apply, substitutes
+        self._calls = self._used = 0
+        # What the stored events have assigned, and the names whose last event equals its call.
+        self._assigned: dict[str, Any] = {}
+        self._confirmed: set[str] = set()
+        # The original value, the provisional value, and its size if it is a container.
+        self._provisional: dict[str, tuple[Any, Any, int | None]] = {}
 
     def run(self, aggregate: Any) -> int:
         """Call the constructor, and return the number of stored events that it has applied."""
@@ -203,40 +214,87 @@ class _Construction:
             aggregate.__init__()
         finally:
             changes.construction = None
+        self._undo(aggregate)
         # The constructor had default arguments, which must not replace the stored values.
-        vars(aggregate).update(self._assigned or {})
+        for name in self._assigned.keys() - self._confirmed:
+            vars(aggregate)[name] = self._assigned[name]
         return self._used
 
     def call(self, aggregate: Any, effect: _Effect, data: dict[str, Any]) -> Any:
         """Handle the constructor's call of an `@event` method."""
-        found = self._stored[self._used] if self._used < len(self._stored) else None
-        if found is None or found.event_type != effect.event_type:
-            return self._initialize(aggregate, effect, data)
-        self._used += 1
-        if self._assigned is None and not is_same(data, tagged_data(found)):
-            self._assigned = {}
+        position, self._calls = self._calls, self._calls + 1
+        is_equal = self._equals(position, effect, data)
+        if is_equal and self._substitutes:
+            # The stream and the constructor agree again, after calls that depend on an argument.
+            while not self._equals(self._used, effect, data):
+                self._apply_next(aggregate, is_equal=False)
+        is_equal = is_equal and self._used == position
+        if is_equal or (self._substitutes and self._has(self._used, effect)):
+            return self._apply_next(aggregate, is_equal=is_equal)
+        return self._apply_provisionally(aggregate, effect, data)
+
+    def _has(self, position: int, effect: _Effect) -> bool:
+        stored = self._stored
+        return position < len(stored) and stored[position].event_type == effect.event_type
+
+    def _equals(self, position: int, effect: _Effect, data: dict[str, Any]) -> bool:
+        return self._has(position, effect) and is_same(data, tagged_data(self._stored[position]))
+
+    def _apply_next(self, aggregate: Any, *, is_equal: bool) -> Any:
+        self._undo(aggregate)
         before = dict(vars(aggregate))
-        result = self._apply(aggregate, found)
-        if self._assigned is not None:
-            after = vars(aggregate).items()
-            self._assigned |= {k: it for k, it in after if k not in before or before[k] is not it}
+        result = self._apply(aggregate, self._stored[self._used])
+        self._used += 1
+        for name, value in vars(aggregate).items():
+            if name not in before or before[name] is not value:
+                self._assigned[name] = value
+                if is_equal:
+                    self._confirmed.add(name)
+                else:
+                    self._confirmed.discard(name)
         return result
 
-    def _initialize(self, aggregate: Any, effect: _Effect, data: dict[str, Any]) -> Any:
-        """For an event that the stream lacks, only add the attributes that it would create."""
+    def _apply_provisionally(self, aggregate: Any, effect: _Effect, data: dict[str, Any]) -> Any:
+        """Run the method on a copy, so that `_undo` has the originals. New attributes remain."""
         kind: Any = type(aggregate)
-        scratch = kind.__new__(kind)
-        for name, value in vars(aggregate).items():
-            if name != _CHANGES:
-                try:
-                    vars(scratch)[name] = deepcopy(value, {id(aggregate): aggregate})
-                except TypeError:
-                    # A lock or a connection is no state.
-                    vars(scratch)[name] = value
+        scratch, state = kind.__new__(kind), vars(aggregate)
+        copies = {name: _copy(it, aggregate) for name, it in state.items() if name != _CHANGES}
+        comparable = {name for name, it in copies.items() if is_same(it, state[name])}
+        vars(scratch).update(copies)
         result = _apply(scratch, _changes_of(scratch), effect.method, effect.arguments(data))
-        created = {k: it for k, it in vars(scratch).items() if not hasattr(aggregate, k)}
-        vars(aggregate).update(created)
+        for name, value in vars(scratch).items():
+            if not hasattr(aggregate, name):
+                state[name] = value
+            elif name != _CHANGES and (
+                name not in copies
+                or value is not copies[name]
+                or (name in comparable and not is_same(value, state[name]))
+            ):
+                self._undo(aggregate, [name])
+                # A value that a stored event has assigned is not provisional.
+                if value is not self._assigned.get(name, _ABSENT):
+                    size = len(value) if isinstance(value, (list, set, dict)) else None
+                    self._provisional[name] = state.get(name, _ABSENT), value, size
+                state[name] = value
         return result
+
+    def _undo(self, aggregate: Any, names: Sequence[str] | None = None) -> None:
+        """Undo provisional changes, except to attributes that the constructor has changed since."""
+        state = vars(aggregate)
+        for name in [it for it in self._provisional if names is None or it in names]:
+            original, value, size = self._provisional.pop(name)
+            if state.get(name, _ABSENT) is value and (size is None or len(value) == size):
+                state[name] = original
+                if original is _ABSENT:
+                    del state[name]
+
+
+def _copy(value: Any, aggregate: object) -> Any:
+    try:
+        return deepcopy(value, {id(aggregate): aggregate})
+    except TypeError:
+        # A lock or a connection is no state.
+        return value
 
 
 def new_events(aggregate: object) -> list[tuple[str, dict[str, Any]]]:
@@ -374,7 +432,7 @@ class Aggregates(Generic[_Aggregate]):
             raise LookupError(f"{self._kind.__name__} {stream_id!r} does not exist")
         await self._check_class(stream_id)
         if not version and not hasattr(self._kind.__init__, _EFFECT):
-            version = _Construction(page, self._apply_stored).run(aggregate)
+            aggregate, version = self._construct(page)
         while page:
             for found in page:
                 if found.version > version:
@@ -497,6 +555,21 @@ class Aggregates(Generic[_Aggregate]):
                 raise error
 
         return await retry(attempt, recover)
+
+    def _construct(self, stored: Sequence[Event]) -> tuple[_Aggregate, int]:
+        """Run an undecorated `__init__`, and return the aggregate with its version."""
+
+        def run(*, substitutes: bool) -> tuple[_Aggregate, int]:
+            aggregate = self._kind.__new__(self._kind)
+            construction = _Construction(stored, self._apply_stored, substitutes=substitutes)
+            return aggregate, construction.run(aggregate)
+
+        try:
+            return run(substitutes=True)
+        except Exception:
+            # The constructor may check its state against its default arguments. Any other error
+            # is raised again, here or when the stored events are applied.
+            return run(substitutes=False)
 
     def _apply_stored(self, aggregate: _Aggregate, found: Event) -> Any:
         effect = self._effects.get(found.event_type)
