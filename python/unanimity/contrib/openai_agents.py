@@ -143,7 +143,7 @@ class MemorySession:
                 await self._editor.put(id, fact, embedding, tx, embed)
 
         with self._turn() as turn, meanwhile(embed_all()) as embedding:
-            await turn.take_with_subjects()
+            await turn.reserve()
             embeddings = await embedding
             await self._change_in(turn, add)
 

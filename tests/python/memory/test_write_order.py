@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -248,3 +249,60 @@ async def test_a_deletion_by_metadata_follows_an_earlier_addition(tmp_path):
         old, new = (TextNode(id_=it, text=it, embedding=[1.0, 1.0]) for it in ("old", "new"))
         await asyncio.gather(store.async_add([old]), store.aclear(), store.async_add([new]))
         assert [it.id for it in await contents(memory)] == ["new"]
+
+
+async def lock_waiters(memory):
+    return sum(it.lock_id is None for it in await memory.service.locks())
+
+
+async def slow_write(memory, way, is_joined):
+    """Write a text of Bob's. The source `b` is his too."""
+    async with memory.service.transaction() if is_joined else nullcontext() as tx:
+        if way == "document":
+            await memory.put_document("k", ["slow"], subject="bobby", tx=tx)
+        elif way == "remember":
+            await memory.remember("k", "slow", subject="bobby", tx=tx)
+        else:
+            await memory.remember("k", "slow", derived_from=["b"], tx=tx)
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+@pytest.mark.parametrize("way", ["document", "remember", "derived"])
+async def test_with_a_graph_only_the_erasure_of_an_owner_waits_for_the_model(
+    way, is_joined, tmp_path
+):
+    model = Model()
+    async with memory_in(tmp_path, "m", model.embed, graph=True) as memory:
+        await memory.remember("a", "text", subject="annie")
+        await memory.remember("b", "text", subject="bobby")
+        write = asyncio.ensure_future(slow_write(memory, way, is_joined))
+        try:
+            await model.is_waiting.wait()
+            assert (await memory.erase("annie")).is_complete
+            erasure = asyncio.ensure_future(memory.erase("bobby"))
+            await until(partial(lock_waiters, memory))
+            await memory.remember("c", "text", [1.0, 1.0], subject="cindy")
+            assert not erasure.done()
+        finally:
+            model.may_respond.set()
+            await write
+        assert (await erasure).is_complete
+        assert [it.id for it in await contents(memory)] == ["c"]
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+async def test_a_source_is_revised_after_the_fact_that_is_being_derived(is_joined, tmp_path):
+    model = Model()
+    async with memory_in(tmp_path, "m", model.embed, graph=True) as memory:
+        await memory.remember("b", "text")
+        write = asyncio.ensure_future(slow_write(memory, "derived", is_joined))
+        await model.is_waiting.wait()
+        revision = asyncio.ensure_future(memory.revise("b", "revised", [1.0, 1.0]))
+
+        async def has_arrived():
+            return revision.done() or await lock_waiters(memory)
+
+        await until(has_arrived)
+        model.may_respond.set()
+        await asyncio.gather(write, revision)
+        assert [it.id for it in await memory.stale()] == ["k"]

@@ -233,9 +233,9 @@ class Eraser:
     async def _lock_subject(self, receipt: Erasure) -> None:
         """Wait for the earlier writes for the subject, and block new ones."""
         requests = {(f"{store}/{ERASURE_KEY}", LockType.EXCLUSIVE) for store in self._drafts.stores}
-        requests.update(locks_of_erasure(self._table.name, self._person.text))
+        *first, last = locks_of_erasure(self._table.name, self._person.text)
         try:
-            await self._place.acquire([sorted(requests)], self._scope.patience)
+            await self._place.acquire([*first, sorted({*requests, *last})], self._scope.patience)
         except LockTimeout:
             receipt.left.append(
                 "data from writes that were still in progress after "

@@ -66,6 +66,14 @@ def lock_of_calls(store: str, subject: str) -> str:
     return f"{store}/{OWN_PREFIX}calls/{sha256(subject.encode()).hexdigest()}"
 
 
+def lock_of_announcements(store: str, owner: str) -> str:
+    """Return the name of the lock that stands in for a subject's own while a write is embedded.
+
+    With links, the subject's lock follows `ERASURE_KEY`, which would make all erasures wait.
+    """
+    return f"{store}/{OWN_PREFIX}announced/{sha256(owner.encode()).hexdigest()}"
+
+
 def mark_of_replacements(table: str, subject: object) -> str:
     """Return the name that is listed while a subject's facts are replaced. None means anyone's."""
     scope = table if subject is None else f"{table} {subject}"

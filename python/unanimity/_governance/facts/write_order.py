@@ -30,7 +30,8 @@ from ..._coordination.internals import Internals
 from ..._coordination.lock_holders import showing_wait, with_blockers_named
 from ..._exceptions import DeadlockDetected, LockError, LockTimeout
 from ..._types import LockType
-from .marks import ERASURE_KEY, lock_of_calls, lock_of_subject
+from .marks import ERASURE_KEY, lock_of_announcements, lock_of_calls, lock_of_subject
+from .owners import owners_of
 
 if TYPE_CHECKING:
     from ..._coordination.service import ServiceCore
@@ -83,12 +84,15 @@ class Place:
         else:
             self._claim(claims)
 
-    async def acquire(self, stages: Sequence[Sequence[Request]], seconds: float) -> None:
+    async def acquire(
+        self, stages: Sequence[Sequence[Request]], seconds: float, last: Sequence[Request] = ()
+    ) -> None:
         """Wait for the call's turn with these locks, one stage after the other.
 
-        A later call of this method repeats the stages, and may add some. Raises `LockError`.
+        A later call of this method repeats the stages, and may add some. The `last` locks follow
+        them, but do not order the call. Raises `LockError`.
         """
-        if self._locked.issuperset(chain(*stages)) and self._held is not None:
+        if self._locked.issuperset(chain(*stages, last)) and self._held is not None:
             return
         deadline = monotonic() + seconds
         self._claim(chain(*stages))
@@ -103,7 +107,7 @@ class Place:
             self._note_asking()
             held = self._held = self._held or HeldLocks(manager, mint())
             try:
-                await self._lock(held, stages, deadline)
+                await self._lock(held, [*stages, last], deadline)
             except DeadlockDetected:
                 self._release()
                 if monotonic() > deadline:
@@ -126,6 +130,11 @@ class Place:
         except LockTimeout as error:
             error.args = (await with_blockers_named(self._service, error.args[0]), *error.args[1:])
             raise
+
+    @property
+    def holder(self) -> object:
+        """An object that is replaced whenever the call gives its locks back."""
+        return self._held
 
     def lend(self) -> str:
         """Return the id for one transaction, which then does not wait for the place's locks."""
@@ -247,10 +256,17 @@ class Place:
 _ERASURE: ContextVar[Place | None] = ContextVar("unanimity_erasure", default=None)
 
 
-def locks_of_erasure(store: str, subject: str) -> list[Request]:
-    """Return the locks that exclude the writes for a subject whose ids are in this store."""
-    names = lock_of_calls(store, subject), f"{store}/{ERASURE_KEY}", lock_of_subject(store, subject)
-    return [(it, LockType.EXCLUSIVE) for it in names]
+def locks_of_erasure(store: str, subject: str) -> list[list[Request]]:
+    """Return the stages of locks that exclude the writes for a subject of this store.
+
+    The general lock stops all writes, so it is requested only after the subject's have finished.
+    """
+    stages = (
+        [lock_of_calls(store, subject)],
+        [lock_of_announcements(store, it) for it in owners_of({"subject": subject})],
+        [f"{store}/{ERASURE_KEY}", lock_of_subject(store, subject)],
+    )
+    return [[(it, LockType.EXCLUSIVE) for it in names] for names in stages]
 
 
 @contextmanager
@@ -258,7 +274,7 @@ def place_of_erasure(service: ServiceCore, store: str, subject: str) -> Iterator
     """Yield the place that `Memory.erase` has taken for the current call, or else a new one."""
     place = _ERASURE.get()
     if place is None or place._has_left or place._service is not service:
-        place = Place(service, locks_of_erasure(store, subject), is_erasure=True)
+        place = Place(service, chain(*locks_of_erasure(store, subject)), is_erasure=True)
     token = _ERASURE.set(place)
     try:
         yield place

@@ -7,7 +7,7 @@ stored is not embedded or written again; a source has either all its old chunks 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
@@ -67,12 +67,14 @@ class Document:
         self._stores, self._source, self._subject, self._facts = stores, source, subject, facts
         self._embeddings: dict[str, Any] = {}
 
+    async def prepare(self, changed: Collection[str] = ()) -> None:
+        """Call the model before the chunks are locked. `changed` has uncommitted changes."""
+        committed = await self._committed()
+        self._check_subject({id: it for id, it in committed.items() if id not in changed})
+        await self._embed(committed)
+
     async def replace(self, joined: JoinedTransaction) -> DocumentChanges:
         """Add the operations that replace the source's chunks."""
-        # The caller has locked the document. The model may be slow, so the chunks are locked later.
-        committed = await self._committed()
-        self._check_subject({id: it for id, it in committed.items() if id not in joined.after})
-        await self._embed(committed)
         await joined.lock_documents([self._source], LockType.EXCLUSIVE)
         # Read twice, because a chunk may be changed or erased before it is locked.
         await self._locked_chunks(joined)

@@ -154,8 +154,11 @@ class Editor:
         document = Document(self._stores, source, subject, facts)
         if tx is not None:
             async with turn_in(joined := self.part_of(tx), (), [subject], documents=[source]):
+                await document.prepare(joined.after)
                 return await document.replace(joined)
         with Turn(self._stores, (), [subject], documents=[source]) as turn:
+            await turn.reserve()
+            await document.prepare()
             return await self._in_turn(turn, document.replace)
 
     async def revert(self, change: str, tx: Transaction | None) -> None:
@@ -224,15 +227,23 @@ class Editor:
                 async with turn_in(joined, [id], subjects, sources=sources or ()):
                     return await self._insert_in(joined, id, await embedding if embedding else edit)
             with self._turn(id, subjects, sources or ()) as turn:
-                await turn.take()
+                await turn.take(is_final=False)
+                is_grouped = not (sources or self._may_change_document(id))
+                # A transaction reads the fact itself.
+                checks = is_grouped and not stores.rows.has_unique_ids
+                stored: Mapping[str, State] = {}
                 # Otherwise an erasure would have to wait for the model, whoever the subject is.
-                if embeds or turn.place.may_follow_erasure or not stores.rows.has_unique_ids:
-                    stored = await turn.read(stores.read_for_change)
-                    if stored and not stores.rows.has_unique_ids:
-                        raise _exists(id)
+                if embeds or turn.place.may_follow_erasure or checks:
+                    stored = await turn.reserve(stores.read_for_change if checks else None)
+                holder = turn.place.holder
                 complete = await embedding if embedding else edit
-                if sources or self._may_change_document(id):
+                if not is_grouped:
                     return await self._in_turn(turn, partial(self._insert_in, id=id, edit=complete))
+                await turn.take()
+                # Each read scans the table. An id that was free stays free while it is locked.
+                may_exist = checks and (stored or turn.place.holder is not holder)
+                if may_exist and await turn.read(stores.read_for_change):
+                    raise _exists(id)
                 await self._insert_in_group(id, complete, turn)
 
     def _turn(self, id: str, subjects: Collection[str | None], sources: Collection[str]) -> Turn:
@@ -258,6 +269,8 @@ class Editor:
             # A repeat finds its own fact, and must get its original result. For any other
             # transaction, the store rejects the duplicate.
             joined.before[id] = None
+        if joined.may_be_repeat and not self._stores.rows.has_unique_ids:
+            joined.unchecked.add(id)
         await apply_edits(joined, {id: edit})
 
     async def delete(self, id: str, tx: Transaction | None, turn: Turn | None = None) -> None:

@@ -53,6 +53,9 @@ class JoinedTransaction:
         """Whether the transaction belongs to one write, which has already locked its facts."""
         self.calls: dict[str, asyncio.Event] = {}
         """For each fact or document, an event that is set when the latest call for it has ended."""
+        self.unchecked: set[str] = set()
+        """The new ids that the store must check, because neither an index nor a read does."""
+        self._locking = asyncio.Lock()
         self._written: set[str] = set()
         # The subjects of the changed facts, and those whose replacement has been marked.
         self._subjects: dict[object, None] = {None: None}
@@ -82,8 +85,22 @@ class JoinedTransaction:
 
     async def lock(self, requests: Iterable[tuple[str, LockType]]) -> None:
         """Lock resources in the rows store until the transaction ends."""
+        if not self._locked.issuperset(general := self.stores.locks.requests((), ())):
+            async with self._locking:
+                await self.lock_only(general)
+        await self.lock_only(requests)
+
+    async def announce(self, owners: Iterable[str]) -> None:
+        """Make the erasures of these owners wait, unless all erasures already do."""
+        # An erasure holds these locks while it waits for the general one.
+        async with self._locking:
+            if not self._locked.issuperset(self.stores.locks.requests((), ())):
+                await self.lock_only(self.stores.locks.announcements(owners))
+
+    async def lock_only(self, requests: Iterable[tuple[str, LockType]]) -> None:
+        """Like `lock`, but without the general lock, which makes all erasures wait."""
         store, patience = self.stores.names["rows"], self.stores.patience
-        for resource, mode in (*self.stores.locks.requests((), ()), *requests):
+        for resource, mode in requests:
             if self._locked.isdisjoint({(resource, mode), (resource, LockType.EXCLUSIVE)}):
                 key = resource.removeprefix(f"{store}/")
                 is_shared = mode is LockType.SHARED
@@ -165,7 +182,9 @@ class JoinedTransaction:
         stores, tx = self.stores, TransactionInternals(self._tx)
         changes = [await stores.writer.write(id, self.state(id), it) for id, it in edits.items()]
         changes.append({"rows": await self._record.operations(self.before, edits)})
-        stores.add(self._tx, [*changes, {"rows": stores.writer.own_run(edits.values())}])
+        checks = {"rows": [stores.rows.require_absent(id) for id in edits if id in self.unchecked]}
+        self.unchecked.difference_update(edits)
+        stores.add(self._tx, [checks, *changes, {"rows": stores.writer.own_run(edits.values())}])
         if owners := {
             it for id in edits for it in recorded(self.state(id)) | recorded(edits[id].fact)
         }:

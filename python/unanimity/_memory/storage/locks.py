@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from hashlib import sha256
 
-from ..._governance.facts.marks import ERASURE_KEY, lock_of_subject
+from ..._governance.facts.marks import ERASURE_KEY, lock_of_announcements, lock_of_subject
 from ..._types import LockType
 from .rows import Rows
 
@@ -34,3 +34,7 @@ class FactLocks:
         requests += [(self.name("fact", id), mode) for id in ids]
         known = sorted(subject for subject in subjects if subject is not None)
         return requests + [(lock_of_subject(store, subject), LockType.SHARED) for subject in known]
+
+    def announcements(self, owners: Iterable[str]) -> list[tuple[str, LockType]]:
+        """Return the locks that make only the erasures of these owners wait."""
+        return [(lock_of_announcements(self._store, it), LockType.SHARED) for it in sorted(owners)]

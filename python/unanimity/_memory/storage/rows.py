@@ -127,18 +127,20 @@ class Rows:
 
     def insert(
         self, id: str, fact: Mapping[str, Any], further: Sequence[tuple[str, str, Any]] = ()
-    ) -> list[Operation]:
-        """Return the operations that insert a row with a new id. See `FurtherColumns`."""
+    ) -> Operation:
+        """Return the operation that inserts a row. `further` is from `FurtherColumns`."""
         table = self.table
         columns = ", ".join([table.id, *self.columns.values(), *(it[0] for it in further)])
         marks = ", ".join([*"?" * (1 + len(self.columns)), *(it[1] for it in further)])
         identity = " OVERRIDING SYSTEM VALUE" if further and table.is_postgres else ""
         insert = f"INSERT INTO {table.name} ({columns}){identity} VALUES ({marks})"
-        operation = table.execute(insert, id, *self._values(fact), *(it[2] for it in further))
-        if self.has_unique_ids:
-            return [operation]
+        return table.execute(insert, id, *self._values(fact), *(it[2] for it in further))
+
+    def require_absent(self, id: str) -> Operation:
+        """Return an operation that fails if the id exists. Without an index, it scans the table."""
+        table = self.table
         check = table.execute(f"SELECT 1 FROM {table.name} WHERE {table.id} = ?", id)
-        return [{**check, "expect_rows": 0}, operation]
+        return {**check, "expect_rows": 0, "listed_as": id}
 
     def update(self, id: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> Operation:
         """Return the operation that updates a row, provided it has not changed since `read`.

@@ -86,7 +86,7 @@ class FactWriter:
 
     async def _insert(self, id: str, fact: Mapping[str, Any], edit: Edit) -> Operations:
         further = await self._rows.further_columns.for_insert(edit.saved.get("columns", {}))
-        changes = {"rows": self._rows.insert(id, self._in_row(fact), further)}
+        changes = {"rows": [self._rows.insert(id, self._in_row(fact), further)]}
         if self._files is not None:
             changes["files"] = [_put(self._files.key_of(id), fact["text"])]
         return changes | await self._vector_and_cache_changes(id, edit.embedding, fact, None)
