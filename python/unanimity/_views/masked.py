@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from itertools import islice, pairwise
+from math import inf
 from typing import Any, NamedTuple
 
 from .._values.masking.credentials import (
@@ -35,6 +36,8 @@ class Visible(NamedTuple):
 
     items: int | None = None
     characters: int = _SEARCHED_MAX
+    total: float = inf
+    """After strings with this many visible characters, the others become asterisks."""
 
 
 WHOLE = Visible()
@@ -61,13 +64,18 @@ class _Masker:
         self._secrets = sorted(secrets, key=len, reverse=True)
         self._visible = visible
         self._known = known
+        self._room = visible.total
 
     def value(self, value: Any) -> Any:
         # A loop needs one frame for each level, so the deepest allowed value fits into the stack.
         while isinstance(value, Tagged):
             value = value.plain()
         if isinstance(value, str):
-            return self._text(value)
+            if self._room < 0:
+                return "*" * len(value)
+            text = self._text(value)
+            self._room -= min(len(text), self._visible.characters)
+            return text
         if type(value) is dict:
             entries: dict[Any, Any] = dict.fromkeys(value, MASK)
             fields = zip(value, named_fields(value.items()), strict=True)

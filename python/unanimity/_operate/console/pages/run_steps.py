@@ -67,7 +67,8 @@ def _cut(text: str, most: int = _PREVIEW_CHARACTERS) -> str:
 
 def _preview(step: WorkflowStep) -> str:
     """Show the arguments and the result on one line."""
-    arguments, result = map(shortened, step._read_values(SHORTENED))
+    visible = SHORTENED._replace(total=_PREVIEW_CHARACTERS)
+    arguments, result = map(shortened, step._read_values(visible))
     if isinstance(arguments, dict):
         given = ", ".join(f"{name}={as_json(value)}" for name, value in arguments.items())
     else:
@@ -83,7 +84,9 @@ def step_details(
 ) -> list[Markup | None]:
     """Render the facts, the values and the failed attempts of a step."""
     most = _WHOLE_CHARACTERS if is_whole else _LISTED_CHARACTERS
-    arguments, result = step._read_values(WHOLE if is_whole else Visible(characters=most))
+    arguments, result = step._read_values(
+        WHOLE if is_whole else Visible(characters=most, total=most)
+    )
     about = (
         ("id", _link(step)),
         ("reused", "from the original run" if step.is_reused else None),

@@ -171,7 +171,7 @@ def _arguments(context: PageContext, run_id: str) -> str:
     given = {} if row is None else row["operations"][0].get("arguments") or {}
     if REMOTE_ARGUMENTS[0] in given:
         given = named_arguments(given, RunHistory(context.reader.read_run(run_id) or "[[], []]"))
-    values = masked(given, secrets_in_value(given), SHORTENED)
+    values = masked(given, secrets_in_value(given), SHORTENED._replace(total=_ARGUMENT_CHARACTERS))
     text = ", ".join(f"{name}={as_json(shortened(it))}" for name, it in values.items())
     is_long = len(text) > _ARGUMENT_CHARACTERS
     return f"{begin_of(text, _ARGUMENT_CHARACTERS)}…" if is_long else text
