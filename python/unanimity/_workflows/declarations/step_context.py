@@ -12,9 +12,14 @@ from typing import Any
 from ..._exceptions import InvalidRequest, InvalidUse
 from ..._values.recording import UnknownClass, WrongMessage, read_message
 from ..._values.type_hints.hints import hint_of
-from ..replay.context_variables import CURRENT_TASK, IS_UNRECORDED
 from ..replay.recorded_values import plain
 from ..replay.run_state import run_here
+from ..replay.thread_guard import calling_task, is_unrecorded
+
+_IN_THREADS = (
+    "in a thread that the step has neither started nor submitted work to, pass the step's context: "
+    "call contextvars.copy_context() in the step, and context.copy().run(function) in the thread"
+)
 
 
 @dataclass(frozen=True)
@@ -46,13 +51,13 @@ def current_info() -> WorkflowInfo:
     if (run := run_here()) is not None:
         # A journal may reorder the labels, which a replay must not notice.
         return WorkflowInfo(run.workflow.name, dict(sorted(run.labels)))
-    if (running := CURRENT_TASK.get(None)) is None:
-        if IS_UNRECORDED.get():
+    if (running := calling_task()) is None:
+        if is_unrecorded():
             return WorkflowInfo("", {}, attempt=1)
         raise InvalidUse("durable.info() can be used only inside a workflow or one of its steps")
     task = running.task
     try:
-        checkpoint = None if IS_UNRECORDED.get() else read_message(task.checkpoint(), hint_of(Any))
+        checkpoint = None if is_unrecorded() else read_message(task.checkpoint(), hint_of(Any))
     except (UnknownClass, WrongMessage) as problem:
         raise InvalidUse(f"the checkpoint of {task.name}() cannot be read: {problem}") from problem
     labels = dict(sorted(task.labels()))
@@ -61,13 +66,15 @@ def current_info() -> WorkflowInfo:
 
 def send_heartbeat(checkpoint: Any) -> None:
     """Report the progress of the current step. `...` stands for no checkpoint."""
-    running = CURRENT_TASK.get(None)
-    is_unrecorded = IS_UNRECORDED.get()
+    running, is_plain = calling_task(), is_unrecorded()
     if running is None or running.task.kind != "step":
-        if is_unrecorded:
+        if is_plain:
             return
-        raise InvalidUse("durable.heartbeat() can be used only inside a step or its compensation")
-    if checkpoint is not ... and not is_unrecorded:
+        hint = f"; {_IN_THREADS}" if running is None and run_here() is None else ""
+        raise InvalidUse(
+            f"durable.heartbeat() can be used only inside a step or its compensation{hint}"
+        )
+    if checkpoint is not ... and not is_plain:
         try:
             record = plain(checkpoint, "the checkpoint")
             running.workflows.runs.check_checkpoint(record)

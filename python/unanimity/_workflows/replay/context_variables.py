@@ -88,6 +88,8 @@ class RunningTask(NamedTuple):
 
 
 CURRENT_TASK: ContextVar[RunningTask] = ContextVar("unanimity_task")
+TASK_OF_ATTEMPT: dict[Attempt, RunningTask] = {}
+"""The running calls, for threads that know only their attempt."""
 IS_DYNAMIC_TOOL = ContextVar("unanimity_dynamic_tool", default=False)
 """Whether the current step runs a tool of an agent's dynamic toolset."""
 IS_UNRECORDED = ContextVar("unanimity_unrecorded", default=False)

@@ -16,13 +16,21 @@ from typing import Any
 from weakref import ref
 
 from ..._runtime.attempt import CURRENT, Attempt
-from .context_variables import keep_from_steps
+from .context_variables import (
+    CURRENT_TASK,
+    IS_UNRECORDED,
+    TASK_OF_ATTEMPT,
+    RunningTask,
+    keep_from_steps,
+)
 from .run_state import Run, run_here
 
 _PATCH = "unanimity.no steps in threads"
 # The run or the attempt for which this thread is working.
 _ORIGIN: ContextVar[Run | ref[Attempt] | None] = ContextVar("unanimity_thread_origin", default=None)
-keep_from_steps(_ORIGIN)
+# Whether it is working for a step that was called as an ordinary function.
+_IS_PLAIN = ContextVar("unanimity_thread_is_plain", default=False)
+keep_from_steps(_ORIGIN, _IS_PLAIN)
 _this_thread = local()
 
 
@@ -30,6 +38,18 @@ def calling_attempt() -> Attempt | None:
     """Return the attempt for which this task or thread is working."""
     origin = _ORIGIN.get()
     return CURRENT.get() or (origin() if isinstance(origin, ref) else None)
+
+
+def calling_task() -> RunningTask | None:
+    """Return the call for which this task or thread is working."""
+    if (running := CURRENT_TASK.get(None)) is None and (attempt := calling_attempt()) is not None:
+        return TASK_OF_ATTEMPT.get(attempt)
+    return running
+
+
+def is_unrecorded() -> bool:
+    """Whether this task or thread is working for a step that was called as an ordinary function."""
+    return IS_UNRECORDED.get() or (_IS_PLAIN.get() and CURRENT_TASK.get(None) is None)
 
 
 def check_thread(step: str) -> None:
@@ -51,22 +71,28 @@ def watch_threads() -> None:
     @wraps(start)
     def start_for_run(thread: Thread, /, *args: Any, **kwargs: Any) -> None:
         # A pool's threads also work for other callers.
-        if not getattr(_this_thread, "is_submitting", False) and (run := _origin()) is not None:
-            thread.run = partial(_call_for, run, thread.run)  # type: ignore[method-assign]
+        if not getattr(_this_thread, "is_submitting", False) and (call := _caller()) is not None:
+            thread.run = partial(call, thread.run)  # type: ignore[method-assign]
         return start(thread, *args, **kwargs)
 
     @wraps(submit)
     def submit_for_run(pool: ThreadPoolExecutor, /, *args: Any, **kwargs: Any) -> Any:
-        if not args or (run := _origin()) is None:
+        if not args or (call := _caller()) is None:
             return submit(pool, *args, **kwargs)
         _this_thread.is_submitting = True
         try:
-            return submit(pool, partial(_call_for, run, args[0]), *args[1:], **kwargs)
+            return submit(pool, partial(call, args[0]), *args[1:], **kwargs)
         finally:
             _this_thread.is_submitting = False
 
     Thread.start = start_for_run  # type: ignore[assignment, method-assign]
     ThreadPoolExecutor.submit = submit_for_run  # type: ignore[assignment, method-assign]
+
+
+def _caller() -> Callable[..., Any] | None:
+    """Return a function that calls another on behalf of the current run or step, if any."""
+    origin, is_plain = _origin(), is_unrecorded()
+    return None if origin is None and not is_plain else partial(_call_for, origin, is_plain)
 
 
 def _origin() -> Run | ref[Attempt] | None:
@@ -79,10 +105,16 @@ def _origin() -> Run | ref[Attempt] | None:
 
 
 def _call_for(
-    origin: Run | ref[Attempt], function: Callable[..., Any], /, *args: Any, **kwargs: Any
+    origin: Run | ref[Attempt] | None,
+    is_plain: bool,
+    function: Callable[..., Any],
+    /,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
-    token = _ORIGIN.set(origin)
+    token, plain_token = _ORIGIN.set(origin), _IS_PLAIN.set(is_plain)
     try:
         return function(*args, **kwargs)
     finally:
         _ORIGIN.reset(token)
+        _IS_PLAIN.reset(plain_token)

@@ -16,7 +16,7 @@ from ..._runtime.attempt import CURRENT, HOLDS_UP_PROJECTION
 from ..._runtime.django_connections import await_like_request, uses_django
 from ..declarations.decorators import UNNAMED_MODULES, StepFunction, known_step, may_be_unimported
 from ..declarations.step_binding import bind_step, object_at
-from ..replay.context_variables import CURRENT_TASK, RunningTask, set_variables
+from ..replay.context_variables import CURRENT_TASK, TASK_OF_ATTEMPT, RunningTask, set_variables
 from ..replay.error_policy import is_interruption
 from .child_runs import work_on_child
 from .failure_recording import CallFailure
@@ -70,6 +70,7 @@ class CallExecutor:
         work = self._isolate(task) if task.purpose == "isolate" else _HANDLERS[kind](self, task)
         if uses_django():
             work = await_like_request(work)
+        TASK_OF_ATTEMPT[attempt] = running
         try:
             if workflows.tracing is None:
                 await work
@@ -87,6 +88,7 @@ class CallExecutor:
         finally:
             # The task has responded.
             attempt.unstarted = None
+            TASK_OF_ATTEMPT.pop(attempt, None)
             heartbeats.end()
             if tasks.get(call) is running:
                 del tasks[call]
