@@ -107,3 +107,38 @@ async def test_only_generated_ids_keep_the_random_values(
             results.append(await (await run.rerun()).result(PATIENCE))
     assert (bool(results), len(records)) == (completes, 1)
     assert code not in RANDOM_CODES or len(set(bookings)) == len(bookings)
+
+
+@pytest.mark.parametrize("is_transaction", [True, False])
+@pytest.mark.parametrize("code", ["id", "short", "number"])
+async def test_no_stop_advises_keeping_a_call_whose_id_is_drawn_anew(
+    code: str, is_transaction: bool
+) -> None:
+    async def cancel(code: Any) -> None:
+        pass
+
+    @durable.step(compensation=cancel)
+    async def book(code: Any) -> None:
+        pass
+
+    @durable.transaction
+    async def record(tx: Any, code: Any) -> None:
+        tx.on("guests").put("guest", "known")
+
+    @durable.step
+    async def announce(code: Any) -> None:
+        pass
+
+    @durable.workflow
+    async def stay() -> None:
+        await book(drawn := VALUES[code]())
+        await (record if is_transaction else announce)(drawn)
+        raise LookupError
+
+    stores = {"guests": MemoryStore()}
+    async with CoordinationService(stores, journal="memory:", workflows=[stay]) as service:
+        run = await service.start_workflow(stay)
+        await service.wait_for(run.id, PATIENCE)
+        with pytest.raises((UnanimityError, durable.StepFailed), match="rerun with") as stop:
+            await (await run.rerun()).result(PATIENCE)
+    assert "keep=" not in str(stop.value)

@@ -91,6 +91,20 @@ impl Inheritance {
         Contents::of(values.into_iter(), &Contents::default())
     }
 
+    /// Whether a call may have a generated value that the rerun draws anew. Keeping that call would
+    /// let the function continue with another value than the call has used.
+    pub(super) fn has_renewed_value(&self, call: &EarlierCall, arguments: &Value) -> bool {
+        let fresh = self.calls.iter().filter(|it| it.fate.is_fresh_start() && !it.is_handled);
+        let Some(first) = fresh.map(|it| it.made).min().filter(|_| !self.keeps_seed) else {
+            return false;
+        };
+        let before = || self.calls.iter().filter(|it| (first..=call.made).contains(&it.made));
+        let own = Contents::of(call.arguments.iter(), &self.contents_before(first, arguments));
+        let is_hidden = call.may_hide_ids();
+        (before().any(|it| !it.draws.ids.is_empty()) && (is_hidden || !own.digits.is_empty()))
+            || (before().any(|it| it.draws.has_others) && (is_hidden || !own.scalars.is_empty()))
+    }
+
     /// Whether only required calls have ids that were generated from the event `first` on.
     pub(super) fn needs_seed(&self, first: usize, arguments: &Value) -> bool {
         let later: Vec<_> = self.calls.iter().filter(|it| it.made >= first).collect();

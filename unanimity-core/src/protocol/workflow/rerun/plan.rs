@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::facts::{Earliest, lineage, task_of};
 use super::script::topic_of;
-use super::stops::{advice, listed};
+use super::stops::{RENEWED, advice, listed};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 use crate::model::workflow::history::{Author, CallKind, Completion};
@@ -48,11 +48,16 @@ pub fn plan(
     if doubts.is_empty() {
         return Ok(all);
     }
+    let mut doubted = all.calls.iter().filter(|it| doubts.contains(&it.target.name));
+    let keep = if doubted.any(|it| it.arguments.is_some() && all.has_renewed_value(it, arguments)) {
+        RENEWED.to_owned()
+    } else {
+        advice("if they still hold", &all.of, "keep", &doubts)
+    };
     Err(format!(
         "these calls or messages followed a step that was compensated, and may have been undone \
-         with it: {}{}{}",
+         with it: {}{keep}{}",
         listed(&doubts, "", ""),
-        advice("if they still hold", &all.of, "keep", &doubts),
         advice("to repeat the calls and await new messages", &all.of, "from_step", &source),
     ))
 }

@@ -20,6 +20,10 @@ use crate::protocol::workflow::steps::open_calls::Group;
 /// How much longer than the whole original one attempt may keep other calls waiting.
 const STALL_MAX: Duration = Duration::from_secs(3_600);
 
+/// Replaces the advice to keep calls.
+pub(super) const RENEWED: &str =
+    "; they may have used a generated id or random value that a rerun cannot get again";
+
 pub(super) fn listed(names: &Names, before: &str, after: &str) -> String {
     names.iter().map(|it| format!("{before}{it}{after}")).collect::<Vec<_>>().join(", ")
 }
@@ -88,8 +92,13 @@ impl Workflow {
         let without_id = names_of(calls.iter().copied().filter(|it| it.target.id.is_none()));
         let first = names_of(calls.first().copied().filter(|it| it.can_be_chosen()));
         let all = names_of(calls.iter().copied());
-        self.answer(heir, "if the recorded calls are still the right ones", "keep", &all)
-            + &self.answer(heir, "to make the changed calls with new keys", "allow", &without_id)
+        let arguments = self.assignment.request.arguments().unwrap_or(&Value::Null);
+        let keep = if calls.iter().any(|it| heir.has_renewed_value(it, arguments)) {
+            RENEWED.to_owned()
+        } else {
+            self.answer(heir, "if the recorded calls are still the right ones", "keep", &all)
+        };
+        keep + &self.answer(heir, "to make the changed calls with new keys", "allow", &without_id)
             + &self.answer(heir, "to repeat the later steps too", "from_step", &first)
     }
 
