@@ -50,6 +50,8 @@ class Mailbox:
         self._topics: dict[str, _Topic] = {}
         # Only topics that have messages, because they are counted whenever the function waits.
         self._buffered: dict[str, deque[Any]] = {}
+        self.polls: list[float] = []
+        """The ends of the waits with a timeout of zero, in order."""
         self.unmatched: set[str] = set()
         """In a replay: the recorded calls of `receive` that the function has not made yet."""
 
@@ -88,6 +90,14 @@ class Mailbox:
     def unread(self) -> dict[str, int]:
         """Count the messages that no task has received, by topic."""
         return {topic: len(messages) for topic, messages in self._buffered.items()}
+
+    async def poll(self, topic: str, now: float, until: float) -> Any:
+        """Like `take`, for a wait that ends only after the messages that the run already has."""
+        self.polls.append(until)
+        try:
+            return await self.take(topic, until - now)
+        finally:
+            self.polls.remove(until)
 
     async def take(self, topic: str, timeout_seconds: float | None) -> Any:
         """Return the value of the next message of a topic."""

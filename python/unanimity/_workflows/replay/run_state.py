@@ -34,7 +34,7 @@ from .asyncio_patches import IS_CLOSING, OWN_PIN, PINNED, close_abandoned
 from .context_variables import Variables, current_variables, keep_from_steps
 from .event_loop import RunLoop, RunTask, Timers, unwind
 from .inline_step_fingerprints import LongValues
-from .mailbox import Mailbox, Message, has_join
+from .mailbox import Mailbox, Message
 from .recorded_values import error_from_record, record_of_error, unchecked_message
 from .run_identity import Draws, RunRandom, generator_of, id_generator_of, id_of_rerun
 from .sync_thread import BLOCKS, TURNS, run_in_turns
@@ -54,6 +54,7 @@ SHARED_PRIMITIVE = (
 _TASKS_KEPT = 64
 _SETTLING_ROUNDS = 3
 _BACKLOG_PATCH = "unanimity.backlog"
+_POLL_AGAIN_PATCH = "unanimity.polls again"
 _BACKLOG_SECONDS = 0.001
 # With how many calls in other positions a rerun compares a call by its types.
 _COMPARED_MAX = 32
@@ -656,13 +657,19 @@ class Run:
         """Return the next message of a topic that can be converted to this type."""
         until = None if timeout_seconds is None else self.now + timeout_seconds
         kind = Any if kind is None else kind
-        if timeout_seconds == 0 and self._waits_for_backlog():
+        # The function must become idle to get the messages that are waiting.
+        is_poll = timeout_seconds == 0 and self.patched(_BACKLOG_PATCH)
+        if is_poll:
             until = self.now + _BACKLOG_SECONDS
         self._pin_if_raced(topic)
         self._record_receive(topic)
         while True:
             try:
-                value = await self.mailbox.take(topic, None if until is None else until - self.now)
+                if is_poll:
+                    value = await self.mailbox.poll(topic, self.now, until or 0)
+                else:
+                    seconds = None if until is None else until - self.now
+                    value = await self.mailbox.take(topic, seconds)
             except asyncio.TimeoutError:
                 raise TimeoutError(
                     f"no message '{topic}' arrived within {timeout_seconds:g} s"
@@ -677,14 +684,11 @@ class Run:
                 earlier = unchecked_message(value, kind)
                 if earlier is not NotImplemented and self._was_delivered(topic):
                     return earlier
+                if is_poll and self.patched(_POLL_AGAIN_PATCH):
+                    until = self.now + _BACKLOG_SECONDS
                 # This is the sender's error, so it must neither fail the run nor park it.
                 if not self.is_replaying and self.on_skip is not None:
                     self.on_skip(self.id, topic, str(problem))
-
-    def _waits_for_backlog(self) -> bool:
-        """Whether a timeout of zero lets the function become idle, which delivers its messages."""
-        applies = _BACKLOG_PATCH in self.patches or has_join(self.options)
-        return applies and self.patched(_BACKLOG_PATCH)
 
     def _record_receive(self, topic: str) -> None:
         """Record the position of a call among the calls of its task, for a replay to compare."""

@@ -282,7 +282,7 @@ class Driver:
         """Deliver the next job, or else the timers that were due before its event."""
         job = self._jobs[0]
         due = None if run.used_timers is None else run.used_timers.next_due()
-        if due is not None and due <= job[1] / 1e6 + 1e-6:
+        if due is not None and due <= job[1] / 1e6 + 1e-6 and not _is_polled(run, job, due):
             self._commands.delivered_time(job[1])
             return run.deliver_time(job[1])
         kind = self._jobs.popleft()[0]
@@ -455,6 +455,13 @@ def _in_rerun(run: Run, call: Call) -> _PlaceInRerun:
     same = run.same_as(call)
     may_correct = not same and run.earlier_counts[call.name] == 1
     return _PlaceInRerun(same, call.is_in_handler, may_correct and is_in_loop(run, call.call_path))
+
+
+def _is_polled(run: Run, job: tuple[Any, ...], due: float) -> bool:
+    """Whether a message precedes the next timer, because that ends a wait without a duration."""
+    if job[0] != "message" or run.used_mailbox is None or not run.used_mailbox.polls:
+        return False
+    return due >= run.used_mailbox.polls[0] - 1e-6
 
 
 def _check_awaited(forgotten: str | None) -> None:
