@@ -89,6 +89,8 @@ pub struct RunFilter {
     pub texts: Option<Texts>,
     /// The maximum number of runs.
     pub limit: usize,
+    /// Whether the journal may omit the arguments of runs, and the results of completed ones.
+    pub is_summary: bool,
 }
 
 impl RunFilter {

@@ -309,7 +309,7 @@ pub(crate) fn publishing_batch(number: u64, kept: Kept) -> Record {
 /// A message whose id and value are `text`.
 pub(crate) fn message(text: &str) -> Record {
     let body = MessageBody::Value { topic: "news".into(), value: text.into() };
-    let message = Arc::new(Message { id: text.into(), sent_at: Timestamp(1), body });
+    let message = Arc::new(Message { id: text.into(), sent_at: Timestamp(1), body, lender: None });
     Record::Message { number: 0, message }
 }
 

@@ -45,6 +45,16 @@ pub trait WorkflowWorker: Send + Sync {
         None
     }
 
+    /// The timeout that the workflow's code declares for its runs, in microseconds.
+    fn timeout(&self) -> Option<i64> {
+        None
+    }
+
+    /// Whether its runs join the open run of their key.
+    fn joins(&self) -> bool {
+        false
+    }
+
     /// The position of the key parameter, unless it can only be passed by name.
     fn key_position(&self) -> Option<usize> {
         None

@@ -168,6 +168,8 @@ impl Core {
         let worker = self.worker_of(&request);
         let key = worker.map(WorkflowWorker::key_parameter).unwrap_or_default();
         let machine = machine.with_workflow_queue(worker.and_then(WorkflowWorker::queue), &key);
+        let (timeout, joins) = worker.map_or((None, false), |it| (it.timeout(), it.joins()));
+        let machine = machine.with_workflow_defaults(timeout, joins);
         let code = worker.map(WorkflowWorker::code).unwrap_or_default();
         let machine = machine.with_code(code).with_stores(self.identities_for_runs());
         let role = self.role_for(&request, machine.awaits_response());

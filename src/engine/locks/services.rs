@@ -122,6 +122,11 @@ impl Core {
         level >= Some(Level::PACKED_FLOATS) && self.ports.journal.accepts_packed_floats()
     }
 
+    /// Whether no live process is known that would drop the messages of joining starts.
+    pub(crate) fn lends_messages(&self) -> bool {
+        lock(&self.services.0).level.is_none_or(|level| level >= Level::LOANS)
+    }
+
     fn own_record(&self) -> Option<ServiceRecord> {
         let mut own = self.ports.options.service.clone()?;
         own.space = self.ports.locks.as_ref()?.token_space().map(|space| space.to_string());

@@ -92,7 +92,7 @@ pub fn send(
 }
 
 fn message_for(run: &CoordinationId, id: Text, body: MessageBody) -> Append {
-    append_of(run.clone(), now(), Arc::new(Message { id, sent_at: now(), body }))
+    append_of(run.clone(), now(), Arc::new(Message { id, sent_at: now(), body, lender: None }))
 }
 
 /// Describes what [`execute`], or the process that drives the coordination, would record. This call

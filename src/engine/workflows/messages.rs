@@ -112,7 +112,7 @@ impl EngineState {
 impl Core {
     /// Sends a message. Responds with false if there is no open run with this id.
     pub(crate) fn send(&self, run: CoordinationId, id: Text, body: MessageBody, reply: SendReply) {
-        let message = Arc::new(RunMessage { id, sent_at: self.run_time(), body });
+        let message = Arc::new(RunMessage { id, sent_at: self.run_time(), body, lender: None });
         let append = append_of(run, self.clock.now(), message);
         let reply = self.redirected(&append, reply);
         let runs = match self.runs_port() {

@@ -17,10 +17,11 @@ use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{CoordinationResult, OutcomeKind};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationRequest;
+use crate::model::value::Text;
 use crate::model::workflow::dispatcher::{DROPPED, queue_id};
 use crate::model::workflow::run::{Message as RunMessage, MessageBody, RunLog};
 use crate::model::workflow::schedule::ScheduleCommand;
-use crate::protocol::workflow::{History, Outgoing, RunEffect, RunInput, Sent};
+use crate::protocol::workflow::{History, Outgoing, Recall, RunEffect, RunInput, Sent};
 use crate::protocol::{Effect, Input};
 
 use super::messages::{SendReply, append_of, unavailable};
@@ -100,7 +101,7 @@ impl EngineState {
         let respond =
             move |core: &Core, sent| core.post_input(key, Input::Run(RunInput::Forwarded(sent)));
         let check = move |core: &Arc<Core>, log: Result<Option<RunLog>, JournalError>| match log {
-            Ok(Some(log)) if History::of(&log).has_message(&id) => respond(core, Sent::Recorded),
+            Ok(Some(log)) if History::of(&log).has_kept(&id) => respond(core, Sent::Recorded),
             Ok(_) => respond(core, Sent::Closed),
             Err(_) => respond(core, Sent::Failed),
         };
@@ -149,6 +150,19 @@ impl EngineState {
 }
 
 impl Core {
+    /// Executes a [`RunEffect::Recall`].
+    pub(crate) fn recall(&self, key: SlotKey, from: CoordinationId, id: Text) {
+        let respond =
+            move |core: &Self, found| core.post_input(key, Input::Run(RunInput::Recalled(found)));
+        let check = move |core: &Arc<Self>, log: Result<Option<RunLog>, JournalError>| {
+            respond(core, log.map_or(Recall::Failed, |log| Recall::of(log.as_ref(), &id)));
+        };
+        match self.runs_port() {
+            Ok(runs) => runs.read_run(from, RunQuery::ALL, self.reply(check)),
+            Err(_) => respond(self, Recall::Failed),
+        }
+    }
+
     /// Starts a run or a dispatcher, unless it exists. Responds with whether it is open.
     pub(crate) fn start_run(&self, request: Arc<CoordinationRequest>, reply: SendReply) {
         if self.worker_of(&request).is_none() && !request.is_dispatcher() {

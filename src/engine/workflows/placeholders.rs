@@ -130,7 +130,8 @@ impl Core {
     /// The message needs no sync, because it matters only once a later start is on disk.
     fn send_placeholder(&self, queue: &str, report: Report, reply: SendReply) {
         let body = MessageBody::Report(Box::new(report));
-        let message = RunMessage { id: Text::default(), sent_at: self.run_time(), body };
+        let message =
+            RunMessage { id: Text::default(), sent_at: self.run_time(), body, lender: None };
         let append = append_of(queue_id(queue), self.clock.now(), Arc::new(message));
         let append = Append { durability: Durability::Accepted, ..append };
         let reply = self.redirected(&append, reply);

@@ -109,7 +109,8 @@ impl Core {
         let journal = &self.ports.journal;
         if journal.instance_outlives_close() && self.shares_runs() && self.has_workflows() {
             let body = MessageBody::Declare(journal.instance().clone(), Declaration::default());
-            let message = RunMessage { id: Text::default(), sent_at: self.run_time(), body };
+            let message =
+                RunMessage { id: Text::default(), sent_at: self.run_time(), body, lender: None };
             let append = append_of(queue_id(REGISTRY), self.clock.now(), Arc::new(message));
             journal.append(&mut vec![Append { durability: Durability::Lazy, ..append }]);
         }

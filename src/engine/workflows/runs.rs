@@ -376,6 +376,7 @@ impl Entry {
     pub(crate) fn update_permissions(&mut self, core: &Core) {
         if let Some(run) = self.machine.run_mut() {
             run.allow_compact_values(core.packs_floats());
+            run.allow_loans(core.lends_messages());
             let can_leave =
                 core.keeps_sleepers.load(Ordering::Relaxed) && lock(&core.runs.skipped).is_zero();
             run.allow_suspension(match (can_leave, self.end_waiters.is_empty()) {
@@ -405,6 +406,7 @@ impl EngineState {
             }
             (RunEffect::Send(outgoing), _) => self.send_all(core, key, outgoing).release(core),
             (RunEffect::Forward(to, message), _) => self.forward(core, key, to, message),
+            (RunEffect::Recall(from, id), _) => core.recall(key, from, id),
             (RunEffect::CheckId, _) => self.check_id(core, key),
             (RunEffect::Confirm, _) => core.post_input(key, Input::Run(RunInput::Confirmed)),
             (RunEffect::FindWorkers, _) => {

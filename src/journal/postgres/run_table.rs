@@ -260,8 +260,9 @@ pub(crate) async fn list(
     let order = format!("ORDER BY at DESC, id DESC LIMIT {limit}");
     let selects: Vec<_> = selects.iter().map(|select| format!("({select} {order})")).collect();
     let selects = selects.join(" UNION ALL ");
+    let columns = if filter.is_summary { SUMMARY_COLUMNS.as_str() } else { COLUMNS };
     let sql = format!(
-        "SELECT {COLUMNS} FROM (SELECT * FROM ({selects}) AS candidates {order}) AS page \
+        "SELECT {columns} FROM (SELECT * FROM ({selects}) AS candidates {order}) AS page \
          JOIN coordination_transactions t ON t.coordination_id = page.id"
     );
     let rows = connection.query(&sql, &parameters).await?;
@@ -270,6 +271,23 @@ pub(crate) async fn list(
     tails::count(connection, found.iter_mut()).await?;
     Ok(filter.select(found))
 }
+
+/// Like [`COLUMNS`], without a run's arguments and its result. It cuts the text, because the JSON
+/// operators reject `\u0000`. A row with another layout is read whole.
+static SUMMARY_COLUMNS: LazyLock<String> = LazyLock::new(|| {
+    let call = r#"substring(left(t.operations::text, 1024)
+        FROM '^[[][{]"store":"[^"]*","type":"[^"]*","work":"run"')"#;
+    let steps = r#"coalesce(CASE WHEN upper(t.decision) = 'COMMIT' AND t.completed_at IS NOT NULL
+        AND left(t.steps_summary::text, 1) = '{' THEN '{"steps":[' || substring(
+        right(t.steps_summary::text, 8192) FROM '^.*(],"run":[{]"batches":.*)$') END,
+        t.steps_summary::text)"#;
+    let (first, bytes) = COLUMNS.split_at(COLUMNS.find("(SELECT").unwrap_or_default());
+    let first = first
+        .replace("t.operations::text", &format!("coalesce({call} || '}}]', t.operations::text)"))
+        .replace("t.steps_summary::text", steps);
+    let needs_bytes = format!(r#"{call} IS NULL OR strpos(t.metadata::text, '"$at"') > 0"#);
+    format!("{first} CASE WHEN {needs_bytes} THEN {bytes} END")
+});
 
 /// Counts runs.
 pub(crate) async fn count(connection: &Connection, query: &CensusQuery) -> Result<Vec<RunCount>> {

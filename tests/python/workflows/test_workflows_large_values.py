@@ -159,3 +159,42 @@ async def test_the_row_of_a_run_in_a_file_has_its_arguments_only_once_it_has_fin
         await run.send("token", "")
         assert await run.result() == len(DOCUMENT)
     assert copies() == "(1, 0)"
+
+
+@pytest.mark.parametrize("ending", [["Be brief."], [{"role": "system"}, DOCUMENT[:900]]])
+async def test_a_conversation_with_a_fixed_ending_is_stored_once(
+    tmp_path: Any, ending: list[Any]
+) -> None:
+    messages = [{"content": DOCUMENT[at : at + 300]} for at in range(0, 12_000, 300)]
+    expected = [messages[:count] + ending for count in range(len(messages) + 1)]
+
+    @durable.step
+    async def model(messages: list[Any]) -> None:
+        pass
+
+    @durable.workflow
+    async def agent() -> None:
+        for prompt in expected:
+            await model(prompt)
+
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[agent]) as service:
+        await (run := await service.start_workflow(agent)).result()
+        assert [it.arguments["messages"] for it in (await run.describe()).steps] == expected
+        records = await service._workflows.internals.run_records(run.id)
+        assert records.count(messages[5]["content"]) <= 2
+
+
+async def test_a_list_of_runs_does_not_depend_on_their_values(on_journal: Any) -> None:
+    @durable.workflow
+    async def convert(value: Any, fails: bool) -> Any:
+        if fails:
+            raise LookupError("no such page")
+        return value
+
+    value = ["\0", b"\1" * 500, {"a": [], "run": {"batches": 1}}, DOCUMENT, (1, 2)]
+    async with on_journal(workflows=[convert]) as service:
+        for fails in (False, True):
+            run = await service.start_workflow(convert.options(labels={"a": "b"}), value, fails)
+            await service.wait_for(run.id)
+        found = [(it.workflow, it.state, it.labels) async for it in service.list_workflows()]
+        assert found == [("convert", state, {"a": "b"}) for state in ("failed", "completed")]

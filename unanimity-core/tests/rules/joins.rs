@@ -21,8 +21,8 @@ use unanimity_core::model::workflow::queue::{Report, RunOptions, Succession};
 use unanimity_core::model::workflow::run::{Message, MessageBody, RECEIVE_PATCH, RunLog};
 use unanimity_core::protocol::workflow::dispatch::{Dispatcher, Roster};
 use unanimity_core::protocol::workflow::{
-    Activation, ActivationReply, Admission, Command, Delivery, History, Job, Outgoing, RunEffect,
-    RunInput, RunMachine, Sent, Settings, Wait, Workflow, admit,
+    Activation, ActivationReply, Admission, Command, Delivery, History, Job, Outgoing, Recall,
+    RunEffect, RunInput, RunMachine, Sent, Settings, Wait, Workflow, admit,
 };
 use unanimity_core::protocol::{Assignment, Effect, Input};
 
@@ -40,6 +40,8 @@ enum Flaw {
     /// A transaction sends its message only after its start.
     MessageFollowsStart,
     NoPlaceholder,
+    /// A start does not take back the messages that a failed run has returned.
+    ReturnIgnored,
 }
 
 struct Row {
@@ -86,8 +88,9 @@ struct World {
     rows: BTreeMap<CoordinationId, Row>,
     owners: Vec<Owner>,
     accepted: Vec<Text>,
-    /// The messages that were read or reported, in order.
-    settled: Vec<Text>,
+    /// The messages that were read, in order.
+    read: Vec<Text>,
+    reported: Vec<Text>,
 }
 
 fn options() -> RunOptions {
@@ -149,6 +152,7 @@ impl World {
             };
             Box::new(machine.with_options(if row.is_remote { remote } else { options() }, None))
         };
+        machine.allow_loans(true);
         let effects = machine.step(self.now, first).unwrap().into();
         let responses = Vec::new();
         self.owners.push(Owner { id, epoch, machine, effects, responses, timer: self.now });
@@ -185,7 +189,10 @@ impl World {
             let key = if self.random.chance(70) { "ann" } else { "" };
             let report = Report::placeholder(run.clone(), Text::default(), key.into(), self.now);
             let body = MessageBody::Report(Box::new(report));
-            self.append(&queue(), Arc::new(Message { id: "".into(), sent_at: self.now, body }));
+            self.append(
+                &queue(),
+                Arc::new(Message { id: "".into(), sent_at: self.now, body, lender: None }),
+            );
         }
         has_message
     }
@@ -193,10 +200,10 @@ impl World {
     /// Sends a message through the handle of a run. Returns whether it was accepted.
     fn say(&mut self, run: &CoordinationId, id: &Text) -> bool {
         let summary = &self.rows[run].log.summary;
-        let joined = summary.status.joined.clone().filter(|_| summary.is_sealed);
+        let joined = summary.status.joined.clone();
         let body = MessageBody::Value { topic: "says".into(), value: "".into() };
-        let message = Arc::new(Message { id: id.clone(), sent_at: self.now, body });
-        self.append(joined.as_ref().unwrap_or(run), message) == Sent::Recorded
+        let message = Arc::new(Message { id: id.clone(), sent_at: self.now, body, lender: None });
+        joined.iter().chain([run]).any(|to| self.append(to, Arc::clone(&message)) == Sent::Recorded)
     }
 
     /// The function receives messages until none has been sent for a while.
@@ -241,7 +248,7 @@ impl World {
                 for entry in entries.iter() {
                     row.has_begun |= matches!(entry, Entry::Admitted { .. });
                     if let Entry::Delivered { event: Event::Message(id), .. } = entry {
-                        self.settled.push(id.clone());
+                        self.read.push(id.clone());
                     }
                 }
                 row.log.batches.push(entries);
@@ -253,8 +260,10 @@ impl World {
                 if row.completion.error_message().is_some() {
                     let reported = row.log.summary.status.unread.first().map_or(0, |it| it.1);
                     let history = row.history();
-                    let unread = history.messages().filter(|it| !it.1).map(|it| it.0.id.clone());
-                    self.settled.extend(unread.take(reported.try_into().unwrap()));
+                    let unread: Vec<_> = history.messages().filter(|it| !it.1).collect();
+                    assert!(unread.iter().all(|it| it.0.lender.is_none()), "a loan is dropped");
+                    let unread = unread.iter().map(|it| it.0.id.clone());
+                    self.reported.extend(unread.take(reported.try_into().unwrap()));
                 }
             }
             Record::End { .. } => row.has_ended = true,
@@ -284,8 +293,13 @@ impl World {
                 let sent = self.send(&to, Arc::clone(&message));
                 let has_it = sent == Sent::Closed
                     && self.flaw != Some(Flaw::DoubtIgnored)
-                    && self.rows[&to].history().has_message(&message.id);
+                    && self.rows[&to].history().has_kept(&message.id);
                 RunInput::Forwarded(if has_it { Sent::Recorded } else { sent })
+            }
+            RunEffect::Recall(from, id) => {
+                let found = Recall::of(Some(&self.rows[&from].read(0, true)), &id);
+                let is_ignored = self.flaw == Some(Flaw::ReturnIgnored);
+                RunInput::Recalled(if is_ignored { Recall::Kept } else { found })
             }
             RunEffect::FindWorkers => RunInput::FoundWorkers(Some(roster())),
             RunEffect::Confirm => RunInput::Confirmed,
@@ -362,7 +376,8 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
         rows: BTreeMap::new(),
         owners: Vec::new(),
         accepted: Vec::new(),
-        settled: Vec::new(),
+        read: Vec::new(),
+        reported: Vec::new(),
     };
     world.begin(CoordinationRequest::of_dispatcher(&queue(), world.now).unwrap());
     let mut run = queue();
@@ -385,11 +400,13 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
         world.tick();
         world.rows.values().filter(|it| !it.has_ended).count() == 1
     });
-    match world.settled.len().cmp(&world.accepted.len()) {
+    let order = (world.read.len() + world.reported.len()).cmp(&world.accepted.len());
+    world.accepted.retain(|it| !world.reported.contains(it));
+    match order {
         _ if !has_ended => Err("a run never finishes"),
         std::cmp::Ordering::Less => Err("a message is lost"),
         std::cmp::Ordering::Greater => Err("a message is read twice"),
-        std::cmp::Ordering::Equal if world.settled == world.accepted => Ok(()),
+        std::cmp::Ordering::Equal if world.read == world.accepted => Ok(()),
         std::cmp::Ordering::Equal => Err("messages are out of order"),
     }
 }
@@ -408,6 +425,7 @@ fn every_planted_flaw_is_detected() {
         (Flaw::DoubtIgnored, "a message is read twice"),
         (Flaw::MessageFollowsStart, "a message is lost"),
         (Flaw::NoPlaceholder, "messages are out of order"),
+        (Flaw::ReturnIgnored, "a message is lost"),
     ];
     for (flaw, verdict) in flaws {
         assert!((1..200).any(|seed| simulate(seed, Some(flaw)) == Err(verdict)), "{flaw:?}");

@@ -94,7 +94,8 @@ impl RunHistory {
         let metadata = recordable(metadata, "metadata", usize::MAX)?;
         let text = metadata.get(OPTIONS_KEY).and_then(Value::as_text).unwrap_or("{}");
         let given: RunOptions = serde_json::from_str(text).map_err(json_error)?;
-        Ok(self.0.options.as_deref().unwrap_or(&given).deadline(&metadata).map(|at| at.0))
+        let options = self.0.options.as_deref().unwrap_or(&given);
+        Ok(self.0.deadline(options, &metadata).map(|at| at.0))
     }
 
     /// The number of earlier generations.
@@ -384,7 +385,7 @@ fn entry_of(entry: &Bound<'_, PyTuple>) -> PyResult<Entry> {
         }
         "imported" => {
             let body = body_of(&text(3)?, &item(4)?, usize::MAX)?;
-            Entry::Imported(Arc::new(Message { id: text(2)?, sent_at: at, body }))
+            Entry::Imported(Arc::new(Message { id: text(2)?, sent_at: at, body, lender: None }))
         }
         "patched" => Entry::Patched { name: text(2)? },
         "result" => delivered(Event::Result(item(2)?.extract()?)),

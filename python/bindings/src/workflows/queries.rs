@@ -369,6 +369,7 @@ pub(crate) fn filter_of(filter: &Bound<'_, PyDict>) -> PyResult<RunFilter> {
         before,
         texts: item("texts")?.and(Texts::new(&strings("texts")?)),
         limit: item("limit")?.map_or(Ok(100), |limit| limit.extract())?,
+        is_summary: true,
     })
 }
 
@@ -414,6 +415,9 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     row.set_item("wake_at", stored.run.as_ref().and_then(|run| run.wake_at).map(|at| at.0))?;
     row.set_item("queue", status.queue.as_deref())?;
     row.set_item("joined", stored.joined().map(CoordinationId::as_str))?;
+    let host =
+        stored.run.as_ref().filter(|it| !it.is_sealed).and_then(|it| it.status.joined.as_ref());
+    row.set_item("host", host.map(CoordinationId::as_str))?;
     row.set_item(
         "load",
         status.load.as_ref().map(serde_json::to_string).transpose().map_err(json_error)?,

@@ -55,6 +55,8 @@ pub(crate) struct PythonWorker {
     key: Text,
     keyed_queue: Option<Text>,
     key_position: Option<usize>,
+    timeout: Option<i64>,
+    joins: bool,
 }
 
 impl PythonWorker {
@@ -76,6 +78,8 @@ impl PythonWorker {
         let keyed_queue =
             worker.getattr("keyed_queue")?.extract::<Option<String>>()?.map(Text::from);
         let key_position = worker.getattr("key_position")?.extract()?;
+        let timeout = worker.getattr("run_timeout")?.extract()?;
+        let joins = worker.getattr("joins")?.extract()?;
         let (bridge, worker) = (Arc::clone(bridge), Arc::new(worker.unbind()));
         Ok(Self {
             bridge,
@@ -88,6 +92,8 @@ impl PythonWorker {
             key,
             keyed_queue,
             key_position,
+            timeout,
+            joins,
         })
     }
 
@@ -104,6 +110,14 @@ impl WorkflowWorker for PythonWorker {
 
     fn keyed_queue(&self) -> Option<&Text> {
         self.keyed_queue.as_ref()
+    }
+
+    fn timeout(&self) -> Option<i64> {
+        self.timeout
+    }
+
+    fn joins(&self) -> bool {
+        self.joins
     }
 
     fn key_position(&self) -> Option<usize> {

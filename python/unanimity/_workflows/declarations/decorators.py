@@ -495,7 +495,7 @@ class WorkflowFunction(Decorated, Generic[_Parameters, _Result]):
         configured.run_options = self.run_options.with_start(priority, start_at)
         if timeout_seconds is not None:
             configured.run_options = replace(
-                configured.run_options, timeout_seconds=timeout_seconds
+                configured.run_options, timeout_seconds=timeout_seconds, is_timeout_chosen=True
             )
             configured.run_options.timeout(self.name, InvalidRequest)
         if id is not None:

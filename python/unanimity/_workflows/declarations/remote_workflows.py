@@ -112,6 +112,8 @@ def completed_options(
     given, own, name = json.loads(options or "{}"), workflow.run_options, workflow.name
     if not given.pop("is_remote", False):
         given = _without_queue(given)
+    if given.pop("is_default_timeout", False):
+        given.pop("timeout", None)
     queue = given.get("queue", {}).get("name")
     if is_final and own.queue is not None and queue not in (None, own.queue.name):
         _logger.warning(
@@ -128,8 +130,8 @@ def completed_options(
                 f"{'join' if own.joins else 'debounce_seconds'}"
             )
         own = replace(own, debounce_seconds=None, debounce_max_seconds=None, joins=False)
-    if "succession" in given:
-        # Debouncing, replacing and joining are already decided.
+    if "succession" in given and (given["succession"] or not own.joins):
+        # The caller's succession is already in effect, and only joining can still be added.
         own = own.without_succession()
     try:
         args, kwargs = workflow.shape.arguments(arguments)
@@ -149,6 +151,7 @@ def completed_options(
         found = json.loads(own.recorded(name, {own.key or "": None}) or "{}")
     if "timeout" in given:
         found["timeout"] = given["timeout"]
+    found.pop("is_default_timeout", None)
     if given.get("succession"):
         found["key"] = given["key"]
     return json.dumps({**given, **found, "parameters": workflow.shape.positional_names(arguments)})

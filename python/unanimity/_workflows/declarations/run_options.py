@@ -34,6 +34,8 @@ class RunOptions:
     """Whether the first process with the workflow's definition must complete the options."""
     timeout_seconds: float | timedelta | None = None
     joins: bool = False
+    is_timeout_chosen: bool = False
+    """Whether the timeout is from `options()`, so that the worker's definition keeps it."""
 
     def check(self, name: str, parameters: frozenset[str]) -> None:
         """Validate the arguments of the decorator."""
@@ -159,6 +161,7 @@ class RunOptions:
             "priority": self.priority,
             "start_at": self.start_at and round(self.start_at.timestamp() * 1e6),
             "timeout": self.timeout(name),
+            "is_default_timeout": self.timeout_seconds is not None and not self.is_timeout_chosen,
             "held": [*self.held, *([queue, key] for queue in self._limits_per_key(name))],
             "is_remote": self.is_remote,
         }

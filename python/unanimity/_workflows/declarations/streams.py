@@ -121,7 +121,8 @@ class _Reader:
             page = await self.workflows.call(read, self.run_id, self._stream, (batch, after))
             if page is None:
                 raise InvalidRequest(f"there is no run '{self.run_id}'", code="request.not_found")
-            if not (page["is_sealed"] and page["joined"]):
+            # An open start may still begin a run of its own, so only `latest` reads its host.
+            if not (page["joined"] and (page["is_sealed"] or after is None)):
                 items = [StreamItem(n, value, *(step or ())) for n, value, step in page["items"]]
                 return _Page(items, page["batches"], page["is_sealed"])
             if self.run_id == first:

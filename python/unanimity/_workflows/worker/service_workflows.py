@@ -148,6 +148,8 @@ class Workflows:
         """The workflows that this service executes."""
         # The definitions of other workflows that it has been given.
         self._others: dict[str, WorkflowFunction[..., Any]] = {}
+        # Whether it has, or has started, a workflow with `join`.
+        self._has_joins = any(it.run_options.joins for it in self.known.values())
         self._checked_at: dict[str, float] = {}
         self._supported_until: dict[int, float] = {}
         self._stand_in: WorkflowStore | None = None
@@ -403,8 +405,8 @@ class Workflows:
             level = 0 if options is None else Runs.level_of(options)
         except ValueError as error:
             raise InvalidRequest(f"the options of the run are invalid: {error}") from error
-        if is_remote(options) and await self.will_join(name, options):
-            level = max(level, LEVEL_JOINS)
+        if await self.will_join(name, options):
+            level, self._has_joins = max(level, LEVEL_JOINS), True
         if level and monotonic() >= self._supported_until.get(level, 0):
             await self.require_current_release(_ACTION_OF_LEVEL[level], level)
             self._supported_until[level] = monotonic() + _SUPPORT_SECONDS
@@ -558,12 +560,25 @@ class Workflows:
         try:
             if await is_older_release_running(self):
                 return await send_to_older_release(self, run_id, topic, value, message_id)
+            host = None if topic in (CANCEL_TOPIC, RETRY_TOPIC) else await self._host_of(run_id)
+            if host and await self.call(self.runs.send, host, message_id, topic, value):
+                return True
             return bool(await self.call(self.runs.send, run_id, message_id, topic, value))
         except InvalidRequest as error:
             if error.code != "request.not_found":
                 raise
             message = f"there is no run '{run_id}'; start it before you send it messages"
             raise InvalidRequest(message, code=error.code) from None
+
+    async def _host_of(self, run_id: str) -> str | None:
+        """Return the run that has an open start's messages. Later starts would overtake a message
+        that the start had to forward.
+        """
+        driver = self.drivers.get(run_id)
+        if not self._has_joins or (driver is not None and driver.run is not None):
+            return None
+        record = await self.internals.describe(run_id)
+        return None if record is None or record._run is None else record._run["host"]
 
     def note_skipped(self, run_id: str, topic: str, problem: str) -> None:
         """Record that a run has skipped a message. Any thread and event loop may call this."""

@@ -72,6 +72,7 @@ async def wait_until_joined(workflows: Workflows, run_id: str) -> None:
         if (
             run is None
             or run["state"] != "queued"
+            or run["host"] is not None
             or run["queue"] not in (None, KEYS_PREFIX + run["workflow"])
             or workflows.runs.time() > run["incarnation"] + _JOIN_SECONDS * 1e6
             or not await will_join(workflows, run["workflow"], record.metadata.get(OPTIONS_KEY))

@@ -55,6 +55,8 @@ class WorkflowStore(IStorageStore):
         self.key = workflow.run_options.key or ""
         self.key_position = workflow.shape.position_of(self.key)
         self.keyed_queue = workflow.run_options.keyed_queue(workflow.name)
+        self.run_timeout = workflow.run_options.timeout(workflow.name)
+        self.joins = workflow.run_options.joins
         self.required = workflow.shape.required
         self.code = fingerprint_of_workflow(workflow.function)
         self.interrupt, self.end_isolation = self._executor.interrupt, self._executor.end_isolation

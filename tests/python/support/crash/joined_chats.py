@@ -20,6 +20,7 @@ from unanimity._workflows.replay.run_state import Run
 
 SENDERS_PER_PROCESS = 4
 IDLE_SECONDS = 0.05
+TIMEOUT_SECONDS = 2
 
 
 def log(name, **fields):
@@ -44,14 +45,17 @@ class Rude(Exception):
     pass
 
 
-@durable.workflow(key="key", join=True)
+@durable.workflow(key="key", join=True, timeout_seconds=TIMEOUT_SECONDS)
 async def chat(key: int) -> None:
     with suppress(TimeoutError):
         while True:
             message = await durable.receive("says", str, timeout_seconds=IDLE_SECONDS)
             await note(key, durable.run_id(), message)
-            if message.endswith("07"):
+            if message.endswith(("07", "0001")):
                 raise Rude
+            if message.endswith("0002") and message.startswith("handle"):
+                # The run times out, with the messages that arrive meanwhile.
+                await durable.sleep(2 * TIMEOUT_SECONDS)
     await note(key, durable.run_id(), None)
 
 

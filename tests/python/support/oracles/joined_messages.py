@@ -17,6 +17,7 @@ from crash.joined_chats import SENDERS_PER_PROCESS, logged
 from unanimity import CoordinationService
 from unanimity._coordination.dropped_work import read_dropped
 from unanimity._coordination.internals import Internals
+from unanimity._engine import RunHistory
 from unanimity._observe.history.census import OPEN_STATES
 from waiting import PATIENCE, until
 
@@ -95,7 +96,15 @@ async def _check(folder: Path, service: CoordinationService) -> Counter[str]:
         unread = {it.id for it in description.messages if it.topic == "says"} - set(read)
         # A cancellation may have come between one `receive` and its step.
         is_cancelled = any(it.topic != "says" for it in description.messages)
+        # A returned message is the business of its start.
+        records = await Internals(service).run_records(run.id) or ""
+        unread = {it for it in unread if f'"returned":"{it}"' not in records}
         assert len(unread) <= is_cancelled or f"{run.id}//unread" in listed, f"not listed: {unread}"
+        if '"is_timeout":true' in records or not is_cancelled:
+            # Only a cancellation or its own run drops the message of a start.
+            of_starts = {it for it in unread if not it.startswith("handle")} - {run.id}
+            is_requested = RunHistory(records).has_cancel_request
+            assert is_requested or len(of_starts) <= is_cancelled, f"dropped: {of_starts}"
         reported |= unread
     sent = logged(folder / "sent.log")
     accepted = {it["message"] for it in sent if it["is_accepted"]}

@@ -382,6 +382,33 @@ pub struct Generation {
     /// Whether the function was restarted for an unread message, and none was read or sent since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_restart: bool,
+    /// See [`JoinEvent::Called`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub called_at: Option<Timestamp>,
+    /// The number of messages that stay in the inbox. Their commands have been handled.
+    #[serde(default, skip_serializing_if = "crate::model::is_default")]
+    pub retained: usize,
+    /// The number of unread messages among those.
+    #[serde(default, skip_serializing_if = "crate::model::is_default")]
+    pub backlog: usize,
+}
+
+/// A fact about a run with `joins`. A text is the id of a message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JoinEvent {
+    /// This start has lent a message to the open run of its key.
+    Lent(Text, CoordinationId),
+    /// That run has read the message, or lists it as unread.
+    Settled(Text),
+    /// That run has returned the message, so this start has it again.
+    Recalled(Text),
+    /// This run has told the lender that it has read the message.
+    Acknowledged(Text, CoordinationId),
+    /// This run ends without the message, and leaves it to its lender.
+    Returned(Text),
+    /// A message has caused a call of the function, whose timeout counts from this time.
+    Called(Timestamp),
 }
 
 /// The version of the workflow function that executes a run.
@@ -508,6 +535,9 @@ pub enum Entry {
         /// The id of a message that the open run of the key has accepted from this one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         forwarded: Option<Text>,
+        /// What has happened to the messages of joining starts.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        joins: Vec<JoinEvent>,
     },
     /// A message from an earlier release or generation, or from the run itself. It precedes those
     /// in the inbox.
@@ -607,8 +637,10 @@ impl Entry {
                 }
                 _ => 4 * WITHOUT_VALUES,
             },
-            Self::Handled { buffered, forwarded, .. } => {
-                buffered.iter().map(|it| &it.0).chain(forwarded).map(|it| 6 * it.len() + 32).sum()
+            Self::Handled { buffered, forwarded, joins, .. } => {
+                let texts = buffered.iter().map(|it| &it.0).chain(forwarded);
+                let events = 16 * WITHOUT_VALUES * joins.len();
+                texts.map(|it| 6 * it.len() + 32).sum::<usize>() + events
             }
             Self::Ticket(_) => 4 * WITHOUT_VALUES,
             Self::Started { options, stores, .. } => {
@@ -629,7 +661,8 @@ impl Message {
     /// An upper bound on the JSON length of the message's values.
     pub fn json_size_bound(&self) -> usize {
         use super::run::MessageBody::{ChildEnded, Declare, Schedule, Value};
-        match &self.body {
+        let lender = self.lender.as_ref().map_or(0, |it| 6 * it.as_str().len() + 16);
+        let body = match &self.body {
             Value { value, .. }
             | ChildEnded {
                 completion: Completion::Returned(value) | Completion::Raised { error: value, .. },
@@ -638,6 +671,7 @@ impl Message {
             Schedule(ScheduleCommand::Define(it)) => it.arguments.json_size_bound(),
             Declare(_, declaration) => declaration.json_size_bound(),
             _ => 0,
-        }
+        };
+        lender + body
     }
 }

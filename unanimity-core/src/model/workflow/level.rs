@@ -27,8 +27,10 @@ impl Level {
     pub const PACKED_FLOATS: Self = Self(2);
     /// Knows runs that join the open run of their key.
     pub const JOINS: Self = Self(2);
+    /// Knows joining starts that stay open until their messages are read.
+    pub const LOANS: Self = Self(3);
     /// The level of this release.
-    pub const CURRENT: Self = Self::DEADLINES;
+    pub const CURRENT: Self = Self::LOANS;
 
     /// The lowest level among these processes and this one.
     pub fn lowest_of(instances: &[InstanceId]) -> Self {

@@ -22,6 +22,10 @@ pub type TicketId = (CoordinationId, TicketNumber);
 /// yet. It is requested on the run's behalf, and the run's own request replaces it.
 pub const PLACEHOLDER: TicketNumber = 1 << 40;
 
+/// The number in a *receipt*: a notice by which a run tells a joining start that it has read the
+/// message with the notice's id. No ticket has it.
+pub const RECEIPT: TicketNumber = 1 << 41;
+
 /// At most `starts` starts in any window of `micros` microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Rate {
@@ -195,6 +199,9 @@ pub struct RunOptions {
     /// How long the run may stay open, in microseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout: Option<i64>,
+    /// Whether the timeout is that of the caller's definition, which the worker's replaces.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_default_timeout: bool,
     /// When a rerun was started, if its request has the time of its original.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rerun_at: Option<Timestamp>,
@@ -243,6 +250,9 @@ pub struct Claim {
     /// See [`RunOptions::succession`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub succession: Option<Succession>,
+    /// The open run that has all messages of this one, which now only keeps its place.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<CoordinationId>,
 }
 
 impl Claim {

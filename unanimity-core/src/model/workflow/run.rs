@@ -243,6 +243,9 @@ pub struct Message {
     pub sent_at: Timestamp,
     /// The content.
     pub body: MessageBody,
+    /// The joining start that it belongs to, which stays open until the message is read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lender: Option<CoordinationId>,
 }
 
 /// The content of a message. The function receives the first two kinds, and the state machine

@@ -35,7 +35,8 @@ use crate::model::step::StepSummary;
 use crate::model::trace::{TRACEPARENT, TRACESTATE};
 use crate::model::value::{Text, Value};
 use crate::model::workflow::history::{
-    Completion, Definition, Entry, Event, Generation, Publication, Scheduled, Stored, Target,
+    Completion, Definition, Entry, Event, Generation, JoinEvent, Publication, Scheduled, Stored,
+    Target,
 };
 use crate::model::workflow::queue::{Control, Declaration, Notice, QueueEntry};
 use crate::model::workflow::rerun::{EarlierCall, Inheritance};
@@ -321,6 +322,9 @@ impl<'a> Footprint<'a> {
             at: _,
             next_ticket: _,
             is_restart: _,
+            called_at: _,
+            retained: _,
+            backlog: _,
         } = generation;
         self.value(arguments);
         self.texts.extend(awaited.iter().map(|topic| &**topic));
@@ -442,8 +446,19 @@ impl<'a> Footprint<'a> {
                 Event::Result(_) | Event::Time | Event::FunctionEnded => {}
             },
             Entry::Imported(message) => self.message(message),
-            Entry::Handled { forwarded, messages: _, buffered: _ } => {
+            Entry::Handled { forwarded, joins, messages: _, buffered: _ } => {
                 self.ids.extend(forwarded.as_deref());
+                for event in joins {
+                    match event {
+                        JoinEvent::Lent(id, run) | JoinEvent::Acknowledged(id, run) => {
+                            self.ids.extend([id.as_str(), run.as_str()]);
+                        }
+                        JoinEvent::Settled(id)
+                        | JoinEvent::Recalled(id)
+                        | JoinEvent::Returned(id) => self.ids.push(id),
+                        JoinEvent::Called(_) => {}
+                    }
+                }
             }
             Entry::Joined(run) => self.ids.push(run.as_str()),
             Entry::Published(publication) | Entry::Carried(publication) => {
@@ -497,7 +512,8 @@ impl<'a> Footprint<'a> {
     }
 
     fn message(&mut self, message: &'a Message) {
-        let Message { id, body, sent_at: _ } = message;
+        let Message { id, body, lender, sent_at: _ } = message;
+        self.ids.extend(lender.as_ref().map(CoordinationId::as_str));
         match body {
             MessageBody::Value { topic, value } => {
                 self.ids.push(id);

@@ -116,7 +116,7 @@ pub(super) fn begin_run(owner: &str, text: &str) -> Record {
 
 pub(super) fn message(text: &str) -> Record {
     let body = MessageBody::Value { topic: "news".into(), value: text.into() };
-    let message = Arc::new(Message { id: text.into(), sent_at: Timestamp(1), body });
+    let message = Arc::new(Message { id: text.into(), sent_at: Timestamp(1), body, lender: None });
     Record::Message { number: 0, message }
 }
 

@@ -369,7 +369,7 @@ pub enum Outgoing {
 impl Outgoing {
     /// A message for the state machine of a run or a dispatcher.
     pub fn command(to: CoordinationId, sent_at: Timestamp, body: MessageBody) -> Self {
-        Self::Message(to, Arc::new(Message { id: Text::default(), sent_at, body }))
+        Self::Message(to, Arc::new(Message { id: Text::default(), sent_at, body, lender: None }))
     }
 }
 
@@ -382,6 +382,31 @@ pub enum Sent {
     Closed,
     /// It may not be in the journal.
     Failed,
+}
+
+/// What has become of a message that a joining start has lent to a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recall {
+    /// The run has read it, or lists it as unread.
+    Kept,
+    /// The run has left it to its start.
+    Returned,
+    /// The run is not sealed.
+    Open,
+    /// The read has failed.
+    Failed,
+}
+
+impl Recall {
+    /// The answer for a message, given the records of its run. A run acknowledges what it keeps
+    /// before it ends, so one that was removed has returned the rest.
+    pub fn of(log: Option<&RunLog>, id: &str) -> Self {
+        match log {
+            Some(log) if !log.summary.is_sealed => Self::Open,
+            Some(log) if !History::of(log).has_returned(id) => Self::Kept,
+            _ => Self::Returned,
+        }
+    }
 }
 
 /// An input that only a workflow run receives.
@@ -407,6 +432,8 @@ pub enum RunInput {
     Sent(Vec<Sent>),
     /// The response to [`RunEffect::Forward`].
     Forwarded(Sent),
+    /// The response to [`RunEffect::Recall`].
+    Recalled(Recall),
     /// The response to [`RunEffect::Confirm`].
     Confirmed,
     /// The response to [`RunEffect::FindWorkers`]; `None` if the read failed.
@@ -448,8 +475,10 @@ pub enum RunEffect {
     /// Write to other coordinations, in order. At most one such effect is outstanding.
     Send(Vec<Outgoing>),
     /// Append a message to the inbox of this run. If that is sealed, the message counts as recorded
-    /// if the run has one with its id. At most one such effect is outstanding.
+    /// if the run has kept one with its id. At most one such effect is outstanding.
     Forward(CoordinationId, Arc<Message>),
+    /// Find out what this run has done with the message that has this id.
+    Recall(CoordinationId, Text),
     /// Respond once the preceding records are written.
     Confirm,
     /// Read the roster.

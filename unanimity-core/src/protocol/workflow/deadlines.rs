@@ -10,11 +10,19 @@ use super::boundary::RunEffect;
 use super::function::PendingJob;
 use super::{Effects, History, Workflow};
 use crate::model::time::Timestamp;
+use crate::model::value::Value;
 use crate::model::workflow::history::Entry;
+use crate::model::workflow::queue::RunOptions;
 use crate::model::workflow::run::{CANCEL_ID, Message, MessageBody};
 use crate::protocol::Effect;
 
 impl History {
+    /// The deadline of the current call of the function, given the metadata of the run's request.
+    pub fn deadline(&self, options: &RunOptions, metadata: &Value) -> Option<Timestamp> {
+        let (first, timeout) = (options.deadline(metadata)?, options.timeout?);
+        Some(self.called_at.map_or(first, |at| first.max(Timestamp(at.0.saturating_add(timeout)))))
+    }
+
     /// The reason for the run's cancellation, if its deadline has caused that.
     pub fn timeout_reason(&self) -> Option<&str> {
         match &self.message(CANCEL_ID)?.body {
@@ -33,11 +41,15 @@ impl History {
 impl Workflow {
     /// The deadline, in the run's time, unless the run is already ending.
     pub(crate) fn pending_deadline(&self) -> Option<Timestamp> {
-        let deadline = self.options.deadline(&self.assignment.request.metadata)?;
+        let deadline = self.history.deadline(&self.options, &self.assignment.request.metadata)?;
+        let is_replaced =
+            self.options.is_default_timeout && self.options.is_remote && self.has_code();
         let is_ending = self.history.message(CANCEL_ID).is_some()
             || self.completion().is_some()
-            || self.slots.joining.is_some();
-        (!is_ending && !self.history.is_too_new()).then_some(deadline)
+            || self.execution.is_restarting
+            || self.is_joining();
+        let has_none_yet = is_replaced || self.awaits_call();
+        (!is_ending && !has_none_yet && !self.history.is_too_new()).then_some(deadline)
     }
 
     pub(crate) fn advance_deadline(&mut self, now: Timestamp, effects: &mut Effects) {
@@ -49,7 +61,7 @@ impl Workflow {
         effects.late.push(Effect::Run(RunEffect::Warn(format!("the run {id} {late}"))));
         let reason = format!("the run {late}");
         let body = MessageBody::Cancel { reason, is_abort: false, is_timeout: true };
-        let message = Arc::new(Message { id: CANCEL_ID.into(), sent_at, body });
+        let message = Arc::new(Message { id: CANCEL_ID.into(), sent_at, body, lender: None });
         self.note(Entry::Imported(Arc::clone(&message)));
         self.execution.jobs.push(PendingJob::Message(message));
     }

@@ -131,7 +131,8 @@ impl Workflow {
             (RunState::Undoing, Decision::Abort)
         };
         let joined = self.joined().cloned().filter(|_| is_success);
-        let unread = if joined.is_some() { Vec::new() } else { self.unread() };
+        self.return_loans(is_success);
+        let unread = if joined.is_some() { Vec::new() } else { self.dropped_messages() };
         let kept = self.status.kept;
         let status = RunStatus { state, unread, joined, kept, ..RunStatus::default() };
         self.write_batches(status, Durability::Lazy, &mut effects.early);
@@ -182,7 +183,8 @@ impl Workflow {
     pub(crate) fn last_messages(&self, now: Timestamp) -> Vec<Outgoing> {
         let (request, time) = (&self.assignment.request, self.run_time(now));
         let tickets = self.history.tickets.all();
-        let mut all: Vec<_> = tickets.map(|it| self.report(now, it, Stage::Released)).collect();
+        let mut all = self.last_receipts(now);
+        all.extend(tickets.map(|it| self.report(now, it, Stage::Released)));
         if let (Some((parent, call)), Some(completion)) = (self.parent(), self.completion()) {
             let mut completion = completion.into_owned();
             if let Completion::Returned(result) = &mut completion {
@@ -192,7 +194,10 @@ impl Workflow {
             // The id says which incarnation of the parent the message is for.
             let incarnation = request.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
             let id = incarnation.map(|it| it.to_string().into()).unwrap_or_default();
-            all.push(Outgoing::Message(parent, Arc::new(Message { id, sent_at: time, body })));
+            all.push(Outgoing::Message(
+                parent,
+                Arc::new(Message { id, sent_at: time, body, lender: None }),
+            ));
         }
         if let Some(schedule) = request.metadata.get(SCHEDULE_KEY).and_then(Value::as_text) {
             let body = MessageBody::Schedule(ScheduleCommand::RunEnded(request.id.clone()));

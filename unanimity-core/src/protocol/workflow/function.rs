@@ -122,6 +122,8 @@ impl Function {
 pub(crate) struct Execution {
     /// What the function receives with its next activation.
     pub(crate) jobs: Vec<PendingJob>,
+    /// The messages that it gets later, and the number of `jobs` that precede them.
+    pub(crate) withheld: (usize, Vec<PendingJob>),
     /// The calls that the function has made, and that have not been scheduled.
     pub(crate) new_calls: VecDeque<NewCall>,
     /// The calls that the function no longer waits for.
@@ -286,6 +288,7 @@ impl Workflow {
         if self.open.has(Group::Uncertain) {
             return;
         }
+        self.limit_backlog();
         let mut fires_timers = self.is_timer_due(now) && !self.is_resuming();
         if let Some(Wait { timer: Some(timer), topics, .. }) = self.function.wait()
             && fires_timers
@@ -309,6 +312,7 @@ impl Workflow {
             return;
         }
         let pending = std::mem::take(&mut self.execution.jobs);
+        self.execution.withheld.0 = 0;
         let mut jobs: Vec<Job> = pending.into_iter().filter_map(|job| self.job_of(job)).collect();
         jobs.extend(fires_timers.then_some(Job::Time));
         self.run_function(Rule::Deliver, now, jobs, effects);
@@ -353,7 +357,7 @@ impl Workflow {
             jobs.push(PendingJob::Message(Arc::clone(message)));
         }
         jobs.extend(results.map(|(_, call)| PendingJob::Result(call, None)));
-        self.execution.jobs = jobs;
+        (self.execution.jobs, self.execution.withheld) = (jobs, Default::default());
     }
 
     pub(crate) fn replied(

@@ -30,7 +30,9 @@ impl Workflow {
         let is_settled = self.open.is_empty()
             && self.execution.to_undo.is_empty()
             && self.reads.scanned == self.history.inbox.len()
-            && !self.reads.wants_history();
+            && !self.reads.wants_history()
+            && matches!(self.function, Function::Continuing(_))
+            && self.read_loans().is_empty();
         let mut arguments = match &mut self.function {
             Function::Continuing(arguments) if is_settled => std::mem::take(arguments),
             _ => return,
@@ -50,7 +52,11 @@ impl Workflow {
             // The copies below may need several records, and must only repeat what is recorded.
             self.write_batches((*self.status).clone(), Durability::Lazy, &mut effects.early);
         }
-        let (old, (received, unread)) = (&self.history, self.sort_messages());
+        let (old, (received, mut unread)) = (&self.history, self.sort_messages());
+        let (time, is_restart) = (self.run_time(now), self.execution.is_restarting);
+        let count = unread.len();
+        let retained = self.retain_backlog(time, &received, &mut unread);
+        let backlog = count - unread.len();
         let next_call = old.next_call;
         let (version, options) =
             (old.version.unwrap_or(0).max(HISTORY_VERSION), old.options.clone());
@@ -74,15 +80,19 @@ impl Workflow {
             next_ticket: old.tickets.next,
             received,
             awaited: self.awaited_topics().take(TOPICS_KEPT).map(Text::from).collect(),
-            is_restart: self.execution.is_restarting || self.is_restart_fruitless(),
+            is_restart: is_restart || self.is_restart_fruitless(),
+            called_at: if is_restart { Some(time) } else { old.called_at },
+            retained: retained.len(),
+            backlog,
         })));
-        self.history = Arc::new(History::from_entries(entries.iter(), &[]));
+        self.history = Arc::new(History::from_entries(entries.iter(), &retained));
         (self.writes.entries, self.writes.index) = (entries, ValueIndex::default());
-        (self.reads.scanned, self.buffered) = (0, Vec::new());
+        (self.reads.scanned, self.buffered) = (retained.len(), Vec::new());
         self.set_function(Rule::Renew, Function::Absent);
-        self.growth = Growth::default();
+        (self.growth, self.execution.is_restarting) = (Growth::default(), false);
         self.suspicion.forgive();
-        let (first_batch, first_message) = (self.writes.batches, self.reads.received());
+        let first_batch = self.writes.batches;
+        let first_message = self.reads.received() - retained.len() as u64;
         let kept = Kept { first_batch, first_message, first_call: next_call };
         let status = RunStatus { kept, ..RunStatus::default() };
         self.write_batches(status, Durability::Forced, &mut effects.early);

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::queueing::loans::Loans;
 use super::queueing::tickets::Tickets;
 use super::steps::failures::Failures;
 use super::steps::retries::Attempts;
@@ -99,6 +100,9 @@ pub struct History {
     pub(crate) delivered_messages: BTreeSet<Text>,
     /// The messages that another run has accepted in this one's place.
     pub(crate) forwarded: BTreeSet<Text>,
+    pub(crate) loans: Loans,
+    /// See [`crate::model::workflow::history::JoinEvent::Called`].
+    pub(crate) called_at: Option<Timestamp>,
     /// The number of inbox messages whose commands have been handled.
     pub(crate) handled: usize,
     /// The counts of buffered messages when a status last had too many topics.
@@ -119,7 +123,7 @@ pub struct History {
     /// The start of this generation, unless it is the first.
     pub generation: Option<Arc<Generation>>,
     /// See [`Generation::received`].
-    received_earlier: BTreeSet<Text>,
+    pub(crate) received_earlier: BTreeSet<Text>,
     /// The run that this one has joined.
     pub(crate) joined: Option<CoordinationId>,
     /// The options, if the process that began the run had to complete them.
@@ -216,6 +220,10 @@ impl History {
 
     /// Adds the next message of the inbox. Returns whether the function must receive it.
     pub(crate) fn receive(&mut self, message: &Arc<Message>) -> bool {
+        let is_retained = self.generation.as_ref().is_some_and(|it| self.inbox.len() < it.retained);
+        if !(is_retained && self.received_earlier.contains(&message.id)) {
+            self.loans.borrow_if_lent(message);
+        }
         self.inbox.push(Arc::clone(message));
         self.note_first(message)
     }
@@ -307,14 +315,18 @@ impl History {
             }
             Entry::Delivered { event, at } => self.deliver(event, *at),
             Entry::Patched { name } => drop(self.patches.insert(name.clone())),
-            Entry::Handled { messages, buffered, forwarded } => {
+            Entry::Handled { messages, buffered, forwarded, joins } => {
                 self.forwarded.extend(forwarded.clone());
+                for event in joins {
+                    self.apply_join(event);
+                }
                 self.handled = *messages;
                 self.buffered.extend(buffered.iter().cloned());
                 self.buffered.retain(|_, count| *count > 0);
             }
             Entry::Imported(message) => {
                 self.imported.push(Arc::clone(message));
+                self.loans.borrow_if_lent(message);
                 self.note_first(message);
             }
             Entry::Aborted { reason, cause } if self.abort_reason.is_none() => {
@@ -336,6 +348,7 @@ impl History {
             Entry::Continued(generation) => {
                 self.received_earlier = generation.received.iter().cloned().collect();
                 self.tickets.next = generation.next_ticket;
+                (self.called_at, self.handled) = (generation.called_at, generation.retained);
                 (self.began_at, self.generation) =
                     (Some(generation.at), Some(Arc::clone(generation)));
             }
@@ -352,7 +365,8 @@ impl History {
             // Not every attempt is recorded, but one that has published must keep its number.
             call.attempts.count = call.attempts.count.max(*attempt);
             if value.stream == CHECKPOINTS {
-                call.checkpoint = Some(Arc::clone(value));
+                let previous = call.checkpoint.replace(Arc::clone(value));
+                call.attempts.note_checkpoint(previous, value);
             }
         }
     }

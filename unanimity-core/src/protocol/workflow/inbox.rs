@@ -17,8 +17,9 @@ use crate::model::outcome::Decision;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::model::workflow::history::{
-    CallKind, CallNumber, Cause, Completion, Entry, FUNCTION, HISTORY_VERSION,
+    CallKind, CallNumber, Cause, Completion, Entry, FUNCTION, HISTORY_VERSION, JoinEvent,
 };
+use crate::model::workflow::queue::RECEIPT;
 use crate::model::workflow::run::{Message, MessageBody, RunLog};
 use crate::protocol::{Effect, Machine};
 
@@ -179,7 +180,12 @@ impl Workflow {
         buffered.retain(|(topic, count)| recorded.remove(topic) != Some(*count));
         buffered.extend(recorded.into_keys().map(|topic| (topic, 0)));
         if !buffered.is_empty() {
-            self.note(Entry::Handled { messages: self.history.handled, buffered, forwarded: None });
+            self.note(Entry::Handled {
+                messages: self.history.handled,
+                buffered,
+                forwarded: None,
+                joins: Vec::new(),
+            });
         }
     }
 
@@ -232,7 +238,9 @@ impl Workflow {
         let mut has_effect = false;
         self.reads.scanned = self.history.handled.max(self.reads.scanned);
         while let Some(message) = self.history.inbox.get(self.reads.scanned).cloned() {
-            if !self.is_for_other_incarnation(&message)
+            if let MessageBody::Notice { ticket: RECEIPT, .. } = message.body {
+                self.note_join(JoinEvent::Settled(message.id.clone()));
+            } else if !self.is_for_other_incarnation(&message)
                 && !self.handle_command(now, &message.body, effects)
             {
                 break;
@@ -245,6 +253,7 @@ impl Workflow {
                 messages: self.reads.scanned,
                 buffered: Vec::new(),
                 forwarded: None,
+                joins: Vec::new(),
             });
         }
     }
@@ -276,7 +285,7 @@ impl Workflow {
             | MessageBody::Schedule(_)
             | MessageBody::Compact => {}
             MessageBody::Notice { queue, ticket, notice } => {
-                return self.noticed(queue, *ticket, notice);
+                return self.noticed(time, queue, *ticket, notice);
             }
             MessageBody::Abort { reason } => self.abort(reason.clone(), None, effects),
             MessageBody::Retry { call, reason } => self.redrive(*call, reason.as_ref()),

@@ -12,7 +12,8 @@
 //! process cannot execute. `streams` publishes values, and `generations` continues the run as new.
 //! `crashes` parks a function that crashes its process, `growth` limits the history, and `stores`
 //! binds the run to its stores. `restores` keeps its idempotency keys after a restore.
-//! `deadlines` cancels it when its time is up. `joining` hands its messages to another run.
+//! `deadlines` cancels it when its time is up. `joining` hands its messages to another run,
+//! `loans` settles them there, and `backlog` keeps many of them cheap.
 //! `dispatch` has the machines of queues and schedules, and
 //! `deadlocks` finds runs that wait for each other's slots. `rerun` reuses the results of a
 //! finished run. `rules` has the transition tables.
@@ -28,6 +29,7 @@
 //! - A run is suspended or sealed only if it has read all its messages. The journal checks this.
 
 mod admission;
+mod backlog;
 mod batches;
 mod boundary;
 mod crashes;
@@ -55,7 +57,7 @@ mod values;
 pub use admission::{Admission, admit};
 pub use boundary::{
     Activation, ActivationReply, Command, Compensated, Delays, Delivery, Job, NewCall, Outgoing,
-    Policy, Purpose, RunEffect, RunInput, Sent, Task, TaskAnswer, Wait,
+    Policy, Purpose, Recall, RunEffect, RunInput, Sent, Task, TaskAnswer, Wait,
 };
 pub use history::{Call, History};
 pub use queueing::capacity::{Capacity, Reserver};
@@ -130,6 +132,9 @@ pub trait RunMachine: Machine {
 
     /// Sets whether every live process can read compact values.
     fn allow_compact_values(&mut self, _is_allowed: bool) {}
+
+    /// Sets whether every live process knows starts that lend their messages.
+    fn allow_loans(&mut self, _is_allowed: bool) {}
 
     /// Whether another process can take it over now, without repeating any work.
     fn can_hand_over(&self) -> bool;
@@ -487,6 +492,7 @@ impl Workflow {
             RunInput::Sent(results) if self.phase == Phase::Active => self.reported(now, &results),
             RunInput::Sent(results) => self.end_reported(now, &results, effects),
             RunInput::Forwarded(result) => self.forwarded(now, result),
+            RunInput::Recalled(result) => self.recalled(now, result),
             RunInput::Confirmed => self.writes.values.is_writing = false,
             RunInput::Began(call) => self.began(Holder::Call(call)),
             RunInput::Published(attempt, item) => self.step_published(attempt, *item),
@@ -615,6 +621,10 @@ impl RunMachine for Workflow {
         self.writes.may_compact = is_allowed;
     }
 
+    fn allow_loans(&mut self, is_allowed: bool) {
+        self.slots.joining.may_lend = is_allowed;
+    }
+
     fn can_hand_over(&self) -> bool {
         matches!(self.phase, Phase::Loading | Phase::Active)
             && self.is_quiet()
@@ -636,7 +646,7 @@ impl RunMachine for Workflow {
             && !self.reads.is_active()
             && !self.has_news()
             && self.has_reported()
-            && self.slots.joining.is_none()
+            && !self.slots.joining.is_active()
     }
 
     fn is_outcome_current(&self) -> bool {

@@ -52,6 +52,19 @@ impl Workflow {
         self
     }
 
+    /// Sets the timeout of the workflow's definition, and whether its runs join each other.
+    pub fn with_workflow_defaults(mut self, timeout: Option<i64>, joins: bool) -> Self {
+        self.slots.workflow_defaults = (timeout, joins);
+        self
+    }
+
+    /// Whether this process's definition has a timeout or `joins`, where the caller chose nothing.
+    fn are_defaults_outdated(&self) -> bool {
+        let (options, (timeout, joins)) = (&self.options, self.slots.workflow_defaults);
+        let is_chosen = options.timeout.is_some() && !options.is_default_timeout;
+        (!is_chosen && options.timeout != timeout) || (joins && options.succession.is_none())
+    }
+
     /// Whether the request's queue or key may differ from those of this process's definition.
     fn is_request_outdated(&self) -> bool {
         let (options, Some(key)) = (&self.options, &self.slots.key_parameter) else { return false };
@@ -70,7 +83,9 @@ impl Workflow {
 
     /// Treats a start with another version of the definition like a start without one.
     pub(crate) fn check_options(&mut self) {
-        let is_outdated = self.has_code() && !self.has_begun() && self.is_request_outdated();
+        let is_outdated = self.has_code()
+            && !self.has_begun()
+            && (self.is_request_outdated() || self.are_defaults_outdated());
         self.options.is_remote |= is_outdated || self.history.options.is_some();
     }
 
@@ -121,7 +136,7 @@ impl Workflow {
     }
 
     pub(crate) fn advance_stewardship(&mut self, now: Timestamp, effects: &mut Effects) {
-        if self.role != Role::Steward {
+        if self.role != Role::Steward || self.is_joining() {
             return;
         }
         if let Some((reason, sent_at)) = self.plain_cancellation() {

@@ -81,7 +81,8 @@ impl Workflow {
         let (kept, queue) = (self.status.kept, self.awaited_queue());
         if self.is_queued() {
             let (state, due) = (RunState::Queued, self.start_time());
-            let joined = self.joined().cloned();
+            let host = self.history.loans.lent.values().next();
+            let joined = self.joined().or(host).cloned();
             return RunStatus { state, due, queue, joined, kept, ..RunStatus::default() };
         }
         let is_decided = self.reason_to_hold().is_some() || self.history.abort_reason.is_some();

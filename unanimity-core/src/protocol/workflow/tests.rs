@@ -138,7 +138,12 @@ impl Run {
     }
 
     fn send(&mut self, body: MessageBody) {
-        self.log.messages.push(Arc::new(Message { id: CANCEL_ID.into(), sent_at: self.now, body }));
+        self.log.messages.push(Arc::new(Message {
+            id: CANCEL_ID.into(),
+            sent_at: self.now,
+            body,
+            lender: None,
+        }));
         self.step(Input::Run(RunInput::Notified(self.log.messages.len() as u64)));
     }
 

@@ -283,7 +283,7 @@ impl RunsRunner {
         let summary = &mut self.log.summary;
         summary.messages += 1;
         let (id, messages) = (summary.messages.to_string().into(), summary.messages);
-        self.log.messages.push(Arc::new(Message { id, sent_at: self.now, body }));
+        self.log.messages.push(Arc::new(Message { id, sent_at: self.now, body, lender: None }));
         self.step(Input::Run(RunInput::Notified(messages)));
     }
 

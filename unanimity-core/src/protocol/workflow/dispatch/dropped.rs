@@ -43,7 +43,7 @@ pub(crate) fn dropped_item(
 fn item(id: Text, why: String, runs: Vec<Value>, sent_at: Timestamp) -> Arc<Message> {
     let fields = vec![("why".into(), Value::Text(why.into())), ("runs".into(), Value::List(runs))];
     let body = MessageBody::Value { topic: DROPPED_TOPIC.into(), value: Value::Map(fields) };
-    Arc::new(Message { id, sent_at, body })
+    Arc::new(Message { id, sent_at, body, lender: None })
 }
 
 /// The items in these records that have not been dismissed, oldest first.

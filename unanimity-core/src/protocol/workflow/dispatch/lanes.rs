@@ -61,6 +61,8 @@ struct Lane {
     /// The waiting tickets that join an open run, and the ticket that has last started.
     joiners: BTreeSet<Rank>,
     started: Option<TicketId>,
+    /// The waiting tickets that have been told to join a run.
+    joining: BTreeSet<TicketId>,
     placeholders: Placeholders,
 }
 
@@ -102,7 +104,11 @@ fn rank(id: &TicketId, member: &Member) -> Rank {
 
 /// Whether its run has begun to work, or to forward its messages.
 fn goes_first(member: &Member) -> bool {
-    member.claim.is_resumption || (member.claim.joins() && member.successor.is_some())
+    member.claim.is_resumption || is_joining(member)
+}
+
+fn is_joining(member: &Member) -> bool {
+    member.claim.joins() && (member.successor.is_some() || member.claim.host.is_some())
 }
 
 fn is_first((Reverse((goes_first, _)), ..): &Rank) -> bool {
@@ -141,6 +147,10 @@ impl Lanes {
 
     pub(super) fn rivals(&self, key: &str) -> Vec<TicketId> {
         self.by_key.get(key).map_or_else(Vec::new, |lane| lane.rivals.iter().cloned().collect())
+    }
+
+    pub(super) fn joining(&self, key: &str) -> Vec<TicketId> {
+        self.by_key.get(key).map_or_else(Vec::new, |lane| lane.joining.iter().cloned().collect())
     }
 
     pub(super) fn set(&mut self, id: &TicketId, member: Option<Member>) {
@@ -200,7 +210,9 @@ impl Lanes {
                 lane.started = is_added.then(|| id.clone());
             }
             if joins {
-                include(&mut lane.joiners, rank(id, member), is_ready);
+                let has_host = member.claim.host.is_some();
+                include(&mut lane.joiners, rank(id, member), is_ready && !has_host);
+                include(&mut lane.joining, id.clone(), waits && is_joining(member));
             } else if member.claim.succession.is_some() {
                 include(&mut lane.rivals, id.clone(), is_added && member.successor.is_none());
             }

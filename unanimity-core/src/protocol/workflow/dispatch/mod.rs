@@ -366,7 +366,12 @@ impl Dispatcher {
         self.idle_until.take_if(|_| !entries.is_empty());
         let kept = self.status.kept;
         let messages = usize::try_from(received - kept.first_message).unwrap_or(usize::MAX);
-        entries.push(Entry::Handled { messages, buffered: Vec::new(), forwarded: None });
+        entries.push(Entry::Handled {
+            messages,
+            buffered: Vec::new(),
+            forwarded: None,
+            joins: Vec::new(),
+        });
         (self.entries, self.handled) = (self.entries + entries.len(), received);
         self.record(entries, kept, out);
         let is_long = self.entries > self.rules().entries_max();

@@ -218,7 +218,26 @@ impl Queue {
             Some(claim) if !self.lanes.members().contains_key(&report.ticket) => {
                 self.admit(&report.ticket, claim.clone(), time);
             }
+            Some(claim) if claim.host.is_some() => self.stand_by(&report.ticket, claim),
             _ => self.advance(time, &report.ticket, report.stage),
+        }
+    }
+
+    /// Lets the next run join, because this one has lent its messages to the run that it was told.
+    fn stand_by(&mut self, id: &TicketId, claim: &Claim) {
+        let member = self.lanes.members().get(id).filter(|it| it.successor == claim.host);
+        if let Some(member) = member.filter(|it| it.stage == Stage::Requested).cloned() {
+            let member = Member { claim: claim.clone(), successor: None, ..member };
+            self.set(Rule::Join, id.clone(), Some(member));
+        }
+    }
+
+    /// Lets the runs that were joining the previous holder of a key join the next one.
+    fn rejoin(&mut self, key: &str) {
+        for id in self.lanes.joining(key) {
+            let mut member = self.lanes.members()[&id].clone();
+            (member.successor, member.claim.host) = (None, None);
+            self.set(Rule::Join, id, Some(member));
         }
     }
 
@@ -371,7 +390,7 @@ impl Queue {
             (Some(run), Stage::Requested) if joins => Notice::Joined(run.clone()),
             (Some(run), _) => {
                 let body = MessageBody::cancel(format!("it was replaced by the run '{run}'"));
-                let message = Message { id: CANCEL_ID.into(), sent_at: time, body };
+                let message = Message { id: CANCEL_ID.into(), sent_at: time, body, lender: None };
                 return Some(Outgoing::Message(id.0.clone(), Arc::new(message)));
             }
             (None, Stage::Requested) => Notice::Accepted,
@@ -444,8 +463,10 @@ impl Rules for Queue {
             let mut member = Member { stage: Stage::Granted, ..self.lanes.members()[&id].clone() };
             member.successor = None;
             member.is_rated = !member.claim.is_resumption && self.rates().next().is_some();
-            self.note(QueueEntry::Served(member.claim.key.clone()));
+            let key = member.claim.key.clone();
+            self.note(QueueEntry::Served(key.clone()));
             self.set(Rule::Grant, id.clone(), Some(member));
+            self.rejoin(&key);
             if self.to_notify.back() != Some(&id) {
                 self.to_notify.push_back(id);
             }

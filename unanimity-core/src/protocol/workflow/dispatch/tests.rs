@@ -107,7 +107,12 @@ impl Driver {
     }
 
     fn send(&mut self, body: MessageBody) {
-        self.log.messages.push(Arc::new(Message { id: "".into(), sent_at: self.now, body }));
+        self.log.messages.push(Arc::new(Message {
+            id: "".into(),
+            sent_at: self.now,
+            body,
+            lender: None,
+        }));
         self.log.summary.messages += 1;
         self.step(Input::Run(RunInput::Notified(self.log.summary.messages)));
     }

@@ -1,12 +1,14 @@
 //! Keeps one open run for each key: a new run joins the open one, and forwards its messages to it.
 //!
 //! The queue of the keys lets one run of a key join at a time, in the order of their starts. That
-//! run forwards one message at a time, and is sealed only when all are accepted. If the open run is
-//! sealed first, the joining run keeps the rest, and is the next to get the key.
+//! run forwards one message at a time. It only lends those of its own request: it then keeps its
+//! place in the queue, and is sealed when its *host* has read them (see `loans`). If the queue
+//! names another run or grants the key first, it recalls what the host has returned.
 //!
-//! Invariants: the notice to join stays unhandled until its target has rejected a message, so a new
-//! owner settles a message that is in doubt before it sees a grant. A transaction's messages are in
-//! the request of the run that it starts, so the run can neither join nor finish without them.
+//! Invariants: the notice to join stays unhandled until its target has all messages or has rejected
+//! one, so a new owner settles a message that is in doubt before it sees a grant. A transaction's
+//! messages are in the request of the run that it starts, so the run can neither join nor finish
+//! without them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,28 +17,44 @@ use crate::model::ids::CoordinationId;
 use crate::model::notes::MESSAGES_KEY;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
-use crate::model::workflow::history::{Completion, Entry};
+use crate::model::workflow::history::{Completion, Entry, JoinEvent};
 use crate::model::workflow::queue::{Holder, Stage};
 use crate::model::workflow::run::{CANCEL_ID, Message, MessageBody, topic_received_in};
 use crate::protocol::Effect;
-use crate::protocol::workflow::boundary::{RunEffect, Sent};
+use crate::protocol::workflow::boundary::{Recall, RunEffect, Sent};
 use crate::protocol::workflow::function::Function;
 use crate::protocol::workflow::rules::function::Rule;
-use crate::protocol::workflow::{Effects, PAUSE, Workflow};
+use crate::protocol::workflow::{Effects, PAUSE, Start, Workflow};
 
-/// A run's attempt to join the open run of its key.
+/// A write to the open run of the key, or a question about an earlier one.
 #[derive(Clone, Debug)]
+enum Request {
+    Forward(CoordinationId, Arc<Message>),
+    Recall(CoordinationId, Text),
+}
+
+/// What a machine knows about its run's attempt to join the open run of its key.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Joining {
-    target: CoordinationId,
-    /// The id of the message that is being forwarded.
-    outstanding: Option<Text>,
-    is_rejected: bool,
+    /// See [`crate::protocol::workflow::RunMachine::allow_loans`].
+    pub(crate) may_lend: bool,
+    /// The run in the notice that is being handled.
+    target: Option<CoordinationId>,
+    outstanding: Option<Request>,
+    /// The runs that are known to accept no messages.
+    closed: BTreeSet<CoordinationId>,
+}
+
+impl Joining {
+    pub(crate) fn is_active(&self) -> bool {
+        self.target.is_some() || self.outstanding.is_some()
+    }
 }
 
 fn message_of(fields: &Value, sent_at: Timestamp) -> Option<Message> {
     let topic = fields.get("topic")?.as_text()?.into();
     let body = MessageBody::Value { topic, value: fields.entry("value")?.clone() };
-    Some(Message { id: fields.get("message_id")?.as_text()?.into(), sent_at, body })
+    Some(Message { id: fields.get("message_id")?.as_text()?.into(), sent_at, body, lender: None })
 }
 
 impl Workflow {
@@ -47,9 +65,32 @@ impl Workflow {
 
     /// The run that does this one's work.
     pub(crate) fn joined(&self) -> Option<&CoordinationId> {
-        let joining = self.slots.joining.as_ref();
-        let complete = joining.filter(|_| self.history.undelivered().next().is_none());
-        complete.map(|it| &it.target).or(self.history.joined.as_ref())
+        let (joining, loans) = (&self.slots.joining, &self.history.loans);
+        let is_complete = |_: &&CoordinationId| {
+            self.is_queued()
+                && loans.lent.is_empty()
+                && joining.outstanding.is_none()
+                && self.history.undelivered().next().is_none()
+        };
+        let run = loans.host.as_ref().or(joining.target.as_ref());
+        run.filter(is_complete).or(self.history.joined.as_ref())
+    }
+
+    /// Whether another run has, or may get, the messages of this one, which must not begin.
+    pub(crate) fn is_joining(&self) -> bool {
+        let has_loans = !self.history.loans.lent.is_empty() || self.open_host().is_some();
+        self.is_queued() && (self.slots.joining.is_active() || has_loans || self.joined().is_some())
+    }
+
+    /// Whether it has messages of its own, and waits for the run that will read them.
+    pub(crate) fn awaits_call(&self) -> bool {
+        self.may_join()
+            && !self.history.imported.is_empty()
+            && self.history.tickets.stage_of(Holder::Key) <= Some(Stage::Requested)
+    }
+
+    fn open_host(&self) -> Option<&CoordinationId> {
+        self.history.loans.host.as_ref().filter(|it| !self.slots.joining.closed.contains(*it))
     }
 
     /// Copies the messages in the run's request to its history.
@@ -67,10 +108,28 @@ impl Workflow {
     }
 
     /// Acts on a notice to join a run. Returns whether the notice is settled.
-    pub(crate) fn join(&mut self, target: &CoordinationId) -> bool {
-        let new = || Joining { target: target.clone(), outstanding: None, is_rejected: false };
-        self.slots.joining.get_or_insert_with(new);
-        self.slots.joining.take_if(|it| it.is_rejected).is_some()
+    pub(crate) fn join(&mut self, target: &CoordinationId, follows_cancellation: bool) -> bool {
+        self.slots.joining.target = Some(target.clone());
+        let has_loans = !self.history.loans.lent.is_empty();
+        // An earlier cancellation must not be forwarded to the other run.
+        let is_cancelled =
+            follows_cancellation && !has_loans && self.history.undelivered_cancellation().is_some();
+        let is_void = is_cancelled || self.slots.joining.closed.contains(target);
+        let is_lent = has_loans && self.next_request().is_none() && self.has_reported();
+        if self.slots.joining.outstanding.is_some() || !(is_void || is_lent) {
+            return false;
+        }
+        self.slots.joining.target = None;
+        if let Some(mut ticket) = self.history.tickets.of(Holder::Key).filter(|_| !is_void).cloned()
+        {
+            // This lets the next start join.
+            (ticket.claim.host, ticket.is_reported) = (Some(target.clone()), false);
+            self.note(Entry::Ticket(Box::new(ticket)));
+            if self.respond_by().is_some() {
+                self.start = Start::Written;
+            }
+        }
+        true
     }
 
     /// Tells the queue whether others may join this run, which has the key.
@@ -85,31 +144,70 @@ impl Workflow {
         }
     }
 
-    /// Lets others join this run, or forwards its next message.
+    /// The next thing to settle with other runs. A message to the host may be in doubt, so that
+    /// comes first.
+    fn next_request(&self) -> Option<Request> {
+        let (history, joining) = (&self.history, &self.slots.joining);
+        let forward = |to: &CoordinationId| {
+            let mut message = Arc::clone(history.undelivered().next()?);
+            let is_own = history.imported.iter().any(|it| Arc::ptr_eq(it, &message));
+            if is_own && joining.may_lend {
+                Arc::make_mut(&mut message).lender = Some(self.assignment.request.id.clone());
+            }
+            Some(Request::Forward(to.clone(), message))
+        };
+        let target = joining.target.as_ref().filter(|it| !joining.closed.contains(*it));
+        let has_key = !history.tickets.is_waiting(Holder::Key);
+        let has_ended = |run: &CoordinationId| has_key || target.is_some_and(|it| it != run);
+        let recall = || {
+            let (id, run) = history.loans.lent.iter().find(|it| has_ended(it.1))?;
+            Some(Request::Recall(run.clone(), id.clone()))
+        };
+        self.open_host().and_then(&forward).or_else(recall).or_else(|| forward(target?))
+    }
+
+    /// Lets others join this run, or settles its next message.
     pub(crate) fn advance_joining(&mut self, now: Timestamp, effects: &mut Effects) {
-        if self.options.joins() && !self.history.tickets.is_waiting(Holder::Key) {
-            self.offer_key();
-        }
-        if let Some(joining) = self.slots.joining.as_mut().filter(|it| it.outstanding.is_none())
+        if !self.is_joining() {
+            if self.options.joins() && !self.history.tickets.is_waiting(Holder::Key) {
+                self.offer_key();
+            }
+        } else if self.slots.joining.outstanding.is_none()
             && self.slots.retry_at.is_none_or(|at| at <= now)
-            && let Some(message) = self.history.undelivered().next()
+            && let Some(request) = self.next_request()
         {
-            joining.outstanding = Some(message.id.clone());
-            let forward = RunEffect::Forward(joining.target.clone(), Arc::clone(message));
-            effects.late.push(Effect::Run(forward));
+            self.slots.joining.outstanding = Some(request.clone());
+            effects.late.push(Effect::Run(match request {
+                Request::Forward(to, message) => RunEffect::Forward(to, message),
+                Request::Recall(from, id) => RunEffect::Recall(from, id),
+            }));
         }
     }
 
     pub(crate) fn forwarded(&mut self, now: Timestamp, result: Sent) {
-        let Some(joining) = &mut self.slots.joining else { return };
-        let forwarded = joining.outstanding.take();
+        let Some(Request::Forward(to, message)) = self.slots.joining.outstanding.take() else {
+            return;
+        };
         match result {
             Sent::Recorded => {
-                let messages = self.history.handled;
-                self.note(Entry::Handled { messages, buffered: Vec::new(), forwarded });
+                let (messages, forwarded) = (self.history.handled, Some(message.id.clone()));
+                let loan = message.lender.as_ref().map(|_| JoinEvent::Lent(message.id.clone(), to));
+                let joins = loan.into_iter().collect();
+                self.note(Entry::Handled { messages, buffered: Vec::new(), forwarded, joins });
             }
-            Sent::Closed => joining.is_rejected = true,
+            Sent::Closed => drop(self.slots.joining.closed.insert(to)),
             Sent::Failed => self.slots.retry_at = Some(now + PAUSE),
+        }
+    }
+
+    pub(crate) fn recalled(&mut self, now: Timestamp, result: Recall) {
+        let Some(Request::Recall(_, id)) = self.slots.joining.outstanding.take() else { return };
+        match (result, self.slots.joining.target.clone()) {
+            (Recall::Kept, _) => self.note_join(JoinEvent::Settled(id)),
+            (Recall::Returned, _) => self.note_join(JoinEvent::Recalled(id)),
+            // The notice is a delayed copy, about a run that has preceded the host.
+            (Recall::Open, Some(target)) => drop(self.slots.joining.closed.insert(target)),
+            _ => self.slots.retry_at = Some(now + PAUSE),
         }
     }
 
@@ -130,6 +228,7 @@ impl Workflow {
         let unread = self.unread();
         // A cancellation that has come after the return is for the next generation.
         !self.history.delivered_messages.contains(CANCEL_ID)
+            && self.history.loans.returned.is_empty()
             && self.awaited_topics().any(|topic| unread.iter().any(|it| it.0 == topic))
             && !self.is_restart_fruitless()
     }
@@ -137,9 +236,12 @@ impl Workflow {
     /// Whether no message was read or sent since a restart. That bounds the number of restarts.
     pub(crate) fn is_restart_fruitless(&self) -> bool {
         let history = &self.history;
-        history.generation.as_ref().is_some_and(|it| it.is_restart)
-            && history.messages().count() == history.imported.len()
-            && self.sort_messages().1.len() == history.imported.len()
+        history.generation.as_ref().is_some_and(|it| {
+            let carried = history.imported.len() + it.backlog;
+            it.is_restart
+                && history.messages().count() == carried
+                && self.sort_messages().1.len() == carried
+        })
     }
 
     /// The topics that can restart the function, beginning with those of this generation.

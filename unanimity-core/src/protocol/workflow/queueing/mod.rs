@@ -3,5 +3,6 @@
 pub(super) mod capacity;
 pub(super) mod deadlocks;
 mod joining;
+pub(crate) mod loans;
 pub(super) mod slots;
 pub(super) mod tickets;

@@ -8,14 +8,15 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::capacity::Reservations;
 use super::joining::Joining;
+use super::loans::Loan;
 use crate::model::notes::WORKFLOW_KEY;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 use crate::model::workflow::dispatcher::{KEYS_PREFIX, queue_id};
-use crate::model::workflow::history::{CallNumber, Entry};
+use crate::model::workflow::history::{CallNumber, Entry, JoinEvent};
 use crate::model::workflow::queue::{
-    Claim, Holder, Limits, Notice, PLACEHOLDER, QueueSpec, Report, Stage, Succession, Ticket,
-    TicketNumber,
+    Claim, Holder, Limits, Notice, PLACEHOLDER, QueueSpec, RECEIPT, Report, Stage, Succession,
+    Ticket, TicketNumber,
 };
 use crate::model::workflow::run::MessageBody;
 use crate::protocol::Effect;
@@ -34,14 +35,18 @@ pub(crate) struct Slots {
     pub(crate) workflow_queue: Option<QueueSpec>,
     /// The key parameter of that definition; empty if it has none.
     pub(crate) key_parameter: Option<Text>,
+    /// The timeout of that definition, and whether it joins.
+    pub(crate) workflow_defaults: (Option<i64>, bool),
     /// The queue of the latest step that had one. Its release tells the queue the current limits.
     step_queue: Option<QueueSpec>,
     pub(crate) reservations: Reservations,
     /// For each queue with `max_per_process`: that limit, and the calls that may not request a slot
     /// yet, because the run could not use it.
     held_back: BTreeMap<Text, (usize, VecDeque<CallNumber>)>,
-    pub(crate) joining: Option<Joining>,
-    /// The outstanding reports.
+    pub(crate) joining: Joining,
+    /// The loans of the outstanding receipts.
+    receipts: VecDeque<Loan>,
+    /// The outstanding reports and receipts.
     pub(crate) reports: Vec<(TicketNumber, Stage)>,
     /// When the reports, a forwarded message, or the last messages of a sealed run are sent again.
     pub(crate) retry_at: Option<Timestamp>,
@@ -104,7 +109,7 @@ impl Workflow {
 
     /// Lets a queued run begin, once its time has come and it has its slots.
     pub(crate) fn advance_admission(&mut self, now: Timestamp, effects: &mut Effects) {
-        if !self.is_queued() || self.slots.joining.is_some() {
+        if !self.is_queued() || self.is_joining() {
             return;
         }
         if let Some(reason) = self.history.undelivered_cancellation().map(str::to_owned) {
@@ -269,7 +274,13 @@ impl Workflow {
     }
 
     /// Handles a message from a queue. Returns false if it must wait for the outstanding reports.
-    pub(crate) fn noticed(&mut self, queue: &Text, number: TicketNumber, notice: &Notice) -> bool {
+    pub(crate) fn noticed(
+        &mut self,
+        time: Timestamp,
+        queue: &Text,
+        number: TicketNumber,
+        notice: &Notice,
+    ) -> bool {
         // The caller of a joining run waits for its end, so that no later message overtakes it.
         let is_joining = self.may_join() && matches!(notice, Notice::Joined(_));
         if self.respond_by().is_some() && !is_joining {
@@ -279,6 +290,9 @@ impl Workflow {
         let is_obsolete = number == PLACEHOLDER && !self.options.is_remote && !self.may_join();
         match (notice, known) {
             (Notice::Granted { is_rated }, Some((Stage::Requested, holder))) => {
+                if holder == Holder::Key && self.awaits_call() {
+                    self.note_join(JoinEvent::Called(time));
+                }
                 let reports_start = *is_rated || (holder == Holder::Key && self.options.joins());
                 let stage = if reports_start { Stage::Granted } else { Stage::Started };
                 self.note(Entry::TicketMoved { ticket: number, stage, is_reported: true });
@@ -302,15 +316,16 @@ impl Workflow {
                 })));
             }
             (Notice::Joined(run), _) if self.is_queued() => {
-                // An earlier cancellation must not be forwarded to the other run.
                 let mut earlier = self.history.inbox[..self.reads.scanned].iter();
-                if earlier.any(|it| matches!(it.body, MessageBody::Cancel { .. })) {
-                    return true;
-                }
+                let is_cancelled = earlier.any(|it| matches!(it.body, MessageBody::Cancel { .. }));
                 if is_joining {
-                    return !self.history.tickets.is_waiting(Holder::Key) || self.join(run);
+                    let has_key = !self.history.tickets.is_waiting(Holder::Key);
+                    return has_key || self.join(run, is_cancelled);
                 }
-                self.note(Entry::Joined(run.clone()));
+                // An earlier cancellation must not be forwarded to the other run.
+                if !is_cancelled {
+                    self.note(Entry::Joined(run.clone()));
+                }
             }
             _ => {}
         }
@@ -348,9 +363,12 @@ impl Workflow {
             return;
         }
         let tickets = self.history.tickets.unreported();
-        let (outstanding, reports): (_, Vec<_>) =
+        let (mut outstanding, mut reports): (Vec<_>, Vec<_>) =
             tickets.map(|it| ((it.number, it.stage), self.report(now, it, it.stage))).unzip();
-        self.slots.reports = outstanding;
+        let loans = self.read_loans();
+        outstanding.extend(loans.iter().map(|_| (RECEIPT, Stage::Released)));
+        reports.extend(loans.iter().map(|it| self.receipt(now, it)));
+        (self.slots.reports, self.slots.receipts) = (outstanding, loans.into());
         if !reports.is_empty() {
             effects.late.push(Effect::Run(RunEffect::Send(reports)));
         }
@@ -359,7 +377,10 @@ impl Workflow {
     pub(crate) fn reported(&mut self, now: Timestamp, results: &[Sent]) {
         let outstanding = std::mem::take(&mut self.slots.reports);
         for ((ticket, stage), result) in outstanding.into_iter().zip(results) {
-            if *result != Sent::Recorded {
+            let loan = if ticket == RECEIPT { self.slots.receipts.pop_front() } else { None };
+            if let Some((id, lender)) = loan.filter(|_| *result != Sent::Failed) {
+                self.note_lazily(self.join_entry(JoinEvent::Acknowledged(id, lender)));
+            } else if *result != Sent::Recorded {
                 self.slots.retry_at = Some(now + PAUSE);
             } else if self.history.tickets.get(ticket).is_some_and(|it| it.stage == stage) {
                 self.note_lazily(Entry::TicketMoved { ticket, stage, is_reported: true });

@@ -17,7 +17,7 @@ use crate::model::workflow::older_texts;
 use crate::model::workflow::rerun::{
     CANCEL, Cue, ENDING_KEY, EarlierCall, Fate, Inheritance, SEND, Seed,
 };
-use crate::model::workflow::run::{MessageBody, RunLog};
+use crate::model::workflow::run::{Message, MessageBody, RunLog};
 
 /// Larger arguments are compared only by their digest.
 const ARGUMENT_BYTES_MAX: usize = 1 << 20;
@@ -71,7 +71,8 @@ pub fn facts(
     let messages = history.messages().map(|it| it.0).filter(|it| !known.contains(&it.id));
     let messages = messages.filter(|it| !history.forwarded.contains(&it.id));
     let messages = messages.filter(|it| matches!(it.body, MessageBody::Value { .. }));
-    all.messages.extend(messages.cloned());
+    // Their starts have ended, so the rerun cannot return them.
+    all.messages.extend(messages.map(|it| Arc::new(Message { lender: None, ..(**it).clone() })));
     (all.of, all.stores) = (id.clone(), history.stores.clone());
     all.dropped_topics.clear();
     let unused = all.calls.iter().enumerate().filter(|it| !history.by_origin.contains_key(&it.0));

@@ -131,7 +131,12 @@ impl Workflow {
         let value = Value::List(vec![run.as_str().into(), number.into(), elapsed.into()]);
         let body = MessageBody::Value { topic: RESUMPTION_TOPIC.into(), value };
         // With this time, it precedes all other messages and results.
-        self.import(&Arc::new(Message { id: self.resumption_id(), sent_at: Timestamp(0), body }));
+        self.import(&Arc::new(Message {
+            id: self.resumption_id(),
+            sent_at: Timestamp(0),
+            body,
+            lender: None,
+        }));
         for message in heir.messages.iter().filter(|it| topic_of(it).is_some()) {
             self.import(message);
         }

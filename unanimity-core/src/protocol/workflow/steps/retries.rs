@@ -4,19 +4,22 @@
 //! delay follows the last attempt. An outage, a requested retry and a crash use up no retry, unless
 //! the call has a limit of its own, in which case an outage does.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::failures::Failures;
 use crate::model::ids::InstanceId;
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
-use crate::model::workflow::history::{Entry, Failure};
+use crate::model::workflow::history::{Entry, Failure, Publication};
 use crate::protocol::retry::{Backoff, jitter};
 use crate::protocol::workflow::boundary::{Delays, Policy, Task};
 use crate::protocol::workflow::status::RETRY_HINT;
 
 /// A call is parked after this many consecutive crashes with the same code.
 pub(crate) const CRASHES_MAX: u32 = 5;
+/// It is parked after this many in all, even if it makes progress between them.
+const ALL_CRASHES_MAX: u32 = 100;
 /// After this many crashes, a call must start alone, so that it can be told from its neighbours.
 pub(crate) const ISOLATED_FROM: u32 = 2;
 /// The number of retries of a call without a limit of its own.
@@ -56,6 +59,12 @@ pub struct Attempts {
     running: Option<Text>,
     /// The consecutive crashes of each version of the code.
     crashes: Vec<(Text, u32)>,
+    /// All crashes of each version of the code.
+    all_crashes: Vec<(Text, u32)>,
+    /// The checkpoint that the latest attempt with a checkpoint has begun with.
+    inherited: Option<Arc<Publication>>,
+    /// Whether the running attempt has left another checkpoint, which ends a series of crashes.
+    has_progressed: bool,
     /// The instance and code of each attempt that hit a programming error.
     bugs: Vec<(InstanceId, Text)>,
 }
@@ -93,7 +102,23 @@ impl Attempts {
         self.running.is_some()
     }
 
+    /// Compares a new checkpoint with the last one of the earlier attempts.
+    pub(crate) fn note_checkpoint(
+        &mut self,
+        previous: Option<Arc<Publication>>,
+        new: &Publication,
+    ) {
+        if previous.as_ref().is_none_or(|it| it.source != new.source) {
+            self.inherited = previous;
+        }
+        self.has_progressed =
+            self.inherited.as_ref().is_none_or(|it| it.value.unpacked() != new.value.unpacked());
+    }
+
     pub(crate) fn apply(&mut self, entry: &Entry) {
+        if std::mem::take(&mut self.has_progressed) {
+            self.crashes.clear();
+        }
         match entry {
             Entry::AttemptStarted { code, .. } => {
                 self.needs_code = false;
@@ -157,15 +182,21 @@ impl Attempts {
     }
 
     fn count_crash(&mut self, code: &Text) {
-        match self.crashes.iter_mut().find(|(known, _)| known == code) {
-            Some((_, count)) => *count += 1,
-            None => self.crashes.push((code.clone(), 1)),
+        for counts in [&mut self.crashes, &mut self.all_crashes] {
+            match counts.iter_mut().find(|(known, _)| known == code) {
+                Some((_, count)) => *count += 1,
+                None => counts.push((code.clone(), 1)),
+            }
         }
     }
 
     /// The consecutive crashes of this code. No attempt may be running here.
     pub(crate) fn crashes_of(&self, code: &str) -> u32 {
-        let earlier = self.crashes.iter().find(|(known, _)| known == code).map_or(0, |it| it.1);
+        self.count_with_latest(if self.has_progressed { &[] } else { &self.crashes }, code)
+    }
+
+    fn count_with_latest(&self, counts: &[(Text, u32)], code: &str) -> u32 {
+        let earlier = counts.iter().find(|(known, _)| known == code).map_or(0, |it| it.1);
         let is_latest = self.running.as_ref().is_some_and(|it| it.is_empty() || it == code);
         earlier + u32::from(is_latest)
     }
@@ -182,6 +213,12 @@ impl Attempts {
             return Some(format!(
                 "the process died {CRASHES_MAX} times in a row while {name}() was running; \
                  {AGAIN}, {RETRY_HINT}"
+            ));
+        }
+        if self.count_with_latest(&self.all_crashes, code) >= ALL_CRASHES_MAX {
+            return Some(format!(
+                "the process died {ALL_CRASHES_MAX} times while {name}() was running; {AGAIN}, \
+                 {RETRY_HINT}"
             ));
         }
         let same_code = self.bugs.iter().filter(|(_, known)| known == code);
@@ -252,4 +289,34 @@ pub(crate) fn requested_delay(least: Duration, seed: u64) -> Duration {
 /// would otherwise add an entry every few seconds.
 pub(crate) fn is_outage_recorded(outages: u32) -> bool {
     outages < 10 || outages.is_multiple_of(100)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::value::Value;
+
+    /// The number of crashes after which a step with these checkpoints in each attempt is held.
+    fn crashes_until_held(checkpoints: impl Fn(i64) -> Vec<i64>) -> Option<i64> {
+        let (mut attempts, mut latest) = (Attempts::first(), None);
+        (1..200).find(|number| {
+            for value in checkpoints(*number) {
+                let source = Some((0, "step".into(), attempts.count));
+                let (stream, value) = (Text::default(), Value::Int(value));
+                let new = Arc::new(Publication { stream, position: 1, value, source });
+                attempts.note_checkpoint(latest.replace(Arc::clone(&new)), &new);
+            }
+            let reason = attempts.reason_to_hold("step", (&InstanceId::nobody(), "code"), None);
+            attempts.apply(&Entry::AttemptStarted { call: 0, code: "code".into() });
+            reason.is_some()
+        })
+    }
+
+    #[test]
+    fn only_another_last_checkpoint_clears_the_consecutive_crashes() {
+        assert_eq!(crashes_until_held(|_| Vec::new()), Some(5));
+        assert_eq!(crashes_until_held(|_| vec![1, 2]), Some(5));
+        assert_eq!(crashes_until_held(|number| vec![number.min(8)]), Some(12));
+        assert_eq!(crashes_until_held(|number| vec![number]), Some(100));
+    }
 }

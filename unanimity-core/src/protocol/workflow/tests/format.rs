@@ -193,9 +193,23 @@ fn a_joining_run_keeps_its_meaning() {
 }
 
 #[test]
+fn loans_keep_their_meaning() {
+    let history = History::of(&log_of(include_str!("loans-6.jsonl")));
+    assert!(history.options.as_ref().unwrap().is_default_timeout);
+    assert!(history.generation.as_ref().is_some_and(|it| (it.retained, it.backlog) == (3, 2)));
+    assert!(history.message("first").unwrap().lender.is_some() && history.has_returned("first"));
+    assert_eq!(history.loans.lent.keys().map(|it| &**it).collect::<Vec<_>>(), ["own"]);
+    assert_eq!(history.called_at.map(|it| it.0), Some(7));
+}
+
+#[test]
 fn buffered_topics_keep_their_meaning() {
-    let entry =
-        Entry::Handled { messages: 2, buffered: vec![("reply".into(), 1)], forwarded: None };
+    let entry = Entry::Handled {
+        messages: 2,
+        buffered: vec![("reply".into(), 1)],
+        forwarded: None,
+        joins: Vec::new(),
+    };
     let text = r#"{"handled":{"messages":2,"buffered":[["reply",1]]}}"#;
     assert_eq!(serde_json::to_string(&entry).unwrap(), text);
     let status: RunStatus = serde_json::from_str(r#"{"more_buffered":20}"#).unwrap();

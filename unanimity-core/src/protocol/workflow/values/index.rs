@@ -5,9 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::digests::{Items, Tree, typed_digest};
 use super::known_texts::KnownTexts;
 use super::prefixes::{Prefix, RECENT_TEXTS, RecentTexts};
-use super::{Digest, Values, is_large, items};
+use super::{Digest, Values, is_large, items, scalar_bytes};
 use crate::model::value::Value;
 use crate::model::workflow::history::{Definition, Entry, IN_ARGUMENTS, Stored, ValueNumber};
+
+/// The number of items at the end of a list that are compared with those of earlier lists.
+const ENDING_ITEMS: usize = 8;
 
 /// The digests of a run's values.
 #[derive(Clone, Debug, Default)]
@@ -22,6 +25,8 @@ pub(crate) struct ValueIndex {
     text_bases: BTreeMap<ValueNumber, Prefix<ValueNumber>>,
     /// The lengths of all collections.
     item_counts: BTreeSet<usize>,
+    /// By the digest of a last item: those of the last items of the latest such list, in reverse.
+    endings: BTreeMap<Digest, Vec<Digest>>,
 }
 
 /// Computes the digests of a history's definitions in order, without rebuilding its collections.
@@ -214,18 +219,55 @@ impl ValueIndex {
     }
 
     fn define_collection(&mut self, tree: &Tree<'_>, entries: &mut Vec<Entry>) -> Definition {
-        let base = self.base_of(tree, entries);
+        let (mut base, count) = (self.base_of(tree, entries), items(tree.value).count());
+        let length = count - self.repeated_ending(tree);
+        if length < count && length > base.map_or(0, |it| it.length) {
+            // The part before a fixed ending is the base of the next such list.
+            let body = self.define_items(tree, base, length, entries);
+            entries.push(Entry::Value(body));
+            let of = self.add(tree.hash_items(length, |_| ()).into_digest());
+            base = Some(Prefix { of, length });
+        }
+        self.define_items(tree, base, count, entries)
+    }
+
+    /// The number of items with which a list ends like an earlier one.
+    #[inline(never)]
+    fn repeated_ending(&mut self, tree: &Tree<'_>) -> usize {
+        let Value::List(all) = tree.value else { return 0 };
+        let digest_of = |(position, item): (usize, &Value)| {
+            let part =
+                tree.parts.iter().rev().take(ENDING_ITEMS).find(|it| it.position == position);
+            part.map_or_else(|| Tree::of(item).digest, |it| it.digest)
+        };
+        let last = all.iter().enumerate().rev().take(ENDING_ITEMS);
+        // The ends of embeddings are not worth their digests.
+        let last = last.take_while(|it| scalar_bytes(it.1).is_none());
+        let ending: Vec<_> = last.map(digest_of).collect();
+        let Some(key) = ending.first().copied() else { return 0 };
+        let earlier = self.endings.insert(key, ending.clone()).unwrap_or_default();
+        earlier.iter().zip(&ending).take_while(|(one, other)| one == other).count()
+    }
+
+    /// Defines the collection that has the first `end` items.
+    fn define_items(
+        &mut self,
+        tree: &Tree<'_>,
+        base: Option<Prefix<ValueNumber>>,
+        end: usize,
+        entries: &mut Vec<Entry>,
+    ) -> Definition {
         let skipped = base.map_or(0, |it| it.length);
         let mut shared = Vec::new();
-        for part in tree.parts.iter().filter(|it| it.position >= skipped) {
+        for part in tree.parts.iter().filter(|it| (skipped..end).contains(&it.position)) {
             shared.push((part.position - skipped, self.share(part, entries)));
         }
-        self.item_counts.insert(items(tree.value).count());
-        let rest = items(tree.value).skip(skipped);
+        self.item_counts.insert(end);
+        let rest = items(tree.value).take(end).skip(skipped);
         let own = |item: &Value| if is_large(item) { Value::Null } else { item.clone() };
         let rest = match tree.value {
             Value::Map(_) => Value::Map(rest.map(|(key, it)| (key.into(), own(it))).collect()),
-            Value::List(all) if shared.is_empty() => Value::List(all[skipped..].to_vec()),
+            Value::List(all) if shared.is_empty() => Value::List(all[skipped..end].to_vec()),
             _ => Value::List(rest.map(|(_, item)| own(item)).collect()),
         };
         Definition::Collection { base: base.map(|it| it.of), rest, shared }

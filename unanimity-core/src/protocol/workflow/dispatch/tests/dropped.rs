@@ -17,7 +17,7 @@ fn dropped_work_is_listed_until_it_is_dismissed_across_restarts_and_snapshots() 
         let topic = random.pick(&["dropped", "dismissed"]);
         crate::protocol::include(&mut model, id.clone(), topic == "dropped");
         let body = MessageBody::Value { topic: topic.into(), value: "why".into() };
-        list.log.messages.push(Arc::new(Message { id, sent_at: list.now, body }));
+        list.log.messages.push(Arc::new(Message { id, sent_at: list.now, body, lender: None }));
         list.log.summary.messages += 1;
         match random.below(10) {
             0 => list.restart(),
@@ -35,7 +35,12 @@ fn one_item_stands_for_the_oldest_of_too_many() {
     for number in 0..12_000_i64 {
         let body = MessageBody::Value { topic: "dropped".into(), value: "why".into() };
         let id = number.to_string().into();
-        list.log.messages.push(Arc::new(Message { id, sent_at: Timestamp(number), body }));
+        list.log.messages.push(Arc::new(Message {
+            id,
+            sent_at: Timestamp(number),
+            body,
+            lender: None,
+        }));
     }
     let items = dropped_in(&list.log);
     assert!((9_000..=10_000).contains(&items.len()));

@@ -129,7 +129,8 @@ fn a_first_worker_gets_no_grant_before_its_placeholders_are_read() {
     let earlier = Claim { key: "a".into(), workflow: "credit".into(), ..Claim::default() };
     queue.request(2, Claim { at: Timestamp(2), ..earlier.clone() });
     // Behind a pooler, there is no notification until the next poll.
-    let message = Message { id: "".into(), sent_at: queue.now, body: placeholder(1, &earlier) };
+    let message =
+        Message { id: "".into(), sent_at: queue.now, body: placeholder(1, &earlier), lender: None };
     queue.log.messages.push(Arc::new(message));
     queue.log.summary.messages += 1;
     queue.roster = with_credit;
@@ -233,7 +234,8 @@ fn a_workflow_that_moves_here_gets_no_grant_before_its_placeholders_are_read() {
     queue.wait_until(queue.now + MINUTE);
     let earlier = Claim { key: "a".into(), workflow: "credit".into(), ..Claim::default() };
     queue.request(2, Claim { at: Timestamp(2), ..earlier.clone() });
-    let message = Message { id: "".into(), sent_at: queue.now, body: placeholder(1, &earlier) };
+    let message =
+        Message { id: "".into(), sent_at: queue.now, body: placeholder(1, &earlier), lender: None };
     queue.log.messages.push(Arc::new(message));
     queue.log.summary.messages += 1;
     queue.roster = credit_in("accounts");

@@ -1,0 +1,230 @@
+"""A joining start's message belongs to that start, whatever becomes of the key's open run."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from unanimity import CoordinationService, durable
+from unanimity.testing import memory_service, skip_time
+from waiting import PATIENCE, until
+from workflow_journals import NewService, on_one_journal, shows, until_suspended
+from workflow_journals import on_journal as on_journal
+from workflow_journals import quick_suspension as quick_suspension
+
+
+class Rude(Exception):
+    pass
+
+
+@durable.workflow(key="user", join=True, timeout_seconds=600)
+async def chat(user: str, start: str) -> list[Any]:
+    heard = [start]
+    try:
+        while (text := await durable.receive("says")) != "bye":
+            if text == "think":
+                await durable.publish("state", "thinking")
+                if await durable.receive("verdict") == "rude":
+                    raise Rude
+            heard.append(text)
+    except asyncio.CancelledError:
+        if start == "tidy":
+            await durable.receive("cleaned")
+        raise
+    return heard
+
+
+async def say(service: CoordinationService, id: str, *texts: Any, workflow: Any = chat) -> Any:
+    async with service.transaction() as tx:
+        tx.start_workflow(workflow, "ann", id, id=id)
+        for number, text in enumerate(texts):
+            tx.send(id, "says", text, id=f"{id} {number}")
+    assert (await service.wait_for(tx.coordination_id, PATIENCE)).code is None
+    return service.get_workflow(id)
+
+
+async def until_it_has(run: Any, id: str) -> None:
+    async def has_it() -> bool:
+        return any(it.id == id for it in (await run.describe()).messages)
+
+    await until(has_it, id)
+
+
+async def busy(service: CoordinationService, *ids: str) -> list[Any]:
+    """Start a run that reads nothing for now, and these starts, whose messages it has."""
+    runs = [await say(service, "first", "think")]
+    await shows(runs[0], "verdict")
+    for id in ids:
+        runs.append(await say(service, id, id))
+        await until_it_has(runs[0], f"{id} 0")
+    return runs
+
+
+async def dropped(service: CoordinationService) -> list[str]:
+    return [it.coordination_id for it in await service.stuck() if it.kind == "dropped"]
+
+
+async def test_the_start_of_an_unread_message_follows_a_failed_run(on_journal: NewService) -> None:
+    async with on_journal(workflows=[chat]) as service:
+        first, *others = await busy(service, "a", "b", "bye")
+        assert await others[1].latest("state") == "thinking"
+        await first.send("verdict", "rude")
+        assert [await it.result(PATIENCE) for it in others] == [["a", "a", "b"]] * 3
+        assert [(await it.describe()).joined for it in others] == [None, "a", "a"]
+        with pytest.raises(Rude):
+            await first.result(PATIENCE)
+        assert not await dropped(service)
+
+
+@on_one_journal
+@pytest.mark.usefixtures("quick_suspension")
+async def test_suspended_starts_keep_their_messages_across_a_restart(
+    on_journal: NewService,
+) -> None:
+    async with on_journal(workflows=[chat]) as service:
+        await busy(service, "a", "bye")
+        await until_suspended(service, "a", "bye", "unanimity.queue/unanimity.keys chat")
+    async with on_journal(workflows=[chat]) as service:
+        await service.send("first", "verdict", "rude")
+        assert await service.get_workflow("bye").result(PATIENCE) == ["a", "a"]
+
+
+async def test_a_start_ends_as_joined_once_its_message_is_read() -> None:
+    async with memory_service(workflows=[chat]) as service:
+        first, second = await busy(service, "a")
+        assert await second.send("says", "plain")
+        third = await say(service, "b", "b")
+        await first.send("verdict", "fine")
+        for run in (second, third):
+            await service.wait_for(run.id, PATIENCE)
+            assert (await run.describe()).joined == "first"
+        await first.send("says", "bye")
+        assert await second.result(PATIENCE) == ["first", "think", "a", "plain", "b"]
+
+
+async def test_a_plain_message_stays_listed_and_a_rerun_gets_no_returned_one() -> None:
+    async with memory_service(workflows=[chat]) as service:
+        first, second = await busy(service, "bye")
+        await first.send("says", "plain", id="plain")
+        await first.send("verdict", "rude")
+        assert await second.result(PATIENCE) == ["bye"]
+        await service.wait_for("first", PATIENCE)
+        assert (await first.describe()).unread == {"says": 1}
+        rerun = await first.rerun()
+        await service.wait_for(rerun.id, PATIENCE)
+        ids = {it.id for it in (await rerun.describe()).messages}
+        assert "plain" in ids
+        assert "bye 0" not in ids
+
+
+async def test_a_run_that_times_out_leaves_the_full_time_to_the_next() -> None:
+    async with memory_service(workflows=[chat]) as service:
+        first, second = await busy(service, "a")
+        await skip_time(service, 601)
+        with pytest.raises(durable.WorkflowTimedOut):
+            await first.result(PATIENCE)
+        await shows(second, "says")
+        await skip_time(service, 500)
+        await second.send("says", "bye")
+        assert await second.result(PATIENCE) == ["a", "a"]
+
+
+@pytest.mark.parametrize("continues", [False, True])
+async def test_a_restart_has_the_full_time_but_a_continuation_does_not(continues: bool) -> None:
+    @durable.workflow(key="user", join=True, timeout_seconds=600)
+    async def sync(user: str, start: str) -> Any:
+        text = await durable.receive("says")
+        await durable.sleep(400)
+        if continues:
+            await durable.continue_as_new(sync, user, start)
+        return text
+
+    async with memory_service(workflows=[sync]) as service:
+        run = await say(service, "first", 1, 2, 3, workflow=sync)
+        await skip_time(service, 1_300)
+        if continues:
+            with pytest.raises(durable.WorkflowTimedOut):
+                await run.result(PATIENCE)
+        else:
+            assert await run.result(PATIENCE) == 3
+
+
+@pytest.mark.parametrize("through", [0, 1])
+async def test_messages_before_a_cancellation_stay_listed(through: int) -> None:
+    async with memory_service(workflows=[chat]) as service:
+        runs = await busy(service, "a")
+        assert await runs[through].cancel()
+        later = await say(service, "bye", "bye")
+        for run in runs:
+            with pytest.raises(durable.WorkflowCancelled):
+                await run.result(PATIENCE)
+        assert await later.result(PATIENCE) == ["bye"]
+        assert await dropped(service) == ["first//unread"]
+
+
+@on_one_journal
+async def test_a_start_after_a_cancellation_that_no_worker_has_seen_begins_a_run(
+    on_journal: NewService,
+) -> None:
+    async with on_journal(workflows=[chat]) as service:
+        await shows(await say(service, "tidy"), "says")
+    async with on_journal(workflows=[]) as web:
+        first = web.get_workflow("tidy")
+        assert await first.cancel()
+        second = await say(web, "a", "a", "bye")
+        await until_it_has(first, "a 1")
+        async with on_journal(workflows=[chat]):
+            await first.send("cleaned")
+            assert await second.result(PATIENCE) == ["a", "a"]
+        assert not await dropped(web)
+
+
+@on_one_journal
+async def test_no_start_lends_its_message_while_an_older_process_is_alive(
+    on_journal: NewService, tmp_path: Path
+) -> None:
+    async with on_journal(workflows=[chat]):
+        pass
+    # The lock file of a process of version 0.3.0.
+    older = tmp_path / "journal.db-instances" / "01a2cd51782472756e317772g864767d"
+    with older.open("w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        async with on_journal(workflows=[chat]) as service:
+            first, second = await busy(service, "a")
+            await service.wait_for(second.id, PATIENCE)
+            await first.send("verdict", "rude")
+            await service.wait_for(first.id, PATIENCE)
+            assert await dropped(service) == ["first//unread"]
+
+
+async def test_a_backlog_is_read_in_order_without_being_copied(on_journal: NewService) -> None:
+    @durable.workflow(key="user", join=True)
+    async def one(user: str, start: str) -> None:
+        await durable.publish("read", text := await durable.receive("says"))
+        if text in ("think", 5):
+            await durable.receive("verdict")
+
+    async with on_journal(workflows=[one]) as service:
+        run = await say(service, "first", "think", workflow=one)
+        await shows(run, "verdict")
+        await say(service, "many", *range(50), workflow=one)
+        await until_it_has(run, "many 49")
+        await run.send("verdict")
+
+        async def is_halfway() -> bool:
+            return await run.latest("read") == 5
+
+        await until(is_halfway)
+        records = await service._workflows.internals.run_records("first")
+        assert '"imported"' not in records
+        assert records.count('"delivered"') < 20
+    async with on_journal(workflows=[one]) as service:
+        run = service.get_workflow("first")
+        await run.send("verdict")
+        assert [it.value async for it in run.follow("read")] == ["think", *range(50)]
+        await service.get_workflow("many").result(PATIENCE)
+        assert not await dropped(service)
