@@ -25,7 +25,7 @@ pub(crate) struct ValueIndex {
     text_bases: BTreeMap<ValueNumber, Prefix<ValueNumber>>,
     /// The lengths of all collections.
     item_counts: BTreeSet<usize>,
-    /// By the digest of a last item: those of the last items of the latest such list, in reverse.
+    /// By the digest of a last item: those of the last items of the latest definition, in reverse.
     endings: BTreeMap<Digest, Vec<Digest>>,
 }
 
@@ -86,6 +86,20 @@ impl Scan {
     }
 }
 
+/// The digest of a large item.
+fn part_at(tree: &Tree<'_>, position: usize) -> Option<Digest> {
+    let at = tree.parts.binary_search_by_key(&position, |it| it.position).ok()?;
+    Some(tree.parts[at].digest)
+}
+
+/// The digests of the last items, in reverse. The end of an embedding is not worth them.
+#[inline(never)]
+fn ending_of(all: &[Value], large: &dyn Fn(usize) -> Option<Digest>) -> Vec<Digest> {
+    let small = |item: &Value| scalar_bytes(item).is_none().then(|| Tree::of(item).digest);
+    let last = all.iter().enumerate().rev().take(ENDING_ITEMS);
+    last.map_while(|(position, item)| large(position).or_else(|| small(item))).collect()
+}
+
 impl ValueIndex {
     /// Indexes the values of a history that was read from the journal.
     pub(crate) fn of(values: &Values) -> Self {
@@ -111,6 +125,15 @@ impl ValueIndex {
             let number = index.add(digest);
             if let Some(Definition::Whole(value)) = definition.as_deref() {
                 index.known.add(value, number, digest);
+            }
+            if let Some(Definition::Collection { rest, shared, .. }) = definition.as_deref()
+                && let Value::List(rest) = &*rest.unpacked()
+            {
+                let large = |position: usize| {
+                    let at = shared.binary_search_by_key(&position, |it| it.0).ok()?;
+                    scan.digests.get(shared[at].1 as usize).copied()
+                };
+                index.add_ending(ending_of(rest, &large));
             }
         }
         for number in texts.into_iter().rev().take(RECENT_TEXTS) {
@@ -232,21 +255,17 @@ impl ValueIndex {
     }
 
     /// The number of items with which a list ends like an earlier one.
-    #[inline(never)]
-    fn repeated_ending(&mut self, tree: &Tree<'_>) -> usize {
+    fn repeated_ending(&self, tree: &Tree<'_>) -> usize {
         let Value::List(all) = tree.value else { return 0 };
-        let digest_of = |(position, item): (usize, &Value)| {
-            let part =
-                tree.parts.iter().rev().take(ENDING_ITEMS).find(|it| it.position == position);
-            part.map_or_else(|| Tree::of(item).digest, |it| it.digest)
-        };
-        let last = all.iter().enumerate().rev().take(ENDING_ITEMS);
-        // The ends of embeddings are not worth their digests.
-        let last = last.take_while(|it| scalar_bytes(it.1).is_none());
-        let ending: Vec<_> = last.map(digest_of).collect();
-        let Some(key) = ending.first().copied() else { return 0 };
-        let earlier = self.endings.insert(key, ending.clone()).unwrap_or_default();
-        earlier.iter().zip(&ending).take_while(|(one, other)| one == other).count()
+        let ending = ending_of(all, &|position| part_at(tree, position));
+        let earlier = ending.first().and_then(|last| self.endings.get(last));
+        earlier.into_iter().flatten().zip(&ending).take_while(|(one, other)| one == other).count()
+    }
+
+    fn add_ending(&mut self, ending: Vec<Digest>) {
+        if let Some(last) = ending.first().copied() {
+            self.endings.insert(last, ending);
+        }
     }
 
     /// Defines the collection that has the first `end` items.
@@ -263,6 +282,9 @@ impl ValueIndex {
             shared.push((part.position - skipped, self.share(part, entries)));
         }
         self.item_counts.insert(end);
+        if let Value::List(all) = tree.value {
+            self.add_ending(ending_of(&all[skipped..end], &|at| part_at(tree, skipped + at)));
+        }
         let rest = items(tree.value).take(end).skip(skipped);
         let own = |item: &Value| if is_large(item) { Value::Null } else { item.clone() };
         let rest = match tree.value {
