@@ -8,11 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import fields
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from inspect import iscoroutinefunction
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
 
 from .._backends.consensus import IConsensusService
 from .._backends.locks import IDistributedLockManager
 from .._backends.locks.native import NativeLockManager
+from .._backends.locks.releasing import acquire_after_retries
 from .._exceptions import ConfigError
 from .._runtime.blocking import async_of
 from .._runtime.overrides import warn_of_patch
@@ -115,13 +119,16 @@ def is_built_in_manager(manager: object) -> bool:
 
 
 def lock_manager_for_engine(manager: object) -> object:
-    """Return the native object of a built-in lock manager, or a custom manager unchanged."""
+    """Return the native object of a built-in lock manager, or the methods of a custom one."""
     _check_methods(manager, "lock manager", _LOCK_METHODS)
     base = NativeLockManager
     if isinstance(manager, base) and _is_unchanged(manager, base, _LOCK_METHODS):
         _warn_of_patches(manager, _LOCK_METHODS)
         return manager.for_service()
-    return manager
+    methods = {name: getattr(manager, name) for name in _LOCK_METHODS}
+    if iscoroutinefunction(methods["acquire_lock"]):
+        methods["acquire_lock"] = partial(acquire_after_retries, cast("Any", manager))
+    return SimpleNamespace(**methods)
 
 
 def consensus_for_engine(service: object) -> object | None:

@@ -423,11 +423,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             native |= self._workflows.for_engine()
         consensus = consensus_for_engine(self.consensus)
         locks = lock_manager_for_engine(self._manager())
-        self._has_native_locks = locks is not self._manager()
+        self._has_native_locks = isinstance(locks, _engine.LockManager)
         if not self._has_native_locks and (
             self._is_journal_in_cluster or self._journal != "memory:"
         ):
-            warn_of_custom(locks)
+            warn_of_custom(self._manager())
         is_default = self.lock_manager is None or self.lock_manager is self._journal_locks
         self._settings["service_record"] = new_record(self._manager(), is_default, self.stores)
         bridge = bridge_for_running_loop(self._settings.get("coordination_worker_threads"))

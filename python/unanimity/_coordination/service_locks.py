@@ -21,7 +21,7 @@ from .. import _engine
 from .._backends.locks import ActiveLock, IDistributedLockManager, LockAcquisitionResult
 from .._backends.locks.block_locks import LentLock, is_listed
 from .._backends.locks.native import NativeLockManager
-from .._backends.locks.releasing import release_or_retry
+from .._backends.locks.releasing import acquire_after_retries, release_or_retry
 from .._base.ids import mint_requester
 from .._exceptions import (
     DeadlockDetected,
@@ -32,7 +32,7 @@ from .._exceptions import (
     LockTimeout,
     UnanimityError,
 )
-from .._runtime.attempt import join_threads
+from .._runtime.attempt import BlockTasks, join_threads
 from .._runtime.cleanup import run_later, run_to_completion
 from .._types import CoordinationRequest, LockType
 from .block_requests import Guard, wanting
@@ -204,6 +204,7 @@ class _CustomManagerLock:
     async def __aenter__(self) -> ActiveLock:
         self._held = await _acquired(self._manager, self._names, self._timeout)
         self.lent = LentLock(None, self._held, None)
+        self._tasks: BlockTasks | None = None
         try:
             # A manager that cannot list a lock which it has just granted cannot report its loss.
             with suppress(Exception):
@@ -213,9 +214,16 @@ class _CustomManagerLock:
             await self.__aexit__()
             raise
         self.lent.offer()
+        self._tasks = BlockTasks.begin()
         return self._held
 
-    async def __aexit__(self, *error: object) -> None:
+    async def __aexit__(self, kind: object = None, *error: object) -> None:
+        try:
+            await join_threads(block=self._tasks, has_raised=kind is not None)
+        finally:
+            await self._end()
+
+    async def _end(self) -> None:
         assert self._held is not None, "__aexit__ is only called after __aenter__"
         release = partial(self._manager.release_lock, self._held.lock_id, self._held.requester_id)
         self._held._is_held = False
@@ -338,7 +346,7 @@ async def _acquired(
     resource_id, mode, requester_id = names
     # The interface takes whole seconds, and has no way to wait indefinitely.
     seconds = 365 * 86_400 if timeout is None else max(0, round(timeout))
-    result = await manager.acquire_lock(resource_id, mode, requester_id, seconds)
+    result = await acquire_after_retries(manager, resource_id, mode, requester_id, seconds)
     if not result.acquired or result.lock_id is None or result.acquired_at is None:
         raise _lock_error(resource_id, result)
     return ActiveLock(

@@ -28,7 +28,7 @@ from .._base.log import logger
 from .._engine import StepThreads, Waits
 from .._exceptions import InvalidUse, Permanent
 from .cleanup import run_to_completion
-from .gathers import Gathers, watch_gathers
+from .gathers import Gathers, begin_block, watch_gathers
 from .loop_thread import waiting_thread
 from .thread_hooks import watch_threads
 from .threads import replace_thread
@@ -40,7 +40,7 @@ _NEVER_SECONDS = 100 * 365 * 86_400
 _RESULT_ITERATIONS = 16
 # How long a function's threads may outlast it before that is logged.
 _SILENT_SECONDS = 10.0
-# How long the tasks of a failed `gather` may outlast an attempt that has no timeout.
+# How long the tasks of a failed `gather` may outlast an attempt or a block, at most.
 _GATHER_SECONDS = 10.0
 # How long a cancelled function may clean up before it is reported, and how often that is renewed.
 _CLEANUP_SECONDS = 1.0
@@ -429,7 +429,13 @@ class Attempt:
             return []
         if self._reason is not None:
             self._gathers.cancel()
-        return self._gathers.left(self.deadline or monotonic() + _GATHER_SECONDS)
+        return self._gathers.left(self._gather_deadline())
+
+    def _gather_deadline(self) -> float:
+        """Leave time for a retry, since a task may be waiting for the one that has failed."""
+        now = monotonic()
+        half = float("inf") if self.deadline is None else (self.deadline - now) / 2
+        return now + min(_GATHER_SECONDS, half)
 
     # ---- threads -------------------------------------------------------------------------------
 
@@ -507,11 +513,20 @@ def check_none_dropped() -> None:
         attempt.check_none_dropped()
 
 
-async def join_threads(*, has_failed: bool = False) -> None:
+async def join_threads(
+    *, has_failed: bool = False, block: BlockTasks | None = None, has_raised: bool = False
+) -> None:
     """Wait for the threads that the current attempt has awaited, before it releases a lock.
 
-    With `has_failed`, also wait for the tasks of its `gather`.
+    With `has_failed`, also wait for the tasks of its `gather`. A `block` is closed first, and its
+    tasks are waited for if it `has_raised`.
     """
+    if block is not None:
+        try:
+            await block.close(waits=has_raised)
+        finally:
+            await join_threads(has_failed=has_failed)
+        return
     if (attempt := CURRENT.get()) is None or not (attempt._threads or attempt._gathers):
         return
     attempt.has_failed |= has_failed
@@ -526,6 +541,33 @@ async def join_threads(*, has_failed: bool = False) -> None:
         ended = asyncio.Event()
         attempt._after(threads, ended.set)
         await run_to_completion(ended.wait())
+
+
+class BlockTasks:
+    """The tasks that a failed `gather` leaves in a block that holds locks, inside an attempt."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        """Begin the block in the current task."""
+        self._attempt, self._gathers = attempt, begin_block(f"a block of {attempt._name}")
+
+    @staticmethod
+    def begin() -> BlockTasks | None:
+        """Begin a block, unless no running attempt with effects has started the caller."""
+        attempt = CURRENT.get()
+        if attempt is None or attempt.group is None or attempt.is_over or attempt.is_read_only:
+            return None
+        return BlockTasks(attempt)
+
+    async def close(self, *, waits: bool) -> None:
+        """End the block, after its tasks if it `waits`. The attempt may still succeed."""
+        gathers = self._gathers
+        try:
+            if waits and self._attempt.has_reason:
+                gathers.cancel()
+            if waits and gathers.left(deadline := self._attempt._gather_deadline()):
+                await run_to_completion(gathers.join(deadline), gathers.cancel)
+        finally:
+            gathers.end_block()
 
 
 def _install_hooks() -> None:

@@ -24,6 +24,8 @@ from .._base.log import logger
 _LOG = logger("unanimity")
 _GatheringFuture: Any = asyncio.tasks._GatheringFuture  # type: ignore[attr-defined]
 _of_blocks: ContextVar[tuple[Gathers, ...]] = ContextVar("unanimity_gathers", default=())
+# An attempt and its blocks can all be waiting for one task.
+_cancelled: WeakSet[asyncio.Task[Any]] = WeakSet()
 
 
 class _Call(NamedTuple):
@@ -46,10 +48,16 @@ class Gathers:
         # Each unfinished task refers to the future of its `gather`.
         self._calls: WeakKeyDictionary[Any, _Call] = WeakKeyDictionary()
         # Once a task is left, the callbacks that wait for it would make it seem shared.
-        self._known: WeakSet[asyncio.Task[Any]] = WeakSet()
-        self._cancelled: WeakSet[asyncio.Task[Any]] = WeakSet()
+        # Nothing else may refer to it, and a task that is garbage collected never ends.
+        self._known: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._is_due = False
+        self._is_due = self._has_ended = False
+
+    def end_block(self) -> None:
+        """Stop tracking the calls of a block."""
+        self._has_ended = True
+        # A token would fail if the block ends in another context, as in a web dependency.
+        _of_blocks.set(tuple(it for it in _of_blocks.get() if it is not self))
 
     def note(self, gathering: Any) -> None:
         """Track a call that the current task has just made."""
@@ -81,16 +89,17 @@ class Gathers:
         """Cancel the tasks that are left, now and from now on."""
         self._is_due = True
         for task in self._left():
-            if task not in self._cancelled:
-                self._cancelled.add(task)
+            if task not in _cancelled:
+                _cancelled.add(task)
                 task.cancel()
 
     def _time_out(self) -> None:
-        if names := [it.get_name() for it in self._left() if it not in self._cancelled]:
+        if names := [it.get_name() for it in self._left() if it not in _cancelled]:
             _LOG.warning("%s has failed, and cancels %s", self._name, ", ".join(names[:10]))
         self.cancel()
 
     def _left(self) -> list[asyncio.Task[Any]]:
+        self._known = {it for it in self._known if not it.done()}
         tasks: dict[asyncio.Task[Any], None] = {}
         for gathering in live_members(self._calls):
             caller = self._calls[gathering].caller()
@@ -107,7 +116,7 @@ class Gathers:
                 yield from self._own_tasks(child)
             elif isinstance(child, asyncio.Task) and not child.done() and self._is_own(child, call):
                 if getattr(gathering, "_cancel_requested", False):
-                    self._cancelled.add(child)
+                    _cancelled.add(child)
                 self._known.add(child)
                 yield child
 
@@ -150,15 +159,20 @@ def watch_gathers(note: Callable[[Any], None]) -> None:
     _GatheringFuture.__init__ = initialize_and_note
 
 
-@contextmanager
-def gathers_of_block(name: str) -> Iterator[Gathers]:
+def begin_block(name: str) -> Gathers:
     """Track the calls of a block and of its tasks. `watch_gathers` must have been called."""
     owner = asyncio.current_task()
     assert owner is not None, "the caller is a coroutine"
     gathers = Gathers(name, owner, lambda context: gathers in context.get(_of_blocks, ()))
-    _of_blocks.set((*_of_blocks.get(), gathers))
+    _of_blocks.set((*(it for it in _of_blocks.get() if not it._has_ended), gathers))
+    return gathers
+
+
+@contextmanager
+def gathers_of_block(name: str) -> Iterator[Gathers]:
+    """Call `begin_block` and `end_block` around a block."""
+    gathers = begin_block(name)
     try:
         yield gathers
     finally:
-        # A token would fail if the block ends in another context, as in a web dependency.
-        _of_blocks.set(tuple(it for it in _of_blocks.get() if it is not gathers))
+        gathers.end_block()

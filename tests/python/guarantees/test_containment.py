@@ -406,8 +406,8 @@ async def test_a_repair_aborts_no_other_key_no_prebuilt_request_and_no_repeat(tm
 
 @rule("a failed `gather` leaves a task that hangs", "workflow step", "saga step", "`protect`")
 async def test_a_failed_attempt_cancels_only_its_own_tasks(cell, tmp_path, monkeypatch):
-    """The task is cancelled at the attempt's timeout, or after ten seconds if there is none, and
-    ends before the compensation. Shared and background tasks keep running.
+    """The task is cancelled after ten seconds, or half the attempt's remaining time if shorter,
+    and ends before the compensation. Shared and background tasks keep running.
     """
     monkeypatch.setattr("unanimity._coordination.protection.block._SILENT_SECONDS", 0.05)
     never, log, others = asyncio.Event(), [], []

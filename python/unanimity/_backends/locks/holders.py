@@ -36,6 +36,9 @@ class Holders:
     def lost(self, lock_id: str, reason: str) -> None:
         """Handle the manager's notification."""
         if (held := self._held.pop(lock_id, None)) is None:
+            if "lease expired" in reason:
+                # A lock from `acquire_lock` has no object that could be tracked.
+                _LOG.warning("lock %s was lost: %s", lock_id, reason)
             self._early_losses[lock_id] = reason
             if len(self._early_losses) > _EARLY_LOSSES_MAX:
                 del self._early_losses[next(iter(self._early_losses))]

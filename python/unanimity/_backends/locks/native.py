@@ -29,7 +29,7 @@ from ..._base.module_names import keep_module_name
 from ..._base.timeouts import awaited
 from ..._exceptions import ConfigError, InvalidRequest, LockError, LockLost
 from ..._runtime.affinity import LoopBound
-from ..._runtime.attempt import join_threads
+from ..._runtime.attempt import BlockTasks, join_threads
 from ..._runtime.bridge import bridge_for_running_loop
 from ..._runtime.cleanup import run_to_completion
 from ..._runtime.portions import taken
@@ -383,7 +383,7 @@ async def _rows_of(answer: _engine.Rows | asyncio.Future[_engine.Rows]) -> list[
 class Holding:
     """Holds a lock for the duration of an `async with` block."""
 
-    __slots__ = ("_held", "_lease", "_manager", "_names", "_timeout", "lent")
+    __slots__ = ("_held", "_lease", "_manager", "_names", "_tasks", "_timeout", "lent")
 
     def __init__(
         self,
@@ -418,6 +418,7 @@ class Holding:
         manager._holders.add(held)
         self.lent = LentLock(manager, held, manager)
         self.lent.offer()
+        self._tasks = BlockTasks.begin()
         return held
 
     async def __aexit__(
@@ -430,7 +431,7 @@ class Holding:
         assert held is not None, "__aenter__ runs before __aexit__"
         try:
             try:
-                await join_threads()
+                await join_threads(block=self._tasks, has_raised=kind is not None)
             finally:
                 was_held = await self._release_held(held)
         except LockError as failure:

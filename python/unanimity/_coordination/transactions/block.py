@@ -27,6 +27,7 @@ from ..._exceptions import (
     TransactionError,
     UnanimityError,
 )
+from ..._runtime.attempt import BlockTasks
 from ..._runtime.cleanup import run_to_completion
 from ..._runtime.noted_calls import noted_by
 from ..._stores.names import name_in, offered_by
@@ -86,6 +87,7 @@ class Transaction:
         self._unseen: UnseenRepairs | None = None
         self._enlisted: EnlistedTransaction | None = None
         self._locks: KeyLocks | None = None
+        self._tasks: BlockTasks | None = None
         # Calls to methods that must be awaited.
         self._calls: list[CoroutineType[Any, Any, None]] = []
         # The task that is coordinating with an enlisted connection, until it has the result.
@@ -323,6 +325,7 @@ class Transaction:
             await self._start_service()
         if (repairs := self._service._repairs) is not None and repairs.open:
             self._unseen = await repairs.unseen(self._service, names_held_in(self._service))
+        self._tasks = BlockTasks.begin()
         return self
 
     async def _start_service(self) -> None:
@@ -367,8 +370,12 @@ class Transaction:
                 await self._locks.check()
             raise
         finally:
-            if self._locks is not None:
-                await self._locks.release()
+            try:
+                if self._tasks is not None:
+                    await self._tasks.close(waits=kind is not None and self._locks is not None)
+            finally:
+                if self._locks is not None:
+                    await self._locks.release()
 
     def _submission(self) -> CoordinationRequest:
         request = with_packing(self._request, self._service._vector_stores)

@@ -124,6 +124,8 @@ class DraftTransaction(Transaction):
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         """Send nothing."""
         self._has_ended = True
+        if self._tasks is not None:
+            await self._tasks.close(waits=False)
         if kind is None:
             await self._check_before_end()
 

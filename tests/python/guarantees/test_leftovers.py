@@ -1,0 +1,198 @@
+"""What a failure leaves behind, a task or the retry of an unlock, harms no later work."""
+
+import asyncio
+import gc
+import weakref
+from contextlib import asynccontextmanager, suppress
+from datetime import datetime, timezone
+
+import pytest
+
+from unanimity import (
+    CoordinationService,
+    LocalLockManager,
+    LockAcquisitionResult,
+    MemoryStore,
+    durable,
+)
+from unanimity._runtime import attempt, cleanup
+from waiting import PATIENCE, until
+
+
+class NamedLocks:
+    """A custom manager whose lock id is the name of the resource."""
+
+    def __init__(self, failures=0):
+        self.held, self.failures = {}, failures
+
+    async def acquire_lock(self, resource_id, lock_type, requester_id, timeout_seconds=300):
+        self.held[resource_id] = requester_id
+        return LockAcquisitionResult(True, resource_id, datetime.now(timezone.utc), None, 0)
+
+    async def release_lock(self, lock_id, requester_id):
+        if self.failures:
+            self.failures -= 1
+            raise ConnectionError("the server is down")
+        return self.held.pop(lock_id, None) is not None
+
+    async def check_lock_status(self, resource_id):
+        return None
+
+
+async def fail():
+    await asyncio.sleep(0)
+    raise ConnectionError("the producer has failed")
+
+
+async def result_of(work, manager=None, **options):
+    step = durable.step(**options)(work)
+
+    @durable.workflow
+    async def run():
+        return await step()
+
+    stores = {"rows": MemoryStore()}
+    service = CoordinationService(stores, None, manager, journal="memory:", workflows=[run])
+    work.service = service
+    async with service:
+        return await (await service.start_workflow(run)).result(timeout=PATIENCE)
+
+
+@pytest.mark.parametrize("timeout", [None, 3600, 2])
+async def test_a_consumer_that_nothing_refers_to_is_cancelled_before_the_retry(
+    timeout, monkeypatch
+):
+    monkeypatch.setattr(attempt, "_GATHER_SECONDS", PATIENCE if timeout == 2 else 0.5)
+    consumers, remaining = [], []
+
+    async def consume():
+        consumers.append(weakref.ref(asyncio.current_task()))
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            remaining.append(attempt.CURRENT.get().remaining_seconds())
+            raise
+
+    async def work():
+        if not consumers:
+            try:
+                await asyncio.gather(consume(), fail())
+            except ConnectionError as error:
+                # Its traceback would keep the consumer alive.
+                error.__traceback__ = None
+            asyncio.get_running_loop().call_later(0.01, gc.collect)
+            raise ConnectionError("the producer has failed")
+        return len(remaining)
+
+    assert await result_of(work, timeout_seconds=timeout) == 1
+    assert remaining[0] > 0
+    gc.collect()
+    assert consumers[0]() is None
+
+
+@pytest.mark.parametrize("in_task", [False, True])
+@pytest.mark.parametrize("hangs", [False, True])
+@pytest.mark.parametrize("kind", ["service.lock", "manager.lock", "tx.lock", "custom"])
+async def test_a_block_that_raises_keeps_its_lock_until_its_gather_has_ended(
+    kind, hangs, in_task, monkeypatch
+):
+    monkeypatch.setattr(attempt, "_GATHER_SECONDS", 0.05 if hangs else PATIENCE)
+    locks = NamedLocks() if kind == "custom" else LocalLockManager()
+    never, was_held, others = asyncio.Event(), [], []
+
+    async def is_held():
+        return bool(locks.held if kind == "custom" else await locks.list_locks())
+
+    @asynccontextmanager
+    async def block():
+        if kind == "tx.lock":
+            async with work.service.transaction() as tx:
+                await tx.lock("rows", "job")
+                yield
+        elif kind == "manager.lock":
+            async with locks.lock("job", "exclusive", "worker"):
+                yield
+        else:
+            async with work.service.lock("job"):
+                yield
+
+    async def write():
+        try:
+            for _ in range(50):
+                await (never.wait() if hangs else asyncio.sleep(0))
+        finally:
+            was_held.append(await is_held())
+
+    async def locked():
+        async with block():
+            await asyncio.gather(write(), fail())
+
+    async def leave_a_task():
+        others.append(asyncio.create_task(never.wait()))
+        with suppress(ConnectionError):
+            await asyncio.gather(others[-1], fail())
+
+    async def work():
+        await leave_a_task()
+        with suppress(ConnectionError):
+            await (asyncio.create_task(locked()) if in_task else locked())
+        await leave_a_task()
+        return [*was_held, await is_held()]
+
+    assert await result_of(work, locks, max_retries=0) == [True, False]
+    # The attempt has succeeded, so the tasks outside the block continue.
+    assert not any(it.done() for it in others)
+    never.set()
+    await asyncio.gather(*others)
+    if kind != "custom":
+        await locks.close()
+
+
+@pytest.mark.parametrize("failures", [1, 3])
+async def test_the_retry_of_an_unlock_frees_no_later_lock_with_the_same_id(failures):
+    locks, rows = NamedLocks(failures), MemoryStore()
+    async with CoordinationService({"rows": rows}, None, locks, journal="memory:") as service:
+        before = set(cleanup._in_flight)
+        with pytest.raises(KeyError):
+            async with service.transaction("order") as tx:
+                await tx.lock(rows, "key")
+                raise KeyError
+        retries = cleanup._in_flight - before
+        assert retries
+        async with service.transaction("order") as tx:
+            await tx.lock(rows, "key")
+            locks.failures = 0
+            await asyncio.wait(retries)
+            assert len(locks.held) == 2
+        assert not locks.held
+
+
+async def test_the_retry_of_an_unlock_frees_no_lock_of_a_later_commit():
+    was_held, retries = [], set()
+
+    class Slow(MemoryStore):
+        async def prepare_transaction(self, request):
+            locks.failures = 0
+            await asyncio.wait(retries)
+            was_held.append(len(locks.held))
+            return await super().prepare_transaction(request)
+
+    locks, rows = NamedLocks(failures=100), Slow()
+    stores = {"rows": rows, "other": MemoryStore()}
+    async with CoordinationService(stores, None, locks, journal="memory:") as service:
+        before = set(cleanup._in_flight)
+        with pytest.raises(KeyError):
+            async with service.transaction("order") as tx:
+                await tx.lock(rows, "key")
+                raise KeyError
+        retries |= cleanup._in_flight - before
+        async with service.transaction("order") as tx:
+            tx.on(rows).put("key", 1)
+            tx.on("other").put("key", 1)
+    assert was_held == [4]
+
+
+async def test_the_expired_lease_of_acquire_lock_is_logged(caplog):
+    async with LocalLockManager() as locks:
+        result = await locks.acquire_lock("job", "exclusive", "worker", lease_seconds=0.05)
+        await until(lambda: result.lock_id in caplog.text)
