@@ -45,7 +45,7 @@ async def test_a_journal_of_version_7_can_be_used_and_downgraded(journal):
     assert [row[0] for row in rows] == ["before:0", "before:1", "after:0", "after:1", "new:0"]
     assert {row[6] for row in rows} == {"completed"}
 
-    guide = (ROOT / "docs" / "operate" / "upgrade.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs" / "operate" / "upgrade-earlier.md").read_text(encoding="utf-8")
     [script] = re.findall(r"```sql\n(BEGIN;[^`]*earlier_operations[^`]*)```", guide)
     run_script(journal, script)
     assert query(journal, "PRAGMA user_version") == [(6,)]
