@@ -226,6 +226,29 @@ async def test_an_enlisted_connection_commits_after_the_restore(database, reques
             assert await rows.fetch("SELECT id FROM facts") == [{"id": "1"}]
 
 
+async def test_the_requests_of_a_block_pass_a_disjoint_one_unless_they_aim_at_it():
+    insert = "INSERT INTO facts VALUES (?, ?, 1)"
+    passing = [sql(insert, "1", "ann"), sql("UPDATE facts SET size = 2 WHERE id = ?", "1")]
+    waiting = [sql(insert, "2", "bob"), sql("DELETE FROM facts WHERE who = 'bob'")]
+    waiting += [sql("DELETE FROM facts"), put("b/1")]
+    async with (
+        opened() as service,
+        held_elsewhere(service, facts(who="bob"), files("b")),
+        service.protect("ann", facts(who="ann")),
+    ):
+        for operation in passing:
+            await commit(service, None, operation, timeout_seconds=5)
+        with closing(sqlite3.connect("rows.db")) as own:
+            async with service.transaction() as tx:
+                await tx.enlist(own)
+                own.execute(insert, ["3", "ann"])
+        for operation in waiting:
+            with pytest.raises(TransactionAborted):
+                await commit(service, None, operation, timeout_seconds=0.02)
+    with closing(sqlite3.connect("rows.db")) as own:
+        assert dict(own.execute("SELECT id, size FROM facts")) == {"1": 2, "3": 1}
+
+
 async def test_a_waiting_block_leaves_its_name_to_a_nested_one():
     async def request():
         await has_begun.wait()

@@ -63,6 +63,8 @@ class Turn:
         """The run through which it belongs to a block, by the block's id."""
         self.blocks: list[Entry] = []
         """The open blocks to which it belongs."""
+        self.writes: list[Write] = []
+        """What a request may change."""
         self._gate = gate
         self._courtesy_until = monotonic() + min(_COURTESY_SECONDS, (seconds or 0) / 2)
         if seconds is None:
@@ -125,6 +127,7 @@ class Turn:
         }
         passed = waiting | {it.id for it in running}
         self.blocks = [it for it in met if it.is_block and it.id in passed]
+        passed |= {it.id for it in met if self._keeps_out_of(it)}
         is_courteous = monotonic() < self._courtesy_until and not self._holds_any(everything)
         entries = [
             it
@@ -139,6 +142,21 @@ class Turn:
             if it.id not in known and overlap(gate.scopes_of(slot, it), own.scopes)
         ]
         return entries, records, everything
+
+    def _keeps_out_of(self, other: Entry) -> bool:
+        """Whether a request is taken to stay in its own block's share of a table or a collection.
+
+        Its scope has no filter, so the requests of two disjoint blocks would wait for each other.
+        """
+        if not self.writes or other.state != ACTIVE:
+            return False
+        disjoint = (it for it in self.blocks if not overlap(it.scopes, other.scopes))
+        own = [scope for it in disjoint for scope in it.scopes]
+        return all(
+            overlap([it.scope], own) and not any(map(it.aims_at, other.scopes))
+            for it in self.writes
+            if it.scope is not None and overlap([it.scope], other.scopes)
+        )
 
     def _holds_any(self, entries: list[Entry]) -> bool:
         own = self.entry
@@ -231,6 +249,7 @@ class Gate:
         if not (scopes := [it.scope for it in writes if it.scope is not None]):
             return None
         turn = Turn(self, Entry(mint(), id, False, scopes), seconds)
+        turn.writes = writes
         try:
             while not await turn.try_to_pass():
                 await turn.wait()

@@ -126,6 +126,27 @@ class Write:
     statement: Callable[[], Change] | None = None
     """Reads the statement with its parameters, if it uses no other table."""
     is_exact: bool = True
+    payload: Mapping[str, Any] = field(default_factory=dict)
+    """The fields of the point that it puts."""
+
+    def aims_at(self, part: Scope) -> bool:
+        """Whether it names the values of a part's filter, or all rows of the part's table."""
+        if self.scope is None or not self.scope.overlaps(part):
+            return False
+        bound = [(name, str(it)) for name, it in self.payload.items() if name in part.where]
+        if self.statement is not None:
+            try:
+                change = self.statement()
+            except (TypeError, ValueError):
+                return True
+            if not part.where or {"insert", "where", "values"}.isdisjoint(change.names):
+                return True
+            positions = {str(at): name for at, name in enumerate(part.columns)}
+            bound = [(positions.get(column, column), value) for column, value in change.columns]
+        return bool(part.where) and all(
+            any(column == name and value in allowed for column, value in bound)
+            for name, allowed in part.where.items()
+        )
 
     def effect_on(self, parts: list[Scope]) -> str | list[str]:
         """Say where it lies relative to parts, or return a store and a key that decide this."""
@@ -195,8 +216,12 @@ def _writes_in(name: str, store: Any, whole: Scope, operation: dict[str, Any]) -
         yield Write(name, whole, is_exact=False)
     elif kind == "files":
         yield Write(name, replace(whole, path=whole.path + _components(Path(key))))
+    elif kind == "custom":
+        yield Write(name, replace(whole, where={"prefix": [key]}), key)
     else:
-        yield Write(name, replace(whole, where={"prefix": [key]} if kind == "custom" else {}), key)
+        point = operation.get("value")
+        payload = point.get("payload") if isinstance(point, Mapping) else None
+        yield Write(name, whole, key, payload=payload if isinstance(payload, Mapping) else {})
 
 
 def _writes_of_statement(
