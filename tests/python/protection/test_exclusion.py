@@ -249,6 +249,26 @@ async def test_the_requests_of_a_block_pass_a_disjoint_one_unless_they_aim_at_it
         assert dict(own.execute("SELECT id, size FROM facts")) == {"1": 2, "3": 1}
 
 
+async def test_a_block_never_makes_a_committed_request_look_aborted():
+    async def hold():
+        async with service.protect("holder", files("a")):
+            await commit(service, "inside", put("a/2"))
+            await may_end.wait()
+
+    may_end = asyncio.Event()
+    async with opened() as service:
+        await commit(service, "before", put("a/1"), timeout_seconds=2)
+        task = asyncio.create_task(hold())
+        await until(Path("files/a/2").exists)
+        try:
+            await commit(service, "before", put("a/1"), timeout_seconds=2)
+            with pytest.raises(LockTimeout):
+                await commit(service, "inside", put("a/2"), timeout_seconds=0.05)
+        finally:
+            may_end.set()
+            await task
+
+
 async def test_a_waiting_block_leaves_its_name_to_a_nested_one():
     async def request():
         await has_begun.wait()

@@ -244,7 +244,9 @@ class Gate:
 
     # ---- requests ------------------------------------------------------------------------------
 
-    async def _pass(self, id: str, writes: list[Write], seconds: float | None) -> Turn | None:
+    async def _pass(
+        self, id: str, writes: list[Write], seconds: float | None, *, may_repeat: bool = True
+    ) -> Turn | None:
         """Wait until no other block is in the way of these writes. The caller must withdraw."""
         if not (scopes := [it.scope for it in writes if it.scope is not None]):
             return None
@@ -252,11 +254,24 @@ class Gate:
         turn.writes = writes
         try:
             while not await turn.try_to_pass():
+                if may_repeat and await self._is_final(id):
+                    self.entries.withdraw(turn.entry)
+                    return None
                 await turn.wait()
         except BaseException:
             self.entries.withdraw(turn.entry)
             raise
         return turn
+
+    async def _is_final(self, id: str) -> bool:
+        """Whether a request has committed, and no restore has undone it or can still do so."""
+        internals = Internals(self.service)
+        if (status := await internals.status_of(id)) is None or not status.success:
+            return False
+        if any(self.ledger(it.id).has_request(id) for it in self.storage.records().values()):
+            return False
+        # A restore may have ended since, and has then marked the request or removed it.
+        return self.storage.undone_mark(id) is None and await internals.status_of(id) is not None
 
     async def hold(
         self, id: str, store: str, key: str | None, seconds: float | None
@@ -268,7 +283,8 @@ class Gate:
         else:
             writes = writes_of(stores, [{"store": store, "key": key}])
         # The key of a lock in a database names no table.
-        turn = await self._pass(id, [it for it in writes if it.is_exact or key is None], seconds)
+        writes = [it for it in writes if it.is_exact or key is None]
+        turn = await self._pass(id, writes, seconds, may_repeat=False)
         return lambda: None if turn is None else self.entries.withdraw(turn.entry)
 
     async def coordinate(
@@ -294,6 +310,9 @@ class Gate:
         try:
             turn = await self._pass(id, writes, seconds if type(seconds) in (int, float) else 0)
         except (LockTimeout, DeadlockDetected) as error:
+            # A repetition must not report that its first run was aborted.
+            if (first := await Internals(service).status_of(id)) is not None and first.success:
+                raise
             return _not_started(request, error)
         if turn is None:
             return await submit()

@@ -55,6 +55,10 @@ class Ledger:
         """Record a request that may change the parts of a parked block. None has done so."""
         await self._add(later=id)
 
+    def has_request(self, id: str) -> bool:
+        """Whether a restore may undo this request."""
+        return any(it["request"] == id for it in self._lines("request"))
+
     def runs(self) -> set[str]:
         """Return the ids of the runs."""
         return {it["run"] for it in self._lines("run")}
