@@ -269,6 +269,28 @@ async def test_a_block_never_makes_a_committed_request_look_aborted():
             await task
 
 
+async def test_a_block_does_not_wait_for_the_transaction_around_it():
+    async with opened() as service, service.transaction() as tx:
+        with suppress(Failure):
+            async with service.protect("first", files("a")):
+                await tx.lock("files", "a/1")
+                Path("files/a/2").touch()
+                raise Failure
+        async with service.protect("second", files("a"), timeout_seconds=1):
+            assert not Path("files/a/2").exists()
+
+
+def test_a_blocking_block_does_not_wait_for_the_transaction_around_it():
+    with sync.CoordinationService({"files": sync.FileStore("files")}) as service:
+        with service.protect("first", files("a")):
+            pass
+        with service.transaction() as tx:
+            tx.lock("files", "a/1")
+            with service.protect("second", files("a"), timeout_seconds=1):
+                tx.add(**put("a/1"))
+    assert Path("files/a/1").exists()
+
+
 async def test_a_waiting_block_leaves_its_name_to_a_nested_one():
     async def request():
         await has_begun.wait()

@@ -167,6 +167,7 @@ class Block:
             left = None if self._timeout is None else max(0, round(self._timeout - spent, 2))
             self._turn = Turn(gate, Entry(self._record.id, self._record.name, True, []), left)
         turn = self._turn
+        turn.join_holds()
         await self._take_claim(turn.patience)
         self._parts = await open_parts(self._service.stores, self._declared, self._storage.journal)
         turn.entry.scopes = [it.scope for it in self._parts]
@@ -244,6 +245,8 @@ class Block:
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         # A forked child that unwinds its stack does not end its parent's block.
         if self._pid == os.getpid():
+            if self._turn is not None:
+                self._turn.join_holds()
             await self._under_claim(self._finish(has_failed=kind is not None))
 
     async def _finish(self, *, has_failed: bool) -> None:

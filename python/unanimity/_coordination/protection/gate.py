@@ -7,6 +7,7 @@ to which it belongs; the block of a dead process is restored before anything pas
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -21,6 +22,7 @@ from ..._exceptions import DeadlockDetected, LockTimeout, StoreError, UnanimityE
 from ..._runtime.attempt import CURRENT
 from ..._runtime.bridge import in_thread
 from ..._runtime.cleanup import run_later
+from ..._runtime.loop_thread import waiting_thread
 from ..._stores.names import _unwrapped
 from ..._types import CoordinationRequest, CoordinationResult, CoordinationType, TransactionState
 from ..adapters import is_native_store
@@ -75,6 +77,12 @@ class Turn:
     def join(self, members: list[Member]) -> None:
         """Make the entry belong to these blocks, and to those that they belong to."""
         ids = (id for it in members for id in (*it.parents, it.id))
+        self.entry.parents = list(dict.fromkeys([*self.entry.parents, *ids]))
+
+    def join_holds(self) -> None:
+        """Make a block belong to the transactions that its caller has open, and cannot end."""
+        caller = _caller()
+        ids = (id for id, it in self._gate.holders.items() if it == caller)
         self.entry.parents = list(dict.fromkeys([*self.entry.parents, *ids]))
 
     async def try_to_pass(self) -> bool:
@@ -205,6 +213,8 @@ class Gate:
         self.entries = Entries(storage)
         self.warned: set[str] = set()
         """The names of the blocks whose size has been logged."""
+        self.holders: dict[str, object] = {}
+        """The task or thread that has called `hold`, by the id of its entry."""
         self._service = ref(service)
         self._has_parts = any(kind_of(_unwrapped(it)) for it in service.stores.values())
         self._copies = str(storage.copies)
@@ -284,8 +294,16 @@ class Gate:
             writes = writes_of(stores, [{"store": store, "key": key}])
         # The key of a lock in a database names no table.
         writes = [it for it in writes if it.is_exact or key is None]
-        turn = await self._pass(id, writes, seconds, may_repeat=False)
-        return lambda: None if turn is None else self.entries.withdraw(turn.entry)
+        if (turn := await self._pass(id, writes, seconds, may_repeat=False)) is None:
+            return lambda: None
+        entry = turn.entry
+        self.holders[entry.id] = _caller()
+
+        def withdraw() -> None:
+            del self.holders[entry.id]
+            self.entries.withdraw(entry)
+
+        return withdraw
 
     async def coordinate(
         self,
@@ -458,6 +476,10 @@ class Gate:
     def _meets(self, entry: Entry, operations: object) -> bool:
         writes = writes_of(self.service.stores, operations)
         return overlap((it.scope for it in writes if it.scope is not None), entry.scopes)
+
+
+def _caller() -> object:
+    return asyncio.current_task() if (thread := waiting_thread()) is None else thread.ident
 
 
 async def _fingerprint(block: Member, service: ServiceCore) -> str | None:
