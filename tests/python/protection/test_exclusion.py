@@ -291,6 +291,23 @@ def test_a_blocking_block_does_not_wait_for_the_transaction_around_it():
     assert Path("files/a/1").exists()
 
 
+async def test_waiting_requests_do_not_read_each_other(monkeypatch):
+    def counting(*, with_requests):
+        counts.append(len(found := read(with_requests=with_requests)))
+        return found
+
+    counts = []
+    async with opened() as service, opened() as other:
+        entries = Internals(service).gate.entries
+        read = entries.read
+        monkeypatch.setattr(entries, "read", counting)
+        async with held_elsewhere(other, files("a")):
+            tasks = [asyncio.create_task(commit(service, None, put(f"a/{it}"))) for it in range(5)]
+            await until(lambda: len(counts) > 20)
+        await asyncio.gather(*tasks)
+    assert max(counts) == 1
+
+
 async def test_a_waiting_block_leaves_its_name_to_a_nested_one():
     async def request():
         await has_begun.wait()

@@ -118,7 +118,9 @@ class Turn:
     async def _obstacles(self) -> tuple[list[Entry], list[tuple[str, Record]], list[Entry]]:
         """Return the entries in the way, the blocks in the way that lack one, and all entries."""
         own, gate = self.entry, self._gate
-        everything = gate.entries.read(with_requests=own.is_block or own.state == WAITING)
+        # A request needs the other requests only to find a cycle, for which it must hold something.
+        may_deadlock = own.state == WAITING and bool(own.parents or self._holds_any([]))
+        everything = gate.entries.read(with_requests=own.is_block or may_deadlock)
         others = [it for it in everything if it.id != own.id and (it.is_block or own.is_block)]
         met = [it for it in others if overlap(it.scopes, own.scopes)]
         blocks = (it for it in met if it.is_block and it.state == ACTIVE)
