@@ -308,6 +308,17 @@ async def test_waiting_requests_do_not_read_each_other(monkeypatch):
     assert max(counts) == 1
 
 
+async def test_an_undone_transaction_with_a_generated_id_runs_again():
+    async with opened() as service:
+        with suppress(Failure):
+            async with service.protect("block", files("a")):
+                async with service.transaction() as tx:
+                    tx.add(**put("a/1"))
+                raise Failure
+        await commit(service, tx.coordination_id, put("a/1"))
+    assert Path("files/a/1").exists()
+
+
 async def test_a_waiting_block_leaves_its_name_to_a_nested_one():
     async def request():
         await has_begun.wait()

@@ -372,16 +372,15 @@ class Gate:
         """Returns the blocks that must find out whether the request changes their parts."""
         id, service = turn.entry.name, self.service
         members = {it.id: it for it in members_around(self.storage.journal)}
-        if not turn.blocks or any(id in it.generated_ids for it in members.values()):
+        if not turn.blocks or await Internals(service).status_of(id) is not None:
             return []
-        if await Internals(service).status_of(id) is not None:
-            return []
+        is_named = not any(id in it.generated_ids for it in members.values())
         unsure = []
         for block in turn.blocks:
             effects = [it.effect_on(block.scopes) for it in writes]
             if any(it != OUTSIDE for it in effects):
                 await self.ledger(block.id).add_request(id, effects, turn.runs.get(block.id))
-            if UNSURE in effects and block.id in members:
+            if is_named and UNSURE in effects and block.id in members:
                 unsure.append((members[block.id], await _fingerprint(members[block.id], service)))
         return unsure
 

@@ -49,7 +49,7 @@ class Member:
         self.threads: dict[futures.Future[Any], Any] = {}
         """The functions that its tasks have awaited in an executor."""
         self.generated_ids: set[str] = set()
-        """The ids of its work that nobody can repeat."""
+        """The ids of its work that is rarely repeated, and so not worth a fingerprint."""
         self.fingerprint: Callable[[object], Awaitable[str | None]] | None = None
         """Returns a digest of the parts, if it is given the block's own service."""
         self.fingerprints: dict[str, str | None] = {}
