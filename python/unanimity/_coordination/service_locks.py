@@ -246,6 +246,7 @@ class KeyLocks:
         self._service, self._manager = service, service._manager()
         self._requester_id = requester_id
         self._held: list[ActiveLock] = []
+        self._renewing: asyncio.Future[None] | None = None
         self._withdrawals: list[Callable[[], None]] = []
 
     async def exclude_blocks(self, store: str, key: str | None, timeout: float | None) -> None:
@@ -258,10 +259,15 @@ class KeyLocks:
         await self.exclude_blocks(store, key, timeout)
         intent = LockType.INTENT_SHARED if mode is LockType.SHARED else LockType.INTENT_EXCLUSIVE
         wishes = [(store, intent), (_engine.resource_of_key(store, key), mode)]
-        if isinstance(self._manager, NativeLockManager):
-            with showing_wait(self._service, self._requester_id):
-                self._held += await self._manager.acquire_many(wishes, self._requester_id, timeout)
-            note_hold(Hold(self, self._service, asyncio.current_task(), self._requester_id))
+        manager, id = self._manager, self._requester_id
+        if isinstance(manager, NativeLockManager):
+            with showing_wait(self._service, id):
+                self._held += await (
+                    manager._acquire_many(wishes, id, timeout, is_of_transaction=True)
+                    if manager._is_own("acquire_many")
+                    else manager.acquire_many(wishes, id, timeout)
+                )
+            note_hold(Hold(self, self._service, asyncio.current_task(), id))
             return
         for resource_id, kind in wishes:
             names = (resource_id, kind, self._requester_id)
@@ -289,17 +295,19 @@ class KeyLocks:
         ids = [it.lock_id for it in self._held if it.lock_type not in _INTENTS]
         if not ids or not isinstance(self._manager, NativeLockManager):
             return request
+        if (lease := self._manager._lease) is not None and self._renewing is None:
+            self._renewing = run_later(_renew(self._manager, ids, lease / 3))
         notes = {_engine.ORIGIN_KEY: {"read_locks": ids}}
         return replace(request, metadata={**request.metadata, **notes})
 
-    def outlast_request(self) -> None:
+    def outlast_request(self, timeout: float) -> None:
         """Keep the locks until the request has finished. It may not have its own yet."""
         held, self._held = self._held, []
 
         async def release_afterwards() -> None:
             try:
-                with suppress(UnanimityError):
-                    await self._service._end_of(self._requester_id)
+                with suppress(UnanimityError, asyncio.TimeoutError):
+                    await asyncio.wait_for(self._service._end_of(self._requester_id), timeout)
             finally:
                 await run_to_completion(self._release(held))
 
@@ -318,9 +326,23 @@ class KeyLocks:
                 await run_to_completion(self._release(held))
 
     async def _release(self, held: list[ActiveLock]) -> None:
-        release, id = self._manager.release_lock, self._requester_id
-        releases = (partial(release, it.lock_id, id) for it in reversed(held))
-        await release_or_retry(f"the locks of {id}", *releases)
+        if self._renewing is not None:
+            self._renewing.cancel()
+        manager, id = self._manager, self._requester_id
+        ids, what = [it.lock_id for it in reversed(held)], f"the locks of {id}"
+        if isinstance(manager, NativeLockManager) and manager._is_own("release_lock"):
+            await release_or_retry(what, partial(manager._release_many, ids, id))
+        else:
+            await release_or_retry(what, *(partial(manager.release_lock, it, id) for it in ids))
+
+
+async def _renew(manager: NativeLockManager, lock_ids: list[str], interval: float) -> None:
+    """Keep leases while their request waits for its other locks. The engine notices a loss."""
+    while True:
+        await asyncio.sleep(interval)
+        for lock_id in lock_ids:
+            with suppress(LockError):
+                await manager.renew(lock_id)
 
 
 def names_held_in(service: ServiceCore) -> set[str]:

@@ -13,8 +13,8 @@
 //!
 //! To transfer leadership, the leader lets the target catch up, stops sending for 0.7 election
 //! timeouts, and tells it to start an election. The configured timeout is this time plus openraft's
-//! own (1.1 to 1.4 times the value). A leader that closes needs no pause, because any successor will
-//! do.
+//! own (1.1 to 1.4 times the value). A leader that closes needs no pause, because any successor
+//! will do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -525,7 +525,8 @@ pub(super) async fn successors(inner: &Inner) -> Vec<PeerAddress> {
 }
 
 /// Has the successors of a stopped leader elect one of them without waiting for its lease to end.
-/// A candidate ignores that lease, and votes for another one with a higher number. So the last wins.
+/// A candidate ignores that lease, and votes for another one with a higher number. So the last
+/// wins.
 pub(super) async fn start_elections(inner: &Inner, successors: &[PeerAddress]) {
     for successor in successors {
         let timeout = inner.options.heartbeat_interval;

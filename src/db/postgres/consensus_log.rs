@@ -1,8 +1,9 @@
 //! Writes the rows of the `consensus_log` table, and removes them after their coordinations.
 //!
 //! A row normally shares the statement of the journal's next commit. It is written on a dedicated
-//! connection if no commit follows it, or for some time after a failure. Invariants: writing the
-//! same decision again does not add a row. A failed write is logged, and affects no outcome.
+//! connection if no commit follows it, behind a pooler, or for some time after a failure.
+//! Invariants: writing the same decision again does not add a row. A failed write is logged, and
+//! affects no outcome.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -31,11 +32,28 @@ const OPTIONS: ConnectionOptions = ConnectionOptions {
 };
 
 /// Takes [`Columns::parameters`].
-pub(crate) const INSERT: &str = "INSERT INTO consensus_log (term_number, coordination_id,          decision_type, decision_data, evidence, proposed_by, proposed_at, committed_at,          applied_at)      SELECT DISTINCT ON (d.id) least(d.term, 2147483647), d.id, d.decision, made.content,          d.evidence::jsonb, left($7::text, 128), made.moment, made.moment, now()      FROM (SELECT unnest($1::text[]), unnest($2::text[]), unnest($3::bigint[]),          unnest($4::bigint[]), unnest($5::text[]), unnest($6::text[]))          AS d(id, decision, term, place, evidence, decided),      LATERAL (SELECT jsonb_build_object('decision', d.decision, 'raft_index', d.place) AS content,          coalesce(d.decided::timestamptz, now()) AS moment) AS made      WHERE NOT EXISTS (SELECT FROM consensus_log l          WHERE l.coordination_id = d.id AND l.decision_data = made.content OFFSET 0)";
+pub(crate) const INSERT: &str = "INSERT INTO consensus_log (term_number, coordination_id, \
+         decision_type, decision_data, evidence, proposed_by, proposed_at, committed_at, \
+         applied_at) \
+     SELECT DISTINCT ON (d.id) least(d.term, 2147483647), d.id, d.decision, made.content, \
+         d.evidence::jsonb, left($7::text, 128), made.moment, made.moment, now() \
+     FROM (SELECT unnest($1::text[]), unnest($2::text[]), unnest($3::bigint[]), \
+         unnest($4::bigint[]), unnest($5::text[]), unnest($6::text[])) \
+         AS d(id, decision, term, place, evidence, decided), \
+     LATERAL (SELECT jsonb_build_object('decision', d.decision, 'raft_index', d.place) AS content, \
+         coalesce(d.decided::timestamptz, now()) AS moment) AS made \
+     WHERE NOT EXISTS (SELECT FROM consensus_log l \
+         WHERE l.coordination_id = d.id AND l.decision_data = made.content OFFSET 0)";
 
 /// Rows are kept for as long as the journal keeps their coordination. One statement examines the
 /// rows after `$1`, up to a limit, and returns the last of them.
-const PRUNE: &str = "WITH portion AS (SELECT log_index, coordination_id, applied_at          FROM consensus_log WHERE log_index > $1 ORDER BY log_index LIMIT 10000),      gone AS (DELETE FROM consensus_log WHERE log_index = ANY (ARRAY(          SELECT p.log_index FROM portion p WHERE p.applied_at < now() - interval '1 hour'          AND NOT EXISTS (SELECT FROM coordination_transactions t              WHERE t.coordination_id = p.coordination_id OFFSET 0))))      SELECT max(log_index) FROM portion";
+const PRUNE: &str = "WITH portion AS (SELECT log_index, coordination_id, applied_at \
+         FROM consensus_log WHERE log_index > $1 ORDER BY log_index LIMIT 10000), \
+     gone AS (DELETE FROM consensus_log WHERE log_index = ANY (ARRAY( \
+         SELECT p.log_index FROM portion p WHERE p.applied_at < now() - interval '1 hour' \
+         AND NOT EXISTS (SELECT FROM coordination_transactions t \
+             WHERE t.coordination_id = p.coordination_id OFFSET 0)))) \
+     SELECT max(log_index) FROM portion";
 
 /// One decision.
 pub(crate) struct Row {
@@ -102,6 +120,14 @@ struct State {
     waiting: Columns,
     /// When a statement with rows last failed.
     failed_at: Option<Instant>,
+    /// Whether the journal's statements cannot take rows at all.
+    is_kept_apart: bool,
+}
+
+impl State {
+    fn is_shared(&self) -> bool {
+        !self.is_kept_apart && !is_recent(self.failed_at)
+    }
 }
 
 fn is_recent(failure: Option<Instant>) -> bool {
@@ -122,7 +148,7 @@ impl ConsensusLog {
     /// Writes a row no later than the records that are appended after `then` is called.
     pub(crate) fn write_with_journal(&self, row: Row, then: Then) {
         let mut state = lock(&self.state);
-        if is_recent(state.failed_at) {
+        if !state.is_shared() {
             drop(state);
             return self.write(row, then);
         }
@@ -147,13 +173,31 @@ impl ConsensusLog {
         has_rows.then(|| Columns { proposer: self.proposer.clone(), ..std::mem::take(waiting) })
     }
 
+    /// Whether the journal's statements are to write the rows.
+    pub(crate) fn is_shared(&self) -> bool {
+        lock(&self.state).is_shared()
+    }
+
+    /// Writes all rows separately from now on.
+    pub(crate) fn keep_apart(&self) {
+        lock(&self.state).is_kept_apart = true;
+        self.give_back(Columns::default());
+    }
+
+    /// Takes back rows for the journal's next attempt.
+    pub(crate) fn put_back(&self, columns: Columns) {
+        lock(&self.state).waiting.append(columns);
+    }
+
     /// Takes back rows that the journal has not written. They may be why its statement failed.
     pub(crate) fn give_back(&self, mut columns: Columns) {
         let mut state = lock(&self.state);
         state.failed_at = Some(Instant::now());
         columns.append(std::mem::take(&mut state.waiting));
-        // Sending fails only while the runtime is shutting down.
-        drop(self.separate.send((columns, Box::new(|| ()))));
+        if !columns.ids.is_empty() {
+            // Sending fails only while the runtime is shutting down.
+            drop(self.separate.send((columns, Box::new(|| ()))));
+        }
     }
 }
 
@@ -184,7 +228,8 @@ async fn write_queued(
             let ids = columns.ids.join(", ");
             tracing::warn!(
                 error,
-                "could not write the decisions for {ids} to consensus_log; the decisions are                  still valid"
+                "could not write the decisions for {ids} to consensus_log; the decisions are \
+                 still valid"
             );
         }
         for then in thens {

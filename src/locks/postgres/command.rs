@@ -99,6 +99,10 @@ impl Command {
         Self::Query(Query { kind, began: Instant::now() })
     }
 
+    pub(super) fn is_read_only(&self) -> bool {
+        matches!(self, Self::Query(Query { kind: QueryKind::Status(..) | QueryKind::Graph(_), .. }))
+    }
+
     /// When the command was queued. `None` for requests and cancellations, which have separate
     /// timeouts.
     pub(super) fn began(&self) -> Option<Instant> {

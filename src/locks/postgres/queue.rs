@@ -1,8 +1,9 @@
 //! The commands that wait for a worker, in the order in which they were issued.
 //!
 //! Commands that arrive during a round trip are batched into the next one, so a busy manager spends
-//! less time per lock and an idle one sends immediately. Invariant: a command leaves the queue only
-//! after all earlier ones, and only while no other worker has a command for its resource in flight.
+//! less time per lock and an idle one sends immediately. Invariants: a command leaves the queue
+//! only while no other worker has a command for its resource in flight. It overtakes only commands
+//! for other resources, which are waiting for a stalled round trip.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Mutex;
@@ -47,6 +48,7 @@ struct Queued {
 struct Scope {
     resources: HashSet<ResourceId>,
     is_unlimited: bool,
+    is_stalled: bool,
 }
 
 pub(super) enum Next {
@@ -65,7 +67,7 @@ impl CommandQueue {
         let lazy_until = is_lazy.then(|| Instant::now() + LAZY_WAIT);
         let mut state = lock(&self.state);
         state.queued.push_back(Queued { resource, command, lazy_until });
-        self.wake(&state);
+        self.wake(&mut state);
     }
 
     /// Keeps the workers from taking only some of the commands that `work` adds.
@@ -75,7 +77,7 @@ impl CommandQueue {
             fn drop(&mut self) {
                 let mut state = lock(&self.0.state);
                 state.pauses -= 1;
-                self.0.wake(&state);
+                self.0.wake(&mut state);
             }
         }
         lock(&self.state).pauses += 1;
@@ -84,7 +86,8 @@ impl CommandQueue {
     }
 
     /// Wakes the first idle worker, so that a light load uses one connection.
-    fn wake(&self, state: &QueueState) {
+    fn wake(&self, state: &mut QueueState) {
+        state.overtake_stalled();
         let idle = state.in_flight.iter().position(Option::is_none);
         if let Some(worker) = idle.filter(|_| state.can_send()) {
             self.wakes[worker].notify_one();
@@ -121,7 +124,7 @@ impl CommandQueue {
         let (taken, kept): (VecDeque<Queued>, VecDeque<Queued>) =
             state.queued.drain(..).partition(|queued| is_taken(&queued.command));
         state.queued = kept;
-        self.wake(&state);
+        self.wake(&mut state);
         taken.into_iter().map(|queued| queued.command).collect()
     }
 
@@ -147,11 +150,11 @@ impl CommandQueue {
                 break;
             }
             let Queued { resource, command, .. } = state.queued.pop_front()?;
-            scope.is_unlimited = resource.is_none();
+            scope.is_unlimited = resource.is_none() && !command.is_read_only();
             scope.resources.extend(resource);
             if let Command::Query(query) = command {
                 state.in_flight[worker] = Some(scope);
-                self.wake(&state);
+                self.wake(&mut state);
                 return Some(Next::Query(query));
             }
             commands.push(command);
@@ -160,8 +163,17 @@ impl CommandQueue {
             return None;
         }
         state.in_flight[worker] = Some(scope);
-        self.wake(&state);
+        self.wake(&mut state);
         Some(Next::Batch(commands))
+    }
+
+    /// Lets commands for other resources pass those that wait for this worker's round trip.
+    pub(super) fn note_stall(&self, worker: usize) {
+        let mut state = lock(&self.state);
+        if let Some(scope) = &mut state.in_flight[worker] {
+            scope.is_stalled = true;
+        }
+        self.wake(&mut state);
     }
 
     /// Ends a round trip. `repeated` are its commands if it has failed.
@@ -181,6 +193,27 @@ impl CommandQueue {
 }
 
 impl QueueState {
+    /// Moves the commands that wait for a stalled round trip behind those that do not.
+    fn overtake_stalled(&mut self) {
+        let stalled: Vec<&Scope> =
+            self.in_flight.iter().flatten().filter(|scope| scope.is_stalled).collect();
+        if stalled.is_empty() || self.pauses > 0 {
+            return;
+        }
+        let mut is_barred = false;
+        let is_free = |queued: &Queued| {
+            let Some(resource) = &queued.resource else {
+                is_barred |= !queued.command.is_read_only();
+                return false;
+            };
+            !is_barred && stalled.iter().all(|scope| !scope.resources.contains(resource))
+        };
+        let (mut free, mut behind): (VecDeque<Queued>, VecDeque<Queued>) =
+            self.queued.drain(..).partition(is_free);
+        free.append(&mut behind);
+        self.queued = free;
+    }
+
     /// Whether the first command may be sent now.
     fn can_send(&self) -> bool {
         let Some(first) = self.queued.front().filter(|_| self.pauses == 0) else { return false };

@@ -4,6 +4,7 @@
 //! Invariant: a worker has at most one round trip in flight.
 
 use std::collections::HashSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -26,6 +27,8 @@ const BATCH: &str = "SELECT * FROM unanimity_lock_batch($1, $2, $3, $4, $5, $6, 
      $11, $12, $13, $14, $15, $16, $17)";
 const ACQUIRE: &str = "SELECT unanimity_lock_acquire_one($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
 const RELEASE: &str = "SELECT unanimity_lock_release_one($1, $2, $3, $4)";
+/// After this time, a round trip no longer delays the commands for other resources.
+const STALL: Duration = Duration::from_millis(200);
 const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(20), Duration::from_millis(500));
 
 /// Sends commands until the manager's tasks are stopped.
@@ -48,9 +51,16 @@ pub(super) async fn run(inner: Arc<Inner>, index: usize) {
             continue;
         };
         let began = Instant::now();
-        let Some((count, outcome)) = send_next(&inner, index, &open, session).await else {
-            continue;
+        let sent = {
+            let mut sending = pin!(send_next(&inner, index, &open, session));
+            if let Ok(sent) = tokio::time::timeout(STALL, &mut sending).await {
+                sent
+            } else {
+                inner.queue.note_stall(index);
+                sending.await
+            }
         };
+        let Some((count, outcome)) = sent else { continue };
         if let Err(error) = outcome {
             if !matches!(error, QueryError::SessionEnded) {
                 own = None;

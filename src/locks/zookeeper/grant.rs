@@ -5,7 +5,8 @@
 //! without an event. A dead holder can block others for that long anyway.
 //!
 //! In a long queue only the next node wakes up, and all waiters in this process share one read
-//! (`QueueReader`). Invariant: only `batch` grants a lock, so a wrong guess here costs a round trip.
+//! (`QueueReader`). Invariant: only `batch` grants a lock, so a wrong guess here costs a round
+//! trip.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -1,8 +1,8 @@
 //! A session with the server, and the time until which it is guaranteed to be valid.
 //!
 //! **Validity.** The server expires a session that it has not heard from for the negotiated
-//! timeout. The response to a write proves that the ensemble heard from us after it was sent, so the
-//! session is valid for at least the timeout from that point. A read proves nothing, because a
+//! timeout. The response to a write proves that the ensemble heard from us after it was sent, so
+//! the session is valid for at least the timeout from that point. A read proves nothing, because a
 //! server that is cut off from the others still responds to it. We subtract a quarter: in an
 //! ensemble, a follower reports its clients to the leader every half tick, a timeout is at least
 //! two ticks, and a follower that crashes loses the last half tick.
@@ -11,8 +11,8 @@
 //! earlier requests. Thousands of concurrent requests would delay it beyond the session timeout.
 //! Only a few requests may therefore be in flight, admitted in FIFO order (`request_permit`).
 //!
-//! **Size.** The server ends a session with one log record that lists its ephemeral nodes, and cannot
-//! restart if that exceeds `jute.maxbuffer`. So each node first reserves its [`Room`].
+//! **Size.** The server ends a session with one log record that lists its ephemeral nodes, and
+//! cannot restart if that exceeds `jute.maxbuffer`. So each node first reserves its [`Room`].
 //!
 //! Invariants: a session grants nothing after `valid_until` or once it has ended. An ended session
 //! is never revived.

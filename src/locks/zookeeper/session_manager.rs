@@ -9,8 +9,9 @@
 //! The driver and the heartbeats run on a dedicated thread, so that other work in this process
 //! cannot cause the session to expire. Notifications and the audit run on the shared runtime.
 //!
-//! Invariants: at most one of its sessions is in use. The listener is notified of a session's end exactly
-//! once, after the session has stopped granting locks. A single task suspends and resumes it.
+//! Invariants: at most one of its sessions is in use. The listener is notified of a session's end
+//! exactly once, after the session has stopped granting locks. A single task suspends and resumes
+//! it.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};

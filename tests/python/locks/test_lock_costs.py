@@ -110,6 +110,19 @@ async def test_free_keys_are_locked_and_released_together(manager, deployment):
 
 
 @pytest.mark.parametrize("manager", MANAGERS)
+async def test_a_block_releases_its_keys_together(manager, deployment):
+    async def lock_keys():
+        async with it.service.transaction() as tx:
+            await tx.lock("facts", "a")
+            await tx.lock("facts", "b")
+
+    async with deployment(manager) as it:
+        [cost] = await cost_of(lock_keys, it.server)
+    # Each key is locked and checked.
+    assert cost.statements <= {"postgres": 5, "zookeeper": 9}[manager]
+
+
+@pytest.mark.parametrize("manager", MANAGERS)
 async def test_a_conflict_costs_other_keys_nothing(manager, deployment):
     async def after_a_conflict():
         async with it.service.lock("facts/hot"):

@@ -19,6 +19,7 @@ from servers import lock_backends
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh, lock_ensemble, make_manager
 from servers.server_places import free_ports
+from unanimity import LocalLockManager, MemoryStore
 from waiting import until, wait_until_stopped
 
 # From the block's last check of its lock to the record that protects the engine's own.
@@ -107,3 +108,35 @@ async def test_a_caller_that_is_cancelled_while_it_submits_overwrites_nothing(
 
     values = list(counter.writes().values())
     assert values == list(range(1, len(values) + 1))
+
+
+@pytest.mark.parametrize("level", ["strong", "session", "SESSION"])
+async def test_the_lock_of_a_cancelled_caller_lasts_until_its_commit(level, make_service, tmp_path):
+    counter = Counter(tmp_path)
+
+    async def is_waiting():
+        return second.done() or "waiting" in [it.state for it in await service.locks("counter/n")]
+
+    async with make_service({"counter": counter}) as service:
+        counter.is_open.clear()
+        first = asyncio.ensure_future(increment(service, "first", consistency_level=level))
+        await counter.is_called.wait()
+        first.cancel()
+        await asyncio.wait([first])
+        counter.is_called.clear()
+        second = asyncio.ensure_future(increment(service, "second", consistency_level=level))
+        await until(lambda: counter.is_called.is_set() or is_waiting())
+        counter.is_open.set()
+        await second
+    assert counter.writes() == {"first": 1, "second": 2}
+
+
+async def test_a_lease_lasts_while_the_transaction_waits_for_its_other_keys(make_service):
+    store, locks = MemoryStore(), LocalLockManager(lease_seconds=1)
+    async with locks, make_service({"s": store}, lock_manager=locks) as service:
+        await locks.acquire_lock("s/z", "exclusive", "other", lease_seconds=2)
+        async with service.transaction() as tx:
+            await tx.lock(store, "a")
+            tx.on(store).put("a", 1)
+            tx.on(store).put("z", 1)
+        assert await store.get("a") == 1

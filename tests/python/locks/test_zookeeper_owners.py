@@ -74,9 +74,15 @@ async def test_the_locks_of_a_frozen_process_outlast_a_takeover(survivor):
 
 
 @pytest.mark.long
-async def test_a_waiter_outlasts_the_session_of_a_finished_transaction(survivor):
+@pytest.mark.parametrize("waiter", ["request", "block"])
+async def test_a_waiter_outlasts_the_session_of_a_finished_transaction(waiter, survivor):
     config = {"timeouts": {"lock_acquisition_timeout_seconds": 20}}
     async with survivor("SIGSTOP", 24_000, config=config) as (service, _, counter):
-        result = await service.coordinate_transaction(replace(NEXT, timeout_seconds=300))
-        assert result.success, result
+        if waiter == "request":
+            result = await service.coordinate_transaction(replace(NEXT, timeout_seconds=300))
+            assert result.success, result
+        else:
+            async with service.transaction() as tx:
+                await tx.lock(counter, "n", timeout_seconds=20)
+                tx.add(counter, "set", key="n", data={"id": "next", "value": 2})
         assert counter.writes() == {"frozen": 1, "next": 2}

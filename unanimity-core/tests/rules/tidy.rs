@@ -282,6 +282,7 @@ fn tasks_are_spawned_only_by_the_engine_and_by_adapters() {
         let owners = [
             "src/db/postgres/link.rs",
             "src/db/postgres/client.rs",
+            "src/db/postgres/consensus_log.rs",
             "src/db/postgres/first_query.rs",
             "src/db/postgres/session.rs",
         ];

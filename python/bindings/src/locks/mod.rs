@@ -22,7 +22,7 @@ use pyo3::types::PyDict;
 use unanimity::base::reply::Reply;
 use unanimity::journal::ServiceEntry;
 use unanimity::locks::local::LocalLockManager;
-use unanimity::locks::{self, Grant, LockError, LockId, LockReply};
+use unanimity::locks::{self, Acquired, Grant, LockError, LockId, LockReply, Terms};
 use unanimity::model::ids::StoreName;
 use unanimity::model::lock::ResourceId;
 use unanimity::model::request::{ConsistencyLevel, CoordinationType};
@@ -159,7 +159,8 @@ impl LockManager {
     }
 
     /// Requests several locks, all or nothing. Returns a list of `ActiveLock` in request order, or
-    /// a `LockWait` for it. Raises if the locks are not granted.
+    /// a `LockWait` for it. Raises if the locks are not granted. A transaction's request may wait
+    /// for half as long again, as the engine's does.
     fn hold_many(
         &self,
         py: Python<'_>,
@@ -167,6 +168,7 @@ impl LockManager {
         requester: &Bound<'_, PyAny>,
         timeout: &Bound<'_, PyAny>,
         lease: Option<f64>,
+        is_of_transaction: bool,
     ) -> PyResult<Py<PyAny>> {
         self.check_process(py)?;
         let requests = wishes.iter().map(|(resource, mode)| {
@@ -186,8 +188,37 @@ impl LockManager {
             first.requester.clone(),
             Shape::Many(convert::order(&requests)),
         );
-        let id = self.manager.acquire_many(requests, wait.reply_many());
+        let extension = first.timeout.filter(|_| is_of_transaction).unwrap_or_default() / 2;
+        let terms = Terms { under: Vec::new(), extension };
+        let grants = |acquired: Result<Acquired, LockError>| acquired.map(|it| it.grants);
+        let id =
+            self.manager.acquire_on_terms(requests, terms, wait.reply_many().from_answer(grants));
         self.answer(py, wait, id)
+    }
+
+    /// Releases several locks together. Returns a future for each whose release is pending.
+    fn release_many(
+        &self,
+        py: Python<'_>,
+        lock_ids: Vec<String>,
+        requester: &Bound<'_, PyAny>,
+    ) -> PyResult<Vec<Py<PyAny>>> {
+        self.check_process(py)?;
+        let requester = convert::requester(requester)?;
+        let lock_ids = lock_ids.into_iter().map(|it| LockId::from_text(&it));
+        let (mut futures, mut locks) = (Vec::new(), Vec::new());
+        for lock_id in lock_ids {
+            if let Some(local) = &self.local {
+                local.release_now(&lock_id, &requester);
+                continue;
+            }
+            let LoopHandle { bridge, create_future } = self.event_loop(py)?;
+            let future = create_future.call0(py)?;
+            locks.push((lock_id, reply_to_future(bridge, future.clone_ref(py), plain::<bool>)));
+            futures.push(future);
+        }
+        self.manager.release_many(&requester, locks);
+        Ok(futures)
     }
 
     /// Releases a lock. Returns whether the requester held it, or a future of that.

@@ -236,13 +236,25 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         each other. On failure, raises LockTimeout, DeadlockDetected, LockLost or LockError, and
         none of the locks is held.
         """
+        return await self._acquire_many(wishes, requester_id, timeout_seconds, lease_seconds)
+
+    async def _acquire_many(
+        self,
+        wishes: Iterable[tuple[str, LockType | str]],
+        requester_id: str,
+        timeout_seconds: float | None,
+        lease_seconds: float | None = None,
+        is_of_transaction: bool = False,
+    ) -> list[ActiveLock]:
         if not self._is_loop_running() or get_ident() != self._thread:
             self._attach_to_loop()
         if self._withdrawals:
             timeout_seconds = await self._after_withdrawals(requester_id, timeout_seconds)
         pairs = [(resource_id, lock_type) for resource_id, lock_type in wishes]
         try:
-            answer = self._native.hold_many(pairs, requester_id, timeout_seconds, lease_seconds)
+            answer = self._native.hold_many(
+                pairs, requester_id, timeout_seconds, lease_seconds, is_of_transaction
+            )
             if isinstance(answer, _engine.LockWait):
                 answer = await self._await_grant(answer, requester_id)
             for held in answer:
@@ -254,6 +266,20 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
                 "longer than the wait"
             )
             raise
+
+    async def _release_many(self, lock_ids: list[str], requester_id: str) -> None:
+        """Release several locks with one request."""
+        if not self._is_loop_running() or get_ident() != self._thread:
+            self._attach_to_loop()
+        pending = self._native.release_many(lock_ids, requester_id)
+        for lock_id in lock_ids:
+            self._holders.released(lock_id, requester_id)
+        if pending:
+            await asyncio.gather(*pending)
+
+    def _is_own(self, method: str) -> bool:
+        """Whether no subclass or patch has replaced a method, so that it need not be called."""
+        return getattr(getattr(self, method), "__func__", None) is _OWN_METHODS[method]
 
     async def renew(self, lock_id: str, lease_seconds: float | None = None) -> bool:
         """Renew a lock's lease. Returns False if the lock is no longer held.
@@ -374,6 +400,9 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     def __repr__(self) -> str:
         state = "closed" if self._closed else "open" if self._opened else "not started"
         return f"{type(self).__name__}({state})"
+
+
+_OWN_METHODS = {name: vars(NativeLockManager)[name] for name in ("acquire_many", "release_lock")}
 
 
 async def _rows_of(answer: _engine.Rows | asyncio.Future[_engine.Rows]) -> list[Any]:

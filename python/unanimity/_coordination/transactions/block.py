@@ -386,8 +386,8 @@ class Transaction:
         try:
             return await self._service.coordinate_transaction(self._submission())
         except asyncio.CancelledError:
-            if self._locks is not None and self._request.consistency_level == "strong":
-                self._locks.outlast_request()
+            if self._locks is not None:
+                self._locks.outlast_request(self._request.timeout_seconds)
             raise
 
     async def _check_starts(self) -> None:

@@ -42,6 +42,8 @@ const REVOKING_TICKETS: &str =
 pub(crate) struct Statements {
     /// Whether there is a column for binary data outside the JSON.
     pub(crate) has_bytes: bool,
+    /// Whether the session has a `lock_timeout`.
+    pub(crate) limits_lock_waits: bool,
     has_events: bool,
     prepared: Prepared,
 }
@@ -54,7 +56,7 @@ pub(crate) async fn prepare(
 ) -> Result<Statements> {
     let (prepared, batch) = (Prepared::default(), Batch::default());
     prepared.get(connection, &batch.compose()).await?;
-    Ok(Statements { has_bytes, has_events, prepared })
+    Ok(Statements { has_bytes, limits_lock_waits: false, has_events, prepared })
 }
 
 /// What the server reports about a batch.

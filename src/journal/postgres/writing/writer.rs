@@ -20,6 +20,7 @@ use super::queue::{Request, Work};
 use super::tails::{self, RecentQueues};
 use super::validation::{CachedCoordination, RowChange, Validator, View};
 use crate::base::failpoint;
+use crate::db::postgres::consensus_log::Columns;
 use crate::db::postgres::{confirm_visible_sql, test_write_sql};
 use crate::journal::postgres::adopt::{Undriven, Wanted};
 use crate::journal::postgres::error::{Connection, Result, StorageError};
@@ -41,6 +42,8 @@ const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(50);
 const CONFLICTS_MAX: u32 = 10;
 const CONFLICT_BACKOFF: Delays =
     Backoff::doubling(Duration::from_millis(4), Duration::from_millis(100));
+/// For a session whose statements also write `consensus_log`, which an operator may have locked.
+const LIMIT_LOCK_WAITS: &str = "SET lock_timeout = '500ms'";
 
 /// The retry state while the journal cannot write.
 struct Outage {
@@ -179,7 +182,11 @@ impl<'a> Writer<'a> {
             return Ok(Vec::new());
         }
         let all: Vec<&Pending> = batch.iter().collect();
-        let answers = match self.commit(&all).await {
+        let mut committed = self.commit(&all).await;
+        if matches!(committed, Err(StorageError::Locked(_))) && self.stop_limiting_lock_waits() {
+            committed = self.commit(&all).await;
+        }
+        let answers = match committed {
             Err(StorageError::InvalidData(_)) => self.commit_separately(batch).await?,
             answers => answers?,
         };
@@ -231,6 +238,7 @@ impl<'a> Writer<'a> {
         let (mut conflicts, mut delays) = (0, CONFLICT_BACKOFF);
         loop {
             self.connect().await?;
+            self.limit_lock_waits().await?;
             let is_locking = match self.load_rows(batch, conflicts).await {
                 Err(StorageError::Aborted) => continue,
                 loaded => loaded?,
@@ -272,8 +280,16 @@ impl<'a> Writer<'a> {
             }
             self.may_have_written |=
                 !changes.is_empty() && matches!(written, Ok(_) | Err(StorageError::NoResponse(_)));
-            let unwritten = decisions.filter(|_| written.is_err() || changes.is_empty());
-            let had_decisions = log.zip(unwritten).map(|(log, it)| log.give_back(it)).is_some();
+            let had_decisions = decisions.is_some();
+            match (log.zip(decisions), &written) {
+                (Some((log, rows)), Err(StorageError::Conflict)) if conflicts == 0 => {
+                    log.put_back(rows);
+                }
+                (Some((log, rows)), _) if written.is_err() || changes.is_empty() => {
+                    log.give_back(rows);
+                }
+                _ => {}
+            }
             let error = match written {
                 Ok(Written { appended, tails, has_foreign_changes }) => {
                     // An earlier attempt may have written a begin.
@@ -324,6 +340,28 @@ impl<'a> Writer<'a> {
                 tokio::time::sleep(delays.advance()).await;
             }
         }
+    }
+
+    /// Prepares the session for rows of `consensus_log`. A pooler's session is not ours to change.
+    async fn limit_lock_waits(&mut self) -> Result<()> {
+        let log = self.inner.consensus_log.get().filter(|log| log.is_shared());
+        let Some((log, (connection, statements))) = log.zip(self.connection.as_mut()) else {
+            return Ok(());
+        };
+        if connection.is_pooled() {
+            log.keep_apart();
+        } else if !statements.limits_lock_waits {
+            connection.batch_execute(LIMIT_LOCK_WAITS).await?;
+            statements.limits_lock_waits = true;
+        }
+        Ok(())
+    }
+
+    /// Lets the next commit wait for the journal's own locks. Returns false if the last one did.
+    fn stop_limiting_lock_waits(&mut self) -> bool {
+        let closed = self.connection.take_if(|(_, it)| it.limits_lock_waits);
+        let log = self.inner.consensus_log.get().filter(|_| closed.is_some());
+        log.map(|log| log.give_back(Columns::default())).is_some()
     }
 
     async fn connect(&mut self) -> Result<&Connection> {

@@ -12,9 +12,9 @@ from oracles.block_counter import Counter, service_of
 from unanimity import UnanimityError
 
 
-async def increment(service, id, after_read=lambda: None):
+async def increment(service, id, after_read=lambda: None, **options):
     counter = service.stores["counter"]
-    async with service.transaction(id, timeout_seconds=120) as tx:
+    async with service.transaction(id, timeout_seconds=120, **options) as tx:
         await tx.lock(counter, "n", timeout_seconds=120)
         tx.add(counter, "set", key="n", data={"id": id, "value": counter.read() + 1})
         after_read()
