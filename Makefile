@@ -1,4 +1,4 @@
-# Commands for people and for CI; `make help` lists them. `make test` is the gate.
+# Commands for people and for CI; `make help` lists them. `make test` and `make lint` are the gate.
 # Python packages are installed under target/, and missing Debian packages by .ci/install.
 
 # The first usable interpreter. A distribution's is optimized, unlike a default build from source.
@@ -54,7 +54,7 @@ STAGES = MAKE="$(MAKE)" .ci/stages
 # quarter of the context switches. The long suite keeps the default policy.
 BATCH = $(shell chrt --batch 0 echo chrt --batch 0 env 2>/dev/null)
 
-.PHONY: help test test-long test-costs lint lint-rust lint-python test-rust test-python
+.PHONY: help test try test-long test-costs lint lint-rust lint-python test-rust test-python
 .PHONY: build-tests build-rust-tests build-python-tests check-types
 .PHONY: long-rust long-python long-faults long-torture long-browsers long-clients long-newest long-upgrade long-servers
 .PHONY: long-released long-windows long-free-threaded
@@ -66,12 +66,12 @@ BATCH = $(shell chrt --batch 0 echo chrt --batch 0 env 2>/dev/null)
 help:
 	@grep -E '^# +make ' Makefile | sed 's/^# *//'
 
-# make test             the gate: installs what is missing, builds, then lints and runs the tests once
+# make test             installs what is missing, builds, and runs the tests once
 test:
 	.ci/install gate
 	$(MAKE) build-tests
 	@NEXTEST_TEST_THREADS=$$((($(JOBS) + 2) / 3)) NEXTEST_STATUS_LEVEL=slow \
-		$(BATCH) $(STAGES) test-python+test-rust+lint-rust+lint-python
+		$(BATCH) $(STAGES) test-python+test-rust
 
 # make test-long        full matrices, fresh seeds, soak tests, browsers and more servers; PARTS="rust faults" selects, ALL=1 for a release
 test-long: export UNANIMITY_TEST_LONG := 1
@@ -99,20 +99,25 @@ build-tests: python
 
 build-rust-tests:
 	$(TEST_BUILD) $(ENGINE) --no-run
-	$(AS_MATURIN) cargo clippy --workspace --all-targets -- -D warnings
 
 # Collecting the tests once writes the bytecode that each test process would otherwise compile.
 # So does importing the large packages that tests import later.
 # Errors of the collection are reported when the tests run.
-build-python-tests: check-types
+build-python-tests:
 	-$(BIN)/pytest -q --collect-only >/dev/null
 	$(BIN)/python -c 'import agents, moto.s3.urls, moto.server'
 
-lint:
-	$(MAKE) --jobs=2 --no-print-directory check-types lint-python lint-rust
+# make try              rebuilds the package if Rust has changed, and runs TESTS="tests/python/locks -k lease"
+try: python
+	$(BIN)/pytest -q $(or $(TESTS),$(error name the tests, as in: make try TESTS=tests/python/locks))
+
+# make lint             the formatters' checks, the linters and the type checks
+lint: python
+	@$(STAGES) lint-rust+lint-python+check-types
 
 lint-rust:
 	cargo fmt --all --check
+	$(AS_MATURIN) cargo clippy --workspace --all-targets -- -D warnings
 
 lint-python:
 	$(BIN)/ruff check $(PYTHON_SOURCES)
