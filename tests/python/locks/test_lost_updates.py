@@ -12,9 +12,9 @@ import pytest
 
 import forked
 import suite
+from crash import increment_program
+from crash.increment_program import increment
 from oracles.block_counter import Counter, service_of
-from programs import increment_program
-from programs.increment_program import increment
 from servers import lock_backends
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh, lock_ensemble, make_manager

@@ -12,8 +12,8 @@ import pytest
 
 import forked
 import suite
+from crash import increment_program
 from oracles.block_counter import Counter, service_of, write
-from programs import increment_program
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh, lock_ensemble
 from waiting import until, wait_until_stopped
