@@ -281,14 +281,10 @@ impl<'a> Writer<'a> {
             self.may_have_written |=
                 !changes.is_empty() && matches!(written, Ok(_) | Err(StorageError::NoResponse(_)));
             let had_decisions = decisions.is_some();
-            match (log.zip(decisions), &written) {
-                (Some((log, rows)), Err(StorageError::Conflict)) if conflicts == 0 => {
-                    log.put_back(rows);
-                }
-                (Some((log, rows)), _) if written.is_err() || changes.is_empty() => {
-                    log.give_back(rows);
-                }
-                _ => {}
+            let is_retried = conflicts == 0 && matches!(written, Err(StorageError::Conflict));
+            let unwritten = decisions.filter(|_| written.is_err() || changes.is_empty());
+            if let Some((log, rows)) = log.zip(unwritten) {
+                if is_retried { log.put_back(rows) } else { log.give_back(rows) }
             }
             let error = match written {
                 Ok(Written { appended, tails, has_foreign_changes }) => {
