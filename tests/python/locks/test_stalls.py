@@ -9,7 +9,13 @@ import pytest
 
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh, lock_node
-from unanimity import CoordinationService, MemoryStore, PostgresLockManager
+from unanimity import (
+    CoordinationService,
+    MemoryStore,
+    PostgresLockManager,
+    PostgresStore,
+    UnanimityError,
+)
 from waiting import until
 
 # Well below the 15 seconds after which a connection is given up.
@@ -49,7 +55,8 @@ async def test_a_locked_table_fails_no_decision(table, postgres):
 class Links:
     """A slow proxy. A connection hangs while its number is in `stalled`."""
 
-    def __init__(self, port):
+    def __init__(self, port, stalls_first_query=False):
+        self.stalls_first_query = stalls_first_query
         self.port, self.count, self.stalled, self.bytes = port, 0, set(), Counter()
 
     async def serve(self, reader, writer):
@@ -62,6 +69,9 @@ class Links:
         with closing(writer):
             while data := await reader.read(1 << 16):
                 self.bytes[number] += len(data)
+                if self.stalls_first_query and data.startswith(b"Q"):
+                    self.stalls_first_query = False
+                    self.stalled.add(number)
                 await asyncio.sleep(0.002)
                 await until(lambda: number not in self.stalled)
                 writer.write(data)
@@ -98,3 +108,23 @@ async def test_a_stalled_connection_delays_only_its_own_locks(postgres):
                 links.stalled.clear()
                 is_over = True
                 await workers
+
+
+@pytest.mark.long
+async def test_a_silent_new_connection_does_not_block_later_ones(postgres):
+    links = Links(postgres.port, stalls_first_query=True)
+
+    async def responds():
+        with suppress(UnanimityError, asyncio.TimeoutError):
+            return await asyncio.wait_for(store.fetch("SELECT 1"), 3)
+
+    async with await asyncio.start_server(links.serve, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        dsn = postgres.dsn(postgres.create_database()).replace(f":{postgres.port}/", f":{port}/")
+        store = PostgresStore(f"{dsn}?sslmode=disable")
+        try:
+            await until(responds, seconds=40)
+            assert links.stalled
+        finally:
+            links.stalled.clear()
+            await store.close()
