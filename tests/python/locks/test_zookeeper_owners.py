@@ -82,7 +82,7 @@ async def test_a_waiter_outlasts_the_session_of_a_finished_transaction(waiter, s
             result = await service.coordinate_transaction(replace(NEXT, timeout_seconds=300))
             assert result.success, result
         else:
-            async with service.transaction() as tx:
+            async with service.transaction("next") as tx:
                 await tx.lock(counter, "n", timeout_seconds=20)
                 tx.add(counter, "set", key="n", data={"id": "next", "value": 2})
         assert counter.writes() == {"frozen": 1, "next": 2}

@@ -53,7 +53,8 @@ _MAY_END = {
     "_coordination/transactions/block.py": {
         "self._check_before_end()",
         "self._check_starts()",
-        "self._service.coordinate_transaction(request)",
+        "self._coordinate_alone()",
+        "self._locks.check()",
     },
     "_governance/drafts/recording.py": {"self._check_before_end()"},
     "_workflows/declarations/transactions.py": {"self._begin()"},

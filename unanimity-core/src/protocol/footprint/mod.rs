@@ -448,17 +448,7 @@ impl<'a> Footprint<'a> {
             Entry::Imported(message) => self.message(message),
             Entry::Handled { forwarded, joins, messages: _, buffered: _ } => {
                 self.ids.extend(forwarded.as_deref());
-                for event in joins {
-                    match event {
-                        JoinEvent::Lent(id, run) | JoinEvent::Acknowledged(id, run) => {
-                            self.ids.extend([id.as_str(), run.as_str()]);
-                        }
-                        JoinEvent::Settled(id)
-                        | JoinEvent::Recalled(id)
-                        | JoinEvent::Returned(id) => self.ids.push(id),
-                        JoinEvent::Called(_) => {}
-                    }
-                }
+                joins.iter().for_each(|event| self.join_event(event));
             }
             Entry::Joined(run) => self.ids.push(run.as_str()),
             Entry::Published(publication) | Entry::Carried(publication) => {
@@ -495,6 +485,18 @@ impl<'a> Footprint<'a> {
             | Entry::TicketMoved { ticket: _, stage: _, is_reported: _ }
             | Entry::Deferred { call: _ }
             | Entry::Admitted { at: _ } => {}
+        }
+    }
+
+    fn join_event(&mut self, event: &'a JoinEvent) {
+        match event {
+            JoinEvent::Lent(id, run) | JoinEvent::Acknowledged(id, run) => {
+                self.ids.extend([id.as_str(), run.as_str()]);
+            }
+            JoinEvent::Settled(id) | JoinEvent::Recalled(id) | JoinEvent::Returned(id) => {
+                self.ids.push(id);
+            }
+            JoinEvent::Called(_) => {}
         }
     }
 
