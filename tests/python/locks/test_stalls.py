@@ -9,13 +9,7 @@ import pytest
 
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh, lock_node
-from unanimity import (
-    CoordinationService,
-    MemoryStore,
-    PostgresLockManager,
-    PostgresStore,
-    UnanimityError,
-)
+from unanimity import CoordinationService, LockError, MemoryStore, PostgresLockManager
 from waiting import until
 
 # Well below the 15 seconds after which a connection is given up.
@@ -115,16 +109,16 @@ async def test_a_silent_new_connection_does_not_block_later_ones(postgres):
     links = Links(postgres.port, stalls_first_query=True)
 
     async def responds():
-        with suppress(UnanimityError, asyncio.TimeoutError):
-            return await asyncio.wait_for(store.fetch("SELECT 1"), 3)
+        with suppress(LockError):
+            return (await locks.acquire_lock(fresh(), "exclusive", "ann", 3)).acquired
 
     async with await asyncio.start_server(links.serve, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         dsn = postgres.dsn(postgres.create_database()).replace(f":{postgres.port}/", f":{port}/")
-        store = PostgresStore(f"{dsn}?sslmode=disable")
+        locks = PostgresLockManager(f"{dsn}?sslmode=disable")
         try:
             await until(responds, seconds=40)
             assert links.stalled
         finally:
             links.stalled.clear()
-            await store.close()
+            await locks.close()
