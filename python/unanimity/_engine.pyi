@@ -382,8 +382,7 @@ class LockManager:
         self,
         wishes: Sequence[tuple[str, LockType | str]],
         requester: str,
-        timeout: float | None,
-        lease: float | None,
+        limits: tuple[float | None, float | None],
         is_of_transaction: bool,
     ) -> list[ActiveLock] | LockWait[list[ActiveLock]]: ...
     def release_many(self, lock_ids: list[str], requester: str) -> list[Future[bool]]: ...

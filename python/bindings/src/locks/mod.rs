@@ -166,16 +166,16 @@ impl LockManager {
         py: Python<'_>,
         wishes: Vec<(Bound<'_, PyAny>, Bound<'_, PyAny>)>,
         requester: &Bound<'_, PyAny>,
-        timeout: &Bound<'_, PyAny>,
-        lease: Option<f64>,
+        limits: (Bound<'_, PyAny>, Option<f64>),
         is_of_transaction: bool,
     ) -> PyResult<Py<PyAny>> {
         self.check_process(py)?;
+        let (timeout, lease) = limits;
         let requests = wishes.iter().map(|(resource, mode)| {
             convert::lock_request(
                 &self.bounds,
                 &(resource.clone(), mode.clone(), requester.clone()),
-                timeout,
+                &timeout,
                 lease,
             )
         });

@@ -253,7 +253,7 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         pairs = [(resource_id, lock_type) for resource_id, lock_type in wishes]
         try:
             answer = self._native.hold_many(
-                pairs, requester_id, timeout_seconds, lease_seconds, is_of_transaction
+                pairs, requester_id, (timeout_seconds, lease_seconds), is_of_transaction
             )
             if isinstance(answer, _engine.LockWait):
                 answer = await self._await_grant(answer, requester_id)

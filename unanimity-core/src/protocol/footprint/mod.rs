@@ -448,7 +448,9 @@ impl<'a> Footprint<'a> {
             Entry::Imported(message) => self.message(message),
             Entry::Handled { forwarded, joins, messages: _, buffered: _ } => {
                 self.ids.extend(forwarded.as_deref());
-                joins.iter().for_each(|event| self.join_event(event));
+                for event in joins {
+                    self.join_event(event);
+                }
             }
             Entry::Joined(run) => self.ids.push(run.as_str()),
             Entry::Published(publication) | Entry::Carried(publication) => {
