@@ -70,3 +70,20 @@ async def test_callers_without_join_cannot_bypass_it(on_journal: NewService) -> 
         await web.wait_for(second.id, PATIENCE)
         await second.send("go", 1)
         assert await asyncio.gather(first.result(PATIENCE), second.result(PATIENCE)) == [1, 1]
+
+
+async def test_a_transaction_repeats_one_without_the_mark_of_a_default(
+    on_journal: NewService,
+) -> None:
+    called = version(timeout_seconds=100)
+    async with on_journal(workflows=[]) as web:
+        # Version 0.3.0 has recorded every timeout like a chosen one.
+        for workflow in (called.options(timeout_seconds=100), called):
+            async with web.transaction(coordination_id="request") as tx:
+                tx.start_workflow(workflow, "crm", id="chosen")
+        async with web.transaction() as tx:
+            tx.start_workflow(called, "crm", id="default")
+        await web.wait_for(tx.coordination_id, PATIENCE)
+        async with on_journal(workflows=[version(timeout_seconds=900)]):
+            runs = [web.get_workflow(it) for it in ("chosen", "default")]
+            assert [await seconds_of(it) for it in runs] == [100, 900]

@@ -46,6 +46,9 @@ if TYPE_CHECKING:
     from ..worker.service_workflows import Workflows
     from .decorators import WorkflowFunction
 
+UNCOMPARED = "unanimity.rendered"
+"""The field of an operation that is ignored when a repeated request is compared."""
+
 _logger = logger("unanimity.workflows")
 
 _ID_MAX = 100
@@ -285,6 +288,12 @@ def checked_new_id(run_id: str) -> str:
     return text
 
 
+def options_of(start: dict[str, Any]) -> str:
+    """Return all options of a transaction's start that has some."""
+    options: str = start["options"]
+    return json.dumps(json.loads(options) | start[UNCOMPARED]) if UNCOMPARED in start else options
+
+
 def operation_to_start(
     workflow: WorkflowFunction[..., Any],
     args: tuple[Any, ...],
@@ -302,7 +311,11 @@ def operation_to_start(
     if workflow.labels:
         fields["labels"] = workflow.labels
     if (options := workflow.run_options.recorded(workflow.name, arguments)) is not None:
-        fields["options"] = options
+        compared = json.loads(options)
+        if compared.pop("is_default_timeout", False):
+            # The transaction may repeat one of version 0.3.0, whose options lack this.
+            fields[UNCOMPARED] = {"is_default_timeout": True}
+        fields["options"] = json.dumps(compared)
     # The key is locked, so that two transactions cannot both find the id unused.
     return Inbox.store_name, "start", {**fields, "key": run_id}
 

@@ -55,7 +55,7 @@ from .step_binding import (
     is_adapted,
     is_called_on_object,
 )
-from .transaction_operations import operation_to_send, operation_to_start
+from .transaction_operations import UNCOMPARED, operation_to_send, operation_to_start
 
 if TYPE_CHECKING:
     from ..._coordination.transactions.block import Transaction
@@ -223,9 +223,12 @@ def _without_options(operations: Any) -> Any:
     def is_start(it: dict[str, Any]) -> bool:
         return (it.get("store"), it.get("type")) == (INBOX_STORE, "start")
 
+    def compared(start: dict[str, Any]) -> dict[str, Any]:
+        return {**{key: it for key, it in start.items() if key != UNCOMPARED}, "options": None}
+
     if not isinstance(operations, list):
         return operations
-    return [{**it, "options": None} if is_start(it) else it for it in operations]
+    return [compared(it) if is_start(it) else it for it in operations]
 
 
 async def add_all(operations: list[dict[str, Any]], tx: Transaction) -> None:

@@ -50,7 +50,12 @@ from ..client.run_handle import Bursts, Mistakes, WorkflowRun
 from ..declarations.decorators import WorkflowFunction
 from ..declarations.remote_workflows import RemoteWorkflow, is_remote, is_same_call
 from ..declarations.step_queues import step_queues_of
-from ..declarations.transaction_operations import Inbox, operation_to_send, operation_to_start
+from ..declarations.transaction_operations import (
+    Inbox,
+    operation_to_send,
+    operation_to_start,
+    options_of,
+)
 from ..replay.code_fingerprints import is_same_definition
 from ..replay.context_variables import CURRENT_TASK
 from ..replay.error_policy import is_interruption
@@ -94,11 +99,12 @@ def _start_in(
     """Return the arguments of `Workflows.start` for the operation of a transaction."""
     fields = {
         LABELS_KEY: "labels",
-        OPTIONS_KEY: "options",
         RERUN_KEY: "rerun",
         MESSAGES_KEY: "messages",
     }
     metadata = {key: operation[it] for key, it in fields.items() if it in operation}
+    if "options" in operation:
+        metadata[OPTIONS_KEY] = options_of(operation)
     if (at := operation.get("at", at)) is not None:
         metadata[WORKFLOW_KEY] = at
     return operation["workflow"], operation["arguments"], operation["run"], metadata
