@@ -228,3 +228,18 @@ async def test_a_backlog_is_read_in_order_without_being_copied(on_journal: NewSe
         assert [it.value async for it in run.follow("read")] == ["think", *range(50)]
         await service.get_workflow("many").result(PATIENCE)
         assert not await dropped(service)
+
+
+async def test_an_erasure_reports_the_run_that_has_returned_a_message(
+    on_journal: NewService, tmp_path: Path
+) -> None:
+    async with on_journal(workflows=[chat]) as service:
+        (first,) = await busy(service)
+        labelled = chat.options(labels={"subject": "robert"})
+        second = await say(service, "second", "a secret", "bye", workflow=labelled)
+        await until_it_has(first, "second 1")
+        await first.send("verdict", "rude")
+        await second.result(PATIENCE)
+        assert (await service.erase("robert", {})).locations == ["journal/first"]
+        assert (await service.erase("robert", {}, confirmed=["journal/first"])).journal
+    assert not [it for it in tmp_path.rglob("*") if it.is_file() and b"secret" in it.read_bytes()]

@@ -39,7 +39,7 @@ from .conversations import CHECKPOINT_NOTE
 from .generations import EarlierGenerations, linked_to, linked_to_parents
 from .leftovers import REVIEW, Leftovers, Location, listed
 from .person import CERTAIN, POSSIBLE, Scope, TracedEvent
-from .senders import senders_to
+from .senders import hosts_of, senders_to
 from .uncovered import is_of_known_people
 
 if TYPE_CHECKING:
@@ -165,7 +165,7 @@ class JournalErasure:
             ids |= self._linked
             self.traces = await person.read(ids)
         senders = await senders_to(self._scope, self.traces)
-        for id in senders.uncertain:
+        for id in senders.uncertain | await hosts_of(self._scope, self.traces):
             leftovers.add(Location("run", "", id))
         if senders.own:
             self._linked |= senders.own

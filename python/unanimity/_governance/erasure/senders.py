@@ -6,17 +6,24 @@ have the data of other people too, so the caller must review it.
 
 from __future__ import annotations
 
+import json
+import re
+import sys
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..._base.workflow_names import INBOX_STORE
 from ..._coordination.internals import Internals
+from ..._engine import MESSAGES_KEY
+from ..._workflows.client.run_listing import list_rows
 
 if TYPE_CHECKING:
     from ..._engine import Change, Trace
     from .person import Scope
 
 _TRACE_KEYS = {"traceparent", "tracestate"}
+# The joining start that a message belongs to, in the records of the run that has a copy.
+_LENDER = re.compile(r'"lender":("(?:[^"\\]|\\.)*")')
 
 
 class Senders(NamedTuple):
@@ -50,6 +57,21 @@ async def senders_to(scope: Scope, traces: Collection[Trace]) -> Senders:
         level = {it.id for it in found if it.joined in level} - seen
         seen |= level
     return senders
+
+
+async def hosts_of(scope: Scope, traces: Collection[Trace]) -> set[str]:
+    """Find the runs that have messages of these starts, even if the starts have not joined them."""
+    starts = {it.id for it in traces if it.is_run and MESSAGES_KEY in it.metadata}
+    known, hosts = {it.id for it in traces}, set[str]()
+    if not starts:
+        return hosts
+    chosen = {"texts": sorted(starts), "limit": sys.maxsize}
+    async for row in list_rows(scope.service, chosen):
+        if row["id"] not in known:
+            records = await Internals(scope.service).run_records(row["id"])
+            if not starts.isdisjoint(map(json.loads, _LENDER.findall(records or ""))):
+                hosts.add(row["id"])
+    return hosts
 
 
 def _target(change: Change) -> str | None:
