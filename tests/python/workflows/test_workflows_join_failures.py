@@ -243,3 +243,34 @@ async def test_an_erasure_reports_the_run_that_has_returned_a_message(
         assert (await service.erase("robert", {})).locations == ["journal/first"]
         assert (await service.erase("robert", {}, confirmed=["journal/first"])).journal
     assert not [it for it in tmp_path.rglob("*") if it.is_file() and b"secret" in it.read_bytes()]
+
+
+@pytest.mark.parametrize(("verdict", "later"), [("fine", [2]), ("rude", [1])])
+async def test_an_open_start_follows_the_run_that_has_its_message(
+    verdict: str, later: list[int]
+) -> None:
+    async with memory_service(workflows=[chat]) as service:
+        (first,) = await busy(service)
+        second = await say(service, "a", "think")
+        items = second.follow("state")
+        assert (await asyncio.wait_for(anext(items), PATIENCE)).position == 1
+        await first.send("verdict", verdict)
+        assert [(await asyncio.wait_for(anext(items), PATIENCE)).position] == later
+        await second.send("verdict", "fine")
+        await second.send("says", "bye")
+        assert [it async for it in items] == []
+
+
+@on_one_journal
+async def test_an_open_start_does_not_follow_a_cancelled_run(on_journal: NewService) -> None:
+    async with on_journal(workflows=[chat]) as service:
+        first = await say(service, "tidy", "think")
+        await shows(first, "verdict")
+    async with on_journal(workflows=[]) as web:
+        assert await web.get_workflow("tidy").cancel()
+        second = await say(web, "a", "bye")
+        await until_it_has(web.get_workflow("tidy"), "a 0")
+        item = asyncio.ensure_future(anext(second.follow("state"), None))
+        async with on_journal(workflows=[chat]):
+            await web.send("tidy", "cleaned")
+            assert await asyncio.wait_for(item, PATIENCE) is None

@@ -3,7 +3,7 @@
 The values are in the run's history, which consists of numbered *batches*. A *position* is the
 number of a value within its stream.
 
-Invariant: a reader receives consecutive positions, or an error.
+Invariant: a reader receives consecutive positions of each run, or an error.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from ..._base.arguments import checked_text
 from ..._base.module_names import keep_module_name
-from ..._engine import CHECKPOINTS
+from ..._engine import CANCEL_TOPIC, CHECKPOINTS, RunHistory
 from ..._exceptions import InvalidRequest, InvalidUse, UnanimityError
 from ..._values.recording import UnknownClass, WrongMessage, read_message
 from ..._values.type_hints.hints import hint_of
@@ -32,6 +32,8 @@ _Value = TypeVar("_Value")
 _NAME_MAX = 100
 # The journal announces values. Polling finds the end of the run, and makes up for lost notices.
 _POLL_SECONDS_MIN, _POLL_SECONDS_MAX = 0.01, 1.0
+# How often a start is read, until it has learned of the end of its host.
+_SETTLING_SECONDS = 0.1
 # Higher than any batch or position.
 _END = 2**63 - 1
 
@@ -110,6 +112,9 @@ class _Reader:
         if isinstance(kind, int):
             raise InvalidRequest(f"kind must be a type, got {kind!r}; pass a position as after=")
         self._hint = hint_of(Any if kind is None else kind)
+        # The open start whose host is being read, and the hosts that will not read its messages.
+        self._start: str | None = None
+        self._cancelled: set[str] = set()
 
     async def page(self, batch: int, after: int | None) -> _Page:
         """Read from a batch on: the values after a position, or with None only the last value."""
@@ -121,8 +126,12 @@ class _Reader:
             page = await self.workflows.call(read, self.run_id, self._stream, (batch, after))
             if page is None:
                 raise InvalidRequest(f"there is no run '{self.run_id}'", code="request.not_found")
-            # An open start may still begin a run of its own, so only `latest` reads its host.
-            if not (page["joined"] and (page["is_sealed"] or after is None)):
+            if page["joined"] and not page["is_sealed"] and after is not None:
+                if await self._is_cancelled(page["joined"]):
+                    page["joined"] = None
+                else:
+                    self._start = self.run_id
+            if not page["joined"]:
                 items = [StreamItem(n, value, *(step or ())) for n, value, step in page["items"]]
                 return _Page(items, page["batches"], page["is_sealed"])
             if self.run_id == first:
@@ -131,6 +140,26 @@ class _Reader:
                 self.run_id = await self.workflows.bursts.newest_run(page["joined"])
             # A search from the end starts again there.
             batch = batch if batch == _END else 0
+
+    async def _is_cancelled(self, host: str) -> bool:
+        if host not in self._cancelled:
+            records = await self.workflows.internals.run_records(host)
+            if records is None or RunHistory(records).has_message(CANCEL_TOPIC):
+                self._cancelled.add(host)
+        return host in self._cancelled
+
+    async def leave_host(self) -> bool:
+        """After the end of a host: return to its start, if that has got its messages back."""
+        read = self.workflows.runs.read_stream
+        while self._start is not None:
+            page = await self.workflows.call(read, self._start, self._stream, (_END, None))
+            if page is None or (page["joined"] == self.run_id and page["is_sealed"]):
+                break
+            if page["joined"] != self.run_id:
+                self.run_id, self._start = self._start, None
+                return True
+            await asyncio.sleep(_SETTLING_SECONDS)
+        return False
 
     def rebuilt(self, item: StreamItem[Any]) -> StreamItem[Any]:
         """Convert a recorded value to the requested type."""
@@ -167,7 +196,7 @@ async def follow(
     if not workflows.runs.is_enabled():
         # This makes a service without workflows listen to the journal.
         await workflows.call(workflows.runs.enable)
-    notice = workflows.call(workflows.runs.watch, run_id)
+    notice, is_over = workflows.call(workflows.runs.watch, run_id), False
     try:
         while True:
             if run_id != reader.run_id:
@@ -177,6 +206,10 @@ async def follow(
                 run_id = reader.run_id
                 notice = workflows.call(workflows.runs.watch, run_id)
             try:
+                if is_over and not await reader.leave_host():
+                    return
+                if is_over:
+                    batch, after, is_over = 0, None, False
                 page = await reader.page(batch, after or 0)
             except UnanimityError as error:
                 if not is_journal_outage(error):
@@ -192,8 +225,8 @@ async def follow(
                     )
                 after = item.position
                 yield reader.rebuilt(item)
-            if page.is_last or (not page.next_batch and await _has_ended(reader)):
-                return
+            if is_over := page.is_last or (not page.next_batch and await _has_ended(reader)):
+                continue
             pause = _POLL_SECONDS_MIN if page.items else min(2 * pause, _POLL_SECONDS_MAX)
             batch, after = page.next_batch, after or 0
             await asyncio.wait([notice], timeout=pause)
