@@ -390,3 +390,29 @@ async def test_a_start_succeeds_if_its_run_is_removed_before_it_returns(
         monkeypatch.setattr(service._workflows, "_keep_place", finish_first)
         await service.start_workflow(chat, "ann", id="first")
         assert await service.describe("first") is None
+
+
+async def test_no_topic_overtakes_the_backlog_of_a_later_generation(tmp_path: Path) -> None:
+    @durable.workflow(key="user", join=True)
+    async def collect(user: str, generation: int = 0) -> list[int]:
+        async def read() -> None:
+            while True:
+                items.append(await durable.receive("item"))
+
+        if not generation:
+            await durable.continue_as_new(collect, user, 1)
+        items: list[int] = []
+        reading = asyncio.create_task(read())
+        await durable.receive("close")
+        reading.cancel()
+        return items
+
+    journal = tmp_path / "journal.db"
+    async with CoordinationService({}, journal=journal, workflows=[collect]) as service:
+        await shows(await service.start_workflow(collect, "ann", id="run"), "close")
+    async with CoordinationService({}, journal=journal, workflows=[]) as service:
+        for item in range(40):
+            await service.send("run", "item", item)
+        await service.send("run", "close")
+    async with CoordinationService({}, journal=journal, workflows=[collect]) as service:
+        assert await service.get_workflow("run").result(PATIENCE) == list(range(40))

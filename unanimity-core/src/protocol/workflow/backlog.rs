@@ -44,17 +44,18 @@ impl Workflow {
         rest.iter().skip_while(is_before).cloned().collect()
     }
 
-    /// Withholds the messages that a later generation's function does not need yet.
-    pub(crate) fn limit_backlog(&mut self) {
+    /// Withholds the messages that a later generation's function does not need yet. Returns whether
+    /// it may take one of them next, so that no later message or timer may precede it.
+    pub(crate) fn limit_backlog(&mut self) -> bool {
         if !self.options.joins() || self.history.generation.is_none() {
-            return;
+            return false;
         }
         let mut given: BTreeMap<Text, usize> = BTreeMap::new();
         let mut jobs = std::mem::take(&mut self.execution.jobs);
         let (position, withheld) = std::mem::take(&mut self.execution.withheld);
         // They follow the jobs that were kept last time, and precede newer ones.
         let newer = jobs.split_off(position.min(jobs.len()));
-        let mut later = Vec::new();
+        let (mut later, mut is_cut) = (Vec::new(), false);
         for job in jobs.into_iter().chain(withheld).chain(newer) {
             let mut is_needed = true;
             if let PendingJob::Message(message) = &job
@@ -63,12 +64,15 @@ impl Workflow {
                 let buffered = self.buffered.iter().find(|it| it.0 == *topic);
                 let buffered = buffered.map_or(0, |it| usize::try_from(it.1).unwrap_or(WINDOW));
                 let count = given.entry(topic.clone()).or_insert(buffered);
-                is_needed = *count < WINDOW;
+                // Only a topic that the function has stopped reading may be overtaken.
+                is_cut |= *count >= WINDOW && buffered < WINDOW;
+                is_needed = *count < WINDOW && !is_cut;
                 *count += 1;
             }
             let list = if is_needed { &mut self.execution.jobs } else { &mut later };
             list.push(job);
         }
         self.execution.withheld = (self.execution.jobs.len(), later);
+        is_cut
     }
 }

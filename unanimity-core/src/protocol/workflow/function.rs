@@ -288,8 +288,8 @@ impl Workflow {
         if self.open.has(Group::Uncertain) {
             return;
         }
-        self.limit_backlog();
-        let mut fires_timers = self.is_timer_due(now) && !self.is_resuming();
+        let is_cut = self.limit_backlog();
+        let mut fires_timers = self.is_timer_due(now) && !self.is_resuming() && !is_cut;
         if let Some(Wait { timer: Some(timer), topics, .. }) = self.function.wait()
             && fires_timers
             && !topics.is_empty()
