@@ -399,6 +399,10 @@ impl<'a> Writer<'a> {
         let locked = tails::lock(connection, &ids, &mut self.view, has_tails).await;
         match locked {
             Ok(()) => self.stale.retain(|id| !ids.contains(id)),
+            // The next attempt has a new connection, and waits for as long as it takes.
+            Err(StorageError::Locked(_)) if self.stop_limiting_lock_waits() => {
+                return Err(StorageError::Aborted);
+            }
             Err(_) => self.connection = None,
         }
         locked
