@@ -576,7 +576,9 @@ def _install_hooks() -> None:
 
 
 def _note_gather(gathering: Any) -> None:
-    if (attempt := CURRENT.get()) is not None and not attempt.is_over:
+    attempt = CURRENT.get()
+    # One without a group runs the package's own code.
+    if attempt is not None and attempt.group is not None and not attempt.is_over:
         attempt._note_gather(gathering)
 
 
