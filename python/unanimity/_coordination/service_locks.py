@@ -23,6 +23,7 @@ from .._backends.locks.block_locks import LentLock, is_listed
 from .._backends.locks.native import NativeLockManager
 from .._backends.locks.releasing import acquire_after_retries, release_or_retry
 from .._base.ids import mint_requester
+from .._base.timeouts import with_timeout
 from .._exceptions import (
     DeadlockDetected,
     InvalidRequest,
@@ -248,11 +249,23 @@ class KeyLocks:
         self._held: list[ActiveLock] = []
         self._renewing: asyncio.Future[None] | None = None
         self._withdrawals: list[Callable[[], None]] = []
+        self._has_ended = False
 
     async def exclude_blocks(self, store: str, key: str | None, timeout: float | None) -> None:
         """Keep protected blocks away from a key or a database, whose locks a restore may need."""
         if (gate := self._service._gate) is not None and gate.is_used():
             self._withdrawals.append(await gate.hold(self._requester_id, store, key, timeout))
+            await self._keep([])
+
+    async def _keep(self, granted: list[ActiveLock]) -> None:
+        """Add locks, or release them if a sibling task's error has ended the block meanwhile."""
+        self._held += granted
+        if self._has_ended:
+            await self.release()
+            raise InvalidUse(
+                f"the block of the transaction {self._requester_id} ended while a task was waiting "
+                "for a lock; await tx.lock() inside the block"
+            )
 
     async def take(self, store: str, key: str, mode: LockType, timeout: float | None) -> None:
         """Lock a key the way a transaction does, with an intent lock on its store."""
@@ -262,16 +275,17 @@ class KeyLocks:
         manager, id = self._manager, self._requester_id
         if isinstance(manager, NativeLockManager):
             with showing_wait(self._service, id):
-                self._held += await (
+                granted = await (
                     manager._acquire_many(wishes, id, timeout, is_of_transaction=True)
                     if manager._is_own("acquire_many")
                     else manager.acquire_many(wishes, id, timeout)
                 )
+            await self._keep(granted)
             note_hold(Hold(self, self._service, asyncio.current_task(), id))
             return
         for resource_id, kind in wishes:
             names = (resource_id, kind, self._requester_id)
-            self._held.append(await _acquired(self._manager, names, timeout))
+            await self._keep([await _acquired(self._manager, names, timeout)])
 
     async def check(self) -> None:
         """Raise LockLost if any lock was lost, since the data that was read may be stale."""
@@ -307,7 +321,7 @@ class KeyLocks:
         async def release_afterwards() -> None:
             try:
                 with suppress(UnanimityError, asyncio.TimeoutError):
-                    await asyncio.wait_for(self._service._end_of(self._requester_id), timeout)
+                    await with_timeout(self._service._end_of(self._requester_id), timeout)
             finally:
                 await run_to_completion(self._release(held))
 
@@ -315,7 +329,7 @@ class KeyLocks:
 
     async def release(self) -> None:
         """Release the locks, even if the task is cancelled. A failure is only logged."""
-        held, self._held = self._held, []
+        held, self._held, self._has_ended = self._held, [], True
         while self._withdrawals:
             self._withdrawals.pop()()
         note_hold(Hold(self, self._service, None, None))

@@ -16,6 +16,7 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from .._base.timeouts import with_timeout
 from .._base.workflow_names import workflows_in
 from .._engine import HOLDS_UP
 from .._exceptions import ServiceClosed, UnanimityError
@@ -162,7 +163,7 @@ def distinct(problems: Iterable[Problem]) -> list[Problem]:
 async def probed(part: Part, name: str, probe: Callable[[], Awaitable[object]]) -> list[Problem]:
     """Call a server, and return its problem if it fails or does not respond."""
     try:
-        await asyncio.wait_for(probe(), PROBE_SECONDS)
+        await with_timeout(probe(), PROBE_SECONDS)
     except asyncio.TimeoutError:
         cause = (
             "did not respond, or had no free connection," if part == "store" else "did not respond"

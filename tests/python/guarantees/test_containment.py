@@ -81,6 +81,11 @@ class FailingReleases:
         response.set_exception(LockError("the server is down", code="lock.unavailable"))
         return response
 
+    def release_many(self, ids, requester):
+        if not self.is_down:
+            return self.native.release_many(ids, requester)
+        return [self.release(it, requester) for it in ids]
+
 
 class CustomManager:
     def __init__(self, inner):

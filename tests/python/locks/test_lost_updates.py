@@ -19,7 +19,7 @@ from servers import lock_backends
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh, lock_ensemble, make_manager
 from servers.server_places import free_ports
-from unanimity import LocalLockManager, MemoryStore
+from unanimity import InvalidUse, LocalLockManager, MemoryStore
 from waiting import until, wait_until_stopped
 
 # From the block's last check of its lock to the record that protects the engine's own.
@@ -140,3 +140,21 @@ async def test_a_lease_lasts_while_the_transaction_waits_for_its_other_keys(make
             tx.on(store).put("a", 1)
             tx.on(store).put("z", 1)
         assert await store.get("a") == 1
+
+
+async def test_a_lock_that_is_granted_after_its_block_is_released(make_service):
+    async def is_queued():
+        return len(await service.locks("s/k")) == 2
+
+    async with make_service({"s": MemoryStore()}) as service:
+        async with service.transaction() as holder:
+            await holder.lock("s", "k")
+            with pytest.raises(KeyError):
+                async with service.transaction() as tx:
+                    late = asyncio.ensure_future(tx.lock("s", "k"))
+                    await until(is_queued)
+                    raise KeyError
+        with pytest.raises(InvalidUse):
+            await late
+        async with service.transaction() as tx:
+            await tx.lock("s", "k", timeout_seconds=30)

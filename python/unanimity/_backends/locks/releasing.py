@@ -14,6 +14,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from ..._base.log import logger
+from ..._base.timeouts import with_timeout
 from ..._exceptions import LockTimeout
 from ..._runtime.cleanup import run_later
 
@@ -145,7 +146,7 @@ async def acquire_after_retries(
     try:
         if pending():
             try:
-                await asyncio.wait_for(pause_all(), max(1, seconds))
+                await with_timeout(pause_all(), max(1, seconds))
             except asyncio.TimeoutError:
                 raise LockTimeout(
                     f"could not acquire the lock on '{resource_id}': the lock manager has not "

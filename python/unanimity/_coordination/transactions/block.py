@@ -398,7 +398,13 @@ class Transaction:
 
     async def _roll_back(self) -> None:
         if self._enlisted is not None:
-            await self._enlisted.leave()
+            try:
+                # After the rollback, a write of a leftover task would commit by itself.
+                if (tasks := self._tasks) is not None:
+                    self._tasks = None
+                    await tasks.close(waits=True)
+            finally:
+                await self._enlisted.leave()
 
     async def _coordinate(self, enlisted: EnlistedTransaction) -> None:
         """Run the transaction. Returns only once the connection is released, even if cancelled."""
