@@ -133,6 +133,9 @@ def test_copies_without_the_log_say_what_they_lack_and_can_be_restored(tmp_path:
             await commit(service, "one", "two")
             assert await asyncio.to_thread(ids, journal) == {"one", "two"}
             with sqlite3.connect(journal) as source, sqlite3.connect(by_sqlite) as target:
+                # The journal updates its tables in the background.
+                count = "SELECT count(*) FROM coordination_transactions"
+                await until(lambda: source.execute(count).fetchall() == [(2,)])
                 source.backup(target)
             source.close()
             target.close()

@@ -38,7 +38,10 @@ class Operator:
 
     def answer(self, message):
         self.questions.append(message)
-        option, names = re.search(r"(keep|allow)=(\[.*?\])", message).groups()
+        if not (offer := re.search(r"(keep|allow)=(\[.*?\])", message)):
+            assert "generated id" in message and "from_step=" in message
+            return False
+        option, names = offer.groups()
         self.answers.setdefault(option, []).extend(ast.literal_eval(names))
         is_true = option == "keep" and self.incident.displaced.isdisjoint(ast.literal_eval(names))
         return is_true or names == "['change_added']"
