@@ -171,7 +171,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     # The last stage of the start, if there are protected blocks or projections to look at.
     _restoring: asyncio.Future[Any] | None = None
     _gate: Gate | None = None
-    # Set once the start has ended.
+    # Set once the start has finished.
     _repairs: Repairs | None = None
 
     def __init__(

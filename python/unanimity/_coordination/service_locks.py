@@ -258,7 +258,7 @@ class KeyLocks:
             await self._keep([])
 
     async def _keep(self, granted: list[ActiveLock]) -> None:
-        """Add locks, or release them if a sibling task's error has ended the block meanwhile."""
+        """Add locks, or release them if the block has already exited on a sibling task's error."""
         self._held += granted
         if self._has_ended:
             await self.release()

@@ -107,7 +107,7 @@ def name_of(part: str, component: object) -> str:
 
 
 def errors_of(problems: Iterable[Problem]) -> dict[str, str]:
-    """Return the errors of the problems that have no alert of their own, by subject."""
+    """Return the errors of the problems that have no dedicated alert, by subject."""
     return {it.subject: it.error for it in problems if it.title == TITLE}
 
 

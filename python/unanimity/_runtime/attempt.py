@@ -1,8 +1,8 @@
 """Runs one call of user code, of any kind, and reports its end.
 
-An attempt has ended only when its function and the threads that it awaits have ended, and after a
-failure also the tasks of its `gather`. The engine gets no response before that, so it neither
-retries, compensates, unlocks nor hands over the call. A read-only attempt is exempt.
+An attempt is complete only when its function and the threads that it awaits have finished, and
+after a failure also the tasks of its `gather`. The engine gets no response before that, so it
+neither retries, compensates, unlocks nor hands over the call. A read-only attempt is exempt.
 
 Invariants: an attempt is cancelled at most once, so that it can clean up; a synchronous function
 that has begun is not cancelled, and its result is used.

@@ -68,7 +68,7 @@ class Gathers:
     def left(self, deadline: float) -> list[asyncio.Task[Any]]:
         """Return the tasks to wait for, and cancel them at the `monotonic` time `deadline`.
 
-        Call this again when they have ended, until there are none.
+        Call this again when they have finished, until there are none.
         """
         tasks = self._left()
         if not tasks and self._timer is not None:

@@ -57,7 +57,7 @@ class DraftState(State):
 
 
 class Trouble(State):
-    """A text that reports a problem, which is displayed in the colour of a failure."""
+    """Text that reports a problem, which is displayed in the colour of a failure."""
 
     __slots__ = ()
 

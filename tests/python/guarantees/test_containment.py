@@ -481,7 +481,7 @@ async def test_a_failed_attempt_cancels_only_its_own_tasks(cell, tmp_path, monke
     "many items wait for one outage", "eventual requests", "operations", "workflow steps", long=True
 )
 async def test_waiting_items_share_their_backoff(cell):
-    """They share a back-off, and all proceed soon after the outage has ended."""
+    """They share a back-off, and all proceed soon after the outage is over."""
     count, calls, done, is_down = 200, Counter(), set(), True
 
     async def call(item):
@@ -594,7 +594,7 @@ def interrupted_at(point, work):
 @rule("Ctrl-C in a blocking call", "`service.lock`", "`tx.lock`", "`retry`", "`protect`")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 def test_an_interrupt_reaches_its_caller_and_leaves_no_lock(cell, tmp_path):
-    """The call raises `KeyboardInterrupt`. Its locks are released once its requests have ended."""
+    """The call raises `KeyboardInterrupt`. Its locks are released once its requests finish."""
     locks, files = sync.LocalLockManager(), sync.FileStore(tmp_path / "files")
 
     def put(tx):

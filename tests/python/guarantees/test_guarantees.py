@@ -230,7 +230,7 @@ async def _(world, calls=1):
 
 @event("failed `gather`")
 async def _(world, is_undone=False):
-    """The call is retried or undone only once the other tasks of its `gather` have ended."""
+    """The call is retried or undone only once the other tasks of its `gather` have finished."""
     (other := world.folder / "gather").touch()
     first = await world.begin()
     await until(lambda: not other.exists(), "the error of the other task")

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _LOG = logger("unanimity.locks")
 _PAUSE_SECONDS = (0.1, 2.0)
-# The built-in managers continue by themselves, and a custom one may never accept the release.
+# The built-in managers retry automatically, and a custom one may never accept the release.
 _RETRY_SECONDS = 600.0
 
 Release = Callable[[], Awaitable[object]]

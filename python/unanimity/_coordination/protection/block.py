@@ -1,8 +1,8 @@
 """A protected block, from saving its parts to discarding or restoring them.
 
 The service's lock orders the blocks of a name, detects deadlocks, and waits for the requests of
-earlier holders. It can be lost, so only the claim shows that an earlier block's code has ended. The
-gate orders the blocks of other names. A block that has to wait there gives up its lock first,
+earlier holders. It can be lost, so only the claim shows that an earlier block's code has finished.
+The gate orders the blocks of other names. A block that has to wait there gives up its lock first,
 because the block in its way may need that name for a nested one.
 """
 

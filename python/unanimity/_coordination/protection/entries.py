@@ -1,4 +1,4 @@
-"""The running blocks and requests of all processes, as files beside the journal.
+"""The running blocks and requests of all processes, as files next to the journal.
 
 An entry need not be durable, because it counts only while its owner holds a file lock. Invariant:
 work publishes its entry before it reads the others, so at least one of two sees the other.

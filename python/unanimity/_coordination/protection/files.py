@@ -237,7 +237,7 @@ class FolderPart(Kind):
             path = self.path / key
             if stat.S_ISDIR(mode):
                 path.mkdir(parents=True, exist_ok=True)
-            # Somebody may have deleted a file since it was restored.
+            # A file may have been deleted since it was restored.
             with suppress(FileNotFoundError):
                 if path.stat().st_mode != mode:
                     path.chmod(stat.S_IMODE(mode))

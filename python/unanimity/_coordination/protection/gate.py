@@ -185,7 +185,7 @@ class Turn:
         self.entry.parents = list(dict.fromkeys([*self.entry.parents, *self.runs]))
 
     async def _clear(self, slot: str, record: Record) -> bool:
-        """Restore a block that nobody is running. Returns whether it is out of the way."""
+        """Restore a block that no process is running. Returns whether it is out of the way."""
         from .recovery import restore_if_abandoned
         from .restoring import error_of
 
@@ -282,7 +282,7 @@ class Gate:
             return False
         if any(self.ledger(it.id).has_request(id) for it in self.storage.records().values()):
             return False
-        # A restore may have ended since, and has then marked the request or removed it.
+        # A restore may have finished since, and has then marked the request or removed it.
         return self.storage.undone_mark(id) is None and await internals.status_of(id) is not None
 
     async def hold(

@@ -242,7 +242,7 @@ async def without_blocks(service: ServiceCore, seconds: float) -> AsyncIterator[
 
 
 async def restore_if_abandoned(gate: Gate, slot: str, record: Record) -> bool:
-    """Restore a block unless somebody has its claim or its lock. Returns whether it has."""
+    """Restore a block unless its claim or its lock is held. Returns whether it was restored."""
     if gate.storage.claim(slot).is_held():
         return False
     # The next block may hold the lock while it waits for an erasure. It then restores this one.

@@ -125,7 +125,7 @@ class Claim:
         return self._lock is not None
 
     def is_held(self) -> bool:
-        """Whether somebody else has the lock. If not, this removes its file."""
+        """Whether another owner holds the lock. If not, this removes its file."""
         is_taken = self.take()
         self.release()
         return not is_taken

@@ -399,7 +399,7 @@ class Transaction:
     async def _roll_back(self) -> None:
         if self._enlisted is not None:
             try:
-                # After the rollback, a write of a leftover task would commit by itself.
+                # After the rollback, a write of a leftover task would be autocommitted.
                 if (tasks := self._tasks) is not None:
                     self._tasks = None
                     await tasks.close(waits=True)

@@ -1,7 +1,7 @@
 """Changes one fact: locks and reads it, and commits its edit alone or in a transaction.
 
 An edit that cannot affect other facts shares a coordination with those of other callers. Any other
-edit needs locks that are not known in advance, and gets a transaction of its own. Each method
+edit needs locks that are not known in advance, and gets a separate transaction. Each method
 that writes takes its `Turn` before its first `await`.
 """
 
@@ -232,7 +232,7 @@ class Editor:
                 # A transaction reads the fact itself.
                 checks = is_grouped and not stores.rows.has_unique_ids
                 stored: Mapping[str, State] = {}
-                # Otherwise an erasure would have to wait for the model, whoever the subject is.
+                # Otherwise an erasure would have to wait for the model, regardless of its subject.
                 if embeds or turn.place.may_follow_erasure or checks:
                     stored = await turn.reserve(stores.read_for_change if checks else None)
                 holder = turn.place.holder

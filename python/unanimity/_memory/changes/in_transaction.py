@@ -52,7 +52,7 @@ class JoinedTransaction:
         self.has_turn = False
         """Whether the transaction belongs to one write, which has already locked its facts."""
         self.calls: dict[str, asyncio.Event] = {}
-        """For each fact or document, an event that is set when the latest call for it has ended."""
+        """For each fact or document, an event that is set when the latest call for it finishes."""
         self.unchecked: set[str] = set()
         """The new ids that the store must check, because neither an index nor a read does."""
         self._locking = asyncio.Lock()

@@ -33,7 +33,7 @@ _Read = Callable[[list[str]], Awaitable["Facts"]]
 
 
 class Turn:
-    """The place and the locks of a write that commits by itself. Use it in a `with` block."""
+    """The place and the locks of a write that commits automatically. Use it in a `with` block."""
 
     def __init__(
         self,

@@ -75,7 +75,7 @@ class RowSnapshot(ReadsRows):
 
 @asynccontextmanager
 async def pinned(stores: Iterable[Any]) -> AsyncIterator[None]:
-    """Answer the block's queries to each of these SQL stores from one brief snapshot."""
+    """Serve the block's queries to each of these SQL stores from one brief snapshot."""
     snapshots: dict[int, RowSnapshot] = {}
     token = _PINNED.set(snapshots)
     try:
