@@ -131,8 +131,10 @@ impl PostgresLockManager {
     fn begin_shutdown(&self) {
         let Some(guard) = self.shutdown.begin() else { return };
         let inner = self.inner.clone();
-        inner.step(|state| state.client.close());
-        inner.is_closing.send_replace(true);
+        inner.step(|state| {
+            inner.is_closing.send_replace(true);
+            state.client.close()
+        });
         let running = lock(&self.running).take();
         self.handle.spawn_boxed(async move {
             if let Some(running) = running {

@@ -334,6 +334,9 @@ impl Wire for Inner {
         let command = match command {
             lock_client::Command::Acquire(wait) => Command::Acquire(wait),
             lock_client::Command::Cancel(wait) => Command::Cancel(wait),
+            // A closed client has forgotten its locks, so even those of open coordinations look
+            // unwanted. Ending the session releases the others.
+            lock_client::Command::Release(..) if self.is_closing() => return,
             lock_client::Command::Release(id, requester) => Command::release(id, requester, None),
         };
         self.enqueue(Some(resource.clone()), command, false);
