@@ -82,6 +82,14 @@ fn locks_postgres_a_manager_without_a_session_finds_orphaned_locks_for_a_recover
 #[test]
 fn locks_postgres_an_open_coordination_keeps_its_lock_if_its_request_is_repeated() {
     let database = TestDatabase::open();
-    let (dying, survivor) = (database.manager(), database.manager());
-    orphan_contract::check((&dying.manager, || dying.manager.close()), &survivor.manager, || ());
+    let survivor = database.manager();
+    // The close races with the first reconciliation of the session.
+    for _ in 0..10 {
+        let dying = database.manager();
+        let close = || dying.manager.close();
+        orphan_contract::check((&dying.manager, close), &survivor.manager, || ());
+        let release =
+            |reply| survivor.manager.release_all(&RequesterId::new("next").unwrap(), reply);
+        orphan_contract::call(release);
+    }
 }

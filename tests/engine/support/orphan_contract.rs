@@ -34,7 +34,7 @@ fn begin<T: Send + 'static>(call: impl FnOnce(LockReply<T>)) -> Receiver<Result<
     response
 }
 
-fn call<T: Send + 'static>(call: impl FnOnce(LockReply<T>)) -> T {
+pub(crate) fn call<T: Send + 'static>(call: impl FnOnce(LockReply<T>)) -> T {
     begin(call).recv_timeout(PATIENCE).unwrap().unwrap()
 }
 
