@@ -7,7 +7,7 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, TransactionBehavior};
 
@@ -19,7 +19,7 @@ use super::{JournalOptions, ResolvedLocation, catch_up, log};
 use crate::base::clock::now;
 use crate::db::identity::beside;
 use crate::db::instance::Instances;
-use crate::db::segments::SegmentLog;
+use crate::db::segments::{LogError, SegmentLog};
 use crate::db::sqlite::migration::JOURNAL;
 use crate::db::sqlite::{self as database, Location};
 use crate::journal::queue::Listener;
@@ -34,20 +34,35 @@ use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::workflow::census::CensusQuery;
 use crate::model::workflow::run::RunLog;
 
+/// How long to hold the tables while waiting for the log, whose holder may be waiting for them.
+const LOG_WAIT: Duration = Duration::from_millis(150);
+
 /// Runs a query on tables that are brought up to date in memory.
 fn read<T>(
     file: &Path,
     options: &JournalOptions,
     answer: impl FnOnce(&Connection) -> Result<T>,
 ) -> Result<T> {
-    let mut connection =
-        database::open_without_writing(file, options.busy_timeout).map_err(StorageError::Reopen)?;
-    // Rolled back when dropped.
-    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    let moved_to = catch_up::apply_log(&transaction, file, &cluster(&transaction)?, options)?;
-    match moved_to.or(log::MOVED_TO.get(&transaction)?) {
-        Some(to) => Err(StorageError::Moved(to)),
-        None => answer(&transaction),
+    let brief = JournalOptions { busy_timeout: LOG_WAIT, ..options.clone() };
+    let began = Instant::now();
+    loop {
+        let mut connection = database::open_without_writing(file, options.busy_timeout)
+            .map_err(StorageError::Reopen)?;
+        // Rolled back when dropped.
+        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        match catch_up::apply_log(&transaction, file, &cluster(&transaction)?, &brief) {
+            Err(StorageError::Log(LogError::Busy)) if began.elapsed() < options.busy_timeout => {}
+            moved_to => {
+                return match moved_to?.or(log::MOVED_TO.get(&transaction)?) {
+                    Some(to) => Err(StorageError::Moved(to)),
+                    None => answer(&transaction),
+                };
+            }
+        }
+        // In exclusive mode, only closing the connection unlocks the tables.
+        drop(transaction);
+        drop(connection);
+        std::thread::sleep(LOG_WAIT);
     }
 }
 

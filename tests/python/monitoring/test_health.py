@@ -196,7 +196,7 @@ async def test_a_configured_server_is_probed_without_a_service(part, tmp_path):
     }[part]
     it = Deployment(tmp_path, None)
     it.file.write_text(json.dumps({"coordination_service": it.config | config}))
-    for shown in (await it.doctor(), await it.inspector()):
+    for shown in await asyncio.gather(it.doctor(), it.inspector()):
         assert ("lock manager" if "lock_manager" in config else "event bus") in shown
 
 
